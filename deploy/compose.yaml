@@ -37,7 +37,6 @@ x-placement: &placement
   HOLDFAST_PLACEMENT_HTTP: 0.0.0.0:7410
   HOLDFAST_PLACEMENT_RPC: 0.0.0.0:7450
   HOLDFAST_PLACEMENT_MEMBERS: placement-1=placement-1:7450,placement-2=placement-2:7450,placement-3=placement-3:7450
-  HOLDFAST_PLACEMENT_ROUTERS: router-1:7400,router-2:7400
   HOLDFAST_PLACEMENT_TLS_CA: /pki/nodes/ca.pem
   HOLDFAST_PLACEMENT_AUTH: "true"
   # Used by the health check.
@@ -192,6 +191,7 @@ services:
     environment:
       <<: *router
       HOLDFAST_ROUTER_NAME: router-1
+      HOLDFAST_ROUTER_ADVERTISE: router-1:7400
       HOLDFAST_ROUTER_TLS_CERT: /pki/nodes/router-1.pem
       HOLDFAST_ROUTER_TLS_KEY: /pki/nodes/router-1-key.pem
     ports: ["127.0.0.1:7400:7400"]
@@ -204,6 +204,7 @@ services:
     environment:
       <<: *router
       HOLDFAST_ROUTER_NAME: router-2
+      HOLDFAST_ROUTER_ADVERTISE: router-2:7400
       HOLDFAST_ROUTER_TLS_CERT: /pki/nodes/router-2.pem
       HOLDFAST_ROUTER_TLS_KEY: /pki/nodes/router-2-key.pem
     ports: ["127.0.0.1:7401:7400"]

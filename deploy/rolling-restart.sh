@@ -17,7 +17,7 @@ leaders have moved back to the previous one.
   --placement URL       admin API of a placement member, or of several behind one name. Repeatable;
                         the first to respond is used.
                         (default: $HOLDFAST_PLACEMENT or http://127.0.0.1:7410)
-  --router NAME=URL     router to restart. Repeatable; the placement driver does not track routers.
+  --router NAME=URL     router to restart. Repeatable; "holdfast router ls" lists the addresses.
   --only ROLE           restart only this role: placement, store or router. Repeatable.
   --no-drain            do not drain stores; they still transfer their leaders on shutdown
   --restarted COMMAND   command that succeeds once the process has restarted, for when its HTTP port

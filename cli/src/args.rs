@@ -120,8 +120,9 @@ pub(crate) enum Command {
     /// Run a store, or manage stores
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Store(StoreArgs),
-    /// Run a router
-    Router(roles::router::RouterArgs),
+    /// Run a router, or manage routers
+    #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+    Router(RouterArgs),
     /// Read, write and watch keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
@@ -181,6 +182,15 @@ pub(crate) struct StoreArgs {
     pub(crate) command: Option<admin::store::StoreCommand>,
     #[command(flatten)]
     pub(crate) role: roles::store::StoreRoleArgs,
+}
+
+/// Arguments of `holdfast router`: the server role, or an admin subcommand.
+#[derive(Debug, Args)]
+pub(crate) struct RouterArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<admin::router::RouterCommand>,
+    #[command(flatten)]
+    pub(crate) role: roles::router::RouterRoleArgs,
 }
 
 #[cfg(test)]

@@ -49,7 +49,10 @@ fn run(cli: Cli) -> CliResult {
             Some(command) => run_client(admin::store::run(command)),
             None => roles::store::run(args.role),
         },
-        Command::Router(args) => roles::router::run(args),
+        Command::Router(args) => match args.command {
+            Some(command) => run_client(admin::router::run(command)),
+            None => roles::router::run(args.role),
+        },
         Command::Kv(command) => run_client(kv::run(command)),
         Command::Range(command) => run_client(admin::range::run(command)),
         Command::Operator(command) => run_client(admin::operator::run(command)),

@@ -31,8 +31,6 @@ pub struct Config {
     pub advertise_http: Option<String>,
     /// All members, including this one, as `NAME=RPC`. The order must be the same on every member.
     pub members: Vec<String>,
-    /// Routers that the console uses to access data, each as `host:port`.
-    pub routers: Vec<String>,
     /// Control API of the launcher that runs the cluster, if any, as `host:port`.
     pub control: Option<String>,
     /// Initialize a new cluster.
@@ -69,7 +67,6 @@ impl Default for Config {
             advertise: None,
             advertise_http: None,
             members: Vec::new(),
-            routers: Vec::new(),
             control: None,
             bootstrap: false,
             adopt: None,
@@ -235,8 +232,8 @@ impl Config {
                 return Err(ConfigError::Exposed { field, value });
             }
         }
-        for address in self.routers.iter().chain(&self.control) {
-            check_host_port("routers, control", address)?;
+        if let Some(address) = &self.control {
+            check_host_port("control", address)?;
         }
         self.timings()
             .config()

@@ -12,12 +12,15 @@ use holdfast_common::telemetry::catalogue::{Label, Metric};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 
+use crate::cluster::health::{self, ClusterHealth};
 use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
 use crate::fsm::state::StoreIntent;
 use crate::operator::{Operator, OperatorKind, OperatorStatus};
 use crate::schedule::store_load::current_store_loads;
 
 const LEADER: &str = "holdfast_placement_leader";
+const HEALTH: &str = "holdfast_placement_health";
+const CHECK_FAILING: &str = "holdfast_placement_health_check_failing";
 const STORES: &str = "holdfast_placement_stores";
 const RANGES: &str = "holdfast_placement_ranges";
 const OPERATORS: &str = "holdfast_placement_operators_total";
@@ -60,6 +63,16 @@ pub const METRICS: &[Metric] = &[
         LEADER,
         &[],
         "1 if this member is the placement leader, otherwise 0.",
+    ),
+    Metric::gauge(
+        HEALTH,
+        &[],
+        "Cluster health: 0 is ok, 1 is degraded and 2 is critical. Reported by the leader.",
+    ),
+    Metric::gauge(
+        CHECK_FAILING,
+        &[Label::dynamic("check", "name of the health check")],
+        "1 if a cluster health check is failing, otherwise 0. Reported by the leader.",
     ),
     Metric::gauge(
         STORES,
@@ -137,6 +150,9 @@ pub fn operator_ended(operator: &Operator, status: &OperatorStatus, duration: Du
 
 /// Zeroes the gauges that only the leader reports.
 pub fn reset_leader_gauges() {
+    observe_health(&ClusterHealth {
+        problems: Vec::new(),
+    });
     STORE_STATES
         .iter()
         .for_each(|state| gauge!(STORES, "state" => *state).set(0.0));
@@ -152,6 +168,15 @@ pub fn reset_leader_gauges() {
         }
     }
     reset_absent_stores(&BTreeSet::new());
+}
+
+/// Updates the health gauges.
+pub(crate) fn observe_health(health: &ClusterHealth) {
+    gauge!(HEALTH).set(health.status() as u8);
+    for check in health::check_names() {
+        let is_failing = health.problems.iter().any(|problem| problem.check == check);
+        gauge!(CHECK_FAILING, "check" => check).set(u8::from(is_failing));
+    }
 }
 
 /// Updates the gauges from the leader's view of the cluster.

@@ -26,9 +26,9 @@ pub struct Config {
     /// Name of this router, used in logs and sent to the processes it connects to.
     #[serde(default = "default_name")]
     pub name: String,
-    /// Address that clients connect to, if it differs from the listen address. It is logged, and a
-    /// router on loopback accepts its host in the `Host` header. No cluster process connects to a
-    /// router.
+    /// Address at which the placement driver reaches this router, if it differs from the listen
+    /// address. It identifies the router, so it must be unique. A router on loopback does not
+    /// register it, and only accepts its host in the `Host` header.
     #[serde(default)]
     pub advertise: Option<String>,
     /// Allow plaintext on a non-loopback address.

@@ -26,11 +26,13 @@
 //! * [`routing`] maps keys to ranges and stores. The placement driver's range map stream and the
 //!   stores' rejections keep it current.
 //! * `auth` checks requests against the access rules and limits the resources of each principal.
+//! * `membership` determines the router's readiness and reports it to the placement driver.
 //! * `memory_budget` limits the memory of all request and response bodies in flight.
 //! * `config` is the startup configuration, and [`metrics`] defines the Prometheus metrics.
 //!
 //! The router keeps serving while the placement driver is unavailable: routes are cached, and
-//! stores return newer ones when they reject a request.
+//! stores return newer ones when they reject a request. If credentials are required, that holds
+//! only for `limits.access_stale_ms`.
 #![forbid(unsafe_code)]
 
 mod auth;
@@ -40,6 +42,7 @@ pub mod embedded;
 mod export_snapshot;
 mod http;
 mod kv;
+mod membership;
 mod memory_budget;
 pub mod metrics;
 pub mod routing;

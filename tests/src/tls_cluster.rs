@@ -114,13 +114,7 @@ impl TlsCluster {
                 if !self.data_dir(name).exists() {
                     command.arg("--bootstrap");
                 }
-                command.args([
-                    "--members",
-                    &format!("{name}={placement}"),
-                    "--auth",
-                    "--routers",
-                    &address(self.ports[4].0),
-                ])
+                command.args(["--members", &format!("{name}={placement}"), "--auth"])
             }
             "store" => command.args(["--placement", &placement]),
             _ => command.args(["--placement", &placement, "--auth"]),

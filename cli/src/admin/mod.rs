@@ -10,6 +10,7 @@ pub(crate) mod plan;
 mod presplit;
 pub(crate) mod range;
 mod recover;
+pub(crate) mod router;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod token;

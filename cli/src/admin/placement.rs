@@ -147,8 +147,8 @@ async fn replace(name: &str, args: &ChangeArgs) -> CliResult {
     }
     let removed = remove(&api, name).await?;
     eprintln!(
-        "holdfast: {name} was removed: restart it with the same command line and an empty data \
-         directory"
+        "holdfast: {name} was removed: start it with the same name and an empty data \
+         directory, at any address"
     );
     if args.no_wait {
         return print_result(args.admin.output, &removed, format!("{name}: removed"));

@@ -41,7 +41,7 @@ fn rows(cluster: &Value) -> Vec<Vec<String>> {
     for (name, value) in cluster.as_object().into_iter().flatten() {
         match value {
             // Already printed above the table.
-            Value::Array(_) if name == "reasons" => {}
+            Value::Array(_) if name == "reasons" || name == "problems" => {}
             Value::Object(counts) => rows.extend(
                 counts
                     .iter()
@@ -65,7 +65,7 @@ mod tests {
         let exit =
             |health: &str| check_health(&json!({"health": health})).map_err(|error| error.kind());
         assert_eq!(exit("critical"), Err(ExitKind::Critical));
-        for health in ["ok", "degraded", "unknown"] {
+        for health in ["ok", "degraded"] {
             assert_eq!(exit(health), Ok(()), "{health}");
         }
     }

@@ -43,10 +43,6 @@ struct PlacementFlags {
     #[arg(long, value_name = "NAME=RPC,NAME=RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
-    /// Routers that the console uses to access data
-    #[arg(long, value_name = "ADDR,ADDR…", value_delimiter = ',')]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    routers: Vec<String>,
     /// Address of the local launcher's control API
     #[arg(long, value_name = "ADDR", hide = true)]
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -8,7 +8,7 @@ use super::process::{self, ThreadModel};
 use crate::exit::CliResult;
 
 #[derive(Debug, Args)]
-pub(crate) struct RouterArgs {
+pub(crate) struct RouterRoleArgs {
     #[command(flatten)]
     flags: RouterFlags,
     #[command(flatten)]
@@ -25,7 +25,7 @@ struct RouterFlags {
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
-    /// Address to advertise to clients, if different from --http
+    /// Unique address at which the placement driver reaches this router, if different from --http
     #[arg(long, value_name = "ADDR")]
     #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
@@ -37,7 +37,7 @@ struct RouterFlags {
 }
 
 /// Runs a router.
-pub(crate) fn run(args: RouterArgs) -> CliResult {
+pub(crate) fn run(args: RouterRoleArgs) -> CliResult {
     process::run(
         "router",
         &args.process,

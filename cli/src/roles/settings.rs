@@ -14,7 +14,7 @@ use toml::{Table, Value};
 use crate::exit::{CliError, CliResult};
 
 /// List settings, which are comma-separated in environment variables and flags.
-const LIST_SETTINGS: [&str; 3] = ["placement", "members", "routers"];
+const LIST_SETTINGS: [&str; 2] = ["placement", "members"];
 
 /// String settings, which are never parsed as numbers.
 const STRING_SETTINGS: [&str; 2] = ["adopt", "name"];

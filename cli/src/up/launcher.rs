@@ -208,7 +208,11 @@ impl Launcher {
             .clone();
         let replicated = clock::timeout(
             REPLICATION_TIMEOUT,
-            probe.wait_replicated(&placement, usize::from(self.args.placements)),
+            probe.wait_replicated(
+                &placement,
+                usize::from(self.args.placements),
+                usize::from(self.args.routers),
+            ),
         );
         if self.members.unless_member_exits(replicated).await?.is_err() {
             log("initial replication is still in progress");

@@ -102,8 +102,6 @@ fn placement(
     let data_dir = dir.join(&name);
     let mut command = role_command("placement", &name, &data_dir, &http, &own_rpc);
     command.extend(["--members".into(), members.join(",").into()]);
-    let routers: Vec<String> = (1..=args.routers).map(|n| router_http(args, n)).collect();
-    command.extend(["--routers".into(), routers.join(",").into()]);
     command.extend([
         "--control".into(),
         address(args.base_port + CONTROL_PORT_OFFSET).into(),
@@ -142,7 +140,7 @@ pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> Membe
 }
 
 fn router(args: &UpArgs, number: u16, placement: &[String]) -> MemberSpec {
-    let http = router_http(args, number);
+    let http = address(args.base_port + number - 1);
     let argv = [
         "router",
         "--http",
@@ -160,10 +158,6 @@ fn router(args: &UpArgs, number: u16, placement: &[String]) -> MemberSpec {
         data_dir: None,
         command,
     }
-}
-
-fn router_http(args: &UpArgs, number: u16) -> String {
-    address(args.base_port + number - 1)
 }
 
 fn role_command(role: &str, name: &str, data_dir: &Path, http: &str, rpc: &str) -> Vec<OsString> {

@@ -97,9 +97,14 @@ impl ReadinessProbe {
         .await;
     }
 
-    /// Waits until every range is fully replicated and all placement members are voters. Returns
-    /// immediately if the launcher is not authorized to check.
-    pub(super) async fn wait_replicated(&self, placement: &str, expected_voters: usize) {
+    /// Waits until every range is fully replicated, all placement members are voters and all
+    /// routers are up. Returns immediately if the launcher is not authorized to check.
+    pub(super) async fn wait_replicated(
+        &self,
+        placement: &str,
+        expected_voters: usize,
+        expected_routers: usize,
+    ) {
         self.poll_until(|| async {
             let Ok(response) = self
                 .client
@@ -118,7 +123,11 @@ impl ReadinessProbe {
             let voters = cluster["members"].as_array().map_or(0, |expected_voters| {
                 expected_voters.iter().filter(is_voter).count()
             });
-            is_fully_replicated(&cluster) && voters == expected_voters
+            let routers = cluster["routers"].as_array().into_iter().flatten();
+            let routers = routers.filter(|router| router["state"] == "up").count();
+            is_fully_replicated(&cluster)
+                && voters == expected_voters
+                && routers >= expected_routers
         })
         .await;
     }
@@ -197,7 +206,7 @@ mod tests {
         let reject = || async { StatusCode::UNAUTHORIZED };
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(reject)).await });
         let probe = ReadinessProbe::new().unwrap();
-        let result = clock::timeout(Duration::from_secs(60), probe.wait_replicated(&url, 1));
+        let result = clock::timeout(Duration::from_secs(60), probe.wait_replicated(&url, 1, 1));
         assert!(result.await.is_ok());
     }
 

@@ -233,6 +233,7 @@ impl PlacementClient {
             }
             PlacementError::NotLeader { leader: None }
             | PlacementError::NotBootstrapped
+            | PlacementError::NotProposed
             | PlacementError::Unavailable(_) => self.on_failure(member, rejection.to_string()),
             PlacementError::StateLost(_) => {
                 // Another member may still know the store.

@@ -16,6 +16,7 @@ pub mod merge;
 pub mod placement;
 pub mod raft;
 pub mod recovery;
+pub mod router;
 pub mod txn;
 
 use bytes::Bytes;
@@ -101,6 +102,19 @@ pub mod method {
     pub const PLACEMENT_MEMBERS: u16 = 0x030b;
     /// [`super::disk::SlowDiskReport`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_REPORT_SLOW_DISK: u16 = 0x030c;
+    /// [`super::router::RouterHeartbeat`] → `Result<(), placement::Error>`, from a router.
+    pub const PLACEMENT_ROUTER_HEARTBEAT: u16 = 0x0320;
+    /// The incarnation (`u64`) of a router that is shutting down → `Result<(), placement::Error>`.
+    pub const PLACEMENT_ROUTER_STOPPING: u16 = 0x0321;
+    /// `()` → `Result<HealthResponse, placement::Error>`, from a router.
+    pub const PLACEMENT_HEALTH: u16 = 0x0322;
+    /// [`super::router::LeaveRequest`] → `Result<LeaveResponse, placement::Error>`, from a router.
+    pub const PLACEMENT_LEAVE: u16 = 0x0323;
+    /// [`super::placement::StoreStopping`] → `Result<(), placement::Error>`, from a store.
+    pub const PLACEMENT_STORE_STOPPING: u16 = 0x0324;
+    /// `MemberId` → `Result<bool, placement::Error>`, from a placement member to the leader. True
+    /// if the ID belongs to a current member.
+    pub const PLACEMENT_IS_MEMBER: u16 = 0x0325;
 
     /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
@@ -139,6 +153,8 @@ pub mod method {
     pub const STORE_DISK_SLOW: u16 = 0x0410;
     /// `bool` → `()`, between stores. True if the caller is about to stop.
     pub const STORE_STOPPING: u16 = 0x0411;
+    /// `()` → `()`, from a router that checks if it can reach the store.
+    pub const STORE_PROBE: u16 = 0x0430;
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -147,8 +163,8 @@ pub mod method {
 /// | caller | on a placement member | on a store |
 /// |---|---|---|
 /// | placement member | Raft, join, probe, map | steps, recovery status, consistency checks |
-/// | store | all placement methods but join and probe | Raft, store-to-store methods, point reads |
-/// | router | map, member list, access rules | reads and writes |
+/// | store | map, access rules, registration, reports | Raft, store-to-store methods, point reads |
+/// | router | map, members, access rules, heartbeats, health, leave | reads, writes, probes |
 /// | admin tool | nothing | nothing |
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_WATCH_MAP};
@@ -167,8 +183,18 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_DISK_SLOW
             | method::STORE_STOPPING
     );
+    let from_routers = matches!(
+        method,
+        method::PLACEMENT_ROUTER_HEARTBEAT
+            | method::PLACEMENT_ROUTER_STOPPING
+            | method::PLACEMENT_HEALTH
+            | method::PLACEMENT_LEAVE
+            | method::STORE_PROBE
+    );
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,
+        _ if from_routers => caller == Role::Router,
+        _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
         (Role::Placement, Role::Placement, 0x02) => true,
         (Role::Placement, Role::Placement, 0x03) => {
             matches!(

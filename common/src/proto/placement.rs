@@ -92,6 +92,9 @@ pub enum Error {
          docs/operations/runbook.md"
     )]
     StateLost(StoreId),
+    /// The leader could not commit earlier entries, so it did not propose the request.
+    #[error("no quorum of placement members is reachable; the request was not applied")]
+    NotProposed,
 }
 
 impl Error {
@@ -100,7 +103,10 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         matches!(
             self,
-            Self::NotLeader { .. } | Self::NotBootstrapped | Self::Unavailable(_)
+            Self::NotLeader { .. }
+                | Self::NotBootstrapped
+                | Self::Unavailable(_)
+                | Self::NotProposed
         )
     }
 }
@@ -194,6 +200,15 @@ pub struct StoreHeartbeat {
     pub replicas: Vec<ReplicaReport>,
     /// Replicas that have been removed from the store.
     pub removed_replicas: Vec<ReplicaId>,
+}
+
+/// Sent by a store when it begins a graceful shutdown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreStopping {
+    /// The store.
+    pub store: StoreId,
+    /// The [`StoreHeartbeat::incarnation`] of the process that is stopping.
+    pub incarnation: u64,
 }
 
 /// A store's disk space in bytes. Heartbeats report only usable space, which excludes the reserve
@@ -299,6 +314,8 @@ pub struct PeerProgress {
     pub replica: ReplicaId,
     /// Number of entries it is behind, or `None` if it has never acknowledged any.
     pub lag_entries: Option<u64>,
+    /// Index of the last entry that it has acknowledged, or 0.
+    pub match_index: u64,
     /// True if it has responded within the last few election timeouts.
     pub live: bool,
 }

@@ -192,6 +192,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
         peers: vec![PeerProgress {
             replica: ReplicaId(12),
             lag_entries: Some(3),
+            match_index: 0,
             live: true,
         }],
         read_bytes_per_second: 1e6,

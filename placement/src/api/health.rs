@@ -14,21 +14,16 @@ pub(super) async fn health() -> Json<Value> {
     Json(json!({"status": "ok"}))
 }
 
-/// `GET /ready`: succeeds if this member has joined and knows the leader.
+/// `GET /ready`: succeeds if this member belongs to the cluster and can reach a leader.
 pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
     let status = match admin.member.get() {
         _ if admin.shutdown.is_cancelled() => "stopping",
         None => "waiting to join",
-        Some(member) if member.leader_state().is_ok() => "ready",
-        Some(member)
-            if member
-                .group
-                .leader()
-                .is_some_and(|leader| leader != member.id) =>
-        {
-            "ready"
-        }
-        Some(_) => "no leader",
+        Some(member) => match member.confirm_membership().await {
+            Some(true) => "ready",
+            Some(false) => "removed",
+            None => "no leader",
+        },
     };
     let code = if status == "ready" {
         StatusCode::OK

@@ -133,6 +133,7 @@ fn routes(admin: AdminState) -> Router {
         )
         .route("/v1/placement/add", post(v1::cluster::add_members))
         .route("/v1/placement/remove", post(v1::cluster::remove_member))
+        .route("/v1/routers/remove", post(v1::routers::remove))
         .route("/v1/stores", get(v1::stores::list))
         .route("/v1/stores/{id}", get(v1::stores::show))
         .route("/v1/stores/{id}/drain", post(v1::decommission::drain))

@@ -283,7 +283,7 @@ impl From<Error> for Problem {
         let detail = error.to_string();
         match error {
             Error::NotBootstrapped => Self::not_bootstrapped(),
-            Error::NotLeader { .. } => Self::unavailable(detail),
+            Error::NotLeader { .. } | Error::NotProposed => Self::unavailable(detail),
             // A command that timed out may still have been committed.
             Error::Unavailable(_) => Self::outcome_unknown(detail),
             Error::Invalid(_) => Self::invalid(detail),

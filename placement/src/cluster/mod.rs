@@ -1,7 +1,10 @@
 //! The leader's in-memory view of the cluster, built from store heartbeats.
 
+pub(crate) mod health;
 pub(crate) mod heartbeat_chunks;
+pub(crate) mod lag;
 pub(crate) mod range_load;
 pub mod reports;
+pub(crate) mod routers;
 pub(crate) mod unknown_stores;
 pub mod view;

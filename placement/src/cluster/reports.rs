@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, HashMap};
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
-    Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat,
+    Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat, StoreStopping,
 };
+use holdfast_common::proto::router::RouterHeartbeat;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
 
+use super::lag::LagTracker;
 use super::range_load::RangeLoads;
 use super::unknown_stores::UnknownStores;
 use super::view::Millis;
@@ -41,6 +43,12 @@ pub struct StoreReports {
     loads: RangeLoads,
     /// Ranges with diverged replicas, by reporting store.
     diverged: BTreeMap<StoreId, Vec<CheckReport>>,
+    /// The incarnation of each store that last reported a shutdown.
+    stopping: BTreeMap<StoreId, u64>,
+    /// Arrival time and content of each router's latest heartbeat, by address.
+    pub(crate) routers: BTreeMap<String, (Millis, RouterHeartbeat)>,
+    /// Voters that are behind their leaders.
+    pub(crate) lag: LagTracker,
     /// Stores with slow disks, and when each last reported that.
     slow_reported_at: BTreeMap<StoreId, Millis>,
     /// Stores that are missing from the replicated state.
@@ -364,6 +372,7 @@ impl StoreReports {
     pub fn retain_stores(&mut self, is_member: impl Fn(StoreId) -> bool) {
         self.stores.retain(|store, _| is_member(*store));
         self.diverged.retain(|store, _| is_member(*store));
+        self.stopping.retain(|store, _| is_member(*store));
         self.slow_reported_at.retain(|store, _| is_member(*store));
         self.leaders.retain(|_, leader| is_member(leader.store));
     }
@@ -375,6 +384,19 @@ impl StoreReports {
             .iter()
             .find(|peer| peer.replica == replica)
             .copied()
+    }
+
+    /// Records that a store is shutting down.
+    pub fn record_stopping(&mut self, report: StoreStopping) {
+        self.stopping.insert(report.store, report.incarnation);
+    }
+
+    /// Returns true if a store has reported a shutdown and has not started again.
+    pub fn is_stopped(&self, store: StoreId) -> bool {
+        self.stopping.get(&store).is_some_and(|stopped| {
+            self.store(store)
+                .is_none_or(|report| report.incarnation == *stopped)
+        })
     }
 
     /// Records a store's report on whether its disk is slow.
@@ -665,6 +687,7 @@ mod tests {
             let peer = PeerProgress {
                 replica: ReplicaId(3),
                 lag_entries: None,
+                match_index: 0,
                 live,
             };
             report.leader_stats.as_mut().unwrap().peers.push(peer);

@@ -7,6 +7,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 
+use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
@@ -29,7 +30,8 @@ const SLOW_DISK_TTL_MS: Millis = 30_000;
 pub enum StoreHealth {
     /// The store sent a heartbeat recently.
     Up,
-    /// No heartbeat for `store_suspect_after_ms`, or none yet to this placement leader.
+    /// No heartbeat for `store_suspect_after_ms`, or none yet to this placement leader, or the
+    /// store has reported a shutdown.
     Suspect,
     /// No heartbeat for `store_down_after_ms`, or the store has left. Nothing is scheduled to it.
     Down,
@@ -166,11 +168,18 @@ impl<'a> ClusterView<'a> {
                 StoreHealth::Down
             }
             _ if heartbeat_age >= settings.store_down_after_ms => StoreHealth::Down,
-            _ if heartbeat_age >= settings.store_suspect_after_ms => StoreHealth::Suspect,
+            _ if self.is_unresponsive(store) => StoreHealth::Suspect,
             // This member has no report from the store yet, but the store may be up.
             _ if self.reports.store(store).is_none() => StoreHealth::Suspect,
             _ => StoreHealth::Up,
         }
+    }
+
+    /// Returns true if a store has reported a shutdown, or has sent no heartbeat for
+    /// `store_suspect_after_ms`.
+    pub fn is_unresponsive(&self, store: StoreId) -> bool {
+        self.reports.is_stopped(store)
+            || self.heartbeat_age(store) >= self.state.settings.store_suspect_after_ms
     }
 
     /// Returns true if every store has sent a complete report or is down. A new placement leader
@@ -232,17 +241,19 @@ impl<'a> ClusterView<'a> {
             .filter(|range| !self.has_operator(range.id) && !range.is_joint())
     }
 
-    /// Returns the number of replicas on a store, including moves in flight.
+    /// Returns the number of replicas that a store will have once the running operators finish.
     pub fn replica_count(&self, store: StoreId) -> usize {
-        let all = || {
-            self.state
-                .map
-                .iter()
-                .flat_map(|range| &range.replicas)
-                .map(|replica| replica.store)
-        };
-        let replicas = self.replica_counts.get_or_init(|| count_by_store(all()));
-        replicas.get(&store).copied().unwrap_or(0) + self.move_count(store)
+        let counts = self.replica_counts.get_or_init(|| {
+            let ranges = self.state.map.iter();
+            let unchanged = ranges.filter(|range| !self.has_operator(range.id));
+            let unchanged = unchanged.flat_map(|range| range.replicas.iter().copied());
+            let changed = self.state.operators.running().flat_map(|operator| {
+                let ranges = operator.ranges().filter_map(|id| self.state.map.get(id));
+                ranges.flat_map(|range| operator.resulting_descriptor(range).replicas)
+            });
+            count_by_store(unchanged.chain(changed).map(|replica| replica.store))
+        });
+        counts.get(&store).copied().unwrap_or(0)
     }
 
     /// Returns the number of running operators that move data to or from a store.
@@ -318,6 +329,31 @@ impl<'a> ClusterView<'a> {
         let has_leader = self.leader(range.id).is_some()
             || self.reports.is_in_leaderless_grace(range.id, self.now);
         !has_leader || 2 * down >= count
+    }
+
+    /// Returns true if half or more of a range's voters satisfy `has_failed`.
+    pub fn lacks_quorum(&self, range: RangeId, has_failed: impl Fn(&Replica) -> bool) -> bool {
+        self.state.map.get(range).is_some_and(|range| {
+            2 * range.voters().filter(|voter| has_failed(voter)).count() >= range.voters().count()
+        })
+    }
+
+    /// Returns the ranges known to have diverged, unless all suspect replicas were removed.
+    pub(crate) fn divergent_ranges(&self) -> Vec<&'a CheckReport> {
+        let is_present = |id| self.state.present_stores().any(|store| store.id == id);
+        let reports = self.reports.diverged_ranges(is_present);
+        let current = reports.into_values().filter(|report| {
+            let range = self.state.map.get(report.range);
+            let is_member =
+                |replica: ReplicaId| range.is_some_and(|range| range.replica(replica).is_some());
+            match &report.outcome {
+                CheckOutcome::Diverged { suspects } if !suspects.is_empty() => {
+                    suspects.iter().any(|suspect| is_member(*suspect))
+                }
+                _ => range.is_some(),
+            }
+        });
+        current.collect()
     }
 
     fn count_voters(&self, range: &Descriptor) -> (usize, usize) {

@@ -25,6 +25,7 @@ use super::leader_state::{LeaderState, is_long_pause};
 use super::member::Member;
 use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
+use crate::cluster::lag::LagTracker;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
@@ -183,8 +184,11 @@ async fn coordinate(member: &Arc<Member>) {
 }
 
 /// Updates the metrics, the load sampling threshold and the heatmap, requeues reports that the map
-/// has missed, and drops the data of removed ranges and stores.
+/// has missed, and drops the data of removed ranges, stores and routers.
 fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
+    let lag = member.with_view(leader, LagTracker::observe);
+    leader.reports().lag = lag;
+    metrics::observe_health(&member.health(leader));
     let loads: Vec<(Bytes, Load)> = member.with_view(leader, |view| {
         metrics::observe(view);
         leader.set_sample_threshold(store_load::sampling_threshold(view));
@@ -207,6 +211,9 @@ fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
     );
     let state = member.group.shared().state();
     let mut reports = leader.reports();
+    reports
+        .routers
+        .retain(|address, _| state.routers.contains_key(address));
     reports.retain_ranges(|range| state.map.get(range).is_some());
     reports.retain_stores(|store| state.present_stores().any(|present| present.id == store));
 }

@@ -7,19 +7,27 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::Error;
-use holdfast_common::rpc::Client;
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::{Client, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
 
 use super::leader_state::LeaderState;
+use crate::cluster::health::ClusterHealth;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::membership::bootstrap;
 use crate::membership::raft_group::{PlacementGroup, replica_id};
 
 /// A member that has not acknowledged a Raft heartbeat for this long may be down.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Number of log entries by which a healthy member may trail the leader.
+const MAX_LAG: u64 = 1_000;
+
+/// Time that a readiness check waits for the leader.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A placement member that has joined its cluster.
 pub struct Member {
@@ -75,6 +83,63 @@ impl Member {
             .map(|(id, _)| *id)
             .chain([replica_id(&self.id)])
             .collect()
+    }
+
+    /// Describes each member that is not a responsive, up-to-date voter. Valid only on the leader.
+    pub(crate) fn member_problems(&self) -> Vec<String> {
+        let (list, responsive) = (self.group.member_list(), self.responsive_members());
+        let metrics = self.group.raft().metrics().borrow_watched().clone();
+        let configs = metrics.membership_config.membership().get_joint_config();
+        let lag = |id| {
+            let matched = metrics.replication.as_ref()?.get(&id)?.as_ref();
+            metrics
+                .last_log_index?
+                .checked_sub(matched.map_or(0, |matched| matched.index))
+        };
+        let state = self.group.shared().state();
+        let admitted = state.members.iter().filter_map(|(id, member)| {
+            let problem = match replica_id(id) {
+                id if !responsive.contains(&id) => "is unreachable",
+                id if !configs.iter().all(|voters| voters.contains(&id)) => "is not a voter yet",
+                id if lag(id) > Some(MAX_LAG) => "lags behind the leader",
+                _ => return None,
+            };
+            Some((member.name.as_str(), problem))
+        });
+        admitted
+            .chain(
+                list.never_joined(&state)
+                    .map(|name| (name, "has not joined yet")),
+            )
+            .map(|(name, problem)| format!("placement member {name} {problem}"))
+            .collect()
+    }
+
+    /// Evaluates the health of the cluster.
+    pub(crate) fn health(&self, leader_state: &LeaderState) -> ClusterHealth {
+        let members = self.member_problems();
+        self.with_view(leader_state, |view| ClusterHealth::evaluate(view, members))
+    }
+
+    /// Returns whether this member is in the leader's member list, or `None` if no acting leader
+    /// responds. The local Raft state is not enough: it names the last leader even after that
+    /// leader has failed or has removed this member.
+    pub(crate) async fn confirm_membership(&self) -> Option<bool> {
+        if self.leader_state().is_ok() {
+            return Some(true);
+        }
+        let leader = self.group.address(self.group.leader()?)?;
+        let (body, deadline) = (proto::encode(&self.id), clock::now() + READINESS_TIMEOUT);
+        let call = self.client.call(
+            &leader,
+            Lane::Fast,
+            method::PLACEMENT_IS_MEMBER,
+            body,
+            deadline,
+        );
+        proto::decode::<Result<bool, Error>>(&call.await.ok()?)
+            .ok()?
+            .ok()
     }
 
     /// Probes another member and returns true if it responds now. Raft's metrics still show a

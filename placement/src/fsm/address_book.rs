@@ -15,46 +15,42 @@ use super::state::MemberRecord;
 /// The address of an uncommitted or removed member is harmless, because a process ignores Raft
 /// messages for any member ID but its own.
 #[derive(Debug, Default)]
-pub struct AddressBook(RwLock<BTreeMap<MemberSlot, Arc<str>>>);
+pub struct AddressBook(RwLock<BTreeMap<MemberSlot, (MemberId, Arc<str>)>>);
 
 impl AddressBook {
-    /// Records the addresses in the replicated state, overwriting earlier ones.
+    /// Records the addresses in the replicated state.
     pub fn update_from_state(&self, members: &BTreeMap<MemberId, MemberRecord>) {
-        let mut addresses = self.0.write();
         for (member_id, member) in members {
-            addresses.insert(
-                MemberSlot::of(*member_id),
-                member.rpc_address.as_str().into(),
-            );
+            self.record(*member_id, &member.rpc_address);
         }
     }
 
-    /// Records the addresses in a log entry, for slots that have none yet.
+    /// Records the address in a log entry. Entries must be passed in log order. Every member
+    /// announces its ID and address before it is added to the Raft group.
     pub fn update_from_command(&self, command: &Command) {
-        let mut addresses = self.0.write();
-        match command {
-            Command::ReserveMembers(members) => {
-                for (member_id, member) in members {
-                    let address = || member.rpc_address.as_str().into();
-                    addresses
-                        .entry(MemberSlot::of(*member_id))
-                        .or_insert_with(address);
-                }
-            }
-            Command::AdmitMember(join) => {
-                let mut slots = (1..).map(MemberSlot).zip(&join.members);
-                if let Some((slot, _)) = slots.find(|(_, name)| **name == join.name) {
-                    let address = || join.rpc_address.as_str().into();
-                    addresses.entry(slot).or_insert_with(address);
-                }
-            }
-            _ => {}
+        if let Command::AdmitMember(join) = command
+            && let Some((_, member_id)) = join.identity
+        {
+            self.record(member_id, &join.rpc_address);
+        }
+    }
+
+    /// Sets the address of a member's slot, unless a later member has taken the slot.
+    fn record(&self, member_id: MemberId, address: &str) {
+        let (slot, mut addresses) = (MemberSlot::of(member_id), self.0.write());
+        if addresses
+            .get(&slot)
+            .is_none_or(|(latest, _)| *latest <= member_id)
+        {
+            addresses.insert(slot, (member_id, address.into()));
         }
     }
 
     /// Returns the RPC address of a member's slot.
     pub fn address(&self, member_id: MemberId) -> Option<Arc<str>> {
-        self.0.read().get(&MemberSlot::of(member_id)).cloned()
+        let addresses = self.0.read();
+        let (_, address) = addresses.get(&MemberSlot::of(member_id))?;
+        Some(address.clone())
     }
 
     /// Returns the addresses in the slots after the first `slot_count`.
@@ -63,6 +59,6 @@ impl AddressBook {
         let later = addresses
             .iter()
             .filter(|(slot, _)| slot.position() >= Some(slot_count));
-        later.map(|(_, address)| address.clone()).collect()
+        later.map(|(_, (_, address))| address.clone()).collect()
     }
 }

@@ -27,6 +27,9 @@ use crate::operator::{
 /// Maximum number of IDs per allocation.
 pub const MAX_ID_BLOCK: u32 = 10_000;
 
+/// Maximum number of registered routers.
+pub(crate) const MAX_ROUTERS: usize = 4_096;
+
 /// Maximum length of a name, address or label, in bytes.
 const MAX_TEXT_BYTES: usize = 255;
 
@@ -127,6 +130,18 @@ pub enum Command {
     Adopt(ClusterId, MemberId, MemberRecord),
     /// Reserves slots, under these member IDs, for placement members that have yet to join.
     ReserveMembers(Vec<(MemberId, MemberRecord)>),
+    /// Registers a router, replacing any earlier process at its address.
+    RegisterRouter {
+        /// Its HTTP address.
+        address: String,
+        /// Random ID of its process.
+        incarnation: u64,
+    },
+    /// Removes a router, unless another process has replaced it.
+    RemoveRouter {
+        /// Random ID of its process.
+        incarnation: u64,
+    },
 }
 
 /// Result of applying a [`Command`].
@@ -146,6 +161,7 @@ pub enum PlacementResult {
     SettingsUpdated(bool),
     /// Result of `EndOperator`, `RemoveMember`, `SetStoreIntent` and `MarkStoreLost`: true if the
     /// target exists and the change is allowed. For `ReserveMembers`: true if the slots were free.
+    /// For `RegisterRouter`: false if there are too many routers.
     Applied(bool),
     /// Result of `Grant` (the credential's ID), and of `Revoke` and `SetAuthRequired` (0).
     Access(Result<u64, access::AccessError>),
@@ -199,6 +215,14 @@ impl ClusterState {
             Command::RemoveMember { name } => PlacementResult::Applied(self.remove_member(name)),
             Command::RegisterStore { store, now_ms } => {
                 PlacementResult::Registered(self.register_store(store, *now_ms, changes))
+            }
+            Command::RegisterRouter {
+                address,
+                incarnation,
+            } => PlacementResult::Applied(self.register_router(address, *incarnation)),
+            Command::RemoveRouter { incarnation } => {
+                self.routers.retain(|_, other| other != incarnation);
+                PlacementResult::Done
             }
             Command::AllocateIds { count } => PlacementResult::Ids(self.allocate_ids(*count)),
             Command::UpdateRanges(descriptors) => {
@@ -333,6 +357,17 @@ impl ClusterState {
                 "no member ID available for {name} at position {slot} in --members"
             ))
         })
+    }
+
+    fn register_router(&mut self, address: &str, incarnation: u64) -> bool {
+        // A router that listens on a wildcard address may reach each leader from a different one.
+        self.routers
+            .retain(|other_address, other| other_address != address && *other != incarnation);
+        let has_room = self.routers.len() < MAX_ROUTERS;
+        if has_room {
+            self.routers.insert(address.to_owned(), incarnation);
+        }
+        has_room
     }
 
     fn remove_member(&mut self, name: &str) -> bool {

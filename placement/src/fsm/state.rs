@@ -30,6 +30,8 @@ pub struct ClusterState {
     pub removed_members: BTreeSet<MemberId>,
     /// All stores, including removed ones.
     pub stores: BTreeMap<StoreId, StoreRecord>,
+    /// The registered routers: the incarnation of the latest process at each HTTP address.
+    pub routers: BTreeMap<String, u64>,
     /// The range map.
     pub map: RangeMap,
     /// Running and recently finished operators.
@@ -147,6 +149,7 @@ impl Default for ClusterState {
             members: BTreeMap::new(),
             removed_members: BTreeSet::new(),
             stores: BTreeMap::new(),
+            routers: BTreeMap::new(),
             map: RangeMap::default(),
             operators: Operators::default(),
             settings: Settings::default(),

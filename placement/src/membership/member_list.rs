@@ -17,7 +17,7 @@ use crate::fsm::state::{ClusterState, MemberRecord};
 pub struct MemberList(Vec<Option<(String, String)>>);
 
 impl MemberList {
-    /// Combines `--members` with the additional members in the replicated state.
+    /// Combines `--members` with the replicated state, which takes precedence.
     pub fn new(configured: &ConfiguredMembers, state: &ClusterState) -> Self {
         let entry_for = |name: String| {
             let address = configured.address_of(&name)?.to_owned();
@@ -34,10 +34,7 @@ impl MemberList {
             let Some(position) = MemberSlot::of(*member_id).position() else {
                 continue;
             };
-            let entry = &mut entries[position];
-            if entry.as_ref().is_none_or(|(name, _)| *name != member.name) {
-                *entry = Some((member.name.clone(), member.rpc_address.clone()));
-            }
+            entries[position] = Some((member.name.clone(), member.rpc_address.clone()));
         }
         Self(entries)
     }
@@ -54,6 +51,17 @@ impl MemberList {
     pub fn addresses(&self) -> Vec<String> {
         let occupied = self.0.iter().flatten();
         occupied.map(|(_, address)| address.clone()).collect()
+    }
+
+    /// Returns the names in `--members` whose slots no member has ever taken.
+    pub fn never_joined(&self, state: &ClusterState) -> impl Iterator<Item = &str> {
+        let slots = (1..).map(MemberSlot).zip(&self.0);
+        slots.filter_map(|(slot, entry)| {
+            let (name, _) = entry.as_ref()?;
+            let mut used = state.members.keys().chain(&state.removed_members);
+            used.all(|id| MemberSlot::of(*id) != slot)
+                .then_some(name.as_str())
+        })
     }
 
     /// Validates the member list in a first join request. Each listed member must be in the same
@@ -87,46 +95,55 @@ impl MemberList {
     }
 
     /// Returns the IDs and records to reserve in order to add the `NAME=RPC` items in `requested`.
-    /// Existing members are skipped.
+    /// Existing members are skipped. A replacement for a removed member takes its slot, at any
+    /// address.
     ///
     /// # Errors
     /// Fails if a member exists with a different address, if the resulting member count is not
-    /// allowed, or if a slot is vacant. The name of a vacant slot's former member is no longer
-    /// known, and other members may still list it.
+    /// allowed, or if a slot would remain vacant.
     pub fn plan_additions(
         &self,
         requested: &[String],
         state: &ClusterState,
     ) -> Result<Vec<(MemberId, MemberRecord)>, ConfigError> {
         let invalid = |message: String| ConfigError::Members(message);
-        if self.0.contains(&None) {
-            let reason = "a removed member's slot is vacant: first start a replacement with an \
-                empty data directory and the same --members";
-            return Err(invalid(reason.to_owned()));
-        }
         let (mut entries, mut reserved) = (self.0.clone(), Vec::new());
         for item in requested {
             let pair = item.split_once('=');
             let (name, address) =
                 pair.ok_or_else(|| invalid(format!("{item:?} is not in the form NAME=RPC")))?;
-            if let Some((_, existing)) = entries
-                .iter()
-                .flatten()
-                .find(|(existing, _)| existing == name)
-            {
-                if existing != address {
-                    return Err(invalid(format!(
-                        "{name} is already a member, at {existing}"
-                    )));
-                }
+            let entry = Some((name.to_owned(), address.to_owned()));
+            if entries.contains(&entry) {
                 continue;
             }
-            let slot = (1..).map(MemberSlot).nth(entries.len());
+            let mut members = state
+                .members
+                .values()
+                .chain(reserved.iter().map(|(_, member)| member));
+            if let Some(existing) = members.find(|member| member.name == name) {
+                return Err(invalid(format!(
+                    "{name} is already a member, at {}: remove it first",
+                    existing.rpc_address
+                )));
+            }
+            let position = entries
+                .iter()
+                .position(|entry| entry.as_ref().is_some_and(|(other, _)| other == name))
+                .or_else(|| entries.iter().position(Option::is_none))
+                .unwrap_or(entries.len());
+            let slot = (1..).map(MemberSlot).nth(position);
             let member_id = slot.and_then(|slot| state.next_member_id(slot));
             let member_id =
                 member_id.ok_or_else(|| invalid(format!("no member ID available for {name}")))?;
             reserved.push((member_id, MemberRecord::reserved(name, address)));
-            entries.push(Some((name.to_owned(), address.to_owned())));
+            entries.resize(entries.len().max(position + 1), None);
+            entries[position] = entry;
+        }
+        let has_vacancy = state.members.len() < self.0.len() && !state.removed_members.is_empty();
+        if entries.contains(&None) || (has_vacancy && entries.len() > self.0.len()) {
+            let reason = "a removed member's slot is vacant: first add a replacement with the same \
+                name, at any address";
+            return Err(invalid(reason.to_owned()));
         }
         ConfiguredMembers::parse(&Self(entries).to_member_args())?;
         Ok(reserved)
@@ -272,48 +289,35 @@ mod tests {
     }
 
     #[test]
-    fn configured_addresses_take_precedence() {
-        let (mut state, configured) = (single_member_state(), peers(&["a=a:1"]));
-        add_members(&mut state, &configured, &["b=b:1", "c=c:1"]);
-        let moved = peers(&["a=a:1", "b=new:1", "c=c:1"]);
-        let args = MemberList::new(&moved, &state).to_member_args();
-        assert_eq!(args, ["a=a:1", "b=new:1", "c=c:1"]);
+    fn removed_member_can_be_added_at_another_address() {
+        for configured in [peers(&["a=a:1"]), peers(&["a=a:1", "b=b:1", "c=c:1"])] {
+            let mut state = single_member_state();
+            add_members(&mut state, &peers(&["a=a:1"]), &["b=b:1", "c=c:1"]);
+            apply(&mut state, &Command::RemoveMember { name: "b".into() });
+            add_members(&mut state, &configured, &["b=new:1"]);
+            let addresses = MemberList::new(&configured, &state).addresses();
+            assert_eq!(addresses, ["a:1", "new:1", "c:1"]);
+            assert_eq!(state.members[&MemberId(102)].name, "b");
+        }
     }
 
     #[test]
     fn addresses_are_learned_from_uncommitted_entries() {
-        let (mut state, book) = (single_member_state(), AddressBook::default());
-        book.update_from_state(&state.members);
-        let reserved =
-            Command::ReserveMembers(vec![(MemberId(2), MemberRecord::reserved("b", "b:1"))]);
-        book.update_from_command(&reserved);
-        book.update_from_command(&Command::AdmitMember(join_request("c", &["a", "b", "c"])));
-        let address_of = |member_id| {
-            book.address(MemberId(member_id))
-                .map(|address| address.to_string())
-        };
-        assert_eq!(
-            (address_of(2), address_of(3), address_of(4)),
-            (Some("b:1".into()), Some("c:1".into()), None)
-        );
-        assert_eq!(
-            address_of(102),
-            address_of(2),
-            "a replacement has the address of its predecessor"
-        );
-        assert_eq!(book.addresses_after(1).len(), 2);
-
-        let moved = MemberRecord {
-            rpc_address: "new:1".into(),
-            ..MemberRecord::reserved("b", "")
-        };
-        state.members.insert(MemberId(2), moved);
-        book.update_from_state(&state.members);
-        book.update_from_command(&reserved);
-        assert_eq!(
-            address_of(2),
-            Some("new:1".into()),
-            "the applied state takes precedence over an old log entry"
-        );
+        let book = AddressBook::default();
+        for (id, address, expected) in [
+            (2, "b:1", "b:1"),
+            (2, "moved:1", "moved:1"),
+            (102, "replaced:1", "replaced:1"),
+            (2, "b:1", "replaced:1"),
+        ] {
+            book.update_from_command(&Command::AdmitMember(JoinRequest {
+                identity: Some((CLUSTER, MemberId(id))),
+                rpc_address: address.into(),
+                ..join_request("b", &["a", "b", "c"])
+            }));
+            assert_eq!(book.address(MemberId(102)).as_deref(), Some(expected));
+        }
+        assert_eq!(book.address(MemberId(3)), None);
+        assert_eq!(book.addresses_after(1).len(), 1);
     }
 }

@@ -1,12 +1,14 @@
 //! Handle to the placement driver's own Raft group: proposals, linearizable reads and member
 //! addresses.
 
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
-use holdfast_common::proto::placement::Error;
+use holdfast_common::proto::placement::{Error, MemberStatus};
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::proto::{self};
 use holdfast_common::raft::log::LogEngine;
@@ -14,16 +16,20 @@ use holdfast_common::raft::network::{AddressResolver, MessageLeader, RaftGroups}
 use holdfast_common::raft::types::{
     Callback, Command as Encoded, CommittedLeaderId, Payload, Raft, TypeConfig,
 };
-use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
+use holdfast_common::rpc::Client;
+use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};
 use openraft::raft::{ClientWriteResponse, ClientWriteResult};
+use parking_lot::RwLock;
 use tokio::sync::{Mutex, oneshot};
 
+use super::bootstrap;
 use super::member_list::MemberList;
 use crate::config::ConfiguredMembers;
 use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::StateSnapshot;
 use crate::fsm::state_machine::{PlacementStateMachine, SharedState};
 
@@ -32,6 +38,9 @@ pub const PLACEMENT_GROUP_ID: RangeId = RangeId(0);
 
 /// Time after which a proposal or read fails as unavailable.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between probes of a member whose configured and recorded addresses differ.
+const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Result of an openraft client write.
 type RaftWriteResult =
@@ -83,16 +92,20 @@ impl PlacementGroup {
     /// first.
     ///
     /// # Errors
-    /// The error from `make_command`, or as for [`PlacementGroup::propose`].
+    /// The error from `make_command`, [`Error::NotProposed`], or as for [`Self::propose`].
     pub async fn propose_serialized<E: From<Error>>(
         &self,
         make_command: impl FnOnce() -> Result<Command, E>,
     ) -> Result<PlacementResult, E> {
         let guard = clock::timeout(REQUEST_TIMEOUT, self.proposal_lock.lock()).await;
-        let _guard = guard.map_err(|_| no_quorum())?;
+        let _guard = guard.map_err(|_| Error::NotProposed)?;
         // The previous caller may have timed out with its command still in the log. That command is
         // applied before this blank entry.
-        let barrier = self.await_write(self.raft.write_blank()).await?;
+        let barrier = self.await_write(self.raft.write_blank()).await;
+        let barrier = barrier.map_err(|error| match error {
+            Error::Unavailable(_) => Error::NotProposed,
+            other => other,
+        })?;
         let command = make_command()?;
         let write = self.write_in_term(barrier.log_id.leader_id, &command);
         let result = self.await_write(write).await?;
@@ -164,6 +177,34 @@ impl PlacementGroup {
         self.resolver.lookup(member)
     }
 
+    /// Keeps track of the members that respond only at their address in `--members`.
+    ///
+    /// Either source of addresses can be outdated: `--members` after another member has moved, and
+    /// the replicated state after so many have moved that no quorum can record it.
+    pub async fn probe_addresses(&self, client: &Client, cluster: ClusterId) -> Infallible {
+        loop {
+            let mut moved = BTreeSet::new();
+            for (slot, name) in (1..).map(MemberSlot).zip(self.resolver.configured.names()) {
+                let is_member =
+                    |status: MemberStatus| status.name == name && status.cluster == Some(cluster);
+                if let Some(configured) = self.resolver.configured.address_of(&name)
+                    && let Some(recorded) = self.shared().addresses().address(slot.member_id(0))
+                    && *recorded != *configured
+                    && !bootstrap::probe(client, &recorded)
+                        .await
+                        .is_some_and(is_member)
+                    && bootstrap::probe(client, configured)
+                        .await
+                        .is_some_and(is_member)
+                {
+                    moved.insert(slot);
+                }
+            }
+            *self.resolver.use_configured.write() = moved;
+            clock::sleep(ADDRESS_PROBE_INTERVAL).await;
+        }
+    }
+
     /// Returns the members in slot order.
     pub fn member_list(&self) -> MemberList {
         MemberList::new(&self.resolver.configured, &self.shared().state())
@@ -186,20 +227,34 @@ fn no_quorum() -> Error {
     Error::Unavailable("no quorum of placement members is reachable".to_owned())
 }
 
-/// Resolves member IDs to addresses: from `--members` first, then from the replicated state and the
-/// log for members added later.
+/// Resolves member IDs to addresses: from the replicated state and the log first, then from
+/// `--members`.
 #[derive(Clone)]
 pub struct MemberResolver {
-    /// The members in `--members`.
-    pub configured: Arc<ConfiguredMembers>,
-    /// This member's applied state.
-    pub shared: SharedState,
+    configured: Arc<ConfiguredMembers>,
+    shared: SharedState,
+    /// Slots whose recorded address is outdated. See [`PlacementGroup::probe_addresses`].
+    use_configured: Arc<RwLock<BTreeSet<MemberSlot>>>,
 }
 
 impl MemberResolver {
+    /// Creates a resolver from `--members` and this member's applied state.
+    pub fn new(configured: Arc<ConfiguredMembers>, shared: SharedState) -> Self {
+        Self {
+            configured,
+            shared,
+            use_configured: Arc::default(),
+        }
+    }
+
     fn lookup(&self, member: MemberId) -> Option<Arc<str>> {
-        let configured = self.configured.address(member).map(Arc::from);
-        configured.or_else(|| self.shared.addresses().address(member))
+        let is_outdated = self.use_configured.read().contains(&MemberSlot::of(member));
+        let recorded = self
+            .shared
+            .addresses()
+            .address(member)
+            .filter(|_| !is_outdated);
+        recorded.or_else(|| self.configured.address(member).map(Arc::from))
     }
 }
 

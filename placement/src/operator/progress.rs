@@ -3,6 +3,10 @@
 use super::{Operator, OperatorStatus};
 use crate::cluster::view::{ClusterView, Millis};
 
+/// Time for which a step waits for a store that seems to have stopped. The store may have just
+/// restarted and not sent a heartbeat yet.
+const OUTAGE_GRACE_MS: Millis = 2_000;
+
 /// The result of an operator's progress check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorProgress {
@@ -29,10 +33,14 @@ pub fn check_progress(
     if step.is_done(operator.range(), view) {
         return OperatorProgress::Advance;
     }
-    if let Some(reason) = step.failure_reason(operator.range(), view) {
+    let elapsed = view.now.saturating_sub(step_started);
+    let outage = || {
+        step.outage_reason(operator.range(), view)
+            .filter(|_| elapsed >= OUTAGE_GRACE_MS)
+    };
+    if let Some(reason) = step.failure_reason(operator.range(), view).or_else(outage) {
         return OperatorProgress::End(OperatorStatus::Failed(format!("{}: {reason}", step.name())));
     }
-    let elapsed = view.now.saturating_sub(step_started);
     let timeout = step.timeout();
     match timeout.map(|timeout| timeout + step.transfer_allowance(operator.range(), view)) {
         Some(timeout) if u128::from(elapsed) > timeout.as_millis() => {

@@ -203,11 +203,11 @@ impl OperatorStep {
                     && view.state.map.get(*right).is_some()
             }
             Self::Merge { .. } => descriptor.is_none(),
-            // If the store is down, the replica checker destroys the replica once the store is
-            // back.
+            // If the store does not respond, the replica checker destroys the replica once the
+            // store is back.
             Self::DestroyReplica { replica } => match view.store_health(replica.store) {
                 StoreHealth::Up => view.reports.lacks_replica(replica.store, replica.id),
-                StoreHealth::Suspect => false,
+                StoreHealth::Suspect => view.is_unresponsive(replica.store),
                 StoreHealth::Down => true,
             },
             // If the range is not in the map, the left neighbor's log may have ended with their
@@ -278,6 +278,43 @@ impl OperatorStep {
                     request: request.clone(),
                 },
             )),
+        }
+    }
+
+    /// Returns a failure reason if the step waits for stores that are not running.
+    ///
+    /// A leader transfer is cheap to repeat, so a few missed heartbeats end it. Other steps wait
+    /// until a store is down or has reported a shutdown.
+    pub fn outage_reason(&self, range: RangeId, view: &ClusterView<'_>) -> Option<String> {
+        let descriptor = view.state.map.get(range)?;
+        let is_out = |replica: &Replica| {
+            view.reports.is_stopped(replica.store)
+                || view.store_health(replica.store) == StoreHealth::Down
+                || (matches!(self, Self::TransferLeader { .. })
+                    && view.is_unresponsive(replica.store))
+        };
+        let mut replicas = descriptor.replicas.iter().filter(|replica| is_out(replica));
+        let missing = match self {
+            Self::CreateReplica { replica }
+            | Self::AddLearner { replica }
+            | Self::CatchUp { replica }
+            | Self::TransferLeader { to: replica } => is_out(replica).then_some(replica),
+            Self::ChangeVoters(change) if !descriptor.is_joint() => {
+                replicas.find(|replica| change.promote.contains(&replica.id))
+            }
+            Self::Merge { bounds } if descriptor.epoch.bounds == *bounds => replicas.next(),
+            Self::ChangeVoters(_) | Self::Split { .. } => None,
+            // These steps need no quorum or must not be abandoned.
+            Self::Merge { .. }
+            | Self::CreateFirst { .. }
+            | Self::DestroyReplica { .. }
+            | Self::Recover { .. } => return None,
+        };
+        match missing {
+            Some(replica) => Some(format!("store {} has stopped responding", replica.store)),
+            None => view
+                .lacks_quorum(range, is_out)
+                .then(|| format!("range {range} has no quorum")),
         }
     }
 

@@ -2,5 +2,6 @@
 
 pub(crate) mod access_watch;
 pub(crate) mod process;
+mod routers;
 pub(crate) mod scraper;
 pub mod service;

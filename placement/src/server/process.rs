@@ -151,6 +151,7 @@ async fn serve(
         status.clone(),
         inbound,
         member.clone(),
+        config.requires_auth(),
     ));
     let stop_servers = CancellationToken::new();
     let stop_serving = stop_servers.clone().drop_guard();
@@ -179,7 +180,7 @@ async fn serve(
         .await
         .map_err(|source| listen_error(&config.rpc, source))?;
     let serving = tokio::spawn(server.serve(stop_servers.child_token()));
-    let upstreams = Upstreams::new(config.routers.clone(), config.control.clone(), tls.clone());
+    let upstreams = Upstreams::new(config.control.clone(), tls.clone());
     let admin = AdminState::new(
         member.clone(),
         upstreams,
@@ -257,10 +258,7 @@ impl MemberParts<'_> {
             tracing::info!(members = ?added, "found members that were added later and are not \
                 listed in --members; they remain members");
         }
-        let resolver = MemberResolver {
-            configured: self.peers.clone(),
-            shared: shared.clone(),
-        };
+        let resolver = MemberResolver::new(self.peers.clone(), shared.clone());
         let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
         let entries = log.group(PLACEMENT_GROUP_ID, me, None);
@@ -296,13 +294,8 @@ impl MemberParts<'_> {
             let _ = self.member.set(member.clone());
             let stop_tasks = shutdown.child_token();
             let _stop_when_dropped = stop_tasks.clone().drop_guard();
-            let routers = self.config.routers.clone();
-            let scraper = crate::server::scraper::run(
-                member.clone(),
-                routers,
-                self.tls.clone(),
-                stop_tasks.clone(),
-            );
+            let scraper =
+                crate::server::scraper::run(member.clone(), self.tls.clone(), stop_tasks.clone());
             let scraper = tokio::spawn(scraper);
             let coordinator = tokio::spawn(event_loop::run(member, stop_tasks.clone()));
             let nonce = dir.nonce();
@@ -310,6 +303,7 @@ impl MemberParts<'_> {
                 error = self.announce_self(nonce, (cluster, member_id)) => Err(error),
                 error = wait_for_failure(&log, &raft) => Err(error),
                 never = update_log_metrics(&log) => match never {},
+                never = group.probe_addresses(&self.client, cluster) => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
             if exit.is_ok()

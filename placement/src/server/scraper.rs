@@ -13,6 +13,7 @@ use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::fetch_text;
+use crate::cluster::routers::RouterState;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::stats::scrape::sample;
@@ -37,13 +38,8 @@ const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Time and results of one scrape.
 type Scrape = (Instant, BTreeMap<ScrapeTarget, ScrapedMetrics>);
 
-/// Scrapes `routers` and all stores whenever `member` is the leader, until `shutdown`.
-pub(crate) async fn run(
-    member: Arc<Member>,
-    routers: Vec<String>,
-    tls: Option<Tls>,
-    shutdown: CancellationToken,
-) {
+/// Scrapes all routers and stores whenever `member` is the leader, until `shutdown`.
+pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: CancellationToken) {
     let (mut ticks, mut tick_count) = (clock::every(SCRAPE_INTERVAL), 0_u32);
     let mut previous: Option<Scrape> = None;
     loop {
@@ -61,7 +57,7 @@ pub(crate) async fn run(
             continue;
         }
         let scraped = tokio::select! {
-            scraped = scrape(targets(&member, &leader, &routers), tls.as_ref()) => scraped,
+            scraped = scrape(targets(&member, &leader), tls.as_ref()) => scraped,
             () = shutdown.cancelled() => return,
         };
         let now = (clock::now(), scraped);
@@ -79,20 +75,18 @@ pub(crate) async fn run(
     }
 }
 
-fn targets(
-    member: &Member,
-    leader: &LeaderState,
-    routers: &[String],
-) -> Vec<(ScrapeTarget, String)> {
-    let routers = routers
-        .iter()
-        .map(|address| (ScrapeTarget::Router(address.clone()), address.clone()));
-    let stores: Vec<_> = member.with_view(leader, |view| {
-        let live = view.state.live_stores();
-        live.map(|store| (ScrapeTarget::Store(store.id), store.http_address.clone()))
-            .collect()
-    });
-    routers.chain(stores).collect()
+fn targets(member: &Member, leader: &LeaderState) -> Vec<(ScrapeTarget, String)> {
+    member.with_view(leader, |view| {
+        let routers = view
+            .routers()
+            .filter(|(_, state)| *state != RouterState::Down);
+        let routers = routers
+            .map(|(address, _)| (ScrapeTarget::Router(address.to_owned()), address.to_owned()));
+        let stores = view.state.live_stores();
+        let stores =
+            stores.map(|store| (ScrapeTarget::Store(store.id), store.http_address.clone()));
+        routers.chain(stores).collect()
+    })
 }
 
 /// Scrapes all targets, omitting those that do not respond.

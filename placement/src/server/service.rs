@@ -12,19 +12,20 @@ use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
     AllocateIdsRequest, Error, IdBlock, JoinRequest, JoinResponse, MapEvent, MapVersion,
-    RegisterRequest, RegisterResponse, StoreHeartbeat, StoreHeartbeatResponse, WatchMapRequest,
+    RegisterRequest, RegisterResponse, StoreHeartbeat, StoreHeartbeatResponse, StoreStopping,
+    WatchMapRequest,
 };
 use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
 use holdfast_common::testing::failpoint;
-use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::ids::{MemberId, StoreId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::access_watch;
+use super::{access_watch, routers};
 use crate::cluster::view::StoreHealth;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
@@ -50,6 +51,8 @@ pub struct PlacementService {
     member: Arc<OnceLock<Arc<Member>>>,
     tasks: Arc<Semaphore>,
     watchers: Arc<Semaphore>,
+    /// True if admin requests need a credential even if the access rules do not require one.
+    require_auth: bool,
 }
 
 impl PlacementService {
@@ -58,6 +61,7 @@ impl PlacementService {
         status: SharedStatus,
         inbound: Inbound<PlacementStateMachine>,
         member: Arc<OnceLock<Arc<Member>>>,
+        require_auth: bool,
     ) -> Self {
         let (tasks, watchers) = (
             Arc::new(Semaphore::new(MAX_TASKS)),
@@ -69,6 +73,7 @@ impl PlacementService {
             member,
             tasks,
             watchers,
+            require_auth,
         }
     }
 
@@ -242,6 +247,55 @@ impl PlacementService {
                 self.spawn_request(reply, |reply| async move {
                     respond(reply, &join_member(&member, join).await)
                 });
+            }
+            _ => self.dispatch_membership(member, request, reply),
+        }
+    }
+
+    /// Handles the requests about which processes are members and whether they are healthy.
+    fn dispatch_membership(&self, member: Arc<Member>, request: &Request, reply: Reply) {
+        match request.method {
+            method::PLACEMENT_ROUTER_HEARTBEAT => {
+                if let Some((heartbeat, reply)) = decode_request(request, reply) {
+                    let source = request.peer.addr;
+                    self.spawn_request(reply, |reply| async move {
+                        respond(reply, &routers::heartbeat(&member, heartbeat, source).await)
+                    });
+                }
+            }
+            method::PLACEMENT_ROUTER_STOPPING => {
+                if let Some((incarnation, reply)) = decode_request(request, reply) {
+                    self.spawn_request(reply, |reply| async move {
+                        respond(reply, &routers::deregister(&member, incarnation).await)
+                    });
+                }
+            }
+            method::PLACEMENT_HEALTH => respond(reply, &routers::health(&member)),
+            method::PLACEMENT_LEAVE => {
+                if let Some((leave, reply)) = decode_request(request, reply) {
+                    let require_auth = self.require_auth;
+                    self.spawn_request(reply, |reply| async move {
+                        respond(reply, &routers::leave(&member, leave, require_auth).await)
+                    });
+                }
+            }
+            method::PLACEMENT_STORE_STOPPING => {
+                let store_of = |report: &StoreStopping| report.store;
+                if let Some((report, reply)) =
+                    decode_store_report(&member, request, reply, store_of)
+                {
+                    let leader = member.leader_state();
+                    respond(
+                        reply,
+                        &leader.map(|leader| leader.reports().record_stopping(report)),
+                    );
+                }
+            }
+            method::PLACEMENT_IS_MEMBER => {
+                if let Some((id, reply)) = decode_request::<MemberId>(request, reply) {
+                    let is_member = member.group.shared().state().members.contains_key(&id);
+                    respond(reply, &member.leader_state().map(|_| is_member));
+                }
             }
             _ => reply.fail(ErrorCode::UnknownMethod, "unknown placement driver method"),
         }

@@ -5,6 +5,7 @@ use holdfast_common::placement_client::Error as CallError;
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::Error as PlacementError;
 use holdfast_common::proto::recovery::CorruptionReport;
+use holdfast_common::proto::router::{LeaveRequest, LeaveResponse};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 
 use super::fake_store::FakeStore;
@@ -68,4 +69,34 @@ async fn only_one_of_three_corrupt_stores_is_marked_lost() {
         1,
         "{marked_lost:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leave_needs_an_admin_token_and_a_spare_store() {
+    let (placement, _stores) = settled_cluster(4).await;
+    let (_, created) = placement
+        .post(0, "/v1/tokens", json!({"name": "root", "role": "admin"}))
+        .await;
+    let (client, token) = (placement.client(), created["token"].as_str());
+    let leave = async |store: &str, token: Option<&str>| -> LeaveResponse {
+        let request = LeaveRequest {
+            store: store.to_owned(),
+            authorization: token.map(|token| format!("Bearer {token}")),
+            request_id: "test".to_owned(),
+        };
+        client
+            .call(method::PLACEMENT_LEAVE, &request, clock::now() + TIMEOUT)
+            .await
+            .unwrap()
+    };
+    assert_eq!(leave("store-4", None).await, LeaveResponse::Denied);
+    assert_eq!(leave("store-9", token).await, LeaveResponse::NotFound);
+    assert_eq!(
+        leave("store-4", token).await,
+        LeaveResponse::Accepted(StoreId(4))
+    );
+    assert!(matches!(
+        leave("3", token).await,
+        LeaveResponse::Rejected(_)
+    ));
 }

@@ -132,15 +132,12 @@ async fn cross_site_mutation_is_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_routes_report_a_missing_upstream() {
     let placement = TestPlacement::started(1).await;
-    for (path, expected) in [
-        ("/router/v1/kv/a", "--routers"),
-        ("/api/control/nodes", "no launcher"),
+    for (path, expected_status, expected) in [
+        ("/router/v1/kv/a", 503, "no router is registered"),
+        ("/api/control/nodes", 404, "no launcher"),
     ] {
         let (status, problem) = placement.request(0, Method::GET, path, None).await.unwrap();
-        assert_eq!(
-            (status, &problem["code"]),
-            (StatusCode::NOT_FOUND, &json!("not_found"))
-        );
+        assert_eq!(status, expected_status);
         assert!(
             problem["detail"].as_str().unwrap().contains(expected),
             "{problem}"

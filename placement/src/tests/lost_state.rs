@@ -120,7 +120,8 @@ async fn adoption_keeps_existing_stores_and_ranges() {
     }
     wait_until("every range to be known", async || {
         let status = placement.get(0, "/v1/cluster").await;
-        status["health"] == "ok" && status["counts"]["ranges"] == 2
+        failed_checks(&status) == ["no_router", "repair_disabled"]
+            && status["counts"]["ranges"] == 2
     })
     .await;
     split(&placement, "t").await;

@@ -1,4 +1,6 @@
-//! Tests of growing the placement group from one member to three.
+//! Tests of growing the placement group and of moving its members to other addresses.
+
+use holdfast_common::proto::method;
 
 use super::*;
 
@@ -45,4 +47,47 @@ async fn added_members_join_and_are_found_without_config_change() {
     placement.start(2);
     placement.wait_until_ready().await;
     assert_eq!(placement.leader().await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_is_replaced_at_a_new_address() {
+    let mut placement = TestPlacement::started(3).await;
+    let (client, port) = (placement.client(), ReservedPort::new().unwrap());
+    placement.kill(2).await;
+    placement.wipe(2);
+    let (leader, entry) = (placement.leader().await, format!("p3={}", port.address()));
+    for (path, body) in [
+        ("/v1/placement/remove", json!({"name": "p3"})),
+        ("/v1/placement/add", json!({"members": [entry]})),
+    ] {
+        let (status, body) = placement.post(leader, path, body).await;
+        assert_eq!(status, StatusCode::OK, "{body}");
+    }
+    placement.configs[2].rpc = port.address();
+    placement.configs[2].members[2] = entry;
+    placement.start(2);
+    placement.wait_until_ready().await;
+
+    // p1 still has the old address in its configuration, and needs p3 for a quorum.
+    placement.kill(1).await;
+    placement.kill(0).await;
+    placement.start(0);
+    placement.wait_until_ready().await;
+    // Stores and routers discover the members with this call.
+    let call =
+        client.call::<_, Vec<String>>(method::PLACEMENT_MEMBERS, &(), clock::now() + TIMEOUT);
+    assert_eq!(call.await.unwrap(), placement.rpc_addresses());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_members_move_at_once() {
+    let mut placement = TestPlacement::started(3).await;
+    let moved = TestPlacement::new(3);
+    for (i, config) in moved.configs.iter().enumerate() {
+        placement.kill(i).await;
+        placement.configs[i].rpc.clone_from(&config.rpc);
+        placement.configs[i].members.clone_from(&config.members);
+    }
+    (0..3).for_each(|i| placement.start(i));
+    placement.wait_until_ready().await;
 }

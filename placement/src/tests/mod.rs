@@ -4,6 +4,7 @@ mod access;
 mod chaos;
 mod decommission;
 mod fake_store;
+mod health;
 mod heartbeats;
 mod live;
 mod lost_state;
@@ -285,6 +286,14 @@ async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool)
 
 fn read_identity(dir: &Path) -> Value {
     serde_json::from_slice(&std::fs::read(dir.join("IDENTITY")).unwrap()).unwrap()
+}
+
+/// Returns the names of the health checks that fail in a `/v1/cluster` response.
+fn failed_checks(cluster: &Value) -> Vec<&str> {
+    let problems = cluster["problems"].as_array().into_iter().flatten();
+    problems
+        .filter_map(|problem| problem["check"].as_str())
+        .collect()
 }
 
 fn names_and_roles(cluster: &Value) -> Value {

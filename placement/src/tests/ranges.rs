@@ -65,8 +65,8 @@ async fn first_range_is_created_and_replicated_as_stores_join() {
     );
     let cluster = placement.get(0, "/v1/cluster").await;
     assert_eq!(
-        (&cluster["health"], &cluster["under_replicated_ranges"]),
-        (&json!("ok"), &json!(0)),
+        (failed_checks(&cluster), &cluster["under_replicated_ranges"]),
+        (vec!["no_router"], &json!(0)),
         "{cluster}"
     );
     let range = placement.get(0, "/v1/ranges/1").await;

@@ -163,6 +163,14 @@ impl Authorizer {
         self.allows_anonymous.load(Ordering::Acquire) || self.table.read().is_some()
     }
 
+    /// Checks that requests can be authorized.
+    ///
+    /// # Errors
+    /// The rules are missing or stale.
+    pub(crate) fn check_rules(&self) -> Result<(), AuthError> {
+        self.fresh_table().map(drop)
+    }
+
     /// Waits until access rules have been received, at most for `timeout`.
     pub(crate) async fn wait_until_ready(&self, timeout: Duration) {
         let mut loaded = self.loaded.subscribe();

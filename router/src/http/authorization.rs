@@ -86,6 +86,11 @@ impl RequestContext<'_> {
         }
     }
 
+    /// Checks that the principal is an admin.
+    pub(super) fn authorize_admin(&self) -> Result<(), Problem> {
+        self.authorize(AccessAction::Administer, AccessTarget::Cluster, String::new)
+    }
+
     fn authorize(
         &self,
         action: AccessAction,

@@ -1,13 +1,19 @@
 //! Compatibility routes of Holdfast's predecessors, so that their clients keep working: `/kv`,
-//! `/kv/{key}`, `/set`, `/get`, `/delete`, `/status` and `/join`. They are thin wrappers around the
-//! `/v1` operations, with keys and values as JSON strings.
+//! `/kv/{key}`, `/set`, `/get`, `/delete`, `/status`, `/join` and `/leave`. The data routes are
+//! thin wrappers around the `/v1` operations, with keys and values as JSON strings.
+
+use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_common::env::clock;
+use holdfast_common::placement_client::Error as CallError;
 use holdfast_common::proto::kv::{Condition, Mutation, Record, Row, WriteOutcome};
+use holdfast_common::proto::method;
+use holdfast_common::proto::router::{HealthResponse, LeaveRequest, LeaveResponse};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use holdfast_common::types::revision::Revision;
-use http::header::{CONTENT_TYPE, HeaderValue};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -37,9 +43,13 @@ pub(super) enum CompatRoute {
     Delete,
     Status,
     Join,
+    Leave,
 }
 
 const KEY_PREFIX: &str = "/kv/";
+
+/// Time that `/status` waits for the placement driver.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl CompatRoute {
     /// Returns the route for a raw path, if there is one.
@@ -51,6 +61,7 @@ impl CompatRoute {
             "/delete" => Self::Delete,
             "/status" => Self::Status,
             "/join" => Self::Join,
+            "/leave" => Self::Leave,
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             _ => return None,
         })
@@ -59,7 +70,7 @@ impl CompatRoute {
     pub(super) fn allow(self) -> &'static str {
         match self {
             Self::Key(_) => "GET, PUT, DELETE",
-            Self::Set | Self::Delete => "POST",
+            Self::Set | Self::Delete | Self::Leave => "POST",
             Self::List | Self::Get | Self::Status | Self::Join => "GET",
         }
     }
@@ -95,6 +106,13 @@ pub(super) struct KeyBody {
     key: String,
 }
 
+/// The store to decommission.
+#[derive(Deserialize, ToSchema)]
+pub(super) struct LeaveBody {
+    /// Name, ID or RPC address of the store.
+    node_id: String,
+}
+
 /// Handles a request to a compatibility route.
 pub(super) async fn handle(
     ctx: &mut RequestContext<'_>,
@@ -109,8 +127,9 @@ pub(super) async fn handle(
         (Method::GET, CompatRoute::Get) => get_value(ctx).await,
         (Method::POST, CompatRoute::Delete) => delete(ctx).await,
         (Method::GET, CompatRoute::List) => list_all(ctx).await,
-        (Method::GET, CompatRoute::Status) => status(ctx),
+        (Method::GET, CompatRoute::Status) => status(ctx).await,
         (Method::GET, CompatRoute::Join) => join(ctx),
+        (Method::POST, CompatRoute::Leave) => leave(ctx).await,
         (_, route) => Err(Problem::method_not_allowed(route.allow())),
     }
 }
@@ -180,13 +199,21 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         .await
 }
 
-/// Returns this router's view of the cluster.
-fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+/// Returns this router's view of the ranges and stores, and the health of the cluster.
+async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let overview = ctx.service.routing.overview();
     // Serializing numbers and addresses cannot fail.
     let mut json = serde_json::to_value(&overview).unwrap_or_default();
-    let healthy = overview.ranges > 0 && overview.ranges_without_leader == 0;
-    json["health"] = if healthy { "ok" } else { "degraded" }.into();
+    let (membership, deadline) = (&ctx.service.membership, clock::now() + HEALTH_TIMEOUT);
+    let call = membership
+        .placement
+        .call(method::PLACEMENT_HEALTH, &(), deadline);
+    let HealthResponse { health, reasons } = call.await.unwrap_or_else(|error| HealthResponse {
+        health: "degraded".to_owned(),
+        reasons: vec![error.to_string()],
+    });
+    json["health"] = health.into();
+    json["reasons"] = reasons.into();
     Ok(response_with_type(
         Body::full(json.to_string()),
         "application/json",
@@ -209,6 +236,58 @@ fn join(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         Body::full(json.to_string()),
         "application/json",
     ))
+}
+
+/// Starts to decommission the store named in the query or, without a query, in the body.
+async fn leave(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    ctx.authorize_admin()?;
+    let query = Query::parse(ctx.head.uri.query(), &["node_id", "peerAddress"])?;
+    let store = match (query.bytes("node_id"), query.bytes("peerAddress")) {
+        (Some(_), Some(_)) => return Err(invalid("use either node_id or peerAddress")),
+        (Some(store), None) | (None, Some(store)) => String::from_utf8_lossy(&store).into_owned(),
+        (None, None) => {
+            let body: LeaveBody =
+                read_json_body(ctx, RequestOp::Other, "{\"node_id\": \"…\"}").await?;
+            body.node_id
+        }
+    };
+    let header = ctx.head.headers.get(AUTHORIZATION);
+    let request = LeaveRequest {
+        store,
+        authorization: header
+            .and_then(|value| value.to_str().ok())
+            .map(str::to_owned),
+        request_id: ctx.id.as_str().to_owned(),
+    };
+    let (placement, deadline) = (
+        &ctx.service.membership.placement,
+        clock::now() + DEFAULT_DEADLINE,
+    );
+    let (code, detail) = match placement
+        .call(method::PLACEMENT_LEAVE, &request, deadline)
+        .await
+    {
+        Ok(LeaveResponse::Accepted(id)) => {
+            let json = serde_json::json!({"id": id, "state": "decommissioning"});
+            return Ok(response_with_type(
+                Body::full(json.to_string()),
+                "application/json",
+            ));
+        }
+        Ok(LeaveResponse::Denied) => (
+            ProblemCode::Forbidden,
+            "/leave needs an admin token: with a certificate, run `holdfast store decommission`"
+                .to_owned(),
+        ),
+        Ok(LeaveResponse::NotFound) => (
+            ProblemCode::NotFound,
+            format!("store {:?} not found", request.store),
+        ),
+        Ok(LeaveResponse::Rejected(reason)) => (ProblemCode::PreconditionFailed, reason),
+        Err(CallError::Rejected(error)) => (ProblemCode::InvalidParameter, error.to_string()),
+        Err(error) => (ProblemCode::OutcomeUnknown, error.to_string()),
+    };
+    Err(Problem::new(code, detail))
 }
 
 async fn execute_put(

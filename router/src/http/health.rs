@@ -20,27 +20,11 @@ pub(super) fn health(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem
     ))
 }
 
-/// Readiness probe: succeeds if the router has the range map and the access rules and is not
-/// shutting down.
+/// Readiness probe: succeeds if the router can serve data requests.
 pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     require_get_or_head(ctx)?;
-    if ctx.service.shutdown.is_cancelled() {
-        return Err(Problem::new(
-            ProblemCode::Unavailable,
-            "the router is shutting down",
-        ));
-    }
-    if !ctx.service.routing.is_ready() {
-        return Err(Problem::new(
-            ProblemCode::Unavailable,
-            "the router has no range map yet: check that the placement driver is running",
-        ));
-    }
-    if !ctx.service.authorizer.is_ready() {
-        return Err(Problem::new(
-            ProblemCode::Unavailable,
-            "access rules have not been received from the placement driver yet",
-        ));
+    if let Some(reason) = ctx.service.membership.not_ready_reason() {
+        return Err(Problem::new(ProblemCode::Unavailable, reason));
     }
     Ok(response_with_type(
         Bytes::from_static(b"{\"status\":\"ready\"}"),

@@ -46,6 +46,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::auth::quota::QuotaGuard;
 use crate::dispatch::sender::RequestSender;
+use crate::membership::Membership;
 use crate::memory_budget::BodyBudget;
 use crate::metrics::{
     RejectionReason, RenderMetrics, RequestMetricsGuard, RequestOp, RouterMetrics,
@@ -99,6 +100,7 @@ pub(crate) struct HttpService {
     keepalive_interval: Duration,
     idempotency_window_ms: u64,
     shutdown: CancellationToken,
+    membership: Arc<Membership>,
 }
 
 /// State of one in-flight request.
@@ -136,7 +138,7 @@ fn strip_body(response: &mut Response<Body>) {
 }
 
 impl HttpService {
-    /// Creates the service. It reports not ready once `shutdown` is cancelled.
+    /// Creates the service.
     pub(crate) fn new(
         sender: RequestSender,
         routing: Arc<RoutingTable>,
@@ -144,7 +146,7 @@ impl HttpService {
         render_metrics: RenderMetrics,
         authorizer: Arc<Authorizer>,
         limits: RequestLimits,
-        shutdown: CancellationToken,
+        membership: Arc<Membership>,
     ) -> Self {
         Self {
             sender,
@@ -163,7 +165,8 @@ impl HttpService {
             feeds: Arc::new(Semaphore::new(MAX_STREAMS)),
             keepalive_interval: limits.keepalive_interval,
             idempotency_window_ms: limits.idempotency_window_ms,
-            shutdown,
+            shutdown: membership.shutdown.clone(),
+            membership,
         }
     }
 
@@ -187,6 +190,7 @@ impl HttpService {
             keepalive_interval: self.keepalive_interval,
             idempotency_window_ms: self.idempotency_window_ms,
             shutdown: self.shutdown.clone(),
+            membership: self.membership.clone(),
         }
     }
 

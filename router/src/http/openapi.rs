@@ -16,7 +16,7 @@ use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{Modify, OpenApi, ToSchema};
 
 use super::RequestContext;
-use super::compat::{KeyBody, KeyValueBody, ValueBody};
+use super::compat::{KeyBody, KeyValueBody, LeaveBody, ValueBody};
 use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::batch::BatchRequest;
@@ -483,6 +483,16 @@ fn compat_status() {}
 )]
 fn compat_join() {}
 
+#[utoipa::path(
+    post,
+    path = "/leave",
+    tag = "Compatibility",
+    summary = "Decommission a store (admin only)",
+    request_body = LeaveBody,
+    responses((status = 200, description = "The store is being decommissioned", body = Object)),
+)]
+fn compat_leave() {}
+
 #[derive(OpenApi)]
 #[openapi(
     info(title = "Holdfast", version = "1", description = "The data API served by Holdfast \
@@ -492,7 +502,8 @@ fn compat_join() {}
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
         txn, health, ready, metrics, document,
         compat_get, compat_put, compat_delete_key, compat_all, compat_set,
-        compat_read, compat_delete, compat_status, compat_join
+        compat_read, compat_delete, compat_status, compat_join,
+        compat_leave
     ),
     components(schemas(ProblemDocument)),
     modifiers(&CommonFields)
@@ -500,7 +511,7 @@ fn compat_join() {}
 struct Document;
 
 /// Example request bodies by path. Each is valid as it stands.
-const EXAMPLES: [(&str, &str); 5] = [
+const EXAMPLES: [(&str, &str); 6] = [
     (
         "/v1/batch",
         r#"{"ops": [
@@ -524,6 +535,7 @@ const EXAMPLES: [(&str, &str); 5] = [
     ("/kv/{key}", r#"{"value": "hello"}"#),
     ("/set", r#"{"key": "greeting", "value": "hello"}"#),
     ("/delete", r#"{"key": "greeting"}"#),
+    ("/leave", r#"{"node_id": "store-4"}"#),
 ];
 
 /// Adds the parts that operations share (the path key, `timeout_ms` and the error responses) and
@@ -648,6 +660,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
             path != "/health" && path != "/ready" && path != "/metrics"
         }
         _ if is_operational => false,
+        ProblemCode::NotFound | ProblemCode::PreconditionFailed if path == "/leave" => true,
         ProblemCode::InvalidKey | ProblemCode::KeyTooLong => {
             has_key_in_path || has_body || path == "/get"
         }

@@ -3,7 +3,7 @@
 //! Requests read it. The placement driver's map stream and the stores' responses update it. A
 //! request that finds no route can wait for the next change.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
 use std::sync::Arc;
 
@@ -152,6 +152,24 @@ impl RoutingTable {
     /// Returns true if at least one route is known.
     pub(crate) fn is_ready(&self) -> bool {
         !self.state.read().ranges.is_empty()
+    }
+
+    /// Returns the address of every store that holds a replica of a cached range.
+    pub(crate) fn stores_with_replicas(&self) -> BTreeMap<StoreId, String> {
+        let state = self.state.read();
+        let mut stores = BTreeMap::new();
+        for replica in state
+            .ranges
+            .routes()
+            .flat_map(|route| &route.descriptor.replicas)
+        {
+            if let Some(store) = state.stores.get(&replica.store) {
+                stores
+                    .entry(replica.store)
+                    .or_insert_with(|| store.address.clone());
+            }
+        }
+        stores
     }
 
     /// Returns true if a route for `route_key` is cached.

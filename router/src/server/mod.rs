@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
+use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::feed::KEEPALIVE_INTERVAL;
 use holdfast_common::proto::placement::MapEvent;
@@ -29,6 +30,7 @@ use crate::dispatch::sender::RequestSender;
 use crate::http::transport::listener;
 use crate::http::transport::listener::ConnConfig;
 use crate::http::{BodyReadLimits, ConnTimeouts, HttpService, RequestLimits};
+use crate::membership::{self, Membership};
 use crate::metrics::{RenderMetrics, RouterMetrics};
 use crate::routing::cluster_client::ClusterClient;
 use crate::routing::directory::RoutingTable;
@@ -66,6 +68,8 @@ pub struct Router {
     limits: Limits,
     workers: Workers,
     client: Client,
+    placement: PlacementClient,
+    registered_address: String,
     routing: Arc<RoutingTable>,
     metrics: Arc<RouterMetrics>,
     render_metrics: RenderMetrics,
@@ -97,7 +101,7 @@ impl Router {
             config,
             threads,
             render_metrics,
-            (client, tls),
+            (client, placement, tls),
             (events, access),
         )
         .await
@@ -109,7 +113,7 @@ impl Router {
         config: Config,
         threads: usize,
         render_metrics: RenderMetrics,
-        (client, tls): (Client, Option<Tls>),
+        (client, placement, tls): (Client, PlacementClient, Option<Tls>),
         (events, access): (
             BoxStream<'static, MapEvent>,
             BoxStream<'static, AccessUpdate>,
@@ -135,6 +139,8 @@ impl Router {
             limits: config.limits,
             workers,
             client,
+            placement,
+            registered_address: membership::registered_address(address, advertise),
             routing,
             metrics,
             render_metrics,
@@ -171,6 +177,12 @@ impl Router {
             Duration::from_millis(limits.write_batch_max_delay_ms),
         );
         let shutdown_sender = sender.clone_handle();
+        let membership = Arc::new(Membership::new(
+            self.placement,
+            self.routing.clone(),
+            authorizer.clone(),
+            shutdown.clone(),
+        ));
         let front = HttpService::new(
             sender,
             self.routing.clone(),
@@ -178,7 +190,7 @@ impl Router {
             self.render_metrics,
             authorizer.clone(),
             request_limits(limits),
-            shutdown.clone(),
+            membership.clone(),
         );
         let fronts = (0..).map(|worker| front.for_worker(worker));
         let workers = self.workers.runtimes().zip(fronts);
@@ -190,7 +202,8 @@ impl Router {
             clock::now() + grace
         };
         let serving = listener::serve(self.listener, workers, conn_config(limits), shutdown);
-        let ((), grace_deadline) = tokio::join!(serving, grace_deadline);
+        let registered = membership.run(&self.registered_address, &self.client);
+        let ((), (), grace_deadline) = tokio::join!(serving, registered, grace_deadline);
         // Transactions may still hold locks after their clients have disconnected or received a
         // response, and those locks would block other requests.
         let drained =

@@ -215,6 +215,29 @@ async fn start_with_auth_and_limits(
 }
 
 #[tokio::test]
+async fn router_with_stale_rules_is_not_ready() {
+    let limits = crate::Limits {
+        access_stale_ms: 1,
+        ..crate::Limits::default()
+    };
+    let (_cluster, router, mut client) = start_with(limits).await;
+    send_rules(&router, rules(1));
+    while client.get("/v1/kv/x").await.status != 503 {}
+    let ready = client.get("/ready").await;
+    assert_eq!(ready.status, 503);
+    assert!(ready.text().contains("stale"), "{}", ready.text());
+}
+
+#[tokio::test]
+async fn leave_is_for_admins() {
+    let (_cluster, _router, mut client) = start_with_auth().await;
+    for (token, status) in [("writer", 403), ("admin", 400)] {
+        let response = send_as(&mut client, token, "POST", "/leave", b"{}").await;
+        assert_eq!(response.status, status, "{token}");
+    }
+}
+
+#[tokio::test]
 async fn every_permission_operation_and_prefix_matches_the_oracle() {
     let (cluster, router, _) = start_with_auth().await;
     let prefixes = ["a/", "b/", "c/"];

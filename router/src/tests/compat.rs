@@ -132,7 +132,8 @@ async fn status_and_join() {
     let status = client.get("/status").await.json();
     assert_eq!(
         (&status["health"], &status["ranges"]),
-        (&json!("ok"), &json!(1))
+        (&json!("degraded"), &json!(1)),
+        "the placement driver is unreachable"
     );
     let address = cluster.stores[0].address.to_string();
     assert_eq!(

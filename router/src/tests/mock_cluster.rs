@@ -266,6 +266,9 @@ pub(super) struct MockStoreService {
 
 impl Service for MockStoreService {
     fn call(&self, request: Request, reply: Reply) {
+        if request.method == method::STORE_PROBE {
+            return reply.send(proto::encode(&()));
+        }
         let mut state = self.state.lock();
         state.requests += 1;
         state.connections.insert((self.id, request.conn));

@@ -35,6 +35,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc;
@@ -92,9 +93,16 @@ impl TestRouter {
             .expect("receiver is open");
         let access = futures::stream::poll_fn(move |context| rules_rx.poll_recv(context)).boxed();
         let render = Arc::new(|| Bytes::from_static(b"# metrics\n"));
-        let router = Router::bind_with(config, threads, render, (client, None), (events, access))
-            .await
-            .expect("start the router");
+        let placement = PlacementClient::new(config.placement.clone(), client.clone());
+        let router = Router::bind_with(
+            config,
+            threads,
+            render,
+            (client, placement, None),
+            (events, access),
+        )
+        .await
+        .expect("start the router");
         let (address, shutdown) = (router.local_addr(), CancellationToken::new());
         let serving = tokio::spawn(router.serve(shutdown.clone()));
         let _shutdown_guard = shutdown.clone().drop_guard();

@@ -9,7 +9,7 @@ use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{
-    Error as PlacementError, RegisterRequest, RegisterResponse,
+    Error as PlacementError, RegisterRequest, RegisterResponse, StoreStopping,
 };
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use tokio_util::sync::CancellationToken;
@@ -20,6 +20,9 @@ use crate::metrics;
 
 /// Timeout of one registration call. A timeout is logged and the call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum time by which an unavailable placement driver delays a shutdown.
+const STOPPING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Registers the store, retrying until the placement leader responds. A store that already belongs
 /// to the cluster also retries while the placement driver does not recognize it.
@@ -80,9 +83,26 @@ pub(crate) async fn run(
     };
     tokio::select! {
         biased;
-        () = shutdown.cancelled() => Ok(()),
+        () = shutdown.cancelled() => {
+            report_stopping(host, &placement).await;
+            Ok(())
+        }
         result = heartbeats => result,
         () = watch_store_addresses(host, &placement) => Ok(()),
+    }
+}
+
+/// Reports the shutdown before the store transfers its leaders away. Otherwise the schedulers would
+/// see a healthy store without leaders, and transfer them back.
+async fn report_stopping(host: &Host, placement: &PlacementClient) {
+    let request = StoreStopping {
+        store: host.ctx.store,
+        incarnation: host.ctx.hibernation.incarnation,
+    };
+    let deadline = clock::now() + STOPPING_TIMEOUT;
+    let call = placement.call::<_, ()>(method::PLACEMENT_STORE_STOPPING, &request, deadline);
+    if let Err(error) = call.await {
+        tracing::debug!(%error, "failed to report the shutdown to the placement driver");
     }
 }
 

@@ -71,6 +71,8 @@ pub(crate) struct PeerProgress {
     pub id: ReplicaId,
     /// Number of entries it is behind. `None` if it has acknowledged none.
     pub lag: Option<u64>,
+    /// Index of the last entry that it has acknowledged, or 0.
+    pub match_index: u64,
     /// True if it responded within the last election timeout, or if the group is hibernated and its
     /// store is alive.
     pub live: bool,
@@ -370,6 +372,7 @@ impl Replica {
                 lag: matched
                     .as_ref()
                     .map(|log_id| last.saturating_sub(log_id.index() + 1)),
+                match_index: matched.as_ref().map_or(0, |log_id| log_id.index()),
                 live: heartbeat_acks
                     .get(id)
                     .copied()

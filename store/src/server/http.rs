@@ -9,6 +9,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
 use bytes::Bytes;
+use holdfast_common::env::clock;
 use holdfast_common::rpc::tcp::TcpListener;
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::listener::Listener;
@@ -134,11 +135,13 @@ async fn health(State(http_state): State<HttpState>) -> Response {
     Json(json!({"status": "ok"})).into_response()
 }
 
-async fn ready(State(http_state): State<HttpState>) -> Response {
+/// Readiness probe: succeeds if the store can serve requests.
+pub(crate) async fn ready(State(http_state): State<HttpState>) -> Response {
     let state = match http_state.host.get() {
         _ if http_state.shutdown.is_cancelled() => "stopping",
         _ if http_state.is_removed() => "removed",
         None => "starting",
+        Some(host) if host.ctx.hibernation.is_log_stalled(clock::now()) => "disk stalled",
         Some(_) => return Json(json!({"status": "ready"})).into_response(),
     };
     (

@@ -404,3 +404,19 @@ async fn redirect_wakes_first_successor_before_failure_detector() {
     cluster.write("a", "1").await;
     cluster.stop_all().await;
 }
+
+#[tokio::test]
+async fn store_with_a_stalled_log_is_not_ready() {
+    use crate::server::http::{HttpState, ready};
+
+    let cluster = Cluster::with_fast_hibernation(1).await;
+    let state = HttpState::new(std::sync::Arc::new(bytes::Bytes::new), Default::default());
+    state.set_host(cluster.store(1).host.clone());
+    let since = clock::now() - Duration::from_secs(60);
+    eventually("readiness to fail", || async {
+        cluster.store(1).log.stall_monitor().begin(since, since);
+        let response = ready(axum::extract::State(state.clone())).await;
+        (response.status() == 503).then_some(())
+    })
+    .await;
+}

@@ -72,5 +72,12 @@ async fn documented_curl_commands_run_unchanged() -> anyhow::Result<()> {
     // kvstore: without a content type
     json(r#"curl -X POST "http://HOST/set" -d '{"key": "foo", "value": "bar"}'"#)?;
     ensure!(run(r#"curl "http://HOST/get?key=foo""#, &url)?.trim_end() == "bar");
+    let leave = r#"curl -X POST http://HOST/leave -d '{"node_id":"store-3"}'"#;
+    ensure!(json(leave)?["code"] == "precondition_failed");
+    cluster
+        .admin()
+        .configure(json!({"replication_factor": 2}))
+        .await?;
+    ensure!(json(leave)? == json!({"id": 3, "state": "decommissioning"}));
     cluster.assert_no_errors()
 }

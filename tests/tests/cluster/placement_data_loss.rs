@@ -15,13 +15,18 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// The only placement member.
 const PLACEMENT: &str = "placement-1";
 
-/// Waits until the placement driver reports a healthy cluster with `ranges` ranges.
+/// Waits until the placement driver reports a healthy cluster with `ranges` ranges. Repair may be
+/// off, as it is after an adoption.
 async fn wait_until_healthy(admin: &Admin, ranges: usize) -> anyhow::Result<()> {
     let is_healthy = async || {
         let Ok(status) = admin.cluster().await else {
             return Ok(false);
         };
-        Ok(status["health"] == "ok" && status["counts"]["ranges"] == ranges)
+        let mut problems = status["problems"].as_array().into_iter().flatten();
+        Ok(
+            problems.all(|problem| problem["check"] == "repair_disabled")
+                && status["counts"]["ranges"] == ranges,
+        )
     };
     admin
         .wait_until(

@@ -190,7 +190,10 @@ async fn new_leader_moves_nothing_before_store_heartbeats() -> anyhow::Result<()
                     };
                     Ok(now["settled"] == true
                         && now["leader"] != name.as_str()
-                        && now["health"] == "ok")
+                        && now["stores"]
+                            .as_object()
+                            .is_some_and(|states| states.keys().eq(["up"]))
+                        && now["health"] == "degraded")
                 },
             )
             .await?;

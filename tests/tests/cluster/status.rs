@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use holdfast_tests::{Cluster, ClusterOptions};
+use serde_json::json;
 
 use crate::start_cluster;
 
@@ -19,6 +20,59 @@ fn run_admin(cluster: &Cluster, args: &[&str], token: &str) -> anyhow::Result<Ou
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Waits until the cluster has this health, with a reason that contains `reason`.
+async fn await_health(cluster: &Cluster, health: &str, reason: &str) -> anyhow::Result<()> {
+    let admin = cluster.admin();
+    let matches = async || {
+        let status = admin.cluster().await.unwrap_or_default();
+        Ok(status["health"] == health && status["reasons"].to_string().contains(reason))
+    };
+    let description = format!("health is {health} ({reason})");
+    admin
+        .wait_until(&description, Duration::from_secs(60), matches)
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 1,
+        routers: 2,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let admin = cluster.admin();
+    // With these timeouts, only the store's own report can reveal that it has stopped.
+    let settings = json!({
+        "replication_factor": 1,
+        "store_suspect_after_ms": 500_000,
+        "store_down_after_ms": 600_000,
+    });
+    admin.configure(settings).await?;
+    await_health(&cluster, "ok", "").await?;
+    admin.get("/router/v1/kv").await?;
+
+    let address = cluster.member("router-2")?.http.replace("http://", "");
+    cluster.kill("router-2")?;
+    cluster.kill("placement-1")?;
+    cluster.start_member("placement-1").await?;
+    await_health(&cluster, "degraded", &format!("router {address} is down")).await?;
+    let removed = run_admin(&cluster, &["router", "remove", &address], "")?;
+    ensure!(removed.status.success(), "{removed:?}");
+    await_health(&cluster, "ok", "").await?;
+
+    cluster.stop_member("store-1").await?;
+    await_health(&cluster, "critical", "store 1 (store-1) is suspect").await?;
+    await_health(&cluster, "critical", "cannot reach any store").await?;
+    cluster.start_member("store-1").await?;
+    await_health(&cluster, "ok", "").await?;
+
+    cluster.stop_member("router-1").await?;
+    await_health(&cluster, "critical", "no router").await?;
+    ensure!(admin.cluster().await?["routers"] == json!([]));
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

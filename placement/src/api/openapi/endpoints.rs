@@ -180,6 +180,16 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
             &[("name", FieldType::String, "Name of the member")],
         )
     },
+    ApiOperation {
+        query: &[],
+        responses: OBJECT_RESPONSES,
+        example: r#"{"address": "10.0.0.31:7400"}"#,
+        ..mutation(
+            "/v1/routers/remove",
+            "Remove a router that is permanently down",
+            &[("address", FieldType::String, "Address of the router")],
+        )
+    },
     list("/v1/stores", "List stores"),
     lookup("/v1/stores/{id}", "Get a store"),
     ApiOperation {

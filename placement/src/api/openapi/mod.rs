@@ -199,7 +199,7 @@ mod tests {
         let render: crate::metrics::RenderMetrics = Arc::new(bytes::Bytes::new);
         let admin = AdminState::new(
             Arc::new(OnceLock::new()),
-            Upstreams::new(Vec::new(), None, None),
+            Upstreams::new(None, None),
             render,
             AuthOptions::default(),
             CancellationToken::new(),
@@ -230,8 +230,8 @@ mod tests {
             // upstream.
             let expected = match path.as_str() {
                 "/ready" => 503,
-                path if path.starts_with("/v1/") => 503,
-                path if path.starts_with("/router/") || path.starts_with("/api/control/") => 404,
+                path if path.starts_with("/v1/") || path.starts_with("/router/") => 503,
+                path if path.starts_with("/api/control/") => 404,
                 _ => 200,
             };
             assert_eq!(status, expected, "{method} {path}");

@@ -14,7 +14,7 @@ use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::MemberId;
 use tokio_util::sync::CancellationToken;
 
-use super::relay::{ProxyConnection, ProxyError};
+use super::relay::ProxyConnection;
 use crate::api::MAX_BODY_BYTES;
 use crate::api::problem::Problem;
 use crate::coordinator::member::Member;
@@ -63,13 +63,20 @@ pub(crate) async fn to_leader(
     head.headers.remove(header::CONTENT_LENGTH);
     let connection = ProxyConnection::connect(&address, tls.map(|tls| (tls, Role::Placement)))
         .await
-        .map_err(proxy_problem)?;
+        .map_err(|error| Problem::unavailable(format!("placement leader at {error}")))?;
+    // A read has no effect, so its outcome is never in doubt.
+    let no_response: fn(String) -> Problem = if head.method.is_safe() {
+        Problem::unavailable
+    } else {
+        Problem::outcome_unknown
+    };
     let response = tokio::select! {
         response = connection.send(Request::from_parts(head, Body::from(body))) => {
-            response.map_err(proxy_problem)?
+            response.map_err(|error| no_response(format!("placement leader at {error}")))?
         }
-        () = wait_until_replaced(member, leader) => return Err(Problem::outcome_unknown(
-            "the request was forwarded to a member that lost leadership and did not respond",
+        () = wait_until_replaced(member, leader) => return Err(no_response(
+            "the request was forwarded to a member that lost leadership and did not respond"
+                .to_owned(),
         )),
     };
     Ok(end_stream_on_shutdown(response, shutdown.clone()))
@@ -92,14 +99,6 @@ async fn wait_until_replaced(member: &Member, leader: MemberId) {
         if member.group.leader() == Some(leader) {
             last_seen_as_leader = clock::now();
         }
-    }
-}
-
-fn proxy_problem(error: ProxyError) -> Problem {
-    let detail = format!("placement leader at {error}");
-    match error {
-        ProxyError::Unreachable { .. } => Problem::unavailable(detail),
-        ProxyError::NoResponse { .. } => Problem::outcome_unknown(detail),
     }
 }
 

@@ -16,12 +16,12 @@ use holdfast_common::security::tls::Tls;
 use super::relay::{ProxyConnection, ProxyError};
 use crate::api::AdminState;
 use crate::api::problem::Problem;
+use crate::cluster::routers::RouterState;
+use crate::coordinator::member::Member;
 
 /// Addresses of the processes that this member proxies to.
 #[derive(Debug, Default)]
 pub struct Upstreams {
-    /// Router addresses. Any router can serve any request.
-    pub routers: Vec<String>,
     /// Address of the launcher's control API, if a launcher runs the cluster.
     pub control: Option<String>,
     /// TLS identity for connections to routers and the placement leader.
@@ -30,11 +30,10 @@ pub struct Upstreams {
 }
 
 impl Upstreams {
-    /// Creates the upstreams from `host:port` addresses.
-    pub fn new(routers: Vec<String>, control: Option<String>, tls: Option<Tls>) -> Arc<Self> {
+    /// Creates the upstreams. `control` has the form `host:port`.
+    pub fn new(control: Option<String>, tls: Option<Tls>) -> Arc<Self> {
         let next_router = AtomicUsize::new(0);
         Arc::new(Self {
-            routers,
             control,
             tls,
             next_router,
@@ -42,13 +41,13 @@ impl Upstreams {
     }
 
     /// Connects to the next reachable router, round-robin.
-    async fn connect_router(&self) -> Result<ProxyConnection, Problem> {
-        let count = self.routers.len();
+    async fn connect_router(&self, routers: &[String]) -> Result<ProxyConnection, Problem> {
+        let count = routers.len();
         let first = self.next_router.fetch_add(1, Ordering::Relaxed);
         let tls_role = self.tls.as_ref().map(|tls| (tls, Role::Router));
         let mut last_error = None;
         for i in 0..count {
-            match ProxyConnection::connect(&self.routers[(first.wrapping_add(i)) % count], tls_role)
+            match ProxyConnection::connect(&routers[(first.wrapping_add(i)) % count], tls_role)
                 .await
             {
                 Ok(connection) => return Ok(connection),
@@ -59,11 +58,35 @@ impl Upstreams {
             Some(error) => {
                 Problem::unavailable(format!("no router is reachable; last error: {error}"))
             }
-            None => Problem::not_found(
-                "no router is configured: start this member with --routers to access data through \
-                 it",
-            ),
+            None => {
+                Problem::unavailable("no router is registered: start one with `holdfast router`")
+            }
         })
+    }
+}
+
+/// Returns the routers that are known to be up or, failing that, all registered routers. Only the
+/// leader receives their heartbeats.
+fn router_addresses(member: &Member) -> Vec<String> {
+    let up = member.leader_state().map(|leader| {
+        member.with_view(&leader, |view| {
+            let up = view
+                .routers()
+                .filter(|(_, state)| matches!(state, RouterState::Up(_)));
+            up.map(|(address, _)| address.to_owned())
+                .collect::<Vec<_>>()
+        })
+    });
+    match up {
+        Ok(up) if !up.is_empty() => up,
+        _ => member
+            .group
+            .shared()
+            .state()
+            .routers
+            .keys()
+            .cloned()
+            .collect(),
     }
 }
 
@@ -73,7 +96,11 @@ pub(crate) async fn router(
     request: Request,
 ) -> Result<Response, Problem> {
     let request = strip_path_prefix(request, "/router")?;
-    let connection = admin.upstreams.connect_router().await?;
+    let member = admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
+    let connection = admin
+        .upstreams
+        .connect_router(&router_addresses(member))
+        .await?;
     Ok(sandbox_response(
         connection.send(request).await.map_err(proxy_problem)?,
     ))

@@ -14,10 +14,11 @@ use openraft::async_runtime::watch::WatchReceiver;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster_health::ClusterHealth;
+use super::consistency_check::report_json;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{LeaderContext, query};
+use crate::cluster::health::ClusterHealth;
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::membership::raft_group::replica_id;
@@ -32,16 +33,17 @@ pub(crate) async fn show(
     RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
     Query::parse(raw_query.as_deref(), &[])?;
-    let members = members_json(&ctx);
-    let cluster = ctx
-        .member
-        .with_view(&ctx.leader_state, |view| cluster_json(&ctx, members, view));
+    let (members, problems) = (members_json(&ctx), ctx.member.member_problems());
+    let cluster = ctx.member.with_view(&ctx.leader_state, |view| {
+        cluster_json(&ctx, members, problems, view)
+    });
     Ok(Json(cluster).into_response())
 }
 
 pub(crate) fn cluster_json(
     ctx: &LeaderContext,
     members: Vec<Value>,
+    member_problems: Vec<String>,
     view: &ClusterView<'_>,
 ) -> Value {
     let mut stores: BTreeMap<&str, usize> = BTreeMap::new();
@@ -50,13 +52,28 @@ pub(crate) fn cluster_json(
             .entry(store_state(store.intent, view.store_health(store.id)))
             .or_default() += 1;
     }
-    let health = ClusterHealth::evaluate(view);
+    let (mut ranges, mut under_replicated) = (BTreeMap::<&str, usize>::new(), 0);
+    for range in view.state.map.iter() {
+        *ranges.entry(view.range_health(range).name()).or_default() += 1;
+        under_replicated += usize::from(view.is_under_replicated(range));
+    }
+    let health = ClusterHealth::evaluate(view, member_problems);
+    let problems = health.problems.iter().map(|problem| {
+        let severity = problem.severity.name();
+        json!({"check": problem.check, "severity": severity, "reason": problem.reason})
+    });
+    let routers = view
+        .routers()
+        .map(|(address, state)| json!({"address": address, "state": state.name()}));
+    let divergent_ranges = view.divergent_ranges().into_iter().map(report_json);
     json!({
         "id": ctx.member.cluster.to_string(),
-        "health": health.status,
-        "reasons": health.reasons,
+        "health": health.status().name(),
+        "reasons": health.reasons(),
+        "problems": problems.collect::<Vec<_>>(),
         "leader": ctx.member.name,
         "members": members,
+        "routers": routers.collect::<Vec<_>>(),
         "counts": {
             "stores": view.state.present_stores().count(),
             "ranges": view.state.map.len(),
@@ -64,10 +81,10 @@ pub(crate) fn cluster_json(
             "operators": view.state.operators.running_len(),
         },
         "stores": stores,
-        "ranges": health.ranges,
-        "under_replicated_ranges": health.under_replicated,
+        "ranges": ranges,
+        "under_replicated_ranges": under_replicated,
         "unknown_spans": view.state.map.holes().len(),
-        "divergent_ranges": health.divergent_ranges,
+        "divergent_ranges": divergent_ranges.collect::<Vec<_>>(),
         "replication_factor": view.state.settings.replication_factor,
         "settled": view.has_all_reports(),
     })

@@ -1,4 +1,4 @@
-//! Replica consistency checks: runs a check on demand, and lists the ranges known to have diverged.
+//! Replica consistency checks: runs a check on demand and renders its report.
 
 use std::time::Duration;
 
@@ -12,13 +12,12 @@ use holdfast_common::proto::consistency_check::{
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Error as NetError, Lane};
-use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::ids::RangeId;
 use serde_json::{Value, json};
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{LeaderContext, query};
-use crate::cluster::view::ClusterView;
 
 /// Time to wait for a check. After a timeout the check continues, and its result is still reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(55);
@@ -74,25 +73,7 @@ fn rpc_problem(error: &NetError) -> Problem {
     }
 }
 
-/// Returns the ranges known to have diverged, unless all suspect replicas have since been removed.
-pub(crate) fn divergent_ranges(view: &ClusterView<'_>) -> Vec<Value> {
-    let is_present = |id| view.state.present_stores().any(|store| store.id == id);
-    let reports = view.reports.diverged_ranges(is_present);
-    let current = reports.values().filter(|report| {
-        let range = view.state.map.get(report.range);
-        let is_member =
-            |replica: ReplicaId| range.is_some_and(|range| range.replica(replica).is_some());
-        match &report.outcome {
-            CheckOutcome::Diverged { suspects } if !suspects.is_empty() => {
-                suspects.iter().any(|suspect| is_member(*suspect))
-            }
-            _ => range.is_some(),
-        }
-    });
-    current.map(|report| report_json(report)).collect()
-}
-
-fn report_json(report: &CheckReport) -> Value {
+pub(super) fn report_json(report: &CheckReport) -> Value {
     let (verdict, suspects) = match &report.outcome {
         CheckOutcome::Consistent => ("agree", &[][..]),
         CheckOutcome::Inconclusive => ("open", &[][..]),

@@ -1,7 +1,6 @@
 //! Handlers of the `/v1` admin API, one module per resource.
 
 pub(crate) mod cluster;
-pub(crate) mod cluster_health;
 pub(crate) mod consistency_check;
 pub(crate) mod decisions;
 pub(crate) mod decommission;
@@ -11,6 +10,7 @@ pub(crate) mod operators;
 pub(crate) mod plan;
 pub(crate) mod presplit;
 pub(crate) mod ranges;
+pub(crate) mod routers;
 pub(crate) mod settings;
 pub(crate) mod stores;
 pub(crate) mod tokens;

@@ -1,10 +1,11 @@
 //! End-to-end operator tests, which check the sequence of commands sent to the stores.
 
-use holdfast_common::proto::placement::{Step, VoterChange};
+use holdfast_common::proto::placement::{Step, StoreStopping, VoterChange};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::Role;
 
+use crate::cluster::view::StoreHealth;
 use crate::fsm::command::Command;
 use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::*;
@@ -173,6 +174,75 @@ fn move_fails_and_keeps_voters_when_target_goes_down() {
         OperatorStatus::Failed(reason) if reason.contains("store 4 is down")
     ));
     assert_eq!(stores_of(&cluster, 1), [1, 2, 3]);
+}
+
+const MOVE_2_TO_4: OperatorKind = OperatorKind::MoveReplica {
+    from: StoreId(2),
+    to: StoreId(4),
+};
+
+fn shut_down(cluster: &mut MockCluster, store: u64) {
+    cluster.reports.record_stopping(StoreStopping {
+        store: StoreId(store),
+        incarnation: store,
+    });
+    cluster.stores.stop(StoreId(store));
+}
+
+#[test]
+fn stopping_store_is_suspect_until_it_restarts() {
+    let (mut cluster, store) = (replicated_cluster(), StoreId(2));
+    let late = cluster.stores.heartbeat(store, 2, 1_000);
+    let restarted = cluster.stores.heartbeat(store, 77, 1);
+    shut_down(&mut cluster, 2);
+    for (heartbeat, health) in [(late, StoreHealth::Suspect), (restarted, StoreHealth::Up)] {
+        cluster.reports.apply_heartbeat(&heartbeat, cluster.now);
+        assert_eq!(cluster.view().store_health(store), health);
+    }
+}
+
+#[test]
+fn operators_do_not_wait_for_stopped_stores() {
+    let transfer = || OperatorKind::TransferLeader { to: StoreId(2) };
+    for (kind, stores, is_killed, expected) in [
+        (transfer(), &[2][..], false, "store 2 has stopped"),
+        (transfer(), &[2], true, "store 2 has stopped"),
+        (MOVE_2_TO_4, &[4], false, "store 4 has stopped"),
+        (
+            OperatorKind::Split { at: None },
+            &[2, 3],
+            false,
+            "no quorum",
+        ),
+    ] {
+        let mut cluster = replicated_cluster();
+        let (id, started) = (cluster.start(1, kind).unwrap(), cluster.now);
+        for store in stores {
+            match is_killed {
+                true => cluster.stores.stop(StoreId(*store)),
+                false => shut_down(&mut cluster, *store),
+            }
+        }
+        for _ in 0..if is_killed { 5 } else { 2 } {
+            cluster.heartbeats();
+        }
+        match check_progress(cluster.operator(id), started, &cluster.view()) {
+            OperatorProgress::End(OperatorStatus::Failed(reason)) if reason.contains(expected) => {}
+            other => panic!("expected {expected:?}, got {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn moving_replica_counts_only_on_its_target() {
+    let mut cluster = replicated_cluster();
+    cluster.start(1, MOVE_2_TO_4).unwrap();
+    for _ in 0..10 {
+        let counts = [1, 2, 3, 4].map(|store| cluster.view().replica_count(StoreId(store)));
+        assert_eq!(counts, [1, 0, 1, 1]);
+        cluster.tick();
+        cluster.heartbeats();
+    }
 }
 
 #[test]

@@ -192,6 +192,7 @@ impl SimState {
                 PeerProgress {
                     replica: other.id,
                     lag_entries: live.then_some(0),
+                    match_index: 0,
                     live,
                 }
             })

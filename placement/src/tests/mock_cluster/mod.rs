@@ -23,6 +23,9 @@ use crate::operator::{
 /// Time at which the placement leader was elected.
 const LEADER_SINCE: Millis = 1_000_000;
 
+/// Address of the only router.
+pub(crate) const ROUTER: &str = "r:1";
+
 /// The replicated state, the reports, and the mock stores that they describe.
 #[derive(Default)]
 pub(crate) struct MockCluster {
@@ -64,6 +67,7 @@ impl MockCluster {
             member_id: MemberId(1),
             member,
         });
+        cluster.state.routers.insert(ROUTER.to_owned(), 1);
         for (i, zone) in zones.iter().enumerate() {
             let store = register(i as u64 + 1, zone);
             cluster.apply(Command::RegisterStore { store, now_ms: 0 });
@@ -131,6 +135,9 @@ impl MockCluster {
     pub(crate) fn heartbeats(&mut self) {
         self.now += 1_000;
         self.sequence += 1;
+        self.reports
+            .routers
+            .insert(ROUTER.to_owned(), (self.now, Default::default()));
         self.stores.traffic.tick(&self.stores.ranges);
         let heartbeats: Vec<StoreHeartbeat> = self
             .stores

@@ -129,6 +129,7 @@ impl MockStores {
             PeerProgress {
                 replica: peer.id,
                 lag_entries: live.then_some(mock_range.lag),
+                match_index: 0,
                 live,
             }
         };

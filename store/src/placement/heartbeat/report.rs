@@ -182,6 +182,7 @@ fn peers(replica: &Replica) -> Vec<PeerProgress> {
     let progress = |peer: crate::replica::PeerProgress| PeerProgress {
         replica: peer.id,
         lag_entries: peer.lag,
+        match_index: peer.match_index,
         live: peer.live,
     };
     replica.peers().into_iter().map(progress).collect()

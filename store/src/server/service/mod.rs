@@ -345,6 +345,7 @@ impl StoreService {
             method::STORE_DISK_ALMOST_FULL => {
                 update_peer_status(&self.host.ctx.almost_full_stores, request, reply)
             }
+            method::STORE_PROBE => reply.send(proto::encode(&())),
             method::STORE_DISK_SLOW => {
                 update_peer_status(&self.host.ctx.slow_disks.peers, request, reply)
             }

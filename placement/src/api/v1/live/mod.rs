@@ -111,7 +111,6 @@ impl LiveWatcher {
         let about = json!({
             "version": env!("CARGO_PKG_VERSION"),
             "has_launcher": admin.upstreams.control.is_some(),
-            "routers": admin.upstreams.routers,
         });
         let hub = slot.0.member.group.shared().hub();
         let (map, scheduling, samples) = (
@@ -242,9 +241,9 @@ impl LiveWatcher {
 
 /// Takes a snapshot of the current cluster state.
 fn take_snapshot(ctx: &LeaderContext, previous: &LiveSnapshot) -> LiveSnapshot {
-    let members = cluster::members_json(ctx);
+    let (members, problems) = (cluster::members_json(ctx), ctx.member.member_problems());
     ctx.member.with_view(&ctx.leader_state, |view| {
-        let cluster = cluster::cluster_json(ctx, members, view);
+        let cluster = cluster::cluster_json(ctx, members, problems, view);
         LiveSnapshot::build(view, &ctx.leader_state.scheduling(), cluster, previous)
     })
 }

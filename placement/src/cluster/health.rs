@@ -1,0 +1,486 @@
+//! Summarizes cluster health as a status and a list of problems. Performs no I/O.
+//!
+//! A cluster is `ok` if every key can be read and written, all members of every role are up, every
+//! replica is present and keeping up, and repair is enabled.
+
+use std::collections::BTreeMap;
+
+use holdfast_common::types::range::Descriptor;
+
+use super::routers::RouterState;
+use super::view::{ClusterView, StoreHealth};
+use crate::fsm::state::StoreRecord;
+use crate::metrics::store_state;
+
+/// Maximum number of processes named in one reason. The rest are only counted.
+const MAX_LISTED: usize = 8;
+
+/// Overall health, in increasing severity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum HealthStatus {
+    /// There is no problem.
+    Ok,
+    /// No data is known to be unavailable, but there is a problem.
+    Degraded,
+    /// Some data cannot be read or written, or is inconsistent.
+    Critical,
+}
+
+impl HealthStatus {
+    /// Returns the name used in the admin API.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Degraded => "degraded",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// A health check. Returns the reason if it fails.
+type Check = fn(&ClusterView<'_>) -> Option<String>;
+
+/// The checks of a view, most severe first, with their names in the admin API and in metrics.
+const CHECKS: &[(&str, HealthStatus, Check)] = &[
+    ("no_range_map", HealthStatus::Critical, no_range_map),
+    (
+        "ranges_unavailable",
+        HealthStatus::Critical,
+        ranges_unavailable,
+    ),
+    (
+        "replicas_diverged",
+        HealthStatus::Critical,
+        replicas_diverged,
+    ),
+    ("puts_rejected", HealthStatus::Critical, puts_rejected),
+    ("no_router", HealthStatus::Critical, no_router),
+    ("not_settled", HealthStatus::Degraded, not_settled),
+    ("unknown_spans", HealthStatus::Degraded, unknown_spans),
+    ("under_replicated", HealthStatus::Degraded, under_replicated),
+    ("replicas_lagging", HealthStatus::Degraded, replicas_lagging),
+    ("disk_full", HealthStatus::Degraded, disk_full),
+    ("disk_slow", HealthStatus::Degraded, disk_slow),
+    ("store_not_up", HealthStatus::Degraded, store_not_up),
+    ("router_not_up", HealthStatus::Degraded, router_not_up),
+    ("repair_disabled", HealthStatus::Degraded, repair_disabled),
+];
+
+/// Name of the check of the placement members, whose Raft state is not part of the view.
+const MEMBER_CHECK: &str = "placement_member_not_up";
+
+/// Returns the names of all checks.
+pub(crate) fn check_names() -> impl Iterator<Item = &'static str> {
+    CHECKS.iter().map(|(name, ..)| *name).chain([MEMBER_CHECK])
+}
+
+/// A failed health check.
+pub(crate) struct HealthProblem {
+    /// Name of the check.
+    pub(crate) check: &'static str,
+    /// The health that this problem alone would cause.
+    pub(crate) severity: HealthStatus,
+    /// Description for administrators.
+    pub(crate) reason: String,
+}
+
+/// Health summary of the cluster.
+pub(crate) struct ClusterHealth {
+    /// The failed checks, most severe first.
+    pub(crate) problems: Vec<HealthProblem>,
+}
+
+impl ClusterHealth {
+    /// Evaluates the leader's view of the cluster and the problems of the placement members.
+    pub(crate) fn evaluate(view: &ClusterView<'_>, member_problems: Vec<String>) -> Self {
+        let members = join_truncated(member_problems.into_iter());
+        let problems = CHECKS
+            .iter()
+            .map(|(name, severity, check)| (*name, *severity, check(view)))
+            .chain([(MEMBER_CHECK, HealthStatus::Degraded, members)])
+            .filter_map(|(check, severity, reason)| {
+                Some(HealthProblem {
+                    check,
+                    severity,
+                    reason: reason?,
+                })
+            });
+        Self {
+            problems: problems.collect(),
+        }
+    }
+
+    /// Returns the severity of the worst problem.
+    pub(crate) fn status(&self) -> HealthStatus {
+        let severities = self.problems.iter().map(|problem| problem.severity);
+        severities.max().unwrap_or(HealthStatus::Ok)
+    }
+
+    /// Returns the reasons why the status is not `ok`, most severe first.
+    pub(crate) fn reasons(&self) -> Vec<String> {
+        let problems = self.problems.iter();
+        problems.map(|problem| problem.reason.clone()).collect()
+    }
+}
+
+fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
+    let unknown = view.reports.unknown_stores.active(view.now);
+    if let Some(stores) = join_truncated(unknown.map(|(id, name)| format!("store {id} ({name})"))) {
+        return Some(format!(
+            "the placement driver has lost its state and does not know {stores}: see \
+             HoldfastPlacementStateLost in docs/operations/runbook.md"
+        ));
+    }
+    let reason = if view.state.is_adoption_in_progress() {
+        "some keys have no known range: not all stores have registered since the cluster was \
+         adopted"
+    } else if view.state.map.is_empty() {
+        "no range exists yet: the first store to join creates it"
+    } else {
+        return None;
+    };
+    Some(reason.to_owned())
+}
+
+fn ranges_unavailable(view: &ClusterView<'_>) -> Option<String> {
+    // A new placement leader does not know the range leaders until all stores have reported.
+    let knows_leaders = view.has_all_reports();
+    let timeout = view.state.settings.store_suspect_after_ms;
+    let is_unavailable = |range: &&Descriptor| {
+        (knows_leaders && view.is_unavailable(range))
+            || view.lacks_quorum(range.id, |voter| {
+                view.is_unresponsive(voter.store)
+                    || view.unreachable_for(range.id, voter.id) >= timeout
+            })
+    };
+    let count = view.state.map.iter().filter(is_unavailable).count();
+    (count > 0).then(|| format!("unavailable ranges (no leader or no quorum): {count}"))
+}
+
+fn replicas_diverged(view: &ClusterView<'_>) -> Option<String> {
+    let count = view.divergent_ranges().len();
+    (count > 0).then(|| format!("ranges with diverged replicas: {count}"))
+}
+
+fn puts_rejected(view: &ClusterView<'_>) -> Option<String> {
+    let (with_leaders, _) = full_stores(view);
+    let stores = join_truncated(with_leaders.into_iter().map(store_label))?;
+    Some(format!(
+        "puts are rejected because the disk is full on {stores}"
+    ))
+}
+
+fn no_router(view: &ClusterView<'_>) -> Option<String> {
+    view.routers()
+        .all(|(_, state)| matches!(state, RouterState::Down | RouterState::NotReady(_)))
+        .then(|| "no router is serving requests".to_owned())
+}
+
+fn not_settled(view: &ClusterView<'_>) -> Option<String> {
+    let reason = "the placement leader has not received full heartbeats from all stores yet";
+    (!view.has_all_reports()).then(|| reason.to_owned())
+}
+
+fn unknown_spans(view: &ClusterView<'_>) -> Option<String> {
+    if view.state.map.is_empty() || !view.reports.lag.has_lasting_holes(view) {
+        return None;
+    }
+    let count = view.state.map.holes().len();
+    (count > 0).then(|| format!("key spans for which no store has reported a range: {count}"))
+}
+
+fn replicas_lagging(view: &ClusterView<'_>) -> Option<String> {
+    let mut counts = BTreeMap::new();
+    // Other checks cover ranges without a leader and stores that are not up.
+    let led = view
+        .state
+        .map
+        .iter()
+        .filter(|range| view.leader(range.id).is_some());
+    for voter in led.flat_map(Descriptor::voters) {
+        if view.reports.lag.is_lagging(voter.id)
+            && view.store_health(voter.store) == StoreHealth::Up
+        {
+            *counts.entry(voter.store).or_insert(0_usize) += 1;
+        }
+    }
+    let stores = join_truncated(view.state.live_stores().filter_map(|store| {
+        let count = counts.get(&store.id)?;
+        Some(format!("{count} on {}", store_label(store)))
+    }))?;
+    Some(format!(
+        "replicas that are missing or lag behind their leader: {stores}"
+    ))
+}
+
+fn disk_full(view: &ClusterView<'_>) -> Option<String> {
+    let (_, without_leaders) = full_stores(view);
+    let stores = join_truncated(without_leaders.into_iter().map(store_label))?;
+    Some(format!("disk is full on {stores}"))
+}
+
+fn disk_slow(view: &ClusterView<'_>) -> Option<String> {
+    let slow = view
+        .state
+        .live_stores()
+        .filter(|store| view.is_slow(store.id));
+    let stores = join_truncated(slow.map(store_label))?;
+    Some(format!("slow Raft log disk on {stores}"))
+}
+
+fn store_not_up(view: &ClusterView<'_>) -> Option<String> {
+    join_truncated(view.state.present_stores().filter_map(|store| {
+        let state = store_state(store.intent, view.store_health(store.id));
+        (state != "up").then(|| format!("{} is {state}", store_label(store)))
+    }))
+}
+
+fn router_not_up(view: &ClusterView<'_>) -> Option<String> {
+    join_truncated(view.routers().filter_map(|(address, state)| {
+        let problem = match state {
+            RouterState::Up(heartbeat) => {
+                let unreachable = view.state.live_stores().filter(|store| {
+                    heartbeat.unreachable_stores.contains(&store.id)
+                        && view.store_health(store.id) == StoreHealth::Up
+                });
+                format!(
+                    "cannot reach {}",
+                    join_truncated(unreachable.map(store_label))?
+                )
+            }
+            RouterState::NotReady(reason) => format!("is not ready ({reason})"),
+            RouterState::Unknown => "has not reported to the new placement leader yet".to_owned(),
+            RouterState::Down => {
+                format!("is down (start it, or run `holdfast router remove {address}`)")
+            }
+        };
+        Some(format!("router {address} {problem}"))
+    }))
+}
+
+fn repair_disabled(view: &ClusterView<'_>) -> Option<String> {
+    let reason = "lost replicas are not replaced because schedulers.repair is off";
+    (!view.state.settings.schedulers.repair).then(|| reason.to_owned())
+}
+
+fn under_replicated(view: &ClusterView<'_>) -> Option<String> {
+    let ranges = view.state.map.iter();
+    let count = ranges
+        .filter(|range| view.is_under_replicated(range))
+        .count();
+    let (configured, possible) = (view.state.replication_factor(), view.state.target_voters());
+    let mut reason =
+        format!("ranges with fewer replicas than replication_factor ({configured}): {count}");
+    if possible < configured {
+        reason +=
+            &format!("; only {possible} can be placed: add stores or lower replication_factor");
+    }
+    (count > 0).then_some(reason)
+}
+
+/// Returns the stores that are full and reject puts, split into those with range leaders and those
+/// without.
+fn full_stores<'a>(view: &ClusterView<'a>) -> (Vec<&'a StoreRecord>, Vec<&'a StoreRecord>) {
+    let leaders = view.reports.leader_counts();
+    let stores = view.state.live_stores();
+    stores
+        .filter(|store| view.store_health(store.id) != StoreHealth::Down && view.is_full(store.id))
+        .partition(|store| leaders.contains_key(&store.id))
+}
+
+fn store_label(store: &StoreRecord) -> String {
+    format!("store {} ({})", store.id, store.name)
+}
+
+/// Lists `items`, or returns `None` if there are none.
+fn join_truncated(items: impl Iterator<Item = String>) -> Option<String> {
+    let mut all: Vec<String> = items.collect();
+    let omitted = all.len().saturating_sub(MAX_LISTED);
+    if omitted > 0 {
+        all.truncate(MAX_LISTED);
+        all.push(format!("and {omitted} more"));
+    }
+    (!all.is_empty()).then(|| all.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::proto::disk::SlowDiskReport;
+    use holdfast_common::types::ids::{RangeId, StoreId};
+
+    use super::*;
+    use crate::cluster::lag::LagTracker;
+    use crate::tests::mock_cluster::{MockCluster, ROUTER};
+
+    fn health_of(cluster: &MockCluster) -> (&'static str, Vec<String>) {
+        let summary = ClusterHealth::evaluate(&cluster.view(), Vec::new());
+        (summary.status().name(), summary.reasons())
+    }
+
+    #[test]
+    fn healthy_cluster_has_no_reasons() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        assert_eq!(health_of(&cluster), ("ok", Vec::new()));
+    }
+
+    fn failed_checks(cluster: &MockCluster) -> Vec<&'static str> {
+        let problems = ClusterHealth::evaluate(&cluster.view(), Vec::new()).problems;
+        problems.iter().map(|problem| problem.check).collect()
+    }
+
+    /// Returns a cluster that was healthy until `fault` happened, six seconds ago.
+    fn after(fault: impl FnOnce(&mut MockCluster)) -> MockCluster {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        fault(&mut cluster);
+        for _ in 0..6 {
+            cluster.heartbeats();
+            cluster.reports.lag = LagTracker::observe(&cluster.view());
+        }
+        cluster
+    }
+
+    #[test]
+    fn stuck_or_missing_replica_is_degraded() {
+        let stuck = after(|cluster| cluster.stores.range_mut(RangeId(1)).lag = 1);
+        let missing = after(|cluster| cluster.stores.running.get_mut(&StoreId(2)).unwrap().clear());
+        for cluster in [stuck, missing] {
+            assert_eq!(failed_checks(&cluster), ["replicas_lagging"]);
+            assert!(health_of(&cluster).1[0].contains("1 on store 2"));
+        }
+    }
+
+    #[test]
+    fn disabled_repair_is_degraded() {
+        let cluster = after(|cluster| cluster.state.settings.schedulers.repair = false);
+        assert_eq!(failed_checks(&cluster), ["repair_disabled"]);
+    }
+
+    #[test]
+    fn lost_quorum_is_critical_before_the_stores_are_down() {
+        let cluster = after(|cluster| cluster.stores.running.clear());
+        assert_eq!(
+            failed_checks(&cluster),
+            ["ranges_unavailable", "store_not_up"]
+        );
+    }
+
+    #[test]
+    fn new_placement_leader_is_degraded_until_reports_are_overdue() {
+        let cluster = after(|_| {});
+        let status_at = |now| {
+            let reports = Default::default();
+            let view = ClusterView::new(&cluster.state, &reports, now, 0);
+            ClusterHealth::evaluate(&view, Vec::new()).status().name()
+        };
+        assert_eq!([1_000, 5_000].map(status_at), ["degraded", "critical"]);
+    }
+
+    #[test]
+    fn running_router_must_be_ready_and_reach_the_stores() {
+        let mut cluster = after(|_| {});
+        let (_, heartbeat) = cluster.reports.routers.get_mut(ROUTER).unwrap();
+        heartbeat.unreachable_stores.insert(StoreId(2));
+        assert_eq!(failed_checks(&cluster), ["router_not_up"]);
+        let (_, heartbeat) = cluster.reports.routers.get_mut(ROUTER).unwrap();
+        heartbeat.not_ready = Some("access rules are stale".to_owned());
+        assert_eq!(failed_checks(&cluster), ["no_router", "router_not_up"]);
+    }
+
+    #[test]
+    fn leader_change_is_critical_only_without_a_successor() {
+        for (is_full, initial_health) in [(false, "ok"), (true, "critical")] {
+            let mut cluster = MockCluster::new(&["a", "b", "c"]);
+            cluster.replicate(&[2, 3]);
+            let store = StoreId(1);
+            let last = cluster.reports.store(store).unwrap();
+            let mut step_down =
+                cluster
+                    .stores
+                    .heartbeat(store, last.incarnation, last.sequence + 1);
+            (step_down.full, step_down.replicas[0].leader_stats) = (is_full, None);
+            cluster.reports.apply_heartbeat(&step_down, cluster.now);
+            assert_eq!(health_of(&cluster).0, initial_health);
+
+            // Repeating the report does not restart the grace period.
+            cluster.now += 2_000;
+            step_down.sequence += 1;
+            cluster.reports.apply_heartbeat(&step_down, cluster.now);
+            assert_eq!(health_of(&cluster).0, "critical");
+        }
+    }
+
+    #[test]
+    fn single_store_is_under_replicated() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let (health, reasons) = health_of(&cluster);
+        assert_eq!((health, reasons.len()), ("degraded", 1), "{reasons:?}");
+        assert!(reasons[0].contains("only 1 can be placed"), "{reasons:?}");
+        cluster.state.settings.replication_factor = 1;
+        assert_eq!(
+            health_of(&cluster),
+            ("ok", Vec::new()),
+            "one replica is now the target"
+        );
+    }
+
+    #[test]
+    fn full_store_is_critical_only_if_it_has_leaders() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        cluster.stores.usable_bytes.insert(StoreId(2), 0);
+        cluster.heartbeats();
+        let follower = "disk is full on store 2 (store-2)".to_owned();
+        assert_eq!(health_of(&cluster), ("degraded", vec![follower.clone()]));
+        // Store 1 leads the only range.
+        cluster.stores.usable_bytes.insert(StoreId(1), 0);
+        cluster.heartbeats();
+        let leader = "puts are rejected because the disk is full on store 1 (store-1)".to_owned();
+        assert_eq!(health_of(&cluster), ("critical", vec![leader, follower]));
+    }
+
+    #[test]
+    fn slow_disk_is_reported_until_the_report_expires() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.replicate(&[2, 3]);
+        let report = SlowDiskReport {
+            store: StoreId(2),
+            is_slow: true,
+        };
+        cluster.reports.record_slow_disk(report, cluster.now);
+        let reason = "slow Raft log disk on store 2 (store-2)".to_owned();
+        assert_eq!(health_of(&cluster), ("degraded", vec![reason]));
+        cluster.now += 30_000;
+        cluster.heartbeats();
+        assert_eq!(health_of(&cluster), ("ok", Vec::new()));
+    }
+
+    #[test]
+    fn lost_state_is_not_reported_as_an_empty_cluster() {
+        let mut cluster = MockCluster::new(&[]);
+        let (health, reasons) = health_of(&cluster);
+        assert!(
+            health == "critical" && reasons[0].contains("first store"),
+            "{reasons:?}"
+        );
+        cluster
+            .reports
+            .unknown_stores
+            .record(StoreId(3), "store-3", cluster.now);
+        let (health, reasons) = health_of(&cluster);
+        assert_eq!((health, reasons.len()), ("critical", 1), "{reasons:?}");
+        assert!(
+            reasons[0].contains("does not know store 3 (store-3)"),
+            "{reasons:?}"
+        );
+    }
+
+    #[test]
+    fn long_store_lists_are_truncated() {
+        let names = |count: u64| join_truncated((1..=count).map(|number| number.to_string()));
+        assert_eq!(names(0), None);
+        assert_eq!(names(2).unwrap(), "1, 2");
+        assert_eq!(names(10).unwrap(), "1, 2, 3, 4, 5, 6, 7, 8, and 2 more");
+    }
+}

@@ -1,0 +1,58 @@
+//! Liveness of the registered routers. Performs no I/O.
+//!
+//! The set of routers is replicated, so a new placement leader notices a router that is missing.
+//! Their heartbeats are kept only in the leader's memory.
+
+use holdfast_common::proto::router::RouterHeartbeat;
+
+use super::view::{ClusterView, Millis};
+
+/// Time without a heartbeat after which a router is down.
+const DOWN_AFTER_MS: Millis = 5_000;
+
+/// State of a registered router.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RouterState<'a> {
+    /// The router serves requests. Holds its latest heartbeat.
+    Up(&'a RouterHeartbeat),
+    /// The router is running but rejects requests, for this reason.
+    NotReady(&'a str),
+    /// This placement leader is new and has no heartbeat from the router yet.
+    Unknown,
+    /// The router stopped sending heartbeats without deregistering.
+    Down,
+}
+
+impl RouterState<'_> {
+    /// Returns the name used in the admin API.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Up(_) => "up",
+            Self::NotReady(_) => "not_ready",
+            Self::Unknown => "unknown",
+            Self::Down => "down",
+        }
+    }
+}
+
+impl<'a> ClusterView<'a> {
+    /// Returns the address and state of every registered router.
+    pub(crate) fn routers(&self) -> impl Iterator<Item = (&'a str, RouterState<'a>)> {
+        let addresses = self.state.routers.keys();
+        addresses.map(|address| (address.as_str(), self.router_state(address)))
+    }
+
+    /// Returns the state of the router that is registered at `address`.
+    pub(crate) fn router_state(&self, address: &str) -> RouterState<'a> {
+        let report = self.reports.routers.get(address);
+        let last_seen = report.map_or(self.leader_since, |(received, _)| *received);
+        match report {
+            _ if self.now.saturating_sub(last_seen) >= DOWN_AFTER_MS => RouterState::Down,
+            None => RouterState::Unknown,
+            Some((_, heartbeat)) => match &heartbeat.not_ready {
+                Some(reason) => RouterState::NotReady(reason),
+                None => RouterState::Up(heartbeat),
+            },
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Handles the requests of routers: heartbeats, deregistration, cluster health and `/leave`.
+
+use std::net::SocketAddr;
+
+use holdfast_common::env::clock;
+use holdfast_common::proto::placement::Error;
+use holdfast_common::proto::router::{
+    HealthResponse, LeaveRequest, LeaveResponse, RouterHeartbeat,
+};
+use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget};
+use holdfast_common::types::ids::StoreId;
+
+use crate::cluster::view::ClusterView;
+use crate::coordinator::member::Member;
+use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
+use crate::fsm::state::StoreIntent;
+use crate::schedule::precheck::plan_evacuation;
+
+/// Records a heartbeat that arrived from `source`, and registers the router if it is new.
+pub(super) async fn heartbeat(
+    member: &Member,
+    mut heartbeat: RouterHeartbeat,
+    source: Option<SocketAddr>,
+) -> Result<(), Error> {
+    let leader = member.leader_state()?;
+    check_text("address", &heartbeat.address)?;
+    if let Some(reason) = &heartbeat.not_ready {
+        check_text("not_ready", reason)?;
+    }
+    let (address, incarnation) = (qualify(&heartbeat.address, source), heartbeat.incarnation);
+    let is_registered = {
+        let state = member.group.shared().state();
+        heartbeat
+            .unreachable_stores
+            .retain(|store| state.stores.contains_key(store));
+        state.routers.get(&address) == Some(&incarnation)
+    };
+    if !is_registered {
+        let command = Command::RegisterRouter {
+            address: address.clone(),
+            incarnation,
+        };
+        if member.group.propose(&command).await? != PlacementResult::Applied(true) {
+            return Err(Error::Invalid(format!(
+                "{MAX_ROUTERS} routers are registered: run `holdfast router remove` for those that \
+                 are down"
+            )));
+        }
+        tracing::info!(address, "router registered");
+    }
+    leader
+        .reports()
+        .routers
+        .insert(address, (member.now(), heartbeat));
+    Ok(())
+}
+
+/// Substitutes the IP address of `source` if routers on different machines could share `address`.
+fn qualify(address: &str, source: Option<SocketAddr>) -> String {
+    let source = source.map(|source| source.ip().to_canonical());
+    match (address.parse::<SocketAddr>(), source) {
+        (Ok(listen), Some(source))
+            if listen.ip().is_unspecified()
+                || (listen.ip().is_loopback() && !source.is_loopback()) =>
+        {
+            SocketAddr::new(source, listen.port()).to_string()
+        }
+        _ => address.to_owned(),
+    }
+}
+
+/// Removes a router that is shutting down.
+pub(super) async fn deregister(member: &Member, incarnation: u64) -> Result<(), Error> {
+    member.leader_state()?;
+    let command = Command::RemoveRouter { incarnation };
+    member.group.propose(&command).await.map(drop)
+}
+
+/// Returns the health of the cluster.
+pub(super) fn health(member: &Member) -> Result<HealthResponse, Error> {
+    let health = member.health(&*member.leader_state()?);
+    Ok(HealthResponse {
+        health: health.status().name().to_owned(),
+        reasons: health.reasons(),
+    })
+}
+
+/// Decommissions a store if the admin API would accept the client's token.
+pub(super) async fn leave(
+    member: &Member,
+    request: LeaveRequest,
+    require_auth: bool,
+) -> Result<LeaveResponse, Error> {
+    let leader = member.leader_state()?;
+    check_text("store", &request.store)?;
+    check_text("request_id", &request.request_id)?;
+    if !authorize_leave(member, &request, require_auth) {
+        return Ok(LeaveResponse::Denied);
+    }
+    let Some(store) = member.with_view(&leader, |view| find_store(&request.store, view)) else {
+        return Ok(LeaveResponse::NotFound);
+    };
+    let make_command = || member.with_view(&leader, |view| decommission_command(store, view));
+    match member.group.propose_serialized(make_command).await {
+        Ok(PlacementResult::Applied(true)) => {
+            leader.wake();
+            Ok(LeaveResponse::Accepted(store))
+        }
+        Ok(_) => Ok(LeaveResponse::NotFound),
+        Err(Error::Invalid(reason)) => Ok(LeaveResponse::Rejected(reason)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns true if the client is an admin, and writes the decision to the audit log.
+fn authorize_leave(member: &Member, request: &LeaveRequest, require_auth: bool) -> bool {
+    let table = AccessTable::new(&member.group.shared().state().access.rules, require_auth);
+    let principal = table.authenticate(request.authorization.as_deref(), None, clock::wall_ms());
+    let name = principal
+        .as_ref()
+        .map_or_else(|_| "unknown".to_owned(), ToString::to_string);
+    let decision = principal
+        .and_then(|principal| principal.authorize(AccessAction::Administer, AccessTarget::Cluster));
+    tracing::info!(
+        target: "audit",
+        principal = name,
+        method = "POST",
+        path = "/leave",
+        object = format!("store {}", request.store),
+        decision = decision.map_or_else(|denied| denied.as_str(), |()| "allowed"),
+        request_id = request.request_id,
+        "admin request"
+    );
+    decision.is_ok()
+}
+
+/// Finds a store by its name or, failing that, by its ID or RPC address.
+fn find_store(text: &str, view: &ClusterView<'_>) -> Option<StoreId> {
+    let stores = || view.state.live_stores();
+    stores()
+        .find(|store| store.name == text)
+        .or_else(|| {
+            stores().find(|store| store.id.to_string() == text || store.rpc_address == text)
+        })
+        .map(|store| store.id)
+}
+
+fn decommission_command(store: StoreId, view: &ClusterView<'_>) -> Result<Command, Error> {
+    let intent = StoreIntent::Decommissioning;
+    let record = view
+        .state
+        .stores
+        .get(&store)
+        .ok_or(Error::UnknownStore(store))?;
+    let problems = plan_evacuation(record, intent, view).problems.join("; ");
+    if problems.is_empty() {
+        return Ok(Command::SetStoreIntent { store, intent });
+    }
+    Err(Error::Invalid(format!(
+        "cannot take store {store} out of service: {problems}"
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ambiguous_router_addresses_get_the_source_ip() {
+        for (address, source, expected) in [
+            ("0.0.0.0:7400", "10.0.0.5:9", "10.0.0.5:7400"),
+            ("[::]:7400", "[::ffff:10.0.0.5]:9", "10.0.0.5:7400"),
+            ("127.0.0.1:7400", "10.0.0.5:9", "10.0.0.5:7400"),
+            ("127.0.0.2:7400", "127.0.0.1:9", "127.0.0.2:7400"),
+            ("router-1:7400", "10.0.0.5:9", "router-1:7400"),
+        ] {
+            assert_eq!(qualify(address, source.parse().ok()), expected);
+        }
+    }
+}

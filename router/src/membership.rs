@@ -1,0 +1,187 @@
+//! The router as a member of its cluster: readiness, heartbeats and deregistration.
+//!
+//! The first heartbeat registers the router with the placement driver. From then on, the cluster is
+//! not healthy without this router, until it deregisters or an administrator removes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use holdfast_common::env::clock;
+use holdfast_common::placement_client::{Error, PlacementClient};
+use holdfast_common::proto::router::{HEARTBEAT_INTERVAL, RouterHeartbeat};
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::{Client, Lane};
+use holdfast_common::types::ids::StoreId;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use crate::auth::authorizer::Authorizer;
+use crate::routing::directory::RoutingTable;
+
+/// Heartbeat interval while the router is not ready, so that health recovers soon after it is.
+const NOT_READY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Timeout of a heartbeat, of a store probe and of the deregistration.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Number of consecutive failed probes after which a store is unreachable.
+const MAX_FAILED_PROBES: u32 = 3;
+
+/// The router's readiness and its link to the placement driver.
+pub(crate) struct Membership {
+    /// Client of the placement driver.
+    pub(crate) placement: PlacementClient,
+    /// Cancelled when the router begins to shut down.
+    pub(crate) shutdown: CancellationToken,
+    routing: Arc<RoutingTable>,
+    authorizer: Arc<Authorizer>,
+    /// Consecutive failed probes of each store that holds replicas.
+    failed_probes: Mutex<BTreeMap<StoreId, u32>>,
+}
+
+impl Membership {
+    /// Creates the state of a router that has not registered yet.
+    pub(crate) fn new(
+        placement: PlacementClient,
+        routing: Arc<RoutingTable>,
+        authorizer: Arc<Authorizer>,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self {
+            placement,
+            shutdown,
+            routing,
+            authorizer,
+            failed_probes: Mutex::default(),
+        }
+    }
+
+    /// Returns the reason why the router cannot serve any data request, if there is one.
+    pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        let fewest_failures = self.failed_probes.lock().values().min().copied();
+        let reason = if self.shutdown.is_cancelled() {
+            "the router is shutting down"
+        } else if !self.routing.is_ready() {
+            "the router has no range map yet: check that the placement driver is running"
+        } else if fewest_failures >= Some(MAX_FAILED_PROBES) {
+            "the router cannot reach any store"
+        } else {
+            return self
+                .authorizer
+                .check_rules()
+                .err()
+                .map(|error| error.to_string());
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Keeps the router registered at `address` until shutdown, and then deregisters it.
+    pub(crate) async fn run(&self, address: &str, client: &Client) {
+        let (incarnation, mut is_registered) = (clock::random_id(), false);
+        let heartbeats = self.send_heartbeats(address, incarnation, &mut is_registered);
+        tokio::select! {
+            biased;
+            () = self.shutdown.cancelled() => {}
+            never = heartbeats => match never {},
+            never = self.probe_stores(client) => match never {},
+        }
+        // A first heartbeat may still be in flight. If the placement driver was never reachable,
+        // there is no point in waiting long for it.
+        let timeout = if is_registered {
+            CALL_TIMEOUT
+        } else {
+            NOT_READY_INTERVAL
+        };
+        let call = self.placement.call::<_, ()>(
+            method::PLACEMENT_ROUTER_STOPPING,
+            &incarnation,
+            clock::now() + timeout,
+        );
+        if let Err(error) = call.await
+            && is_registered
+        {
+            tracing::warn!(%error, "failed to deregister: start this router again, or run \
+                `holdfast router remove`");
+        }
+    }
+
+    async fn send_heartbeats(
+        &self,
+        address: &str,
+        incarnation: u64,
+        is_registered: &mut bool,
+    ) -> Infallible {
+        loop {
+            let heartbeat = RouterHeartbeat {
+                address: address.to_owned(),
+                incarnation,
+                not_ready: self.not_ready_reason(),
+                unreachable_stores: self.unreachable_stores(),
+            };
+            let deadline = clock::now() + CALL_TIMEOUT;
+            let call =
+                self.placement
+                    .call(method::PLACEMENT_ROUTER_HEARTBEAT, &heartbeat, deadline);
+            let result = call.await;
+            *is_registered |= result.is_ok();
+            let delay = match result {
+                Ok(()) if heartbeat.not_ready.is_none() => HEARTBEAT_INTERVAL,
+                Ok(()) | Err(Error::DeadlineExceeded { .. }) => NOT_READY_INTERVAL,
+                Err(error) => {
+                    tracing::warn!(%error, "the placement driver rejected a heartbeat");
+                    HEARTBEAT_INTERVAL
+                }
+            };
+            clock::sleep(delay).await;
+        }
+    }
+
+    fn unreachable_stores(&self) -> BTreeSet<StoreId> {
+        let failed_probes = self.failed_probes.lock();
+        let unreachable = failed_probes
+            .iter()
+            .filter(|(_, count)| **count >= MAX_FAILED_PROBES);
+        unreachable.map(|(store, _)| *store).collect()
+    }
+
+    /// Probes the stores periodically. Failed requests cannot serve this purpose, because a router
+    /// that is not ready receives no requests and would never recover.
+    async fn probe_stores(&self, client: &Client) -> Infallible {
+        loop {
+            clock::sleep(HEARTBEAT_INTERVAL).await;
+            let stores = self.routing.stores_with_replicas();
+            self.failed_probes
+                .lock()
+                .retain(|store, _| stores.contains_key(store));
+            let probes = stores.into_iter().map(|(store, address)| async move {
+                self.failed_probes.lock().entry(store).or_default();
+                let (body, deadline) = (proto::encode(&()), clock::now() + CALL_TIMEOUT);
+                let result = client
+                    .call(&address, Lane::Fast, method::STORE_PROBE, body, deadline)
+                    .await;
+                if let Some(count) = self.failed_probes.lock().get_mut(&store) {
+                    *count = result.map_or(count.saturating_add(1), |_| 0);
+                }
+            });
+            join_all(probes).await;
+        }
+    }
+}
+
+/// Returns the address under which a router registers. On loopback, `advertise` names a proxy that
+/// several routers may share.
+pub(crate) fn registered_address(listen: SocketAddr, advertise: Option<&str>) -> String {
+    let has_port = |address: &str| {
+        let parts = address.rsplit_once(':');
+        parts.is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+    };
+    match advertise.filter(|_| !listen.ip().is_loopback()) {
+        Some(address) if has_port(address) => address.to_owned(),
+        Some(host) => format!("{host}:{}", listen.port()),
+        None => listen.to_string(),
+    }
+}
