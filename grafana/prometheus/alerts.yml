@@ -3,6 +3,65 @@
 #   warning   handle the same day
 #   info      handle at the next routine review
 groups:
+  - name: holdfast-health
+    rules:
+      - alert: HoldfastClusterCritical
+        expr: max by (job) (holdfast_placement_health) >= 2
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The health of {{ $labels.job }} is critical"
+          description: >-
+            Some data is unavailable or inconsistent. Run holdfast status for the reasons.
+          runbook_url: docs/operations/runbook.md#holdfastclustercritical
+      - alert: HoldfastClusterDegraded
+        expr: max by (job) (holdfast_placement_health) >= 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The health of {{ $labels.job }} is not ok"
+          description: >-
+            A health check has been failing for 15 minutes. Run holdfast status for the reasons.
+          runbook_url: docs/operations/runbook.md#holdfastclusterdegraded
+      - alert: HoldfastPlacementMemberDown
+        expr: |
+          max by (job) (holdfast_placement_health_check_failing{check="placement_member_not_up"})
+            > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A placement member of {{ $labels.job }} is not up"
+          description: >-
+            It is unreachable, lagging or not a voter. Another failure may cost the quorum.
+          runbook_url: docs/operations/runbook.md#holdfastplacementmemberdown
+      - alert: HoldfastRouterDown
+        expr: max by (job) (holdfast_placement_health_check_failing{check="router_not_up"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A router of {{ $labels.job }} is not up"
+          description: >-
+            It sends no heartbeats, is not ready or cannot reach a store.
+          runbook_url: docs/operations/runbook.md#holdfastrouterdown
+      - alert: HoldfastReplicasLagging
+        expr: max by (job) (holdfast_placement_health_check_failing{check="replicas_lagging"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replicas of {{ $labels.job }} are not keeping up"
+          description: >-
+            Their stores are up, but they are missing, unreachable or behind their leaders.
+          runbook_url: docs/operations/runbook.md#holdfastreplicaslagging
+      - alert: HoldfastRepairDisabled
+        expr: max by (job) (holdfast_placement_health_check_failing{check="repair_disabled"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replica repair is off in {{ $labels.job }}"
+          description: >-
+            Lost replicas are not replaced while schedulers.repair is off.
+          runbook_url: docs/operations/runbook.md#holdfastrepairdisabled
+
   - name: holdfast-availability
     rules:
       - alert: HoldfastProcessDown
@@ -85,8 +144,9 @@ groups:
         annotations:
           summary: "The placement driver of {{ $labels.job }} has no leader"
           description: >-
-            Reads and writes continue, but ranges are not split, moved or repaired, and no store or
-            router can join.
+            Ranges are not split, moved or repaired, and no store or router can join. Reads and
+            writes continue, but with authentication on, only for limits.access_stale_ms (15
+            minutes).
           runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
       - alert: HoldfastPlacementStateLost
         expr: sum by (job) (increase(holdfast_store_unknown_to_placement_total[2m])) > 0
@@ -94,8 +154,9 @@ groups:
         annotations:
           summary: "The placement driver of {{ $labels.job }} has lost its state"
           description: >-
-            It does not recognize running stores. Reads and writes continue, but ranges are not
-            split, moved or repaired, and no store or router can join.
+            It does not recognize running stores. Ranges are not split, moved or repaired, and no
+            store or router can join. Reads and writes continue, but with authentication on, only
+            for limits.access_stale_ms (15 minutes).
           runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
       - alert: HoldfastNoRouter
         expr: |

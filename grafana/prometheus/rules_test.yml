@@ -35,6 +35,114 @@ tests:
           - labels: 'job_state:holdfast_placement_stores:max{job="holdfast",state="up"}'
             value: 3
 
+  - name: HoldfastClusterCritical fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health{job="holdfast"}
+        values: '2x20 1x5'
+    alert_rule_test:
+      - alertname: HoldfastClusterCritical
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: holdfast}
+            exp_annotations:
+              summary: "The health of holdfast is critical"
+              description: >-
+                Some data is unavailable or inconsistent. Run holdfast status for the reasons.
+              runbook_url: docs/operations/runbook.md#holdfastclustercritical
+      - {alertname: HoldfastClusterCritical, eval_time: 23m}
+
+  - name: HoldfastClusterDegraded fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health{job="holdfast"}
+        values: '1x20 0x5'
+    alert_rule_test:
+      - alertname: HoldfastClusterDegraded
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "The health of holdfast is not ok"
+              description: >-
+                A health check has been failing for 15 minutes. Run holdfast status for the reasons.
+              runbook_url: docs/operations/runbook.md#holdfastclusterdegraded
+      - {alertname: HoldfastClusterDegraded, eval_time: 23m}
+
+  - name: HoldfastPlacementMemberDown fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="placement_member_not_up"}
+        values: '1x20 0x5'
+    alert_rule_test:
+      - alertname: HoldfastPlacementMemberDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "A placement member of holdfast is not up"
+              description: >-
+                It is unreachable, lagging or not a voter. Another failure may cost the quorum.
+              runbook_url: docs/operations/runbook.md#holdfastplacementmemberdown
+      - {alertname: HoldfastPlacementMemberDown, eval_time: 23m}
+
+  - name: HoldfastRouterDown fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="router_not_up"}
+        values: '1x20 0x5'
+    alert_rule_test:
+      - alertname: HoldfastRouterDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "A router of holdfast is not up"
+              description: >-
+                It sends no heartbeats, is not ready or cannot reach a store.
+              runbook_url: docs/operations/runbook.md#holdfastrouterdown
+      - {alertname: HoldfastRouterDown, eval_time: 23m}
+
+  - name: HoldfastReplicasLagging fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="replicas_lagging"}
+        values: '1x20 0x5'
+    alert_rule_test:
+      - alertname: HoldfastReplicasLagging
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "Replicas of holdfast are not keeping up"
+              description: >-
+                Their stores are up, but they are missing, unreachable or behind their leaders.
+              runbook_url: docs/operations/runbook.md#holdfastreplicaslagging
+      - {alertname: HoldfastReplicasLagging, eval_time: 23m}
+
+  - name: HoldfastRepairDisabled fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="repair_disabled"}
+        values: '1x20 0x5'
+    alert_rule_test:
+      - alertname: HoldfastRepairDisabled
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "Replica repair is off in holdfast"
+              description: >-
+                Lost replicas are not replaced while schedulers.repair is off.
+              runbook_url: docs/operations/runbook.md#holdfastrepairdisabled
+      - {alertname: HoldfastRepairDisabled, eval_time: 23m}
+
   - name: corruption alert clears once the lost store is removed
     interval: 15s
     input_series:
@@ -165,8 +273,9 @@ tests:
             exp_annotations:
               summary: "The placement driver of holdfast has no leader"
               description: >-
-                Reads and writes continue, but ranges are not split, moved or repaired, and no store
-                or router can join.
+                Ranges are not split, moved or repaired, and no store or router can join. Reads and
+                writes continue, but with authentication on, only for limits.access_stale_ms (15
+                minutes).
               runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
       - alertname: HoldfastNoRouter
         eval_time: 3h
@@ -202,8 +311,9 @@ tests:
             exp_annotations:
               summary: "The placement driver of holdfast has lost its state"
               description: >-
-                It does not recognize running stores. Reads and writes continue, but ranges are not
-                split, moved or repaired, and no store or router can join.
+                It does not recognize running stores. Ranges are not split, moved or repaired, and
+                no store or router can join. Reads and writes continue, but with authentication on,
+                only for limits.access_stale_ms (15 minutes).
               runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
       - {alertname: HoldfastPlacementStateLost, eval_time: 6m}
 
