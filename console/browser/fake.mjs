@@ -66,6 +66,8 @@ function initialState(count) {
   const cluster = {
     id: '42',
     health: 'ok',
+    problems: [],
+    routers: [],
     leader: 'placement-1',
     members: [
       { id: 1, name: 'placement-1', role: 'leader', reachable: true, rpc: 'a:1', http: 'a:2' },
@@ -80,7 +82,7 @@ function initialState(count) {
     settled: true,
   };
   return {
-    about: { version: '0', has_launcher: false, routers: [] },
+    about: { version: '0', has_launcher: false },
     cluster,
     stores,
     config: { replication_factor: 3 },

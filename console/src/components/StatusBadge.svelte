@@ -14,6 +14,7 @@
     online: 'ok',
     suspect: 'warn',
     unreachable: 'warn',
+    not_ready: 'warn',
     over: 'warn',
     under: 'warn',
     down_replica: 'warn',

@@ -123,7 +123,8 @@ export function stop(name: string, store?: Store): void {
         : {
             text:
               'This is the only placement member. The console will disconnect and ' +
-              'cannot restart it. Reads and writes are not affected.',
+              'cannot restart it. Reads and writes continue; with authentication on, only for ' +
+              '15 minutes by default.',
             severity: 'error',
           },
     );
@@ -381,6 +382,20 @@ export function transferPlacementLeader(name: string): void {
     onConfirm: async () => {
       await post('/v1/placement/transfer-leader', { to: name });
       return `${name} is now the placement leader.`;
+    },
+  });
+}
+
+export function removeRouter(address: string): void {
+  feedback.confirm({
+    title: `Remove router ${address}?`,
+    consequences: [
+      { text: 'It no longer affects cluster health. If it restarts, it registers again.' },
+    ],
+    confirmLabel: 'Remove',
+    onConfirm: async () => {
+      await post('/v1/routers/remove', { address });
+      return `Removed router ${address}.`;
     },
   });
 }

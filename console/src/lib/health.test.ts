@@ -7,6 +7,8 @@ const cluster = (overrides: Partial<Cluster> = {}): Cluster => ({
   health: 'ok',
   leader: 'p1',
   members: [],
+  routers: [],
+  problems: [],
   counts: { stores: 3, ranges: 1, replicas: 3, operators: 0 },
   stores: { up: 3 },
   ranges: { ok: 1 },
@@ -85,36 +87,42 @@ test('a lost store is reported by name', () => {
   });
 });
 
-test('an unreachable placement member is reported', () => {
-  const members = [1, 2, 3].map((id) => ({
-    id,
-    name: `placement-${id}`,
-    role: 'follower' as const,
-    reachable: id !== 2,
-    rpc: '',
-    http: '',
-  }));
-  expect(assessHealth(cluster({ members }), stores, [range('ok')], [])).toMatchObject({
-    severity: 'warn',
-    findings: [{ title: 'placement-2 is unreachable' }],
+test('every problem that the placement driver reports is shown once', () => {
+  const problems: Cluster['problems'] = [
+    { check: 'no_router', severity: 'critical', reason: 'no router is serving requests' },
+    { check: 'store_not_up', severity: 'degraded', reason: 'store 1 (store-1) is down' },
+    { check: 'future_check', severity: 'degraded', reason: 'something else' },
+  ];
+  expect(
+    assessHealth(cluster({ problems }), [store(1, { state: 'down' })], [range('ok')], []),
+  ).toMatchObject({
+    title: 'Critical',
+    findings: [
+      { detail: 'No router is serving requests.' },
+      { title: 'store-1 is down' },
+      { title: 'Future check' },
+    ],
   });
 });
 
-test('decommissioning is reported but is not a warning', () => {
+test('decommissioning is reported with its progress', () => {
   const decommissioning = store(1, {
     state: 'decommissioning',
     drain: { leaders_left: 0, ranges_left: 4, bytes_left: 9, problems: [] },
   });
   expect(assessHealth(cluster(), [decommissioning], [range('ok')], [])).toMatchObject({
-    severity: 'unknown',
+    severity: 'warn',
     findings: [{ detail: '4 ranges remaining.' }],
   });
 });
 
-test('health is unknown until a new placement leader has settled', () => {
-  expect(assessHealth(cluster({ settled: false }), stores, [range('no_leader')], []).severity).toBe(
-    'unknown',
-  );
+test('health is degraded until a new placement leader has settled', () => {
+  const problems: Cluster['problems'] = [
+    { check: 'not_settled', severity: 'degraded', reason: '' },
+  ];
+  expect(
+    assessHealth(cluster({ settled: false, problems }), stores, [range('no_leader')], []).severity,
+  ).toBe('warn');
 });
 
 test('almost full disks form one finding, and a full disk is critical', () => {

@@ -1,9 +1,12 @@
 // Cluster health summary for the overview page. Performs no I/O.
+//
+// The summary is never better than the health that the placement driver reports. The console adds
+// links, progress and early warnings.
 
-import { count, duration, plural } from './format.ts';
+import { count, duration, humanize, plural } from './format.ts';
 import type { Cluster, StatsSample, Operator, Range, Store } from './types.ts';
 
-export type Severity = 'ok' | 'warn' | 'error' | 'unknown';
+export type Severity = 'ok' | 'warn' | 'error';
 
 export interface Finding {
   severity: Severity;
@@ -13,6 +16,8 @@ export interface Finding {
   detail: string;
   /** Link to the relevant page. */
   href: string;
+  /** The placement driver's health check that this finding describes in more detail. */
+  check?: string;
 }
 
 export interface HealthSummary {
@@ -24,6 +29,36 @@ export interface HealthSummary {
 
 const DISK_CRITICAL_FRACTION = 0.9;
 const DISK_WARNING_FRACTION = 0.8;
+
+/** The summary while the console has no connection, when the last known health may be outdated. */
+export const DISCONNECTED: HealthSummary = {
+  severity: 'warn',
+  title: 'Health unknown',
+  detail: 'The data on this page is out of date.',
+  findings: [
+    {
+      severity: 'warn',
+      title: 'The placement driver is unreachable',
+      detail: 'This member is down or has no leader.',
+      href: '/settings',
+    },
+  ],
+};
+
+/** Title and page of the placement driver's health checks. */
+const CHECKS: Record<string, [string, string]> = {
+  no_range_map: ['The range map is incomplete', '/stores'],
+  ranges_unavailable: ['Ranges are unavailable', '/stores'],
+  puts_rejected: ['Puts are rejected', '/stores'],
+  no_router: ['Clients cannot reach the cluster', '/settings'],
+  not_settled: ['Waiting for store heartbeats', '/stores'],
+  replicas_lagging: ['Replicas are not keeping up', '/ranges'],
+  disk_full: ['A disk is full', '/stores'],
+  disk_slow: ['A disk is slow', '/stores'],
+  router_not_up: ['A router needs attention', '/settings'],
+  repair_disabled: ['Repair is off', '/settings'],
+  placement_member_not_up: ['A placement member needs attention', '/settings'],
+};
 
 export function assessHealth(
   cluster: Cluster,
@@ -38,24 +73,15 @@ export function assessHealth(
   const maxHeartbeatAgeMs = heartbeatMs * 2.2;
   const findings = [
     ...divergenceFindings(cluster),
-    ...rangeFindings(cluster, ranges, operators),
+    // A new placement leader does not know the range leaders yet.
+    ...(cluster.settled ? rangeFindings(cluster, ranges, operators) : []),
     ...storeFindings(stores, maxHeartbeatAgeMs),
-    ...memberFindings(cluster),
     ...trafficFindings(sample),
   ];
-  const order: Severity[] = ['error', 'warn', 'unknown', 'ok'];
+  findings.push(...remainingProblems(cluster, findings));
+  const order: Severity[] = ['error', 'warn', 'ok'];
   findings.sort((a, b) => order.indexOf(a.severity) - order.indexOf(b.severity));
   const worst = findings[0]?.severity ?? 'ok';
-  if (!cluster.settled) {
-    return {
-      severity: 'unknown',
-      title: 'Initializing',
-      detail:
-        `${cluster.leader} just became the placement leader ` +
-        `and is waiting for store heartbeats.`,
-      findings,
-    };
-  }
   if (worst === 'ok') {
     const up = stores.filter((store) => store.state === 'up').length;
     const detail =
@@ -63,16 +89,11 @@ export function assessHealth(
       `each with ${plural(Math.min(cluster.replication_factor, up), 'replica')} and a leader.`;
     return { severity: 'ok', title: 'Healthy', detail, findings };
   }
-  const errors = findings.filter((finding) => finding.severity === 'error').length;
   const headlines = {
     error: ['Critical', 'The issues below need immediate attention.'],
-    warn: [
-      'Degraded',
-      'All data is available. Monitor the issues below; they may resolve automatically.',
-    ],
-    unknown: ['Healthy, operations in progress', 'All data is available.'],
+    warn: ['Degraded', 'Monitor the issues below; they may resolve automatically.'],
   } as const;
-  const [title, detail] = headlines[errors > 0 ? 'error' : worst];
+  const [title, detail] = headlines[worst];
   return { severity: worst, title, detail, findings };
 }
 
@@ -88,6 +109,7 @@ function divergenceFindings(cluster: Cluster): Finding[] {
           `differs from the majority.`;
     return {
       severity: 'error' as const,
+      check: 'replicas_diverged',
       title: `Range ${divergence.range_id} has inconsistent replicas`,
       detail: `${explanation} See HoldfastReplicasDiverged in the runbook.`,
       href: `/ranges/${divergence.range_id}`,
@@ -103,17 +125,10 @@ function rangeFindings(cluster: Cluster, ranges: Range[], operators: Operator[])
     inState('under'),
     inState('down_replica'),
   ];
-  if (cluster.counts.ranges === 0) {
-    findings.push({
-      severity: 'error',
-      title: 'No ranges yet',
-      detail: 'The first range is created when a store joins.',
-      href: '/stores',
-    });
-  }
   if (leaderless.length > 0) {
     findings.push({
       severity: 'error',
+      check: 'ranges_unavailable',
       title: `${plural(leaderless.length, 'range has', 'ranges have')} no leader`,
       detail: 'The affected keys are unavailable until quorum is restored.',
       href: leaderless[0] ? `/ranges/${leaderless[0].id}` : '/ranges',
@@ -126,6 +141,7 @@ function rangeFindings(cluster: Cluster, ranges: Range[], operators: Operator[])
     ).length;
     findings.push({
       severity: 'warn',
+      check: 'under_replicated',
       title: `${plural(underReplicated.size, 'range is', 'ranges are')} under-replicated`,
       detail:
         repairing > 0
@@ -137,6 +153,7 @@ function rangeFindings(cluster: Cluster, ranges: Range[], operators: Operator[])
   if (cluster.unknown_spans > 0) {
     findings.push({
       severity: 'warn',
+      check: 'unknown_spans',
       title: `${plural(cluster.unknown_spans, 'gap')} in the range map`,
       detail: 'Waiting for stores to report a split.',
       href: '/ranges',
@@ -183,14 +200,17 @@ function storeFindings(stores: Store[], maxHeartbeatAgeMs: number): Finding[] {
             ? `${plural(progress.leaders_left, 'leader')} remaining.`
             : `${plural(progress.ranges_left, 'range')} remaining.`;
       findings.push({
-        severity: progress && progress.problems.length > 0 ? 'warn' : 'unknown',
+        severity: 'warn',
         title: `${store.name} is ${store.state}`,
         detail: progress?.problems[0] ?? explanation,
         href,
       });
     }
   }
-  return [...findings, ...diskFindings(stores)];
+  return [
+    ...findings.map((finding) => ({ ...finding, check: 'store_not_up' })),
+    ...diskFindings(stores),
+  ];
 }
 
 /** Returns at most one finding for all stores, since stores that share a disk fill it together. */
@@ -218,25 +238,19 @@ function diskFindings(stores: Store[]): Finding[] {
   ];
 }
 
-function memberFindings(cluster: Cluster): Finding[] {
-  const unreachable = cluster.members.filter((member) => !member.reachable);
-  const joining = cluster.members.filter(
-    (member) => member.reachable && (member.role === 'joining' || member.role === 'learner'),
-  );
-  return [
-    ...unreachable.map((member) => ({
-      severity: 'warn' as const,
-      title: `${member.name} is unreachable`,
-      detail: 'The placement driver stays available as long as it has a quorum.',
-      href: '/settings',
-    })),
-    ...joining.map((member) => ({
-      severity: 'unknown' as const,
-      title: `${member.name} is not a voter yet`,
-      detail: 'It is catching up with the other placement members.',
-      href: '/settings',
-    })),
-  ];
+/** Returns a finding for each problem of the cluster that `findings` does not cover. */
+function remainingProblems(cluster: Cluster, findings: Finding[]): Finding[] {
+  return cluster.problems
+    .filter(({ check }) => !findings.some((finding) => finding.check === check))
+    .map(({ check, severity, reason }) => {
+      const [title, href] = CHECKS[check] ?? [capitalize(humanize(check)), '/stores'];
+      const detail = `${capitalize(reason)}.`;
+      return { severity: severity === 'critical' ? 'error' : 'warn', title, detail, href };
+    });
+}
+
+function capitalize(text: string): string {
+  return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
 function trafficFindings(sample?: StatsSample): Finding[] {

@@ -16,9 +16,12 @@ export interface Member {
 
 export interface Cluster {
   id: string;
-  health: 'ok' | 'degraded' | 'critical' | 'unknown';
+  health: 'ok' | 'degraded' | 'critical';
+  /** The failed health checks, most severe first. */
+  problems: { check: string; severity: 'degraded' | 'critical'; reason: string }[];
   leader: string;
   members: Member[];
+  routers: { address: string; state: 'up' | 'not_ready' | 'unknown' | 'down' }[];
   counts: { stores: number; ranges: number; replicas: number; operators: number };
   stores: Partial<Record<StoreState, number>>;
   ranges: Partial<Record<RangeState, number>>;
@@ -153,7 +156,6 @@ export interface StatsSample {
 export interface ServerInfo {
   version: string;
   has_launcher: boolean;
-  routers: string[];
 }
 
 export type Config = Record<string, unknown>;

@@ -74,7 +74,8 @@
   {/snippet}
   <div class="flex flex-col gap-4">
     {#each services as service (service.name)}
-      {@const base = service.base || `${location.protocol}//${live.about?.routers[0] ?? 'ROUTER'}`}
+      {@const base =
+        service.base || `${location.protocol}//${live.cluster?.routers[0]?.address ?? 'ROUTER'}`}
       {@const endpoints = (service.endpoints ?? []).filter(matches)}
       <section class="panel">
         <div class="flex flex-wrap items-baseline gap-x-3 border-b border-line px-4 py-3">

@@ -63,10 +63,9 @@
   title="Data"
   description="Browse and edit keys. Requests go through a router, like any client’s."
 >
-  {#if live.about && live.about.routers.length === 0}
+  {#if live.cluster?.routers.length === 0}
     <p class="panel p-4 text-fg-muted">
-      No routers are configured. Start the placement members with
-      <code>--routers HOST:PORT</code> to browse data.
+      No router is registered. Start one with <code>holdfast router</code> to browse data.
     </p>
   {:else}
     <div

@@ -7,12 +7,14 @@
   import { timeAgo, bytes, count, percent, plural, rate, seconds, humanize } from '../lib/format';
   import { live } from '../lib/live.svelte';
   import { route } from '../lib/route.svelte';
-  import { assessHealth } from '../lib/health';
+  import { assessHealth, DISCONNECTED } from '../lib/health';
 
   const cluster = $derived(live.cluster!);
   const latest = $derived(live.stats.at(-1));
   const health = $derived(
-    assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
+    live.connection === 'lost'
+      ? DISCONNECTED
+      : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
   );
   const times = $derived(live.stats.map((sample) => sample.at_ms));
   const latency = (operation: 'read' | 'write', quantile: 'p50' | 'p99') =>
@@ -34,7 +36,6 @@
     ok: 'bg-ok',
     warn: 'bg-warn',
     error: 'bg-error',
-    unknown: 'bg-fg-subtle',
   };
 </script>
 

@@ -3,7 +3,7 @@
   import StatusBadge from '../components/StatusBadge.svelte';
   import { feedback, runAction } from '../lib/feedback.svelte';
   import { patch } from '../lib/api';
-  import { transferPlacementLeader } from '../lib/actions';
+  import { removeRouter, transferPlacementLeader } from '../lib/actions';
   import { bytes, duration, plural, humanize } from '../lib/format';
   import { live } from '../lib/live.svelte';
   import { session } from '../lib/session.svelte';
@@ -258,9 +258,33 @@
           <dd class="mono break-all">{live.cluster?.id}</dd>
           <dt class="text-fg-subtle">Version</dt>
           <dd>{live.about?.version}</dd>
-          <dt class="text-fg-subtle">Routers</dt>
-          <dd class="mono break-all">{live.about?.routers.join(', ') || 'None configured'}</dd>
         </dl>
+      </section>
+      <section class="panel">
+        <h2 class="px-4 pt-3 pb-1">Routers</h2>
+        <table class="data-table">
+          <tbody>
+            {#each live.cluster?.routers ?? [] as router (router.address)}
+              <tr>
+                <td class="mono">{router.address}</td>
+                <td><StatusBadge state={router.state} /></td>
+                <td class="text-right">
+                  {#if router.state === 'down'}
+                    <button
+                      class="button small"
+                      {...session.adminAttrs}
+                      onclick={() => removeRouter(router.address)}
+                    >
+                      Remove
+                    </button>
+                  {/if}
+                </td>
+              </tr>
+            {:else}
+              <tr><td class="text-fg-subtle">No router is registered.</td></tr>
+            {/each}
+          </tbody>
+        </table>
       </section>
     </div>
   </div>
