@@ -38,6 +38,9 @@ pub struct Config {
     /// With [`Config::bootstrap`], adopt the existing cluster with this ID instead of creating one.
     /// Use this when all placement members have permanently lost their data.
     pub adopt: Option<String>,
+    /// Keep using a data directory that was rolled back to an older copy, instead of rebuilding it.
+    /// Unsafe: acknowledged writes can be lost. Use it only if no newer copy survives.
+    pub accept_rollback: bool,
     /// Allow plaintext connections on non-loopback addresses.
     pub insecure: bool,
     /// Require a credential for every admin API request, even before the first token is created.
@@ -70,6 +73,7 @@ impl Default for Config {
             control: None,
             bootstrap: false,
             adopt: None,
+            accept_rollback: false,
             insecure: false,
             auth: false,
             tls_ca: None,

@@ -56,6 +56,11 @@ struct PlacementFlags {
     #[arg(long, value_name = "CLUSTER_ID")]
     #[serde(skip_serializing_if = "Option::is_none")]
     adopt: Option<String>,
+    /// Keep using a data directory that was restored from an older copy; can lose acknowledged
+    /// writes
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    accept_rollback: bool,
     /// Require credentials even before the first token is created; always on if the listen address
     /// is reachable from other hosts
     #[arg(long)]

@@ -49,6 +49,11 @@ struct StoreFlags {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     rebuild_corrupt: bool,
+    /// Keep using a data directory that was restored from an older copy; can lose acknowledged
+    /// writes
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    accept_rollback: bool,
     /// Store label, such as zone=a (repeatable)
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_pair)]
     #[serde(

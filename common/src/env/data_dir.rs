@@ -41,6 +41,20 @@ fn lock_with_timeout(dir: &Path, timeout: Duration) -> io::Result<Option<File>> 
     receiver.recv_timeout(timeout).ok().transpose()
 }
 
+/// Renames a file or a closed database. In the simulation, the database's volume moves too.
+///
+/// # Errors
+/// As for [`fs::rename`].
+pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(feature = "simulation")]
+    if let Some(machine) = crate::testing::simulation::current_machine() {
+        let mut volumes = machine.world.volumes();
+        volumes.copy(from, to);
+        volumes.wipe(from);
+    }
+    fs::rename(from, to)
+}
+
 /// Directory that a file system creates at its mount point. It may be readable only by root.
 const LOST_AND_FOUND: &str = "lost+found";
 

@@ -248,6 +248,7 @@ impl PlacementClient {
             | PlacementError::UnknownStore(_)
             | PlacementError::MemberReplaced { .. }
             | PlacementError::WouldLoseQuorum { .. }
+            | PlacementError::StateOutdated
             | PlacementError::Invalid(_) => PlacementRetryAction::Fatal(Error::Rejected(rejection)),
         }
     }

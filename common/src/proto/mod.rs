@@ -16,6 +16,7 @@ pub mod merge;
 pub mod placement;
 pub mod raft;
 pub mod recovery;
+pub mod rollback;
 pub mod router;
 pub mod txn;
 
@@ -70,6 +71,8 @@ pub mod method {
     pub const RAFT_TRANSFER: u16 = 0x0204;
     /// A batch of Raft heartbeats for many groups, from one store to another.
     pub const RAFT_HEARTBEATS: u16 = 0x0205;
+    /// [`super::raft::WalPositionReport`] → `Result<WalPosition, RaftRejection>`.
+    pub const RAFT_WAL_POSITION: u16 = 0x0206;
 
     /// [`super::placement::RegisterRequest`] → `Result<RegisterResponse, placement::Error>`.
     pub const PLACEMENT_REGISTER: u16 = 0x0301;
@@ -102,6 +105,11 @@ pub mod method {
     pub const PLACEMENT_MEMBERS: u16 = 0x030b;
     /// [`super::disk::SlowDiskReport`] → `Result<(), placement::Error>`, from a store.
     pub const PLACEMENT_REPORT_SLOW_DISK: u16 = 0x030c;
+    /// [`super::rollback::RestoreStateRequest`] → `Result<(), placement::Error>`, from a store.
+    pub const PLACEMENT_RESTORE_STATE: u16 = 0x0310;
+    /// `MemberId` → `Result<(), placement::Error>`, from a placement member whose disk was rolled
+    /// back. Removes that member.
+    pub const PLACEMENT_RETIRE_MEMBER: u16 = 0x0311;
     /// [`super::router::RouterHeartbeat`] → `Result<(), placement::Error>`, from a router.
     pub const PLACEMENT_ROUTER_HEARTBEAT: u16 = 0x0320;
     /// The incarnation (`u64`) of a router that is shutting down → `Result<(), placement::Error>`.
@@ -162,12 +170,12 @@ pub mod method {
 ///
 /// | caller | on a placement member | on a store |
 /// |---|---|---|
-/// | placement member | Raft, join, probe, map | steps, recovery status, consistency checks |
+/// | placement member | Raft, membership, map | steps, recovery status, consistency checks |
 /// | store | map, access rules, registration, reports | Raft, store-to-store methods, point reads |
 /// | router | map, members, access rules, heartbeats, health, leave | reads, writes, probes |
 /// | admin tool | nothing | nothing |
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
-    use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_WATCH_MAP};
+    use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(
         method,
         method::STORE_COMMIT_MERGE
@@ -199,10 +207,13 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (Role::Placement, Role::Placement, 0x03) => {
             matches!(
                 method,
-                PLACEMENT_JOIN | PLACEMENT_PROBE | PLACEMENT_WATCH_MAP
+                PLACEMENT_JOIN | PLACEMENT_PROBE | PLACEMENT_RETIRE_MEMBER | PLACEMENT_WATCH_MAP
             )
         }
-        (Role::Placement, Role::Store, 0x03) => !matches!(method, PLACEMENT_JOIN | PLACEMENT_PROBE),
+        (Role::Placement, Role::Store, 0x03) => !matches!(
+            method,
+            PLACEMENT_JOIN | PLACEMENT_PROBE | PLACEMENT_RETIRE_MEMBER
+        ),
         (Role::Placement, Role::Router, 0x03) => {
             matches!(
                 method,

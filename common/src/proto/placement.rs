@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::proto::recovery::RecoverRequest;
+use crate::proto::rollback::{ConfigBackup, IdWatermarks, SeenState};
 use crate::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
 use crate::types::key::Key;
 use crate::types::load::Load;
@@ -95,6 +96,11 @@ pub enum Error {
     /// The leader could not commit earlier entries, so it did not propose the request.
     #[error("no quorum of placement members is reachable; the request was not applied")]
     NotProposed,
+    /// A heartbeat shows that the store has seen newer state than the placement driver has. The
+    /// store should send a [`RestoreStateRequest`](crate::proto::rollback::RestoreStateRequest) and
+    /// register again.
+    #[error("the placement driver's state is older than the state that the store has seen")]
+    StateOutdated,
 }
 
 impl Error {
@@ -200,6 +206,8 @@ pub struct StoreHeartbeat {
     pub replicas: Vec<ReplicaReport>,
     /// Replicas that have been removed from the store.
     pub removed_replicas: Vec<ReplicaId>,
+    /// The placement state that the store has seen.
+    pub seen: SeenState,
 }
 
 /// Sent by a store when it begins a graceful shutdown.
@@ -336,6 +344,10 @@ pub struct StoreHeartbeatResponse {
     pub sample_threshold: u64,
     /// Rate limit for all replica data that the store sends to move replicas, in bytes per second.
     pub move_bytes_per_second: u64,
+    /// The allocated IDs, for the store to retain.
+    pub ids: IdWatermarks,
+    /// A backup for the store to retain, if its own is out of date.
+    pub config: Option<ConfigBackup>,
 }
 
 /// Requests a block of cluster-unique IDs.

@@ -291,6 +291,27 @@ pub enum SnapshotAck {
     Installed(Vote),
 }
 
+/// Identifies a synced batch in the WAL of a process's Raft log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalPosition {
+    /// The incarnation that wrote the batch, chosen at random at each process start.
+    pub incarnation: u64,
+    /// The batch number, counted over the lifetime of the data directory.
+    pub batch: u64,
+}
+
+/// Asks a peer to record the sender's WAL position, for disk rollback detection. The response is
+/// the position that the peer has on record afterwards.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalPositionReport {
+    /// The sender's store or member ID.
+    pub node: u64,
+    /// The sender's last synced batch.
+    pub position: WalPosition,
+    /// The peer's previous response, which the sender has found in its WAL.
+    pub verified: Option<WalPosition>,
+}
+
 /// The reason why a Raft message did not reach its replica. The sender must not treat it as an
 /// acknowledgement or a vote.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]

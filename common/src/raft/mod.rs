@@ -4,4 +4,5 @@ pub mod fortification;
 pub mod log;
 pub mod metrics;
 pub mod network;
+pub mod rollback;
 pub mod types;

@@ -217,6 +217,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
             leader_stats: Some(leader_stats),
         }],
         removed_replicas: vec![ReplicaId(9)],
+        seen: Default::default(),
     }
 }
 
@@ -374,6 +375,8 @@ fn steps() -> Vec<Seed> {
         steps,
         sample_threshold: 1_000,
         move_bytes_per_second: 64 << 20,
+        ids: Default::default(),
+        config: None,
     };
     vec![
         step,

@@ -292,6 +292,7 @@ impl From<Error> for Problem {
             | Error::UnknownStore(_)
             | Error::MemberReplaced { .. }
             | Error::WouldLoseQuorum { .. }
+            | Error::StateOutdated
             | Error::StateLost(_) => Self::conflict(detail),
         }
     }

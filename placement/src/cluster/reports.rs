@@ -504,6 +504,7 @@ mod tests {
             capacity: Capacity::default(),
             replicas,
             removed_replicas: Vec::new(),
+            seen: Default::default(),
         }
     }
 

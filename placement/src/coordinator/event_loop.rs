@@ -144,6 +144,7 @@ async fn wait_for_quorum_loss(member: &Member) {
 async fn coordinate(member: &Arc<Member>) {
     let leader = Arc::new(LeaderState::new(member.now()));
     member.group.shared().hub().restart();
+    member.with_view(&leader, |view| member.update_rollback_check(view));
     member.set_leader_state(Some(leader.clone()));
     metrics::set_leader(true);
     tracing::info!(member = %member.name, "became placement leader");
@@ -492,6 +493,10 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
             else {
                 continue;
             };
+            // The store's first heartbeat may reveal that the step comes from rolled-back state.
+            if view.reports.store(store).is_none() {
+                continue;
+            }
             let Some(address) = view
                 .state
                 .stores

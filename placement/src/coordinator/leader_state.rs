@@ -9,6 +9,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{Error, Step, StoreHeartbeat, StoreHeartbeatResponse};
+use holdfast_common::proto::rollback::ConfigVersion;
 use holdfast_common::types::ids::{OperatorId, ReplicaId, StoreId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
@@ -204,6 +205,12 @@ impl LeaderState {
         let mut steps = replica_checker::fence_steps(&heartbeat.replicas, &view);
         steps.extend(self.due_steps(heartbeat.store, &view));
         steps.truncate(MAX_STEPS_PER_HEARTBEAT);
+        member.update_rollback_check(&view);
+        let version = ConfigVersion {
+            issuer: member.id,
+            number: state.config_version(),
+        };
+        let needs_backup = heartbeat.seen.config != Some(version) && member.is_sole_voter();
         let settings = &state.settings;
         let response = StoreHeartbeatResponse {
             needs_full: accepted.needs_full,
@@ -212,6 +219,8 @@ impl LeaderState {
             steps,
             sample_threshold: self.sample_above.load(Ordering::Relaxed),
             move_bytes_per_second: settings.move_bytes_per_second,
+            ids: state.next_ids.watermarks(),
+            config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
         };
         member
             .group

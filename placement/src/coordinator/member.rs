@@ -13,10 +13,12 @@ use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::RwLock;
+use tokio_util::sync::CancellationToken;
 
 use super::leader_state::LeaderState;
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::view::{ClusterView, Millis};
+use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap;
 use crate::membership::raft_group::{PlacementGroup, replica_id};
 
@@ -28,6 +30,9 @@ const MAX_LAG: u64 = 1_000;
 
 /// Time that a readiness check waits for the leader.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum time after its start for which a sole member waits for the stores' heartbeats.
+const ROLLBACK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A placement member that has joined its cluster.
 pub struct Member {
@@ -41,6 +46,10 @@ pub struct Member {
     pub group: PlacementGroup,
     /// RPC client for calls to stores and other members.
     pub client: Client,
+    /// Signs the configuration backups that stores retain.
+    pub backup_key: BackupKey,
+    /// Cancelled once this member's state is known not to be rolled back.
+    state_verified: CancellationToken,
     started_at: Instant,
     leader_state: RwLock<Option<Arc<LeaderState>>>,
 }
@@ -53,6 +62,7 @@ impl Member {
         cluster: ClusterId,
         group: PlacementGroup,
         client: Client,
+        backup_key: BackupKey,
     ) -> Self {
         Self {
             id,
@@ -60,8 +70,34 @@ impl Member {
             cluster,
             group,
             client,
+            backup_key,
+            state_verified: CancellationToken::new(),
             started_at: clock::now(),
             leader_state: RwLock::default(),
+        }
+    }
+
+    /// Returns true if this member is the only voter. Only the stores can then reveal a rollback of
+    /// its disk.
+    pub fn is_sole_voter(&self) -> bool {
+        self.group.raft().voter_ids().eq([replica_id(&self.id)])
+    }
+
+    /// Waits until a sole voter that has just started has compared its state with a majority of the
+    /// stores, for at most [`ROLLBACK_CHECK_TIMEOUT`]. Until then it might allocate a used ID or
+    /// accept a revoked token.
+    pub async fn wait_for_rollback_check(&self) {
+        if self.is_sole_voter() {
+            let deadline = self.started_at + ROLLBACK_CHECK_TIMEOUT;
+            let _ = clock::timeout_at(deadline, self.state_verified.cancelled()).await;
+        }
+    }
+
+    /// Ends [`Member::wait_for_rollback_check`] if enough stores have reported.
+    pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
+        let stores = view.state.live_stores().count();
+        if stores == 0 || 2 * view.reports.stores().count() > stores {
+            self.state_verified.cancel();
         }
     }
 

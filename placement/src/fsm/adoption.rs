@@ -68,11 +68,16 @@ impl ClusterState {
         schedulers_off && !self.map.holes().is_empty()
     }
 
-    /// Returns true if the ID may belong to a store from before the adoption that has not
-    /// registered since.
+    /// Returns true if stores and ranges may exist that this state has no record of.
+    pub(crate) fn has_lost_history(&self) -> bool {
+        self.is_adopted() || self.was_rolled_back
+    }
+
+    /// Returns true if the ID may belong to a store from before an adoption or a rollback that has
+    /// not registered since.
     pub(crate) fn is_adoptable_store(&self, store: StoreId) -> bool {
         let was_allocated = store.is_some() && store.0 < self.next_ids.store;
-        self.is_adopted() && was_allocated && !self.stores.contains_key(&store)
+        self.has_lost_history() && was_allocated && !self.stores.contains_key(&store)
     }
 }
 

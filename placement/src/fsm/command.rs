@@ -10,12 +10,14 @@ use holdfast_common::proto::access::Credential;
 use holdfast_common::proto::placement::{
     Error, IdBlock, JoinRequest, JoinResponse, RegisterRequest, RegisterResponse,
 };
+use holdfast_common::proto::rollback::IdWatermarks;
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::member_slot::MemberSlot;
+use super::rollback::ClusterConfig;
 use super::settings::Settings;
 use super::state::{ClusterState, IdCounters, MemberRecord, StoreIntent, StoreRecord};
 use crate::operator::plan::{self, IdAllocator};
@@ -141,6 +143,16 @@ pub enum Command {
     RemoveRouter {
         /// Random ID of its process.
         incarnation: u64,
+    },
+    /// Recovers from a disk rollback with the state that a store retained. The result is
+    /// [`PlacementResult::Applied`], with false if none of that state is newer.
+    RestoreState {
+        /// The IDs that the store has seen.
+        ids: IdWatermarks,
+        /// The verified contents of the store's backup.
+        config: Option<Box<ClusterConfig>>,
+        /// Wall-clock time in milliseconds.
+        now_ms: u64,
     },
 }
 
@@ -271,6 +283,11 @@ impl ClusterState {
                 store,
                 directory_id,
             } => PlacementResult::Applied(self.mark_store_lost(*store, *directory_id, changes)),
+            Command::RestoreState {
+                ids,
+                config,
+                now_ms,
+            } => PlacementResult::Applied(self.restore(*ids, config.as_deref(), *now_ms, changes)),
             Command::Adopt(cluster, member_id, member) => self.adopt(*cluster, *member_id, member),
             Command::ReserveMembers(members) => {
                 PlacementResult::Applied(self.reserve_members(members))
@@ -398,7 +415,10 @@ impl ClusterState {
                     remote: actual,
                 });
             }
-            Some((_, id)) => self.check_existing_store(id, store)?,
+            Some((_, id)) => {
+                self.retire_predecessor(id, &store.name, changes);
+                self.check_existing_store(id, store)?
+            }
             None => self.allocate_store_id(store)?,
         };
         let registered = StoreRecord {
@@ -446,6 +466,17 @@ impl ClusterState {
             changes.stores.push(id);
         }
         allowed
+    }
+
+    /// Marks an earlier store with the name of the adoptable store `id` as lost. A name is reused
+    /// only after its store has left the cluster, and a rollback can lose the record of that.
+    fn retire_predecessor(&mut self, id: StoreId, name: &str, changes: &mut StateChanges) {
+        let earlier = self
+            .live_stores()
+            .find(|store| store.name == name && store.id < id);
+        if let Some(earlier) = earlier.filter(|_| self.is_adoptable_store(id)) {
+            self.mark_store_lost(earlier.id, earlier.directory_id, changes);
+        }
     }
 
     fn check_existing_store(&self, id: StoreId, store: &RegisterRequest) -> Result<StoreId, Error> {

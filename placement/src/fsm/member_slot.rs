@@ -13,6 +13,11 @@ pub struct MemberSlot(pub u64);
 const MAX_SLOTS: u64 = 100;
 
 impl MemberSlot {
+    /// Returns all valid slots.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        (1..MAX_SLOTS).map(Self)
+    }
+
     /// Returns the slot encoded in a member ID.
     pub fn of(member_id: MemberId) -> Self {
         Self(member_id.0 % MAX_SLOTS)

@@ -8,6 +8,7 @@ pub mod command;
 pub mod map_watch;
 pub mod member_slot;
 pub mod range_map;
+pub mod rollback;
 pub mod settings;
 pub mod snapshot;
 pub mod state;

@@ -44,6 +44,8 @@ pub struct ClusterState {
     pub next_ids: IdCounters,
     /// Credentials and the authentication switch.
     pub access: AccessControl,
+    /// True if the state was ever restored after a disk rollback.
+    pub was_rolled_back: bool,
 }
 
 /// The next IDs to allocate. The counters only increase.
@@ -155,6 +157,7 @@ impl Default for ClusterState {
             settings: Settings::default(),
             settings_version: 0,
             access: AccessControl::default(),
+            was_rolled_back: false,
             next_ids: IdCounters {
                 store: 1,
                 range_or_replica: 1,

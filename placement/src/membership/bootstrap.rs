@@ -16,6 +16,9 @@
 //!
 //! **Restart.** A member announces itself at every start. This updates its addresses, and lets a
 //! member that was removed in the meantime find out.
+//!
+//! **Rollback.** A member whose disk was [rolled back](holdfast_common::raft::rollback) has lost
+//! votes too. It asks the leader to remove it, moves its data aside and joins as a new member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +33,8 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClusterIdCell, Lane};
 use holdfast_common::types::ids::{ClusterId, MemberId};
 use parking_lot::RwLock;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::identity;
 use super::identity::{DataDir, JoinPhase};
@@ -164,7 +169,12 @@ impl Bootstrapper<'_> {
             )));
         }
         match (dir.phase(), self.config.bootstrap) {
-            (JoinPhase::Founding { cluster, .. } | JoinPhase::Admitted { cluster, .. }, true) => {
+            (
+                JoinPhase::Founding { cluster, .. }
+                | JoinPhase::Admitted { cluster, .. }
+                | JoinPhase::RolledBack { cluster, .. },
+                true,
+            ) => {
                 return Err(Error::AlreadyBootstrapped {
                     name: self.config.name.clone(),
                     cluster,
@@ -173,6 +183,11 @@ impl Bootstrapper<'_> {
             (_, true) => dir.set_phase(adopted.map_or(JoinPhase::Bootstrapping, |cluster| {
                 JoinPhase::Adopting { cluster }
             }))?,
+            (JoinPhase::RolledBack { cluster, member }, false)
+                if self.config.accept_rollback && dir.raft_dir().is_dir() =>
+            {
+                dir.set_phase(JoinPhase::Admitted { cluster, member })?;
+            }
             (_, false) => {}
         }
         self.publish_status(dir.phase());
@@ -195,6 +210,11 @@ impl Bootstrapper<'_> {
             JoinPhase::Bootstrapping => self.bootstrap(dir, None).await?,
             JoinPhase::Adopting { cluster } => self.bootstrap(dir, Some(cluster)).await?,
             JoinPhase::New => self.join(dir).await?,
+            JoinPhase::RolledBack { member, .. } => {
+                self.retire(member).await?;
+                dir.reset(member)?;
+                self.join(dir).await?
+            }
         };
         if let Err(other) = self.cluster.set(identity.0) {
             return Err(Error::WrongCluster(format!(
@@ -287,14 +307,24 @@ impl Bootstrapper<'_> {
         Ok(())
     }
 
+    fn other_addresses(&self) -> Vec<String> {
+        let others = self.peers.others(&self.config.name).into_iter();
+        others.map(|(_, address)| address).collect()
+    }
+
+    /// Asks the leader to remove this member, retrying until the other members have a quorum.
+    async fn retire(&self, member: MemberId) -> Result<(), Error> {
+        let others = self.other_addresses();
+        if others.is_empty() {
+            let reason = "list all members, so that this one can rejoin after its disk rollback";
+            return Err(ConfigError::Members(reason.to_owned()).into());
+        }
+        let placement = PlacementClient::new(others, self.client.clone());
+        call_leader(&placement, method::PLACEMENT_RETIRE_MEMBER, &member).await
+    }
+
     /// Sends join requests until the leader admits or rejects this member.
     async fn join(&self, dir: &mut DataDir) -> Result<(ClusterId, MemberId), Error> {
-        let others = self
-            .peers
-            .others(&self.config.name)
-            .into_iter()
-            .map(|(_, address)| address)
-            .collect();
         tracing::info!(
             "waiting to join the placement group; a new cluster needs one member started with \
              --bootstrap"
@@ -303,7 +333,7 @@ impl Bootstrapper<'_> {
             self.config,
             self.peers,
             self.client,
-            others,
+            self.other_addresses(),
             dir.nonce(),
             None,
         )
@@ -374,16 +404,21 @@ pub async fn announce(
         http_address: config.http_address(),
     };
     let placement = PlacementClient::new(endpoints, client.clone());
+    call_leader(&placement, method::PLACEMENT_JOIN, &join).await
+}
+
+/// Repeats a call until the leader responds.
+async fn call_leader<T: DeserializeOwned>(
+    placement: &PlacementClient,
+    method: u16,
+    request: &impl Serialize,
+) -> Result<T, Error> {
     loop {
         match placement
-            .call(
-                method::PLACEMENT_JOIN,
-                &join,
-                clock::now() + JOIN_ATTEMPT_TIMEOUT,
-            )
+            .call(method, request, clock::now() + JOIN_ATTEMPT_TIMEOUT)
             .await
         {
-            Ok(joined) => return Ok(joined),
+            Ok(response) => return Ok(response),
             Err(placement_client::Error::Rejected(error)) => return Err(Error::Rejected(error)),
             Err(placement_client::Error::WrongCluster(error)) => {
                 return Err(Error::WrongCluster(error.to_string()));

@@ -26,6 +26,9 @@ const TEMPORARY_FILE: &str = "IDENTITY.new";
 /// Subdirectory of the Raft log.
 const RAFT_DIR: &str = "raft";
 
+/// Subdirectory of the state machine's snapshot.
+pub(crate) const STATE_DIR: &str = "state";
+
 /// Reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -132,6 +135,14 @@ pub enum JoinPhase {
         /// This member's ID.
         member: MemberId,
     },
+    /// The directory was rolled back to an older state. The member must leave the group and join
+    /// again under a new ID.
+    RolledBack {
+        /// The cluster ID.
+        cluster: ClusterId,
+        /// The ID that must not vote again.
+        member: MemberId,
+    },
 }
 
 impl JoinPhase {
@@ -139,9 +150,9 @@ impl JoinPhase {
     pub fn ids(self) -> Option<(ClusterId, MemberId)> {
         match self {
             Self::New | Self::Bootstrapping | Self::Adopting { .. } => None,
-            Self::Founding { cluster, member } | Self::Admitted { cluster, member } => {
-                Some((cluster, member))
-            }
+            Self::Founding { cluster, member }
+            | Self::Admitted { cluster, member }
+            | Self::RolledBack { cluster, member } => Some((cluster, member)),
         }
     }
 }
@@ -196,7 +207,11 @@ impl DataDir {
             None if is_empty(path)? => write_identity(path, fresh())?,
             None => return Err(Error::NoIdentity(path.to_owned())),
         };
-        if identity.phase.ids().is_some() && !path.join(RAFT_DIR).is_dir() {
+        let needs_log = matches!(
+            identity.phase,
+            JoinPhase::Founding { .. } | JoinPhase::Admitted { .. }
+        );
+        if needs_log && !path.join(RAFT_DIR).is_dir() {
             return Err(Error::MissingLog(path.to_owned()));
         }
         Ok(Self {
@@ -224,6 +239,27 @@ impl DataDir {
     /// Returns the persisted phase.
     pub fn phase(&self) -> JoinPhase {
         self.identity.phase
+    }
+
+    /// Moves the log and the snapshot of the removed member `retired` into a subdirectory, and
+    /// makes this the directory of a new member. Can be repeated after a crash.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn reset(&mut self, retired: MemberId) -> Result<(), Error> {
+        let quarantine = self.join(&format!("quarantine-{retired}"));
+        let move_aside = || {
+            fs::create_dir_all(&quarantine)?;
+            for name in [RAFT_DIR, STATE_DIR] {
+                if self.join(name).try_exists()? {
+                    data_dir::rename(&self.join(name), &quarantine.join(name))?;
+                }
+            }
+            File::open(&self.path)?.sync_all()
+        };
+        move_aside().map_err(|source| io_error(&quarantine, source))?;
+        self.identity.directory = clock::random_id();
+        self.set_phase(JoinPhase::New)
     }
 
     /// Durably records the phase.

@@ -1,5 +1,6 @@
 //! The placement driver's own Raft group: member identity, bootstrap, joining and the member list.
 
+pub mod backup_key;
 pub mod bootstrap;
 pub mod identity;
 pub mod member_list;

@@ -13,6 +13,7 @@ use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::proto::{self};
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{AddressResolver, MessageLeader, RaftGroups};
+use holdfast_common::raft::rollback::RollbackDetector;
 use holdfast_common::raft::types::{
     Callback, Command as Encoded, CommittedLeaderId, Payload, Raft, TypeConfig,
 };
@@ -247,6 +248,14 @@ impl MemberResolver {
         }
     }
 
+    /// Returns the RPC addresses of the members in all slots but that of `local`.
+    pub fn peers_of(&self, local: MemberId) -> Vec<Arc<str>> {
+        let others = MemberSlot::all().filter(|slot| *slot != MemberSlot::of(local));
+        others
+            .filter_map(|slot| self.lookup(slot.member_id(0)))
+            .collect()
+    }
+
     fn lookup(&self, member: MemberId) -> Option<Arc<str>> {
         let is_outdated = self.use_configured.read().contains(&MemberSlot::of(member));
         let recorded = self
@@ -289,13 +298,28 @@ impl AddressResolver for MemberResolver {
 /// The slot is empty until the member has joined. Until then every message gets `Unreachable`, so a
 /// data directory that was never admitted cannot vote.
 #[derive(Clone, Default)]
-pub struct GroupSlot(Arc<OnceLock<(ReplicaId, Arc<Raft<PlacementStateMachine>>)>>);
+pub struct GroupSlot(Arc<OnceLock<LocalReplica>>);
+
+struct LocalReplica {
+    id: ReplicaId,
+    raft: Arc<Raft<PlacementStateMachine>>,
+    detector: Arc<RollbackDetector>,
+}
 
 impl GroupSlot {
     /// Starts delivering messages to `raft`.
-    pub fn set(&self, replica: ReplicaId, raft: Raft<PlacementStateMachine>) {
+    pub fn set(
+        &self,
+        id: ReplicaId,
+        raft: Raft<PlacementStateMachine>,
+        detector: Arc<RollbackDetector>,
+    ) {
         // Called only once: a process has one group.
-        let _ = self.0.set((replica, Arc::new(raft)));
+        let _ = self.0.set(LocalReplica {
+            id,
+            raft: Arc::new(raft),
+            detector,
+        });
     }
 }
 
@@ -306,8 +330,12 @@ impl RaftGroups<PlacementStateMachine> for GroupSlot {
         replica: ReplicaId,
         _: Option<MessageLeader>,
     ) -> Option<Arc<Raft<PlacementStateMachine>>> {
-        let (local_replica, raft) = self.0.get()?;
-        (range == PLACEMENT_GROUP_ID && replica == *local_replica).then(|| raft.clone())
+        let local = self.0.get()?;
+        (range == PLACEMENT_GROUP_ID && replica == local.id).then(|| local.raft.clone())
+    }
+
+    fn rollback_detector(&self) -> Option<Arc<RollbackDetector>> {
+        Some(self.0.get()?.detector.clone())
     }
 
     fn may_vote(&self, _: RangeId, _: ReplicaId, _: Option<u64>) -> bool {

@@ -68,10 +68,10 @@ pub fn reassign(view: &ClusterView<'_>) -> Option<OperatorIntent> {
 }
 
 /// Returns true if the range map may accept a reported range. An empty map accepts only the
-/// requested first range. This does not apply to an adopted cluster, whose ranges are older than
-/// its placement driver.
+/// requested first range. This does not apply after an adoption or a rollback, when stores have
+/// ranges that the placement driver has no record of.
 pub fn is_expected(state: &ClusterState, reported: &Descriptor) -> bool {
-    if !state.map.is_empty() || state.is_adopted() {
+    if !state.map.is_empty() || state.has_lost_history() {
         return true;
     }
     let target = state

@@ -1,4 +1,4 @@
-//! Handles a store's request to be marked as lost because its data is corrupt.
+//! Handles a store's request to be marked as lost because its data is corrupt or was rolled back.
 //!
 //! A lost store counts as down immediately, so the repair scheduler replaces its replicas without
 //! the usual delay. The store sends the request before it moves the corrupt data aside. The request
@@ -42,7 +42,7 @@ pub(crate) async fn handle_store_lost(
     match member.group.propose_serialized(make_command).await? {
         PlacementResult::Applied(true) => {
             let reason = request.reason.as_str();
-            tracing::warn!(store = %request.store, reason, "store data is corrupt: marked the \
+            tracing::warn!(store = %request.store, reason, "store data is unusable: marked the \
                 store as lost; its replicas will be replaced");
             leader.wake();
             Ok(())

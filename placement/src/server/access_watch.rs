@@ -26,6 +26,7 @@ pub(crate) async fn stream_rules(
     leader: &Arc<LeaderState>,
     stream: &mut StreamReply,
 ) -> Option<Error> {
+    member.wait_for_rollback_check().await;
     let shared = member.group.shared();
     let mut changed = shared.hub().subscribe_access();
     let mut sent_version = None;

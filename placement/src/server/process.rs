@@ -12,6 +12,7 @@ use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::MemberStatus;
 use holdfast_common::raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_common::raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
+use holdfast_common::raft::rollback::{DiskRollback, RollbackDetector};
 use holdfast_common::raft::types::{Node, Raft};
 use holdfast_common::rpc::{
     Client, ClientConfig, ClusterIdCell, PeerInfo, Role, Server, ServerConfig,
@@ -32,8 +33,9 @@ use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::SnapshotStore;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::fsm::{snapshot, state};
+use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap::{Bootstrapper, SharedStatus, announce};
-use crate::membership::identity::{DataDir, JoinPhase};
+use crate::membership::identity::{DataDir, JoinPhase, STATE_DIR};
 use crate::membership::raft_group::{
     GroupSlot, MemberResolver, PLACEMENT_GROUP_ID, PlacementGroup, load_addresses_from_log,
     replica_id,
@@ -91,6 +93,9 @@ pub enum Error {
         /// The underlying error.
         source: std::io::Error,
     },
+    /// Another member has seen a newer state of the data directory.
+    #[error("{0}; restart the member, which then rejoins the group as a new member")]
+    RolledBack(DiskRollback),
     /// The Raft group or its log failed at run time.
     #[error("the placement group failed: {0}")]
     Group(String),
@@ -194,26 +199,35 @@ async fn serve(
     let http = api::serve(&config, tls.clone(), admin, stop_servers.child_token()).await;
     let http = http.map_err(|source| listen_error(&config.http, source))?;
 
-    let joined = tokio::select! {
-        joined = bootstrapper.bootstrap_or_join(&mut dir) => Some(joined?),
-        () = shutdown.cancelled() => None,
+    let parts = MemberParts {
+        config: &config,
+        peers: peers.clone(),
+        client: client.clone(),
+        staging,
+        group_slot,
+        member: &member,
+        tls,
     };
-    let result = match joined {
-        Some((cluster, member_id)) => {
-            let parts = MemberParts {
-                config: &config,
-                peers,
-                client,
-                staging,
-                group_slot,
-                member: &member,
-                tls,
-            };
-            parts
-                .run_member(&mut dir, cluster, member_id, shutdown)
-                .await
+    let result = loop {
+        let (cluster, member_id) = tokio::select! {
+            joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
+            () = shutdown.cancelled() => break Ok(()),
+        };
+        let result = parts
+            .run_member(&mut dir, cluster, member_id, shutdown.clone())
+            .await;
+        let Err(Error::RolledBack(rollback)) = &result else {
+            break result;
+        };
+        dir.set_phase(JoinPhase::RolledBack {
+            cluster,
+            member: member_id,
+        })?;
+        // A process runs only one Raft replica in its lifetime.
+        if member.get().is_some() {
+            break result;
         }
-        None => Ok(()),
+        tracing::error!(%rollback, "disk rollback detected; rejoining as a new member");
     };
     drop(stop_serving);
     // The servers exit once no request is in flight. A panic in either has already been logged.
@@ -238,14 +252,14 @@ struct MemberParts<'a> {
 impl MemberParts<'_> {
     /// Starts Raft and runs the member until `shutdown`.
     async fn run_member(
-        self,
+        &self,
         dir: &mut DataDir,
         cluster: ClusterId,
         member_id: MemberId,
         shutdown: CancellationToken,
     ) -> Result<(), Error> {
         let log = open_log(dir.raft_dir()).await?;
-        let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join("state"))?)?;
+        let machine = PlacementStateMachine::open(SnapshotStore::open(&dir.join(STATE_DIR))?)?;
         let shared = machine.shared();
         let me = replica_id(&member_id);
         let timings = self.config.timings();
@@ -259,6 +273,15 @@ impl MemberParts<'_> {
                 listed in --members; they remain members");
         }
         let resolver = MemberResolver::new(self.peers.clone(), shared.clone());
+        let accept = self.config.accept_rollback;
+        let detector = RollbackDetector::open(log.clone(), self.client.clone(), me.0, accept).await;
+        let detector = detector.map_err(|error| Error::Group(error.to_string()))?;
+        if let Err(rollback) = detector.check(resolver.peers_of(member_id)).await {
+            log.close().await;
+            return Err(Error::RolledBack(rollback));
+        }
+        let backup_key = BackupKey::open(&log).await;
+        let backup_key = backup_key.map_err(|error| Error::Group(error.to_string()))?;
         let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
         let entries = log.group(PLACEMENT_GROUP_ID, me, None);
@@ -271,8 +294,8 @@ impl MemberParts<'_> {
         let network = outbound.group(PLACEMENT_GROUP_ID, me, |_| false, entries.disk_reads());
         let raft = Raft::new(me, Arc::new(raft_config), network, entries, machine).await;
         let raft = raft.map_err(|error| Error::Group(error.to_string()))?;
-        let group = PlacementGroup::new(raft.clone(), resolver);
-        self.group_slot.set(me, raft.clone());
+        let group = PlacementGroup::new(raft.clone(), resolver.clone());
+        self.group_slot.set(me, raft.clone(), detector.clone());
 
         let running = async {
             if let JoinPhase::Founding { .. } = dir.phase() {
@@ -289,6 +312,7 @@ impl MemberParts<'_> {
                 cluster,
                 group.clone(),
                 self.client.clone(),
+                backup_key,
             ));
             // Set only once: a process has one member.
             let _ = self.member.set(member.clone());
@@ -302,6 +326,9 @@ impl MemberParts<'_> {
             let exit = tokio::select! {
                 error = self.announce_self(nonce, (cluster, member_id)) => Err(error),
                 error = wait_for_failure(&log, &raft) => Err(error),
+                rollback = detector.run(|| resolver.peers_of(member_id)) => {
+                    Err(Error::RolledBack(rollback))
+                }
                 never = update_log_metrics(&log) => match never {},
                 never = group.probe_addresses(&self.client, cluster) => match never {},
                 () = shutdown.cancelled() => Ok(()),

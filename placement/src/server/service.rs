@@ -16,6 +16,7 @@ use holdfast_common::proto::placement::{
     WatchMapRequest,
 };
 use holdfast_common::proto::recovery::CorruptionReport;
+use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::raft::network::{Inbound, is_raft};
 use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
@@ -33,7 +34,7 @@ use crate::fsm::command::{Command, PlacementResult, check_text, unexpected_resul
 use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
-use crate::recovery::store_failure;
+use crate::recovery::{rollback, store_failure};
 
 /// Maximum number of concurrent requests waiting for Raft.
 const MAX_TASKS: usize = 1_024;
@@ -94,7 +95,13 @@ impl PlacementService {
             Some(true) if request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
                 respond(reply, &leader.handle_heartbeat_chunk(heartbeat));
             }
-            Some(true) => respond(reply, &Ok(leader.handle_heartbeat(&member, heartbeat))),
+            Some(true) => {
+                let checked = rollback::check_heartbeat(&member, &heartbeat);
+                respond(
+                    reply,
+                    &checked.map(|()| leader.handle_heartbeat(&member, heartbeat)),
+                );
+            }
             Some(false) => reply.fail(
                 ErrorCode::Forbidden,
                 "heartbeat is for a different store than the sender",
@@ -236,6 +243,23 @@ impl PlacementService {
                         &store_failure::handle_store_lost(&member, &lost).await,
                     )
                 });
+            }
+            method::PLACEMENT_RESTORE_STATE => {
+                let store_of = |restore: &RestoreStateRequest| restore.store;
+                if let Some((restore, reply)) =
+                    decode_store_report(&member, request, reply, store_of)
+                {
+                    self.spawn_request(reply, |reply| async move {
+                        respond(reply, &rollback::restore_state(&member, restore).await)
+                    });
+                }
+            }
+            method::PLACEMENT_RETIRE_MEMBER => {
+                if let Some((id, reply)) = decode_request(request, reply) {
+                    self.spawn_request(reply, |reply| async move {
+                        respond(reply, &rollback::retire_member(&member, id).await)
+                    });
+                }
             }
             method::PLACEMENT_MEMBERS => {
                 respond(reply, &Ok(member.group.member_list().addresses()))
@@ -412,6 +436,9 @@ async fn register_store(
     if failpoint::fires("wiped-id-reused") {
         reuse_old_store_id(member, &mut store);
     }
+    if store.identity.is_none() {
+        member.wait_for_rollback_check().await;
+    }
     check_not_running(member, &leader, &store)?;
     check_no_unknown_stores(member, &leader, &store)?;
     let name = store.name.clone();
@@ -492,6 +519,7 @@ fn check_no_unknown_stores(
 
 async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
     member.leader_state()?;
+    member.wait_for_rollback_check().await;
     match member
         .group
         .propose(&Command::AllocateIds {

@@ -47,6 +47,7 @@ async fn send_empty_heartbeat(
         capacity: Capacity::default(),
         replicas: Vec::new(),
         removed_replicas: Vec::new(),
+        seen: Default::default(),
     };
     let response = send(
         placement,
@@ -108,6 +109,7 @@ async fn full_heartbeat_can_be_chunked() {
             leader_stats: None,
         }],
         removed_replicas: Vec::new(),
+        seen: Default::default(),
     };
     let sender = (Role::Store, "store-1");
     for sequence in [1, 2] {
@@ -181,6 +183,7 @@ async fn report_replicas(
         capacity: Capacity::default(),
         replicas,
         removed_replicas: Vec::new(),
+        seen: Default::default(),
     };
     let name = format!("store-{store}");
     let response = send(

@@ -38,6 +38,7 @@ impl Host {
     /// # Errors
     /// Fails if the step was not executed, or only in part.
     pub(crate) async fn execute_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
+        self.check_ids(&step)?;
         match step {
             Step::CreateFirst { range, replica } => self.create_first(range, replica).await,
             Step::CreateReplica { range, replica } => {

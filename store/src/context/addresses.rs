@@ -43,6 +43,13 @@ impl StoreAddresses {
         self.0.read().get(&store).cloned()
     }
 
+    /// Returns the addresses of all stores but `local`.
+    pub(crate) fn peers_of(&self, local: StoreId) -> Vec<Arc<str>> {
+        let addresses = self.0.read();
+        let peers = addresses.iter().filter(|(store, _)| **store != local);
+        peers.map(|(_, address)| address.clone()).collect()
+    }
+
     /// Updates the addresses and persists those that changed. Changes take effect immediately and
     /// are durable once this returns.
     pub(crate) async fn update(

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use holdfast_common::env::clock;
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::raft::network::{MessageLeader, RaftGroups};
+use holdfast_common::raft::rollback::RollbackDetector;
 use holdfast_common::raft::types::Raft;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use tokio::sync::Notify;
@@ -50,6 +51,10 @@ impl RaftGroups<RangeStateMachine> for Host {
             .is_some_and(|running| running.id > replica);
         (!superseded && !self.local_state.is_tombstoned(replica))
             .then(|| self.replica_added.clone())
+    }
+
+    fn rollback_detector(&self) -> Option<Arc<RollbackDetector>> {
+        Some(self.rollback_detector.clone())
     }
 
     fn accept_snapshot(

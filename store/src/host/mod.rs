@@ -15,6 +15,7 @@
 mod checksum;
 mod create_replica;
 mod groups;
+mod id_check;
 mod range_host;
 mod replica_map;
 mod subsume;
@@ -30,6 +31,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{CanDelayCommit, Outbound, RaftTimings};
+use holdfast_common::raft::rollback::RollbackDetector;
 use holdfast_common::raft::types::{Raft, TypeConfig};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use openraft::errors::RaftError;
@@ -96,6 +98,7 @@ pub(crate) struct Host {
     weak_self: Weak<Self>,
     pub ctx: Arc<StoreContext>,
     pub log: LogEngine,
+    pub rollback_detector: Arc<RollbackDetector>,
     local_state: LocalState,
     created: CreatedReplicas,
     outbound: Outbound,
@@ -123,6 +126,7 @@ impl Host {
     pub(crate) fn new(
         ctx: Arc<StoreContext>,
         log: LogEngine,
+        rollback_detector: Arc<RollbackDetector>,
         local_state: LocalState,
         outbound: Outbound,
         timings: &RaftTimings,
@@ -141,6 +145,7 @@ impl Host {
             weak_self: weak_self.clone(),
             ctx,
             log,
+            rollback_detector,
             local_state,
             created,
             outbound,

@@ -6,7 +6,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::security::tls::TlsFiles;
+use holdfast_common::types::ids::{ClusterId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::memory;
@@ -64,6 +66,9 @@ pub struct Config {
     /// join as a new store, provided that the placement driver confirms that no range still needs
     /// this store.
     pub rebuild_corrupt: bool,
+    /// Keep using a data directory that was rolled back to an older copy, instead of rebuilding it.
+    /// Unsafe: acknowledged writes can be lost. Use it only if no newer copy survives.
+    pub accept_rollback: bool,
     /// Memory budget, in bytes, for caches, memtables and pending writes. It excludes the base
     /// footprint of the process (0.1 GiB, or 0.2 GiB with a budget of 1 GiB or more, because of
     /// huge pages) and about 0.1 MiB per replica. 0 selects 1 GiB, or less if the machine or cgroup
@@ -123,6 +128,7 @@ impl Default for Config {
             hibernate_after_ms: 5_000,
             hibernate_max_active_replicas: 256,
             rebuild_corrupt: false,
+            accept_rollback: false,
             memory_bytes: 0,
             disk_reserve_bytes: 1 << 30,
             disk_soft_limit_bytes: 0,
@@ -181,6 +187,22 @@ pub enum ConfigError {
 }
 
 impl Config {
+    /// Builds the registration request for a data directory with these IDs.
+    pub(crate) fn register_request(
+        &self,
+        identity: Option<(ClusterId, StoreId)>,
+        directory_id: u64,
+    ) -> RegisterRequest {
+        RegisterRequest {
+            name: self.name.clone(),
+            identity,
+            directory_id,
+            rpc_address: self.advertise.as_ref().unwrap_or(&self.rpc).clone(),
+            http_address: self.advertise_http.as_ref().unwrap_or(&self.http).clone(),
+            labels: self.labels.clone(),
+        }
+    }
+
     /// Returns the TLS files, or `None` if TLS is not configured.
     ///
     /// # Errors

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::LOCK_FILE;
 use holdfast_common::env::{clock, data_dir};
+use holdfast_common::raft::rollback::DiskRollback;
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -272,6 +273,24 @@ impl DataDir {
         quarantine::write_marker(&self.path, &marker)
             .map_err(|source| io_error(&self.path, source))?;
         Ok(marker)
+    }
+
+    /// Quarantines a directory that was rolled back. The peer that revealed the rollback may be
+    /// unreachable at the next start.
+    pub(crate) fn quarantine_rollback(&self, rollback: &DiskRollback) -> Result<(), Error> {
+        let report = CorruptionReport {
+            file: None,
+            reason: rollback.to_string(),
+        };
+        let mut marker = QuarantineMarker::new(report, self.ids(), self.nonce());
+        marker.rolled_back = true;
+        quarantine::write_marker(&self.path, &marker).map_err(|source| io_error(&self.path, source))
+    }
+
+    /// Ends the quarantine of a directory and keeps its contents.
+    pub(crate) fn lift_quarantine(path: &Path, marker: &QuarantineMarker) -> Result<(), Error> {
+        let _lock = lock(path)?;
+        quarantine::remove_marker(path, marker).map_err(|source| io_error(path, source))
     }
 
     /// Makes the next start verify all data before using it.

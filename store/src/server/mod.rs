@@ -14,6 +14,7 @@ pub(crate) mod service;
 pub mod verify;
 
 use holdfast_common::placement_client;
+use holdfast_common::raft::rollback::DiskRollback;
 use holdfast_common::security::tls;
 
 /// Error that prevents a store from starting or makes it exit.
@@ -45,6 +46,9 @@ pub enum Error {
     /// The store hit a fatal error while running.
     #[error("fatal store error: {0}")]
     Failed(String),
+    /// A disk rollback was detected while the store was running.
+    #[error("{0}; restart the store, which then rebuilds its replicas from the other stores")]
+    RolledBack(DiskRollback),
     /// The data on disk is corrupt.
     #[error(
         "store data is corrupt: {0}; the data directory is quarantined and must not be used again: \

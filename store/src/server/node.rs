@@ -14,6 +14,7 @@ use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{
     Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging,
 };
+use holdfast_common::raft::rollback::{DiskRollback, RollbackDetector};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::storage::wal;
@@ -85,6 +86,9 @@ pub enum Error {
     /// A replica cannot be started.
     #[error(transparent)]
     Replica(#[from] host::Error),
+    /// A peer has seen a newer state of the data directory.
+    #[error(transparent)]
+    RolledBack(#[from] DiskRollback),
     /// The Raft timings are inconsistent.
     #[error("invalid Raft timings: {0}")]
     Timings(#[from] openraft::ConfigError),
@@ -113,7 +117,7 @@ impl Error {
             Self::Startup(error) => error.is_corruption(),
             Self::UnsafeRecovery(error) => error.is_corruption(),
             Self::Replica(error) => error.is_corruption(),
-            Self::Io { .. } | Self::Timings(_) | Self::Interrupted => false,
+            Self::Io { .. } | Self::RolledBack(_) | Self::Timings(_) | Self::Interrupted => false,
         };
         let file = match self {
             Self::OpenLog(wal::OpenError::Corrupt { file, .. })
@@ -165,6 +169,15 @@ impl Store {
             feed_bytes: feeds,
         } = config.memory_budget().stagger_memtables(store);
         let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
+        let addresses = Arc::new(StoreAddresses::load(&log)?);
+        let detector =
+            RollbackDetector::open(log.clone(), client.clone(), store.0, config.accept_rollback)
+                .await?;
+        if let Err(rollback) = detector.check(addresses.peers_of(store)).await {
+            engine.close().await;
+            log.close().await;
+            return Err(rollback.into());
+        }
         let local_state = LocalState::open(log.clone())?;
         unsafe_recovery::resume(&engine, &log, &local_state, store).await?;
         let replicas = startup::recover(&engine, &log, &local_state).await?;
@@ -179,7 +192,7 @@ impl Store {
             peer_leases: client.leases(),
             vote_embargo: vote_embargo::startup_duration(&log, timings.election_max).await?,
             client: client.clone(),
-            addresses: Arc::new(StoreAddresses::load(&log)?),
+            addresses,
             ranges: RangeIndex::default(),
             staging: staging.clone(),
             disk,
@@ -207,7 +220,7 @@ impl Store {
             staging.clone(),
             timings.clone(),
         );
-        let host = Host::new(ctx, log.clone(), local_state, outbound, &timings)?;
+        let host = Host::new(ctx, log.clone(), detector, local_state, outbound, &timings)?;
         let inbound = Inbound::new(host.clone(), staging);
         let export_snapshots = ExportSnapshots::default();
         let service = Arc::new(StoreService::new(
@@ -328,6 +341,14 @@ impl Store {
             self.host.clone(),
             self.stop_background.clone(),
         ));
+        let (host, stopped) = (self.host.clone(), self.stop_background.clone());
+        self.tasks.spawn(async move {
+            let peers = || host.ctx.addresses.peers_of(host.ctx.store);
+            let detection = host.rollback_detector.run(peers);
+            if let Some(rollback) = stopped.run_until_cancelled(detection).await {
+                host.ctx.fatal.raise(rollback.to_string());
+            }
+        });
         self.watch_failure("data engine", self.engine.failure());
         self.watch_failure("Raft log engine", self.log.failure());
     }

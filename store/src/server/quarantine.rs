@@ -7,6 +7,9 @@
 //! contents of the directory move to `quarantine-<time>`, and the process starts as a **new** store
 //! whose replicas are rebuilt from the other stores.
 //!
+//! A directory that was [rolled back](holdfast_common::raft::rollback) is quarantined in the same
+//! way. Its disk is not faulty, so it is rebuilt even without `rebuild_corrupt`.
+//!
 //! A failure with an unknown cause leaves a [verification request](request_verification), the
 //! `DOUBT` file, instead. The next start then drops the cached pages of its files and verifies
 //! every SST before opening the databases.
@@ -15,7 +18,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use holdfast_common::env::clock;
+use holdfast_common::env::{clock, data_dir};
 use holdfast_common::storage::wal;
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use rustix::fs::Advice;
@@ -59,6 +62,9 @@ pub struct QuarantineMarker {
     pub store: Option<(ClusterId, StoreId)>,
     /// Random nonce of the directory, from `IDENTITY`.
     pub directory: u64,
+    /// True if the contents are intact but were rolled back to an older state.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rolled_back: bool,
 }
 
 impl QuarantineMarker {
@@ -75,6 +81,7 @@ impl QuarantineMarker {
             file: corruption.file,
             store,
             directory,
+            rolled_back: false,
         }
     }
 }
@@ -106,6 +113,20 @@ pub(crate) fn read_marker(dir: &Path) -> io::Result<Option<QuarantineMarker>> {
     Ok(Some(
         serde_json::from_slice(&text).unwrap_or_else(unreadable),
     ))
+}
+
+/// Removes the marker, so that the contents can be used again. Fails if they were already moved.
+pub(crate) fn remove_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<()> {
+    if quarantine_dir(dir, marker).exists() {
+        return Err(io::Error::other(
+            "the rebuild has already begun: start the store without accept_rollback",
+        ));
+    }
+    fs::remove_file(dir.join(MARKER_FILE))
+}
+
+fn quarantine_dir(dir: &Path, marker: &QuarantineMarker) -> PathBuf {
+    dir.join(format!("{QUARANTINE_DIR_PREFIX}{}", marker.at_ms))
 }
 
 /// Makes the next start verify all data before using it.
@@ -177,7 +198,7 @@ pub(crate) fn move_to_quarantine(
     marker: &QuarantineMarker,
     keep: &[&str],
 ) -> io::Result<PathBuf> {
-    let quarantine_dir = dir.join(format!("{QUARANTINE_DIR_PREFIX}{}", marker.at_ms));
+    let quarantine_dir = quarantine_dir(dir, marker);
     fs::create_dir_all(&quarantine_dir)?;
     sync_dir(dir)?;
     let mut names = Vec::new();
@@ -189,7 +210,7 @@ pub(crate) fn move_to_quarantine(
         name == MARKER_FILE || name.starts_with(QUARANTINE_DIR_PREFIX) || keep.contains(&&*name)
     };
     for name in names.iter().filter(|name| !is_kept(name)) {
-        fs::rename(dir.join(name), quarantine_dir.join(name))?;
+        data_dir::rename(&dir.join(name), &quarantine_dir.join(name))?;
     }
     sync_dir(&quarantine_dir)?;
     // Move the marker last: without it, the directory counts as empty.

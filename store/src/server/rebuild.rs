@@ -1,4 +1,5 @@
-//! Rebuilding a corrupt store as a new, empty store; see [`quarantine`](crate::server::quarantine).
+//! Rebuilding a corrupt or rolled-back store as a new, empty store; see
+//! [`quarantine`](crate::server::quarantine).
 
 use std::time::Duration;
 
@@ -25,8 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout of one call. A timeout is logged and the call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Locks the data directory. If it is quarantined and `rebuild_corrupt` is set, resets it first.
-/// Returns `None` if shutdown was requested in the meantime.
+/// Locks the data directory. Resets it first if it was rolled back, or if it is corrupt and
+/// `rebuild_corrupt` is set. Returns `None` if shutdown was requested in the meantime.
 ///
 /// # Errors
 /// Fails if the directory cannot be used or the placement driver rejects the rebuild.
@@ -42,15 +43,19 @@ pub(crate) async fn acquire_data_dir(
     let Some(marker) = error.marker().cloned() else {
         return Err(error.into());
     };
+    if marker.rolled_back && config.accept_rollback {
+        DataDir::lift_quarantine(&config.data_dir, &marker)?;
+        return Ok(Some(DataDir::acquire(&config.data_dir, &config.name)?));
+    }
     let placement = placement_client(config, tls, &marker);
     // Without the store ID, the placement driver cannot check that the cluster can do without this
     // data.
-    if !config.rebuild_corrupt || marker.store.is_none() {
+    if !(config.rebuild_corrupt || marker.rolled_back) || marker.store.is_none() {
         notify_corruption(&placement, &marker).await;
         return Err(error.into());
     }
     let Some(result) = shutdown
-        .run_until_cancelled(retire_store(&placement, &marker))
+        .run_until_cancelled(retire_store(config, &placement, &marker))
         .await
     else {
         return Ok(None);
@@ -59,7 +64,7 @@ pub(crate) async fn acquire_data_dir(
     let quarantine_dir = DataDir::move_to_quarantine(&config.data_dir, &marker)?;
     tracing::warn!(
         quarantine_dir = %quarantine_dir.display(), reason = marker.reason,
-        "moved corrupt data aside; joining as a new store"
+        "moved quarantined data aside; joining as a new store"
     );
     Ok(Some(DataDir::acquire(&config.data_dir, &config.name)?))
 }
@@ -96,7 +101,17 @@ pub(crate) async fn notify_corruption(placement: &PlacementClient, marker: &Quar
 }
 
 /// Asks the placement driver to give up this store, retrying until its leader agrees.
-async fn retire_store(placement: &PlacementClient, marker: &QuarantineMarker) -> Result<(), Error> {
+async fn retire_store(
+    config: &Config,
+    placement: &PlacementClient,
+    marker: &QuarantineMarker,
+) -> Result<(), Error> {
+    if marker.rolled_back {
+        // The disk may be a clone of a running store, which must not be retired. Registration waits
+        // while that store sends heartbeats. A rejection recurs below, where it is handled.
+        let registration = config.register_request(marker.store, marker.directory);
+        let _ = crate::placement::client::register(placement, &registration).await;
+    }
     loop {
         match report_store_lost(placement, marker, CALL_TIMEOUT).await {
             Ok(()) => return Ok(()),
@@ -108,7 +123,7 @@ async fn retire_store(placement: &PlacementClient, marker: &QuarantineMarker) ->
             Err(CallError::Rejected(
                 error @ (placement::Error::WouldLoseQuorum { .. } | placement::Error::StateLost(_)),
             )) => {
-                tracing::warn!(%error, "cannot move corrupt data aside yet; retrying");
+                tracing::warn!(%error, "cannot move quarantined data aside yet; retrying");
                 clock::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(Error::Rejected(error)),

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
 use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +40,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     memory::configure_huge_pages(config.total_memory());
     metrics::init();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Store, Some(&config.name))?;
-    let Some(mut dir) = rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? else {
+    let Some(dir) = rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? else {
         return Ok(());
     };
     let exit = CancellationToken::new();
@@ -52,7 +51,28 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
         address: config.http.clone(),
         error,
     })?;
+    let run_on = |dir| run_store(&config, dir, tls.clone(), &http_state, shutdown.clone());
+    match run_on(dir).await {
+        // No replica has run yet, so the rebuild needs no new process.
+        Err(Error::Start(node::Error::RolledBack(rollback))) => {
+            tracing::error!(%rollback, "disk rollback detected; rebuilding the store");
+            match rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? {
+                Some(dir) => run_on(dir).await,
+                None => Ok(()),
+            }
+        }
+        result => result,
+    }
+}
 
+/// Registers the store if `dir` is new, then runs it until shutdown or an error.
+async fn run_store(
+    config: &Config,
+    mut dir: DataDir,
+    tls: Option<Tls>,
+    http_state: &HttpState,
+    shutdown: CancellationToken,
+) -> Result<(), Error> {
     let cluster = ClusterIdCell::default();
     let node = dir.ids().map_or(0, |(_, store)| store.0);
     let peer_info = PeerInfo::new(Role::Store, node, config.name.clone());
@@ -64,7 +84,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     let placement = PlacementClient::new(config.placement.clone(), client.clone());
     let is_new = dir.ids().is_none();
     if is_new {
-        let registration = register_request(&config, &dir);
+        let registration = config.register_request(dir.ids(), dir.nonce());
         let registering = placement::client::register(&placement, &registration);
         let Some(registered) = shutdown.run_until_cancelled(registering).await else {
             return Ok(());
@@ -89,9 +109,14 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
 
     let store_client = client.with_node_id(store_id.0);
     let start_result =
-        Store::start(&config, dir.path(), store_id, cluster, (store_client, tls)).await;
+        Store::start(config, dir.path(), store_id, cluster, (store_client, tls)).await;
     let store = match start_result {
         Ok(store) => store,
+        Err(node::Error::RolledBack(rollback)) => {
+            dir.quarantine_rollback(&rollback)?;
+            client.close();
+            return Err(Error::Start(rollback.into()));
+        }
         Err(error) => return Err(handle_start_error(&dir, &placement, error).await),
     };
     if let Err(error) = quarantine::clear_verification_request(dir.path()) {
@@ -100,7 +125,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     }
     http_state.set_host(store.host.clone());
     tracing::info!(rpc = %store.rpc, http = config.http, "store started");
-    let registration = register_request(&config, &dir);
+    let registration = config.register_request(dir.ids(), dir.nonce());
     let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
@@ -141,9 +166,13 @@ async fn handle_start_error(
 }
 
 /// Handles a fatal error. The store exits without a graceful shutdown because it may still hold
-/// leaderships. Corruption quarantines the data directory; after any other error, the next start
-/// verifies that no corruption was left behind.
+/// leaderships. Corruption or a rollback quarantines the data directory; after any other error, the
+/// next start verifies that no corruption was left behind.
 fn handle_fatal_error(dir: &DataDir, store: &Store, reason: String) -> Error {
+    if let Some(rollback) = store.host.rollback_detector.rollback() {
+        let marked = dir.quarantine_rollback(&rollback);
+        return marked.map_or_else(Error::from, |()| Error::RolledBack(rollback));
+    }
     let marked = match store.corruption() {
         Some(corruption) => dir.quarantine(corruption).map(|_| true),
         None => dir.request_verification(&reason).map(|()| false),
@@ -156,24 +185,5 @@ fn handle_fatal_error(dir: &DataDir, store: &Store, reason: String) -> Error {
                 verification");
             Error::Failed(reason)
         }
-    }
-}
-
-/// Builds this store's registration request.
-fn register_request(config: &Config, dir: &DataDir) -> RegisterRequest {
-    RegisterRequest {
-        name: config.name.clone(),
-        identity: dir.ids(),
-        directory_id: dir.nonce(),
-        rpc_address: config
-            .advertise
-            .clone()
-            .unwrap_or_else(|| config.rpc.clone()),
-        http_address: config
-            .advertise_http
-            .as_ref()
-            .unwrap_or(&config.http)
-            .clone(),
-        labels: config.labels.clone(),
     }
 }

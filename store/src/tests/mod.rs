@@ -16,6 +16,7 @@ mod overload;
 mod process;
 mod reads;
 mod restart;
+mod rollback;
 mod slow_disk;
 mod split;
 mod ttl_gc;

@@ -100,6 +100,8 @@ impl Service for MockPlacement {
                     steps,
                     sample_threshold: u64::MAX,
                     move_bytes_per_second: 64 << 20,
+                    ids: Default::default(),
+                    config: None,
                 };
                 reply.send(proto::encode(&self.rejection().map_or(Ok(response), Err)));
             }

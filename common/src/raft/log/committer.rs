@@ -20,6 +20,7 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use super::compaction_filter::PurgeFilterUpdate;
 use super::completions::CompletionNotifier;
@@ -64,7 +65,7 @@ pub(super) struct LogCommitter {
     /// Number of the last committed batch, shared with the engine.
     pub(super) commits: Arc<AtomicU64>,
     /// Number of the last durable batch.
-    pub(super) last_durable: u64,
+    pub(super) last_durable: watch::Sender<u64>,
 }
 
 impl LogCommitter {
@@ -192,7 +193,7 @@ impl LogCommitter {
         let elapsed = clock::now().saturating_duration_since(started);
         self.metrics
             .observe_commit(batch.entries, batch.bytes, elapsed);
-        self.last_durable = batch.batch_number;
+        self.last_durable.send_replace(batch.batch_number);
         self.ack_file
             .record(batch.batch_number)
             .map_err(|error| Error::Failed(error.to_string()))?;
@@ -212,7 +213,7 @@ impl LogCommitter {
     fn metadata_rows(&self, batch_number: u64) -> [LogRow; KEYSPACES] {
         let marker = SequenceMarker {
             batch_number,
-            masked_durable: self.ack_file.mask(self.last_durable),
+            masked_durable: self.ack_file.mask(*self.last_durable.borrow()),
             min_seqno: self.database.next_seqno(),
         };
         let sentinel = LogRow {

@@ -48,7 +48,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, oneshot, watch};
 
 use self::cache::CacheBudget;
@@ -66,6 +69,7 @@ use self::keys::GroupRow;
 use self::metrics::LogMetrics;
 use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
 use self::state::GroupLogState;
+use crate::proto;
 use crate::raft::types::{Entry, LogId, Vote};
 use crate::storage::stats::SstStatsTracker;
 pub use crate::storage::wal::OpenError;
@@ -148,6 +152,7 @@ struct LogShared {
     cache_budget: Arc<CacheBudget>,
     groups: Mutex<HashMap<GroupId, CachedGroup>>,
     commits: Arc<AtomicU64>,
+    last_durable: watch::Sender<u64>,
     disk_usage: Arc<LogDiskUsage>,
     sst_stats: Mutex<[SstStatsTracker; 2]>,
     /// Limits the number of concurrent reads on blocking threads.
@@ -288,6 +293,21 @@ impl LogEngine {
         self.shared.database.get(&keys::local(key))
     }
 
+    /// Returns a local record that holds a [`proto`] message. An undecodable one counts as absent.
+    pub fn local_decode<T: DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, Error> {
+        Ok(self
+            .local_get(key)?
+            .and_then(|value| proto::decode(&value).ok()))
+    }
+
+    /// Sets a local record to a [`proto`] message without waiting. The record becomes durable with
+    /// the next sync. The write is dropped if the write queue is full or the log has failed.
+    pub fn local_put_unsynced(&self, key: &[u8], message: &impl Serialize) {
+        let row = LogRow::raft(&keys::local(key), Some(proto::encode(message).into()));
+        // The first poll enqueues the write.
+        let _ = self.shared.write(vec![row], false, None).now_or_never();
+    }
+
     /// Returns the local records whose keys start with `prefix`, in key order. Never waits for a
     /// commit.
     pub fn local_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Error> {
@@ -382,6 +402,11 @@ impl LogEngine {
     /// Returns the number of batches committed over the lifetime of the directory.
     pub fn commits(&self) -> u64 {
         self.shared.commits.load(Ordering::Relaxed)
+    }
+
+    /// Returns a channel that holds the number of the last synced batch.
+    pub fn synced_batch(&self) -> watch::Receiver<u64> {
+        self.shared.last_durable.subscribe()
     }
 
     /// Updates the metrics for disk usage and for SST I/O since the last call. Never waits for the

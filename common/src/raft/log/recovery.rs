@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicU64;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 
 use super::cache::CacheBudget;
 use super::committer::LogCommitter;
@@ -54,6 +54,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
     }
     let health = Arc::new(LogHealth::new());
     let commits = Arc::new(AtomicU64::new(last_batch));
+    let last_durable = watch::Sender::new(last_batch);
     let metrics = LogMetrics::new();
     let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
     let committer = LogCommitter {
@@ -65,7 +66,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         runtime,
         unsynced_purges: HashMap::new(),
         commits: Arc::clone(&commits),
-        last_durable: last_batch,
+        last_durable: last_durable.clone(),
     };
     let mut shared = LogShared {
         database,
@@ -77,6 +78,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         )),
         groups: Mutex::new(HashMap::new()),
         commits,
+        last_durable,
         disk_usage: LogDiskUsage::new(dir, metrics),
         sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),

@@ -24,7 +24,7 @@ type Keyspaces = BTreeMap<String, Rows>;
 pub type RowChange = (String, Bytes, Option<Bytes>);
 
 /// The simulated disk of one database.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Volume {
     current: Keyspaces,
     synced: Keyspaces,
@@ -73,6 +73,17 @@ impl Volumes {
             let recovered = volume.lock().after_crash(crash, random);
             *volume = Arc::new(Mutex::new(recovered));
         }
+    }
+
+    /// Replaces the volumes under `to` with copies of those under `from`.
+    pub fn copy(&mut self, from: &Path, to: &Path) {
+        self.wipe(to);
+        let copies = self.0.iter().filter_map(|(path, volume)| {
+            let path = to.join(path.strip_prefix(from).ok()?);
+            Some((path, Arc::new(Mutex::new(volume.lock().clone()))))
+        });
+        let copies: Vec<_> = copies.collect();
+        self.0.extend(copies);
     }
 
     /// Replaces the volumes under `dir` with empty ones.

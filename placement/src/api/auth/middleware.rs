@@ -128,6 +128,9 @@ pub(crate) async fn authorize(
     let Some(action) = required_action(request.method(), request.uri().path()) else {
         return next.run(request).await;
     };
+    if let Some(member) = admin.member.get() {
+        member.wait_for_rollback_check().await;
+    }
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());

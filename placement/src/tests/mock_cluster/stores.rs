@@ -75,6 +75,7 @@ impl MockStores {
             capacity: self.capacity(store),
             replicas,
             removed_replicas: Vec::new(),
+            seen: Default::default(),
         }
     }
 

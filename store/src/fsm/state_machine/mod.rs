@@ -484,6 +484,21 @@ impl RangeStateMachine {
         mut rows: WriteBatch,
         child: SplitChild,
     ) -> io::Result<()> {
+        if self
+            .engine
+            .get(&keys::range_row(child.descriptor.id))?
+            .is_some()
+        {
+            // The entry is committed, so an error here would recur at every start. The right half's
+            // rows stay on disk, because no other store may be able to create the child either.
+            tracing::error!(
+                range = %self.identity.range, right = %child.descriptor.id,
+                "split reuses the ID of another local range; not creating its right half here"
+            );
+            self.write_and_publish(log_id, rows)?;
+            self.release_right_half(&child);
+            return Ok(());
+        }
         let replica = child
             .replica()
             .filter(|replica| !self.host.is_tombstoned(*replica));
@@ -539,9 +554,14 @@ impl RangeStateMachine {
             .ingest(IngestRequest { intervals, rows })
             .await?;
         self.publish(log_id);
+        self.release_right_half(child);
+        Ok(())
+    }
+
+    /// Announces the new bounds after a split that created no replica on this store.
+    fn release_right_half(&self, child: &SplitChild) {
         drop(self.shared.feed().split_off(child.descriptor.span.start()));
         self.host.descriptor_changed(self.identity.range);
-        Ok(())
     }
 
     /// Completes a merge. One batch removes the source range and extends this range's bounds. The

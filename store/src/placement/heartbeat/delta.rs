@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use holdfast_common::proto;
 use holdfast_common::proto::placement::{Capacity, ReplicaReport, StoreHeartbeat};
+use holdfast_common::proto::rollback::SeenState;
 use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
@@ -113,6 +114,8 @@ impl DeltaEncoder {
                 capacity,
                 replicas,
                 removed_replicas: std::mem::take(&mut removed),
+                // Set when the message is sent.
+                seen: SeenState::default(),
             };
             // The chunks of an incremental heartbeat can be processed independently.
             if full && i + 1 < count {

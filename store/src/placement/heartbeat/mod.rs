@@ -15,6 +15,7 @@ mod delta;
 mod emergency_split;
 mod rates;
 mod report;
+mod retained;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -34,6 +35,7 @@ use holdfast_common::proto::placement::{
 use self::delta::{DeltaEncoder, HeartbeatMessage};
 use self::emergency_split::SplitIdPool;
 use self::report::Reporter;
+use self::retained::RetainedState;
 use crate::admin::SplitOrder;
 use crate::host::Host;
 use crate::metrics;
@@ -73,6 +75,7 @@ pub(crate) struct Heartbeater {
     placement: PlacementClient,
     /// The request with which this store registers.
     registration: RegisterRequest,
+    retained: RetainedState,
     delta: DeltaEncoder,
     reporter: Reporter,
     /// Time of the last scan of all replicas.
@@ -105,6 +108,7 @@ impl Heartbeater {
     ) -> Self {
         Self {
             delta: DeltaEncoder::new(host.ctx.store, host.ctx.hibernation.incarnation),
+            retained: RetainedState::load(host.log.clone(), &registration),
             host,
             placement,
             registration,
@@ -159,9 +163,12 @@ impl Heartbeater {
                 self.report_divergence().await;
                 self.report_slow_disk().await;
             }
+            Err(CallError::Rejected(PlacementError::StateOutdated)) => {
+                self.restore_placement_state().await
+            }
             Err(error) => self.handle_error(&error),
         }
-        if self.is_unknown_store {
+        if self.is_unknown_store && !self.host.ctx.removed.is_cancelled() {
             self.reregister().await;
         }
         self.check_emergency_splits(&replicas).await;
@@ -197,12 +204,14 @@ impl Heartbeater {
         for message in messages {
             let deadline = clock::now() + CALL_TIMEOUT;
             match message {
-                HeartbeatMessage::Part(part) => {
+                HeartbeatMessage::Part(mut part) => {
+                    part.seen = self.retained.summary(&part.replicas);
                     self.placement
                         .call::<_, ()>(method::PLACEMENT_HEARTBEAT_CHUNK, &part, deadline)
                         .await?;
                 }
-                HeartbeatMessage::Last(heartbeat) => {
+                HeartbeatMessage::Last(mut heartbeat) => {
+                    heartbeat.seen = self.retained.summary(&heartbeat.replicas);
                     let response = self
                         .placement
                         .call(method::PLACEMENT_HEARTBEAT, &heartbeat, deadline)
@@ -224,6 +233,7 @@ impl Heartbeater {
                 .interval_ms
                 .clamp(*INTERVAL_RANGE_MS.start(), *INTERVAL_RANGE_MS.end()),
         );
+        self.retained.update(response.ids, response.config);
         self.split_bytes = response.split_bytes;
         self.sample_above = response.sample_threshold;
         self.host
@@ -317,8 +327,24 @@ impl Heartbeater {
         }
     }
 
-    /// Registers again, which lets a placement driver that was re-bootstrapped for this cluster
-    /// adopt the store.
+    /// Returns the retained state to a placement driver that has lost it, and registers again in
+    /// case the store's addresses were lost too.
+    async fn restore_placement_state(&mut self) {
+        self.delta.force_full();
+        let request = self.retained.restore_request(self.host.ctx.store);
+        let deadline = clock::now() + CALL_TIMEOUT;
+        match self
+            .placement
+            .call(method::PLACEMENT_RESTORE_STATE, &request, deadline)
+            .await
+        {
+            Ok(()) => self.reregister().await,
+            Err(error) => tracing::warn!(%error, "failed to restore outdated placement state"),
+        }
+    }
+
+    /// Registers again, which lets a placement driver that was re-bootstrapped or rolled back adopt
+    /// the store.
     async fn reregister(&mut self) {
         let deadline = clock::now() + CALL_TIMEOUT;
         let call = self.placement.call::<_, RegisterResponse>(
@@ -411,7 +437,10 @@ impl Heartbeater {
                 .call::<_, IdBlock>(method::PLACEMENT_ALLOCATE_IDS, &request, deadline)
                 .await;
             match block {
-                Ok(block) => self.split_ids.refill(block),
+                Ok(block) => {
+                    self.retained.record_id(block.first);
+                    self.split_ids.refill(block);
+                }
                 Err(error) => {
                     tracing::debug!(%error, "failed to allocate IDs for emergency splits")
                 }

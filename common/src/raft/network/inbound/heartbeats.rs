@@ -13,6 +13,7 @@ use crate::proto::raft::{
 };
 use crate::proto::{self, DecodeError};
 use crate::raft::network::{RaftTimings, convert};
+use crate::raft::rollback::RollbackDetector;
 use crate::raft::types::{SnapshotData, TypeConfig};
 use crate::rpc::Reply;
 
@@ -31,6 +32,7 @@ pub(super) fn decode_batch(body: &[u8]) -> Result<HeartbeatBatch, DecodeError> {
 /// timeout. One slow group must not cost the others their leases.
 pub(super) async fn handle_batch<SM>(
     heartbeats: Vec<(GroupHeartbeat, ReplicaLookup<SM>)>,
+    detector: Option<&RollbackDetector>,
     deadline: Option<Instant>,
     reply: Reply,
 ) where
@@ -42,7 +44,9 @@ pub(super) async fn handle_batch<SM>(
     let mut pending: FuturesUnordered<_> = heartbeats
         .into_iter()
         .enumerate()
-        .map(|(index, (heartbeat, raft))| async move { (index, deliver(raft, heartbeat).await) })
+        .map(|(index, (heartbeat, raft))| async move {
+            (index, deliver(raft, heartbeat, detector).await)
+        })
         .collect();
     let collect_responses = async {
         while let Some((index, response)) = pending.next().await {
@@ -57,6 +61,7 @@ pub(super) async fn handle_batch<SM>(
 async fn deliver<SM>(
     raft: ReplicaLookup<SM>,
     heartbeat: GroupHeartbeat,
+    detector: Option<&RollbackDetector>,
 ) -> Result<AppendResponse, RaftRejection>
 where
     SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
@@ -64,7 +69,17 @@ where
     let response = raft?
         .append_entries(convert::from_heartbeat(heartbeat))
         .await;
-    response
-        .map(convert::append_response)
-        .map_err(|_| RaftRejection::Stopped)
+    let response = convert::append_response(response.map_err(|_| RaftRejection::Stopped)?);
+    // A heartbeat names the last entry that this replica acknowledged, so it conflicts only if the
+    // replica has lost that entry.
+    if let (AppendResponse::Conflict(_), Some(lost), Some(detector)) =
+        (response, heartbeat.prev, detector)
+    {
+        let (range, index) = (heartbeat.route.range, lost.index);
+        detector.raise(format!(
+            "the log of range {range} lacks acknowledged entry {index}"
+        ));
+        return Err(RaftRejection::Stopped);
+    }
+    Ok(response)
 }

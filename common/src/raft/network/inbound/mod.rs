@@ -27,6 +27,7 @@ use crate::proto::raft::{
     VoteRequest,
 };
 use crate::proto::{self, method};
+use crate::raft::rollback::RollbackDetector;
 use crate::raft::types::{Raft, SnapshotData, TypeConfig};
 use crate::rpc::{ErrorCode, Reply, Request};
 use crate::types::ids::{RangeId, ReplicaId};
@@ -71,6 +72,11 @@ where
         None
     }
 
+    /// Returns the process's rollback detector, once its Raft log is open.
+    fn rollback_detector(&self) -> Option<Arc<RollbackDetector>> {
+        None
+    }
+
     /// Checks that the replica can accept this snapshot now. Called when it is offered, and again
     /// before it is installed.
     ///
@@ -103,6 +109,7 @@ pub fn is_raft(method: u16) -> bool {
             | method::RAFT_SNAPSHOT
             | method::RAFT_TRANSFER
             | method::RAFT_HEARTBEATS
+            | method::RAFT_WAL_POSITION
     )
 }
 
@@ -156,6 +163,7 @@ where
             method::RAFT_SNAPSHOT => self.handle_snapshot(&request, reply),
             method::RAFT_TRANSFER => self.handle_transfer(&request, reply),
             method::RAFT_HEARTBEATS => self.handle_heartbeats(&request, reply),
+            method::RAFT_WAL_POSITION => self.handle_wal_position(&request, reply),
             _ => reply.fail(ErrorCode::UnknownMethod, "not a Raft method"),
         }
     }
@@ -241,11 +249,20 @@ where
                 )
             })
             .collect();
-        let deadline = request.deadline;
+        let (deadline, detector) = (request.deadline, self.groups.rollback_detector());
         tokio::spawn(async move {
             let _permit = permit;
-            heartbeats::handle_batch(heartbeats, deadline, reply).await;
+            heartbeats::handle_batch(heartbeats, detector.as_deref(), deadline, reply).await;
         });
+    }
+
+    fn handle_wal_position(&self, request: &Request, reply: Reply) {
+        let report = match proto::decode(&request.body) {
+            Ok(report) => report,
+            Err(error) => return self.reject_malformed(reply, &error),
+        };
+        let detector = self.groups.rollback_detector().ok_or(RaftRejection::Busy);
+        respond(reply, &detector.map(|detector| detector.record(&report)));
     }
 
     fn handle_snapshot(&self, request: &Request, reply: Reply) {

@@ -38,6 +38,8 @@ pub(super) enum SendFailure {
         "replication is paused: the follower's disk is almost full and the quorum does not need it"
     )]
     ReplicationPaused,
+    #[error("the follower has lost entries that it acknowledged")]
+    LogReverted,
     #[error("the sender has stopped")]
     Stopped,
 }
@@ -52,7 +54,9 @@ impl SendFailure {
             Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => &metrics.timeout,
             Self::Net(error) if !error.certainly_not_delivered() => &metrics.lost,
             Self::Rejected(_) => &metrics.rejected,
-            Self::MalformedResponse(_) | Self::InvalidResponse(_) => &metrics.bad_response,
+            Self::MalformedResponse(_) | Self::InvalidResponse(_) | Self::LogReverted => {
+                &metrics.bad_response
+            }
             _ => &metrics.unreachable,
         };
         counter.increment(1);

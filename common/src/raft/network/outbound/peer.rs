@@ -30,7 +30,7 @@ use crate::proto::raft::{
 };
 use crate::proto::{self, method};
 use crate::raft::network::convert;
-use crate::raft::types::{Snapshot, SnapshotData, TypeConfig, Vote};
+use crate::raft::types::{LogId, Snapshot, SnapshotData, TypeConfig, Vote};
 use crate::rpc::{Call, Lane, Peer};
 use crate::types::ids::{ReplicaId, StoreId};
 
@@ -44,6 +44,7 @@ pub struct PeerReplica {
     /// Set on a heartbeat client, whose requests are batched with those of other groups.
     heartbeat_sender: Option<HeartbeatSender>,
     lag: Lag,
+    acknowledged: Option<LogId>,
 }
 
 /// The pending response to an append.
@@ -65,6 +66,7 @@ impl PeerReplica {
             peer: None,
             heartbeat_sender: None,
             lag: Lag::default(),
+            acknowledged: None,
         }
     }
 
@@ -194,6 +196,10 @@ impl Transport for PeerReplica {
 
     fn lag(&mut self) -> &mut Lag {
         &mut self.lag
+    }
+
+    fn acknowledged(&mut self) -> &mut Option<LogId> {
+        &mut self.acknowledged
     }
 }
 

@@ -64,6 +64,9 @@ pub(super) trait Transport {
 
     /// The follower's lag, which outlives this stream.
     fn lag(&mut self) -> &mut Lag;
+
+    /// The last entry that the follower acknowledged to this leader, on any stream.
+    fn acknowledged(&mut self) -> &mut Option<LogId>;
 }
 
 struct InFlight<C> {
@@ -71,6 +74,8 @@ struct InFlight<C> {
     bytes: usize,
     prev: Option<LogId>,
     last: Option<LogId>,
+    /// True if the follower had acknowledged `prev` before this append was sent.
+    must_match: bool,
     _permit: Option<Permit>,
 }
 
@@ -180,6 +185,7 @@ where
             bytes,
             prev,
             last,
+            must_match: prev.is_some() && prev <= *self.transport.acknowledged(),
             _permit: self.catch_up.sent(self.transport.lag(), sent),
         });
     }
@@ -222,6 +228,19 @@ where
             && let Poll::Ready(response) = oldest.call.poll_unpin(context)
         {
             let (prev, last, bytes) = (oldest.prev, oldest.last, oldest.bytes);
+            let response = match response {
+                // openraft would resend the append at once, forever. An error makes it back off,
+                // and its next heartbeat lets the follower detect the rollback.
+                Ok(AppendResponse::Conflict(_)) if oldest.must_match => {
+                    Err(SendFailure::LogReverted)
+                }
+                Ok(AppendResponse::Success) => {
+                    let acknowledged = this.transport.acknowledged();
+                    *acknowledged = last.max(*acknowledged);
+                    response
+                }
+                _ => response,
+            };
             this.in_flight.pop_front();
             this.bytes_in_flight -= bytes;
             let result =
@@ -272,6 +291,7 @@ mod tests {
     struct MockTransport {
         appends: Arc<Mutex<Vec<RecordedAppend>>>,
         lag: Lag,
+        acknowledged: Option<LogId>,
     }
 
     struct RecordedAppend {
@@ -299,6 +319,10 @@ mod tests {
 
         fn lag(&mut self) -> &mut Lag {
             &mut self.lag
+        }
+
+        fn acknowledged(&mut self) -> &mut Option<LogId> {
+            &mut self.acknowledged
         }
     }
 
@@ -436,6 +460,25 @@ mod tests {
         fixture.submit(append(1, 2, 1));
         assert_eq!(fixture.acknowledged(), None);
         assert_eq!(fixture.transport.sent(), [(1, 0), (2, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn conflict_at_an_acknowledged_entry_makes_the_leader_back_off() {
+        let mut fixture = new_fixture();
+        fixture.submit(append(0, 2, 0));
+        assert_eq!(fixture.acknowledged(), None);
+        fixture.transport.respond(0, Ok(AppendResponse::Success));
+        assert_eq!(fixture.acknowledged(), Some(2));
+        fixture.submit(append(2, 3, 2));
+        assert_eq!(fixture.acknowledged(), None);
+        fixture
+            .transport
+            .respond(1, Ok(AppendResponse::Conflict(None)));
+        let result = fixture.pipeline.next().await;
+        assert!(
+            matches!(result, Some(Err(RPCError::Unreachable(_)))),
+            "{result:?}"
+        );
     }
 
     /// Waits for `delay` without new input, and returns everything sent so far.

@@ -1,0 +1,108 @@
+//! Recovery of the replicated state after a disk rollback, from the state that stores retain.
+//! Performs no I/O. See `docs/internals/disk-rollback.md`.
+
+use holdfast_common::proto::rollback::IdWatermarks;
+use serde::{Deserialize, Serialize};
+
+use super::access::AccessControl;
+use super::command::StateChanges;
+use super::settings::Settings;
+use super::state::{ClusterState, IdCounters};
+use crate::operator::OperatorStatus;
+use crate::operator::recover::is_irrevocable;
+
+/// IDs skipped beyond those that a store has seen. Other stores may have seen later ones.
+const SKIPPED_IDS: IdWatermarks = IdWatermarks {
+    store: 1_000,
+    range_or_replica: 1_000_000,
+};
+
+/// Upper bound of the IDs that a store may claim to have seen. Keeps the counters from overflowing,
+/// and IDs exact as JSON numbers.
+pub(crate) const MAX_SEEN_ID: u64 = 1 << 52;
+
+/// The live settings and the access rules: the contents of a
+/// [`ConfigBackup`](holdfast_common::proto::rollback::ConfigBackup).
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct ClusterConfig {
+    settings: Settings,
+    settings_version: u64,
+    access: AccessControl,
+}
+
+impl IdCounters {
+    /// Returns the bounds of the allocated IDs.
+    pub(crate) fn watermarks(&self) -> IdWatermarks {
+        IdWatermarks {
+            store: self.store,
+            range_or_replica: self.range_or_replica,
+        }
+    }
+
+    /// Returns true if `seen` includes IDs that these counters would allocate again.
+    pub(crate) fn are_behind(&self, seen: IdWatermarks) -> bool {
+        seen.store > self.store || seen.range_or_replica > self.range_or_replica
+    }
+}
+
+impl ClusterState {
+    /// Returns a copy of the settings and the access rules.
+    pub(crate) fn config(&self) -> ClusterConfig {
+        ClusterConfig {
+            settings: self.settings.clone(),
+            settings_version: self.settings_version,
+            access: self.access.clone(),
+        }
+    }
+
+    /// Returns a number that increases with every change to [`ClusterState::config`].
+    pub(crate) fn config_version(&self) -> u64 {
+        self.settings_version
+            .saturating_add(self.access.rules.version)
+    }
+
+    /// Takes over the parts of a store's retained state that are newer. Returns false, and changes
+    /// nothing, if there are none.
+    pub(super) fn restore(
+        &mut self,
+        seen: IdWatermarks,
+        config: Option<&ClusterConfig>,
+        now_ms: u64,
+        changes: &mut StateChanges,
+    ) -> bool {
+        let settings = config.filter(|config| config.settings_version > self.settings_version);
+        let access =
+            config.filter(|config| config.access.rules.version > self.access.rules.version);
+        if !self.next_ids.are_behind(seen) && settings.is_none() && access.is_none() {
+            return false;
+        }
+        if let Some(newer) = settings {
+            self.settings = newer.settings.clone();
+            self.settings_version = newer.settings_version;
+        }
+        if let Some(newer) = access {
+            self.access = newer.access.clone();
+        }
+        let skip =
+            |next: &mut u64, seen: u64, count| *next = seen.min(MAX_SEEN_ID).max(*next) + count;
+        let next = &mut self.next_ids;
+        skip(&mut next.store, seen.store, SKIPPED_IDS.store);
+        skip(
+            &mut next.range_or_replica,
+            seen.range_or_replica,
+            SKIPPED_IDS.range_or_replica,
+        );
+
+        // These operators were planned for an old range map, possibly with IDs that are in use.
+        let running = self.operators.running();
+        let outdated = running.filter(|operator| !is_irrevocable(&operator.intent.kind));
+        for id in outdated.map(|operator| operator.id).collect::<Vec<_>>() {
+            let reason = "the placement driver's disk was rolled back".to_owned();
+            self.operators
+                .end(id, OperatorStatus::Cancelled(reason), now_ms);
+        }
+        self.was_rolled_back = true;
+        (changes.scheduling, changes.access) = (true, true);
+        true
+    }
+}

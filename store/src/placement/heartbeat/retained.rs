@@ -1,0 +1,81 @@
+//! Placement state that the store retains, and returns to a placement driver whose disk was rolled
+//! back.
+
+use holdfast_common::proto::placement::{RegisterRequest, ReplicaReport};
+use holdfast_common::proto::rollback::{
+    ConfigBackup, IdWatermarks, RestoreStateRequest, SeenState, registration_hash,
+};
+use holdfast_common::raft::log::LogEngine;
+use holdfast_common::types::ids::StoreId;
+
+/// Keys of the local records in the Raft log engine.
+const IDS_KEY: &[u8] = b"placement/ids";
+const CONFIG_KEY: &[u8] = b"placement/config";
+
+/// The newest placement state that this store has seen.
+pub(super) struct RetainedState {
+    log: LogEngine,
+    ids: IdWatermarks,
+    config: Option<ConfigBackup>,
+    registration: u64,
+}
+
+impl RetainedState {
+    /// Loads the state. A read error is ignored here, because it stops the store.
+    pub(super) fn load(log: LogEngine, store: &RegisterRequest) -> Self {
+        Self {
+            ids: log.local_decode(IDS_KEY).ok().flatten().unwrap_or_default(),
+            config: log.local_decode(CONFIG_KEY).ok().flatten(),
+            registration: registration_hash(&store.rpc_address, &store.http_address, &store.labels),
+            log,
+        }
+    }
+
+    /// Returns the summary for a heartbeat with these reports. They can hold IDs that no heartbeat
+    /// response has covered, because operator steps also arrive directly.
+    pub(super) fn summary(&mut self, reports: &[ReplicaReport]) -> SeenState {
+        let ids = reports.iter().flat_map(|report| {
+            let members = report.descriptor.replicas.iter().map(|member| member.id.0);
+            members.chain([report.replica.0, report.descriptor.id.0])
+        });
+        self.record_id(ids.max().unwrap_or(0));
+        SeenState {
+            ids: self.ids,
+            config: self.config.as_ref().map(|config| config.version),
+            registration: Some(self.registration),
+        }
+    }
+
+    /// Records that a range or replica ID is allocated.
+    pub(super) fn record_id(&mut self, id: u64) {
+        let range_or_replica = self.ids.range_or_replica.max(id.saturating_add(1));
+        self.update(
+            IdWatermarks {
+                range_or_replica,
+                ..self.ids
+            },
+            None,
+        );
+    }
+
+    /// Retains the state from a heartbeat response.
+    pub(super) fn update(&mut self, ids: IdWatermarks, config: Option<ConfigBackup>) {
+        if ids != self.ids {
+            self.log.local_put_unsynced(IDS_KEY, &ids);
+            self.ids = ids;
+        }
+        if let Some(config) = config {
+            self.log.local_put_unsynced(CONFIG_KEY, &config);
+            self.config = Some(config);
+        }
+    }
+
+    /// Builds the request that returns the state to the placement driver.
+    pub(super) fn restore_request(&self, store: StoreId) -> RestoreStateRequest {
+        RestoreStateRequest {
+            store,
+            ids: self.ids,
+            config: self.config.clone(),
+        }
+    }
+}
