@@ -116,7 +116,8 @@ sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 # Check that the simulation detects each planted bug
 sim-planted: (planted "syncs-skipped") (planted "syncs-skipped" "--power-loss-only") \
     (planted "applied-apart") (planted "wiped-id-reused" "--wipe-store") \
-    (planted "merge-fence-ignored") (planted "forgetting-hidden") (planted "locks-ignored")
+    (planted "merge-fence-ignored") (planted "forgetting-hidden") (planted "locks-ignored") \
+    (planted "rollback-ignored" "--from" "2")
 
 [private]
 planted bug *args: (sim "--seeds" "40" "--planted" bug args)
@@ -128,7 +129,7 @@ fuzz seconds="60" target="":
 # Strings that occur only in builds with failpoints or the simulation.
 test_only_strings := "answer-lost|read-without-lease|outcomes-forgotten|bounds-unchecked" + \
     "|merge-fence-ignored|forgetting-hidden|locks-ignored|syncs-skipped|applied-apart" + \
-    "|wiped-id-reused|step:log-written|not a valid simulation address"
+    "|wiped-id-reused|rollback-ignored|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, starts, serves a write and a read, and stops
 smoke:

@@ -1,4 +1,5 @@
-//! The simulated cluster: three placement members, four stores, two routers and one client machine.
+//! The simulated cluster: one or three placement members, four stores, two routers and one client
+//! machine.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,7 +12,6 @@ use rand::Rng;
 
 use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, process_future};
 
-const PLACEMENTS: u8 = 3;
 const STORES: u8 = 4;
 const ROUTERS: u8 = 2;
 
@@ -42,6 +42,7 @@ impl SimCluster {
     pub(crate) fn start(
         seed: u64,
         root_dir: &Path,
+        placements: u8,
         clients: ProcessFuture,
     ) -> anyhow::Result<Self> {
         let mut machines = Vec::new();
@@ -55,7 +56,7 @@ impl SimCluster {
                 ));
             }
         };
-        add(MachineRole::Placement, "p", PLACEMENTS, 10);
+        add(MachineRole::Placement, "p", placements, 10);
         add(MachineRole::Store, "s", STORES, 20);
         add(MachineRole::Router, "r", ROUTERS, 30);
         add(MachineRole::Clients, "c", 1, 40);
@@ -94,8 +95,8 @@ impl SimCluster {
     }
 
     /// Returns the HTTP addresses of the placement members.
-    pub(crate) fn admin_urls() -> Vec<String> {
-        (1..=PLACEMENTS)
+    pub(crate) fn admin_urls(placements: u8) -> Vec<String> {
+        (1..=placements)
             .map(|number| format!("http://127.0.0.{}:{PLACEMENT_HTTP}", 10 + number))
             .collect()
     }
@@ -173,7 +174,7 @@ impl SimCluster {
     }
 
     fn process_for(&self, machine: &Machine) -> ProcessFuture {
-        let placement: Vec<String> = (1..=PLACEMENTS)
+        let placement: Vec<String> = (1..=self.with_role(MachineRole::Placement).len())
             .map(|number| format!("127.0.0.{}:{PLACEMENT_RPC}", 10 + number))
             .collect();
         let name = machine.name.clone();

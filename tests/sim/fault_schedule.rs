@@ -1,6 +1,7 @@
 //! The seeded fault schedule, which drives the safety phase of a simulation run.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::network::LinkConditions;
@@ -11,6 +12,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::cluster::SimCluster;
 use crate::machine::MachineRole;
+use crate::rollback::{MachineSnapshot, RollbackVictim};
 
 /// Length of the fault phase, in milliseconds.
 const FAULT_PHASE_MS: u64 = 12_000;
@@ -18,6 +20,13 @@ const FAULT_PHASE_MS: u64 = 12_000;
 /// Fault-free time before a store is wiped, in milliseconds. Every range has a stable leader by
 /// then.
 const WIPE_DELAY_MS: u64 = 3_000;
+
+/// Fault-free time around a disk rollback, in milliseconds since the start of the fault phase. A
+/// rollback is detectable only through a reachable peer that has seen the newer state.
+const ROLLBACK_WINDOW_MS: Range<u64> = 5_000..8_200;
+
+/// Time of the rollback. Faults resume soon afterwards and interfere with the recovery.
+const ROLLBACK_AT_MS: u64 = 8_000;
 
 /// Crash points that are reached constantly.
 const FREQUENT_STEPS: [CrashPoint; 9] = [
@@ -49,6 +58,8 @@ pub(crate) struct FaultOptions {
     pub(crate) power_loss_only: bool,
     /// Erase one store's disks after all other faults have healed.
     pub(crate) wipe_store: bool,
+    /// Restart this process from a snapshot of its disks.
+    pub(crate) rollback: Option<RollbackVictim>,
 }
 
 impl FaultOptions {
@@ -69,6 +80,8 @@ pub(crate) struct FaultSchedule {
     /// The additional crash point armed after the last crash.
     secondary_step: Option<CrashPoint>,
     rng: StdRng,
+    snapshot: Option<MachineSnapshot>,
+    started_at: u64,
     ends_at: u64,
     next_fault_at: u64,
     /// End times of the current partition and of the degraded link conditions; 0 if there is none.
@@ -87,7 +100,13 @@ impl FaultSchedule {
             crashes_seen: None,
             secondary_step: None,
             rng: StdRng::seed_from_u64(seed ^ 0x0073_6372_6970_7400),
-            ends_at: now + FAULT_PHASE_MS,
+            snapshot: None,
+            started_at: now,
+            ends_at: now
+                + FAULT_PHASE_MS
+                + options
+                    .rollback
+                    .map_or(0, |_| ROLLBACK_WINDOW_MS.end - ROLLBACK_WINDOW_MS.start),
             next_fault_at: now + 100,
             partition_until: 0,
             degraded_until: 0,
@@ -102,6 +121,9 @@ impl FaultSchedule {
         if now >= self.ends_at {
             self.heal(cluster)?;
             return Ok(self.options.wipe_store && !self.wipe(cluster));
+        }
+        if self.advance_rollback(cluster)? {
+            return Ok(true);
         }
         if self.partition_until != 0 && now >= self.partition_until {
             cluster.world.network().heal();
@@ -122,6 +144,29 @@ impl FaultSchedule {
             self.log.push(format!("{now} ms: {description}"));
         }
         Ok(true)
+    }
+
+    /// Takes or restores the disk snapshot when that is due. Returns true while other faults must
+    /// wait.
+    fn advance_rollback(&mut self, cluster: &mut SimCluster) -> anyhow::Result<bool> {
+        let Some(victim) = self.options.rollback else {
+            return Ok(false);
+        };
+        let elapsed = cluster.now - self.started_at;
+        if elapsed == 0 {
+            let machines = cluster.with_role(victim.role());
+            let machine = machines.choose(&mut self.rng).copied().unwrap_or_default();
+            self.snapshot = Some(MachineSnapshot::take(cluster, machine)?);
+        } else if elapsed == ROLLBACK_WINDOW_MS.start {
+            self.heal(cluster)?;
+            self.crashes_seen = None;
+        } else if let Some(snapshot) = self.snapshot.take_if(|_| elapsed == ROLLBACK_AT_MS) {
+            let name = snapshot.restore(cluster)?;
+            self.counts.insert("disk rollback", 1);
+            self.log
+                .push(format!("{} ms: disk of {name} rolled back", cluster.now));
+        }
+        Ok(ROLLBACK_WINDOW_MS.contains(&elapsed))
     }
 
     /// Arms the requested crash point. After each crash, also arms a random one, so that a second

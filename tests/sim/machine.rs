@@ -60,6 +60,7 @@ pub(crate) struct Machine {
     pub(crate) clock_skew_ms: i64,
     /// The machine does not run until this simulated time.
     pub(crate) paused_until: u64,
+    pub(crate) was_rolled_back: bool,
 }
 
 struct SimProcess {
@@ -81,6 +82,7 @@ impl Machine {
             process: None,
             clock_skew_ms: 0,
             paused_until: 0,
+            was_rolled_back: false,
         }
     }
 

@@ -9,6 +9,7 @@ mod cluster;
 mod fault_schedule;
 mod invariants;
 mod machine;
+mod rollback;
 mod run;
 mod scenario;
 
@@ -21,6 +22,7 @@ use clap::Parser;
 use holdfast_common::testing::failpoint::CrashPoint;
 
 use crate::fault_schedule::FaultOptions;
+use crate::rollback::RollbackVictim;
 
 /// Simulates a cluster in a single thread, injects faults and checks invariants.
 #[derive(Clone, Debug, Parser)]
@@ -95,6 +97,7 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
         crash_at: args.crash_at,
         power_loss_only: args.power_loss_only,
         wipe_store: args.wipe_store,
+        rollback: RollbackVictim::for_seed(seed).filter(|_| !args.wipe_store),
     };
     let report = run::run_seed(seed, &root_dir, options);
     let _ = std::fs::remove_dir_all(&root_dir);
@@ -181,8 +184,9 @@ fn run_seeds(args: &Args) -> anyhow::Result<()> {
         ),
         None => ensure!(
             failed_seeds.is_empty(),
-            "replay with: just sim --seed {}",
-            failed_seeds[0]
+            "replay with: just sim --seed {} {}",
+            failed_seeds[0],
+            fault_flags(args).join(" ")
         ),
     }
     Ok(())
@@ -247,6 +251,18 @@ fn parse_step(name: &str) -> Result<CrashPoint, String> {
         .ok_or_else(|| format!("expected one of {}", names().join(", ")))
 }
 
+/// Returns the flags that, with the seed, determine the faults of a run.
+fn fault_flags(args: &Args) -> Vec<&'static str> {
+    let crash_at = args
+        .crash_at
+        .into_iter()
+        .flat_map(|step| ["--crash-at", step.name()]);
+    crash_at
+        .chain(args.power_loss_only.then_some("--power-loss-only"))
+        .chain(args.wipe_store.then_some("--wipe-store"))
+        .collect()
+}
+
 /// Builds the command that runs one seed: this executable, with the OS random source replaced by a
 /// seeded one.
 fn child_command(seed: u64, args: &Args) -> anyhow::Result<Command> {
@@ -260,11 +276,7 @@ fn child_command(seed: u64, args: &Args) -> anyhow::Result<Command> {
     if let Some(filter) = &args.log {
         command.args(["--log", filter]);
     }
-    if let Some(step) = args.crash_at {
-        command.args(["--crash-at", step.name()]);
-    }
-    command.args(args.power_loss_only.then_some("--power-loss-only"));
-    command.args(args.wipe_store.then_some("--wipe-store"));
+    command.args(fault_flags(args));
     if let Some(bug) = &args.planted {
         command.env("FAILPOINTS", format!("{bug}=return"));
     }

@@ -15,6 +15,7 @@ use crate::fault_schedule::{FaultOptions, FaultSchedule};
 use crate::invariants::{
     atomicity, linearizability, liveness, replica_consistency, tiling, watch_delivery,
 };
+use crate::rollback::{self, RollbackVictim};
 use crate::scenario::{Scenario, SimPhase};
 
 /// Maximum length of a run, in simulated milliseconds.
@@ -42,7 +43,12 @@ pub(crate) fn run_seed(
 ) -> anyhow::Result<RunReport> {
     let panics = record_panics();
     let scenario = Scenario::new();
-    let mut cluster = SimCluster::start(seed, root_dir, scenario.clients(seed))?;
+    let placements = match options.rollback {
+        Some(RollbackVictim::SolePlacementMember) => 1,
+        _ => 3,
+    };
+    let clients = scenario.clients(seed, placements);
+    let mut cluster = SimCluster::start(seed, root_dir, placements, clients)?;
     options.arm_bootstrap_crash(&cluster);
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
@@ -62,6 +68,7 @@ pub(crate) fn run_seed(
     }
     let results = scenario.results.lock();
     let mut violations = linearizability::violations(&results);
+    violations.extend(rollback::violations(&cluster));
     // A wiped store exits and stays down, so its ranges cannot regain all their replicas in time.
     if !options.wipe_store {
         violations.extend(liveness::violations(&results));

@@ -74,10 +74,10 @@ impl Scenario {
     }
 
     /// Returns the future that the client machine runs.
-    pub(crate) fn clients(self: &Arc<Self>, seed: u64) -> ProcessFuture {
+    pub(crate) fn clients(self: &Arc<Self>, seed: u64, placements: u8) -> ProcessFuture {
         let scenario = self.clone();
         Box::pin(async move {
-            if let Err(error) = scenario.run(seed).await {
+            if let Err(error) = scenario.run(seed, placements).await {
                 scenario.results.lock().errors.push(format!("{error:#}"));
             }
             scenario.enter_phase(SimPhase::Finished);
@@ -85,8 +85,8 @@ impl Scenario {
         })
     }
 
-    async fn run(&self, seed: u64) -> anyhow::Result<()> {
-        let admins: Vec<Admin> = SimCluster::admin_urls()
+    async fn run(&self, seed: u64, placements: u8) -> anyhow::Result<()> {
+        let admins: Vec<Admin> = SimCluster::admin_urls(placements)
             .into_iter()
             .map(Admin::new)
             .collect();

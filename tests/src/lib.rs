@@ -15,6 +15,7 @@ pub mod bank;
 mod client;
 mod cluster;
 mod dataset;
+pub mod disk_snapshot;
 pub mod history;
 pub mod liveness;
 pub mod nemesis;

@@ -53,7 +53,7 @@ pub async fn wait_replicated(admin: &Admin) -> anyhow::Result<Duration> {
     while !resume_drained_stores(admin).await {
         ensure!(
             started.elapsed() < REPLICATED_TIMEOUT,
-            "failed to resume a drained store"
+            "a store is still drained, down or lost"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -61,19 +61,20 @@ pub async fn wait_replicated(admin: &Admin) -> anyhow::Result<Duration> {
     Ok(started.elapsed())
 }
 
-/// Resumes the stores that an admin operation left drained. Returns true if there were none.
+/// Resumes the stores that an admin operation left drained. Returns true if all stores are up or
+/// removed.
 async fn resume_drained_stores(admin: &Admin) -> bool {
     let Ok(stores) = admin.get("/v1/stores").await else {
         return false;
     };
-    let mut none_drained = true;
+    let mut all_up = true;
     for store in stores["items"].as_array().into_iter().flatten() {
+        all_up &= store["state"] == "up" || store["state"] == "removed";
         if store["state"] == "draining" || store["state"] == "drained" {
-            none_drained = false;
             let _ = admin
                 .post(&format!("/v1/stores/{}/resume", store["id"]))
                 .await;
         }
     }
-    none_drained
+    all_up
 }

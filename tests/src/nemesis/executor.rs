@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::schedule::{Fault, Partition, ScheduledFault, Victim};
+use crate::disk_snapshot::DiskSnapshot;
 use crate::netns_cluster::{
     DiskFiller, MemberIndex, MemberRole, NetnsCluster, SyncFault, SyncFaultInjector,
 };
@@ -42,6 +43,7 @@ enum UndoAction {
     RestoreSync(SyncFaultInjector),
     RestartAfterFailedSync(SyncFaultInjector, MemberIndex),
     FreeDisk(DiskFiller),
+    RestartFromSnapshot(DiskSnapshot, MemberIndex),
 }
 
 /// Injects faults into a cluster.
@@ -146,6 +148,11 @@ impl<'a> Nemesis<'a> {
                 drop(injector);
                 Ok(())
             }
+            UndoAction::RestartFromSnapshot(snapshot, member) => {
+                self.cluster.kill(member)?;
+                snapshot.restore()?;
+                self.cluster.restart(member)
+            }
             UndoAction::FreeDisk(filler) => {
                 drop(filler);
                 Ok(())
@@ -170,6 +177,7 @@ impl<'a> Nemesis<'a> {
             | Fault::ClockSkew(victim, _)
             | Fault::SlowSync(victim, _)
             | Fault::FailSync(victim)
+            | Fault::DiskRollback(victim)
             | Fault::DiskFull(victim) => Some(self.resolve_victim(victim).await?),
             Fault::KillAll
             | Fault::KillStoresExcept(_)
@@ -205,6 +213,9 @@ impl<'a> Nemesis<'a> {
             ),
             (Fault::DiskFull(_), Some(victim)) => {
                 UndoAction::FreeDisk(self.cluster.fill_disk(victim, FULL_DISK_FREE_BYTES)?)
+            }
+            (Fault::DiskRollback(_), Some(victim)) => {
+                UndoAction::RestartFromSnapshot(self.cluster.snapshot_disk(victim)?, victim)
             }
             (Fault::PacketLoss(percent), _) => {
                 self.cluster.set_packet_loss(percent)?;

@@ -78,6 +78,9 @@ pub enum Fault {
     FailSync(Victim),
     /// Fills a store's disk until less than its reserve is free.
     DiskFull(Victim),
+    /// Takes a disk snapshot, and restarts the process from it when the fault ends. Detection needs
+    /// a reachable peer, so [`schedule`] does not mix this fault with the others.
+    DiskRollback(Victim),
 }
 
 /// A fault with its start time and duration.

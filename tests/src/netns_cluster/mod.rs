@@ -16,6 +16,7 @@ use network::BridgeNetwork;
 use process::MemberProcess;
 pub use process::MemberRole;
 
+use crate::disk_snapshot::DiskSnapshot;
 use crate::{Admin, Client};
 
 /// Size and configuration of a [`NetnsCluster`].
@@ -214,6 +215,17 @@ impl NetnsCluster {
     /// Fills a store's disk, except for `leave_bytes`, until the returned guard is dropped.
     pub fn fill_disk(&self, member: MemberIndex, leave_bytes: u64) -> anyhow::Result<DiskFiller> {
         DiskFiller::fill(&self.processes[member].data_dir, leave_bytes)
+    }
+
+    /// Takes a crash-consistent snapshot of a running member's disk.
+    pub fn snapshot_disk(&self, member: MemberIndex) -> anyhow::Result<DiskSnapshot> {
+        let process = &self.processes[member];
+        process.pause()?;
+        let snapshot = process
+            .wait_until_paused()
+            .and_then(|()| DiskSnapshot::take(&process.data_dir));
+        process.resume()?;
+        snapshot
     }
 
     /// Returns the members that have exited on their own since they were started.

@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::network::{self, address, namespace};
 use super::{MemberIndex, NetnsOptions};
@@ -238,6 +238,13 @@ impl MemberProcess {
 
     pub(super) fn pause(&self) -> anyhow::Result<()> {
         self.send_signal(Signal::STOP)
+    }
+
+    /// Waits until all threads have stopped after [`Self::pause`].
+    pub(super) fn wait_until_paused(&self) -> anyhow::Result<()> {
+        let child = self.child.as_ref().context("the process is not running")?;
+        waitpid(Some(Pid::from_child(child)), WaitOptions::UNTRACED)?;
+        Ok(())
     }
 
     pub(super) fn resume(&self) -> anyhow::Result<()> {

@@ -10,6 +10,7 @@ mod consistency_check;
 mod consistent_export;
 mod corruption;
 mod credential_rotation;
+mod disk_rollback;
 mod edge_cases;
 mod exactly_once;
 mod hibernation;

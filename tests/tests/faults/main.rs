@@ -98,6 +98,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             ROUND_DURATION.as_millis() as u64,
             args.concurrent_faults,
         );
+        let faults = after_disk_rollback(faults, number);
         let round = Round {
             number,
             seed: seed + number,
@@ -115,9 +116,28 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     finish_run(cluster, &total, args.keep, started.elapsed())
 }
 
+/// Puts a disk rollback before `faults`, which then interfere with the rebuild. Stores and
+/// placement members alternate by round.
+fn after_disk_rollback(mut faults: Vec<ScheduledFault>, round: u64) -> Vec<ScheduledFault> {
+    let victims = [Victim::PlacementLeader, Victim::Leader(round as usize)];
+    let fault = Fault::DiskRollback(victims[round as usize % victims.len()]);
+    faults.iter_mut().for_each(|fault| fault.at_ms += 6_000);
+    faults.insert(
+        0,
+        ScheduledFault {
+            at_ms: 0,
+            duration_ms: 3_000,
+            fault,
+        },
+    );
+    faults
+}
+
 /// Runs one round with a fixed sequence of faults.
 async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
     let kinds = [
+        (Fault::DiskRollback(Victim::Leader(1)), 2_000),
+        (Fault::DiskRollback(Victim::PlacementLeader), 2_000),
         (Fault::Partition(Partition::IsolateLeader(0)), 4_000),
         (Fault::Partition(Partition::DropFromLeader(1)), 4_000),
         (Fault::Partition(Partition::DropToLeader(2)), 4_000),

@@ -1,0 +1,82 @@
+//! Disk rollbacks: one process restarts from a snapshot that was taken earlier in the run.
+
+use holdfast_common::testing::simulation::volume::CrashKind;
+use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
+
+use crate::cluster::SimCluster;
+use crate::machine::MachineRole;
+
+/// The process whose disk is rolled back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RollbackVictim {
+    Store,
+    /// One of three placement members.
+    PlacementMember,
+    /// The only placement member, which has to recover its state from the stores.
+    SolePlacementMember,
+}
+
+impl RollbackVictim {
+    /// Returns the victim for `seed`. Three of seven seeds have one.
+    pub(crate) fn for_seed(seed: u64) -> Option<Self> {
+        match seed % 7 {
+            2 => Some(Self::Store),
+            3 => Some(Self::SolePlacementMember),
+            4 => Some(Self::PlacementMember),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn role(self) -> MachineRole {
+        match self {
+            Self::Store => MachineRole::Store,
+            Self::PlacementMember | Self::SolePlacementMember => MachineRole::Placement,
+        }
+    }
+}
+
+/// A snapshot of a machine's files and simulated disks.
+pub(crate) struct MachineSnapshot {
+    machine: usize,
+    files: DiskSnapshot,
+}
+
+impl MachineSnapshot {
+    pub(crate) fn take(cluster: &SimCluster, machine: usize) -> anyhow::Result<Self> {
+        let dir = cluster.machines[machine].dir();
+        let files = DiskSnapshot::take(dir)?;
+        let mut volumes = cluster.world.volumes();
+        volumes.copy(dir, files.path());
+        volumes.crash(
+            files.path(),
+            CrashKind::Process,
+            &mut *cluster.world.random(),
+        );
+        Ok(Self { machine, files })
+    }
+
+    /// Kills the machine and restarts it from the snapshot. Returns its name.
+    pub(crate) fn restore(self, cluster: &mut SimCluster) -> anyhow::Result<String> {
+        cluster.crash(self.machine, CrashKind::Process, 100);
+        let machine = &mut cluster.machines[self.machine];
+        cluster
+            .world
+            .volumes()
+            .copy(self.files.path(), machine.dir());
+        self.files.restore()?;
+        machine.was_rolled_back = true;
+        Ok(machine.name.clone())
+    }
+}
+
+/// Reports processes that gave up their data without a rollback. Either they lost synced writes or
+/// the detection is wrong, and the automatic rebuild would hide both.
+pub(crate) fn violations(cluster: &SimCluster) -> impl Iterator<Item = String> {
+    let intact = cluster
+        .machines
+        .iter()
+        .filter(|machine| !machine.was_rolled_back);
+    intact
+        .filter(|machine| was_quarantined(machine.dir()))
+        .map(|machine| format!("{} quarantined its data without a rollback", machine.name))
+}

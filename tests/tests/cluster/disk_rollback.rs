@@ -1,0 +1,175 @@
+//! Tests processes that restart from an older snapshot of their disk.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use holdfast_client::{Client, ClientOptions, TlsOptions, Token};
+use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
+use holdfast_tests::{Admin, Cluster, ClusterOptions, TlsCluster};
+use serde_json::json;
+
+use crate::{PROGRAM, start_cluster};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Takes a snapshot of a member's disk during a restart.
+async fn snapshot(cluster: &Cluster, name: &str) -> anyhow::Result<DiskSnapshot> {
+    cluster.stop_member(name).await?;
+    let snapshot = DiskSnapshot::take(&cluster.member(name)?.data_dir.context("no directory")?)?;
+    cluster.start_member(name).await?;
+    wait_until_healthy(&cluster.admin()).await?;
+    Ok(snapshot)
+}
+
+async fn roll_back(cluster: &Cluster, name: &str, snapshot: DiskSnapshot) -> anyhow::Result<()> {
+    cluster.kill(name)?;
+    snapshot.restore()?;
+    cluster.start_member(name).await
+}
+
+async fn wait_until_healthy(admin: &Admin) -> anyhow::Result<()> {
+    let is_healthy = async || {
+        Ok(admin
+            .cluster()
+            .await
+            .is_ok_and(|status| status["health"] == "ok"))
+    };
+    admin
+        .wait_until("the cluster is healthy", MINUTE, is_healthy)
+        .await
+}
+
+/// Rolls back store 3 after a write, and waits until store 4 has taken its place.
+async fn roll_back_third_store(cluster: &Cluster) -> anyhow::Result<()> {
+    let (admin, name) = (cluster.admin(), cluster.store(3)?.name);
+    let old = snapshot(cluster, &name).await?;
+    admin
+        .transfer_leader(admin.range_of("a").await?.id, 3)
+        .await?;
+    ensure!(cluster.client().put("a", "newer").await?.status == 201);
+    roll_back(cluster, &name, old).await?;
+    let is_rebuilt = async || {
+        let ranges = admin.ranges().await?;
+        Ok(ranges.iter().all(|range| range.voters() == [1, 2, 4]))
+    };
+    admin
+        .wait_until("store 4 has replaced store 3", MINUTE, is_rebuilt)
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_is_rebuilt_and_counts_towards_the_quorum_again() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    roll_back_third_store(&cluster).await?;
+    cluster.kill(&cluster.store(2)?.name)?;
+    let client = cluster.client();
+    let can_write = async || Ok(client.put("b", "after").await?.status < 300);
+    cluster
+        .admin()
+        .wait_until("writes succeed", MINUTE, can_write)
+        .await?;
+    ensure!(client.get("a").await?.body == "newer");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
+    let options = ClusterOptions {
+        placements: 3,
+        ..ClusterOptions::default()
+    };
+    let cluster = start_cluster(options).await?;
+    let (admin, name) = (cluster.admin(), "placement-3");
+    wait_until_healthy(&admin).await?;
+    let old = snapshot(&cluster, name).await?;
+    // Becoming leader takes a vote, which the snapshot lacks.
+    let leads = async || {
+        admin
+            .post_json("/v1/placement/transfer-leader", &json!({"to": name}))
+            .await?;
+        Ok(admin
+            .cluster()
+            .await
+            .is_ok_and(|status| status["leader"] == name))
+    };
+    admin.wait_until("the member leads", MINUTE, leads).await?;
+    admin.split("m").await?;
+    roll_back(&cluster, name, old).await?;
+    let dir = cluster.member(name)?.data_dir.context("no directory")?;
+    let is_reset = async || Ok(was_quarantined(&dir));
+    admin
+        .wait_until("the member has reset its directory", MINUTE, is_reset)
+        .await?;
+    admin
+        .wait_until("the member leads again", MINUTE, leads)
+        .await?;
+    ensure!(admin.wait_settled(3, MINUTE).await?.len() == 2);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let (admin, client) = (cluster.admin(), cluster.client());
+    let old = snapshot(&cluster, "placement-1").await?;
+    admin.disable_schedulers().await?;
+    let settings = admin.get("/v1/config").await?;
+    admin.split("m").await?;
+    roll_back_third_store(&cluster).await?;
+    ensure!(client.put("z", "kept").await?.status == 201);
+    let used = admin.range_of("z").await?.id;
+
+    roll_back(&cluster, "placement-1", old).await?;
+    wait_until_healthy(&admin).await?;
+    ensure!(admin.get("/v1/config").await? == settings);
+    admin.split("c").await?;
+    let ranges = admin.wait_settled(3, MINUTE).await?;
+    ensure!(
+        ranges.len() == 3 && ranges[1].id > used && ranges[2].id == used,
+        "{ranges:?}"
+    );
+    ensure!(
+        ranges.iter().all(|range| range.voters() == [1, 2, 4]),
+        "{ranges:?}"
+    );
+    ensure!(client.get("z").await?.body == "kept");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
+    let mut cluster = TlsCluster::start(PROGRAM).await?;
+    let admin = cluster.admin()?;
+    cluster.create_token("root", "admin").await?;
+    let (id, revoked) = cluster.create_token("revoked", "admin").await?;
+    cluster.kill("placement-1")?;
+    let old = DiskSnapshot::take(&cluster.data_dir("placement-1"))?;
+    cluster.restart("placement-1").await?;
+    admin.wait_settled(3, MINUTE).await?;
+    cluster.revoke_token(id).await?;
+    let (_, created) = cluster.create_token("created", "admin").await?;
+    // A split completes only after heartbeats, whose responses carry the new rules.
+    admin.split("m").await?;
+
+    cluster.kill("placement-1")?;
+    cluster.kill("router-1")?;
+    old.restore()?;
+    cluster.restart("placement-1").await?;
+    cluster.restart("router-1").await?;
+    let can_write = async |token: &str| {
+        let options = ClientOptions {
+            tls: Some(TlsOptions::from_ca(cluster.ca()?)),
+            token: Some(Token::new(token)?),
+            ..ClientOptions::default()
+        };
+        let client = Client::with_options(&cluster.url("router-1")?, options)?;
+        anyhow::Ok(client.put("a", "1").await.is_ok())
+    };
+    admin
+        .wait_until("the newer token works", MINUTE, async || {
+            can_write(&created).await
+        })
+        .await?;
+    ensure!(!can_write(&revoked).await?);
+    Ok(())
+}
