@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use holdfast_common::text::units::{self, Unit};
+
 use crate::InvalidWorkload;
 use crate::workload::{Consistency, Distribution, Workload, WorkloadKind};
 
@@ -22,14 +24,18 @@ pub struct LoadArgs {
     /// Number of client threads
     #[arg(long, default_value_t = 1)]
     pub threads: usize,
-    /// Measurement duration, in seconds
+    /// Measurement duration, in seconds or with a unit
     #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     pub seconds: f64,
-    /// Warm-up duration before the measurement, in seconds
+    /// Warm-up duration before the measurement, in seconds or with a unit
     #[arg(long, default_value_t = 2.0, value_parser = parse_seconds)]
     pub warm_up: f64,
-    /// Value size, in bytes
-    #[arg(long, default_value_t = 128)]
+    /// Value size, in bytes or with a unit
+    #[arg(
+        long,
+        default_value_t = 128,
+        value_parser = |text: &str| Unit::Bytes.parse::<usize>(text),
+    )]
     pub value_size: usize,
     /// Number of keys, starting at k000000000000000 and spread evenly over the key space
     #[arg(long, default_value_t = 50_000)]
@@ -44,7 +50,7 @@ pub struct LoadArgs {
     /// request's scheduled time
     #[arg(long)]
     pub rate: Option<f64>,
-    /// Request timeout, in seconds
+    /// Request timeout, in seconds or with a unit
     #[arg(long, default_value_t = 10.0, value_parser = parse_seconds)]
     pub timeout: f64,
     /// Random seed
@@ -89,9 +95,10 @@ pub fn parse_clients_per_connection(text: &str) -> Result<usize, String> {
 }
 
 fn parse_seconds(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
-        _ => Err("must be between 0 and 86400 seconds".to_owned()),
+    let with_unit = units::parse_duration(text).map(|duration| duration.as_secs_f64());
+    match text.parse().ok().or(with_unit) {
+        Some(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
+        _ => Err("expected a duration of at most a day, such as 500ms or 10s".to_owned()),
     }
 }
 

@@ -7,6 +7,7 @@
 //! * [`security`] provides TLS, access control and cross-site request checks.
 //! * [`env`](mod@env) gives access to the clock, blocking threads and data directories.
 //! * [`telemetry`] sets up logging and Prometheus metrics.
+//! * [`text`] parses sizes and durations, and escapes data for terminals.
 //! * [`testing`] provides failpoints and deterministic simulation.
 //!
 //! The `raft` feature adds two modules. Placement members and stores need it; routers must not
@@ -24,6 +25,7 @@ pub mod security;
 pub mod storage;
 pub mod telemetry;
 pub mod testing;
+pub mod text;
 pub mod types;
 
 #[cfg(feature = "raft")]

@@ -12,15 +12,18 @@ use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::fmt::time::SystemTime;
 
+use self::log_escape::{EscapedFields, EscapedJson};
 use self::log_writer::LOG_WRITER;
 use self::recorder::MetricsRecorder;
 use self::render_cache::RenderCache;
 use crate::env::clock;
+use crate::text::escape;
 
 mod buckets;
 pub mod catalogue;
 pub mod disk;
 pub mod exposition;
+mod log_escape;
 mod log_writer;
 mod peers;
 mod recorder;
@@ -91,8 +94,12 @@ pub fn init_logs(format: LogFormat) -> Result<(), Error> {
         .with_ansi(std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
         .with_writer(|| &LOG_WRITER);
     match format {
-        LogFormat::Text => builder.try_init()?,
-        LogFormat::Json => builder.json().flatten_event(true).try_init()?,
+        LogFormat::Text => builder.fmt_fields(EscapedFields).try_init()?,
+        LogFormat::Json => builder
+            .json()
+            .flatten_event(true)
+            .with_writer(|| EscapedJson(&LOG_WRITER))
+            .try_init()?,
     }
     let writer = thread::Builder::new().name("log".to_owned());
     let started = writer.spawn(|| LOG_WRITER.write_to(std::io::stderr()));
@@ -104,7 +111,7 @@ pub fn init_logs(format: LogFormat) -> Result<(), Error> {
 /// Flushes buffered logs to standard error, followed by `message`, which may be empty. Call it
 /// before the process exits. Waits at most two seconds if standard error is not being read.
 pub fn flush_logs(message: &str) {
-    LOG_WRITER.flush_with(message);
+    LOG_WRITER.flush_with(&escape::multiline(message));
 }
 
 /// Prints what the default panic hook would, but after the buffered logs and with a timeout, so
