@@ -1,8 +1,9 @@
 //! Live cluster settings: replicated, read with `GET /v1/config` and changed with
 //! `PATCH /v1/config`. Performs no I/O.
 
+use holdfast_common::text::units::Unit;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Settings that can be changed while the cluster runs. Durations are in milliseconds and sizes in
 /// bytes.
@@ -131,20 +132,21 @@ pub enum SettingsError {
 }
 
 impl Settings {
-    /// Returns the settings with a JSON merge patch (RFC 7396) applied.
+    /// Returns the settings with a JSON merge patch (RFC 7396) applied. The patch may use dotted
+    /// names (`schedulers.hot`), and strings with units for sizes and durations (`"64MiB"`).
     ///
     /// # Errors
     /// Fails if the patch names an unknown setting or the result is invalid.
     pub fn patched(&self, patch: &Value) -> Result<Self, SettingsError> {
-        let malformed = |error: serde_json::Error| SettingsError::Malformed(error.to_string());
-        if !patch.is_object() {
-            return Err(SettingsError::Malformed(
-                "expected a JSON object of settings".to_owned(),
-            ));
+        let patch = patch.as_object().ok_or_else(|| {
+            SettingsError::Malformed("expected a JSON object of settings".to_owned())
+        })?;
+        let mut settings = self.clone();
+        for (name, value) in patch {
+            settings = settings
+                .with(name, value)
+                .map_err(|error| SettingsError::Malformed(format!("{name}: {error}")))?;
         }
-        let mut document = serde_json::to_value(self).map_err(malformed)?;
-        merge_patch(&mut document, patch);
-        let settings: Self = serde_json::from_value(document).map_err(malformed)?;
         settings.validate()?;
         // A stored value that already exceeds the limit stays valid, but cannot be raised.
         if settings.store_down_after_ms > MAX_STORE_DOWN_AFTER_MS.max(self.store_down_after_ms) {
@@ -155,6 +157,21 @@ impl Settings {
             });
         }
         Ok(settings)
+    }
+
+    /// Returns the settings with one of them changed. Checks its type, but not its range.
+    fn with(&self, name: &str, value: &Value) -> Result<Self, Box<dyn std::error::Error>> {
+        let value = match (Unit::of_setting(name), value) {
+            (Some(unit), Value::String(text)) => unit.parse::<u64>(text)?.into(),
+            _ => value.clone(),
+        };
+        let patch = match name.split_once('.') {
+            Some((table, name)) => json!({table: {name: value}}),
+            None => json!({name: value}),
+        };
+        let mut document = serde_json::to_value(self)?;
+        merge_patch(&mut document, &patch);
+        Ok(serde_json::from_value(document)?)
     }
 
     /// Checks that every setting is within its allowed range.
@@ -241,7 +258,7 @@ impl Settings {
         let is_label = |label: &String| {
             label
                 .split_once('=')
-                .is_some_and(|(name, _)| !name.is_empty())
+                .is_some_and(|(name, value)| !name.is_empty() && !value.is_empty())
         };
         check(
             self.leader_preference.len() <= MAX_PREFERENCES
@@ -274,8 +291,6 @@ fn merge_patch(target: &mut Value, patch: &Value) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
@@ -297,6 +312,25 @@ mod tests {
             }
         );
         assert_eq!(patched.split_bytes, Settings::default().split_bytes);
+    }
+
+    #[test]
+    fn patch_accepts_dotted_names_and_units() {
+        let patch = |patch: Value| Settings::default().patched(&patch);
+        let mut expected = Settings::default();
+        (expected.schedulers.hot, expected.schedulers.merge) = (false, false);
+        (expected.split_bytes, expected.merge_after_ms) = (64 << 20, 10_000);
+        let patched = patch(json!({
+            "schedulers.hot": false,
+            "schedulers.merge": false,
+            "split_bytes": "64MiB",
+            "merge_after_ms": "10s",
+        }));
+        assert_eq!(patched, Ok(expected));
+        for name in ["split_bytes", "max_operators", "schedulers.hot.x", "."] {
+            let error = patch(json!({name: "10s"})).unwrap_err().to_string();
+            assert!(error.starts_with(name), "{error}");
+        }
     }
 
     #[test]
@@ -334,7 +368,7 @@ mod tests {
                 ..
             })
         ));
-        for label in [json!(["zone"]), json!(["=a"])] {
+        for label in [json!(["zone"]), json!(["=a"]), json!(["zone="])] {
             assert!(matches!(
                 patch(json!({"leader_preference": label})),
                 Err(SettingsError::OutOfRange { .. })

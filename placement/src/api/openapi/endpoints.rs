@@ -381,7 +381,8 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
                 "schedulers",
                 FieldType::Object,
                 "Enables or disables schedulers. Any other setting from GET /v1/config is also \
-                 accepted",
+                 accepted, as are dotted names (`schedulers.hot`) and strings with units (`64MiB`, \
+                 `10s`)",
             )],
         )
     },
