@@ -55,8 +55,8 @@ impl Client {
         let path = key_path(key.as_ref());
         let (headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
         self.send(Method::DELETE, &path, headers, Bytes::new())
-            .await
-            .map(drop)
+            .await?
+            .expect_no_content()
     }
 
     /// Deletes a key if it has this revision.
@@ -73,8 +73,8 @@ impl Client {
         let (mut headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
         insert_header(&mut headers, IF_MATCH, &format!("\"{revision}\""));
         self.send(Method::DELETE, &path, headers, Bytes::new())
-            .await
-            .map(drop)
+            .await?
+            .expect_no_content()
     }
 
     /// Returns the idempotency headers for a write and, for a generated key, the guard to hold

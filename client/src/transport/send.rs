@@ -51,6 +51,18 @@ impl BufferedResponse {
         revision(&self.headers).ok_or_else(|| Error::InvalidResponse("missing revision".to_owned()))
     }
 
+    /// Checks for status 204. Some servers that are not routers return 200 for any request.
+    pub(crate) fn expect_no_content(&self) -> Result<(), Error> {
+        if self.status == StatusCode::NO_CONTENT {
+            return Ok(());
+        }
+        let reason = format!(
+            "unexpected status {}: check the router address",
+            self.status
+        );
+        Err(Error::InvalidResponse(reason).for_write())
+    }
+
     /// Returns the record's expiry time, if it has a TTL.
     pub(crate) fn expires_ms(&self) -> Option<u64> {
         self.headers.get(EXPIRES_MS)?.to_str().ok()?.parse().ok()
