@@ -22,7 +22,7 @@ placement=(--placement "http://127.0.0.1:$((base + 10))")
 [ "$("$holdfast" kv get "${router[@]}" greeting)" = hello ]
 "$holdfast" kv import "${router[@]}" data/unicode.tsv.gz
 "$holdfast" range split "${placement[@]}" --at U+00A000
-[ "$("$holdfast" kv export "${router[@]}" --format tsv --prefix U+ - | wc -l)" = 34924 ]
+[ "$("$holdfast" kv export "${router[@]}" --format tsv --prefix U+ - | grep -c '^U+')" = 34924 ]
 # The placement driver may not know the new range's leader yet. If that takes a few seconds, the
 # cluster is reported as critical in the meantime.
 until "$holdfast" status "${placement[@]}"; do

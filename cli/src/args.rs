@@ -1,13 +1,18 @@
 //! Top-level command-line definition and the arguments shared by several commands.
 
+use std::collections::HashSet;
+use std::ffi::OsString;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use holdfast_client::{Client, ClientOptions};
+use holdfast_common::text::units;
 
-use crate::api::{ApiClient, AuthArgs, DEFAULT_TIMEOUT, with_default_scheme};
-use crate::exit::{self, CliResult};
+use crate::api::{ApiClient, AuthArgs, with_default_scheme};
+use crate::exit::{self, CliError, CliResult};
 use crate::output::OutputFormat;
 use crate::{admin, bench, cert, kv, probe, roles, up};
 
@@ -23,6 +28,75 @@ use crate::{admin, bench, cert, kv, probe, roles, up};
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
+}
+
+impl Cli {
+    /// Parses a command line. Rejects empty arguments, which usually come from unset shell
+    /// variables, unless [`may_be_empty`] allows them.
+    pub(crate) fn parse_checked(
+        argv: impl IntoIterator<Item = OsString>,
+    ) -> Result<Self, clap::Error> {
+        let mut root = Self::command();
+        let root_matches = root.try_get_matches_from_mut(argv)?;
+        let (mut command, mut matches, mut path) = (&root, &root_matches, Vec::new());
+        while let Some((name, inner)) = matches.subcommand()
+            && let Some(subcommand) = command.find_subcommand(name)
+        {
+            (command, matches) = (subcommand, inner);
+            path.push(name);
+        }
+        for argument in command.get_arguments() {
+            let id = argument.get_id().as_str();
+            let mut values = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
+            if values.any(|value| value.is_empty())
+                && matches.value_source(id) == Some(ValueSource::CommandLine)
+                && !may_be_empty(&path, id)
+            {
+                let message = format!("'{argument}' must not be empty");
+                return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
+            }
+        }
+        Self::from_arg_matches(&root_matches)
+    }
+}
+
+/// Returns true for a value, and for a bound of a read. `kv delete` checks its own bounds.
+fn may_be_empty(command: &[&str], argument: &str) -> bool {
+    matches!(
+        (command, argument),
+        (["kv", "put"], "value")
+            | (
+                ["kv", "scan" | "watch" | "export" | "delete"],
+                "prefix" | "start" | "end"
+            )
+            | (["range", "ls"], "key")
+    )
+}
+
+/// Fails if a name occurs twice, because one of its values would be ignored.
+pub(crate) fn check_unique<T>(pairs: &[(String, T)]) -> CliResult {
+    let mut seen = HashSet::new();
+    match pairs.iter().find(|(name, _)| !seen.insert(name)) {
+        Some((name, _)) => Err(CliError::usage(format!("{name} is set more than once"))),
+        None => Ok(()),
+    }
+}
+
+/// Parses `NAME=VALUE`, as in `--label zone=a`.
+pub(crate) fn parse_pair(text: &str) -> Result<(String, String), &'static str> {
+    match text.split_once('=') {
+        None => Err("expected NAME=VALUE"),
+        Some(("", _) | (_, "")) => Err("name and value must not be empty"),
+        Some((name, value)) => Ok((name.to_owned(), value.to_owned())),
+    }
+}
+
+/// Parses a timeout. A bare number is in seconds.
+fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
+    let bare = text.parse().ok().map(Duration::from_secs);
+    bare.or_else(|| units::parse_duration(text))
+        .filter(|timeout| (1..=86_400_000).contains(&timeout.as_millis()))
+        .ok_or("expected a duration from 1ms to 24h, such as 10s")
 }
 
 /// Arguments shared by data commands.
@@ -47,13 +121,8 @@ pub(crate) struct ConnectionArgs {
     )]
     pub(crate) url: String,
     /// Request timeout, including retries; idle timeout for commands that stream many keys
-    #[arg(
-        long,
-        value_name = "SECONDS",
-        default_value_t = DEFAULT_TIMEOUT.as_secs(),
-        value_parser = clap::value_parser!(u64).range(1..=86_400),
-    )]
-    pub(crate) timeout: u64,
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_timeout)]
+    pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) auth: AuthArgs,
 }
@@ -69,7 +138,7 @@ impl ConnectionArgs {
 
     fn options(&self) -> CliResult<ClientOptions> {
         Ok(ClientOptions {
-            timeout: Duration::from_secs(self.timeout),
+            timeout: self.timeout,
             ..self.auth.client_options()?
         })
     }
@@ -195,9 +264,8 @@ pub(crate) struct RouterArgs {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
+    use crate::api::DEFAULT_TIMEOUT;
 
     #[test]
     fn cli_definition_is_valid() {
@@ -221,5 +289,75 @@ mod tests {
             Some(Duration::from_secs(3))
         );
         assert_eq!(timeout(&["kv", "--timeout", "0"]), None);
+    }
+
+    /// Runs a command line in which `''` is an empty argument. Returns true for a usage error.
+    fn is_rejected(line: &str) -> bool {
+        parse(line).map_or(true, |cli| {
+            crate::run(cli).is_err_and(|error| error.kind() == exit::ExitKind::Usage)
+        })
+    }
+
+    fn parse(line: &str) -> Result<Cli, clap::Error> {
+        let line = format!("holdfast {line}");
+        Cli::parse_checked(line.split(' ').map(|word| word.replace("''", "").into()))
+    }
+
+    #[test]
+    fn mistakes_are_rejected_before_connecting() {
+        for line in [
+            "get ''",
+            "put k v --token ''",
+            "put k v --ttl 1500ms",
+            "delete ''",
+            "delete --prefix ''",
+            "delete --start ''",
+            "delete --start a --end ''",
+            "delete --start '' --end z",
+            "delete --all --prefix a",
+            "delete --all k",
+            "delete --all --if-revision 7",
+            "delete --prefix a --if-revision 7",
+            "scan --limit 0",
+            "watch --after ''",
+            "export rows.csv",
+            "export rows.json.gz",
+            "export /dev/null",
+            "import /dev/null",
+        ] {
+            assert!(
+                is_rejected(&format!("kv {line} --router 127.0.0.1:1")),
+                "{line}"
+            );
+        }
+        for line in [
+            "token create --name a --role read-write --prefix ''",
+            "range scatter --prefix ''",
+            "range scatter --start b --end a",
+            "range split --file /dev/null",
+            "config set max_operators=1 max_operators=2",
+            "plan --add-stores 1 --label zone=",
+            "plan --add-stores 1 --label zone=a --label zone=b",
+        ] {
+            assert!(
+                is_rejected(&format!("{line} --placement 127.0.0.1:1")),
+                "{line}"
+            );
+        }
+        assert!(parse("cert create-node --role store --name a --host a:7420").is_err());
+    }
+
+    #[test]
+    fn units_and_meaningful_empty_arguments_are_accepted() {
+        for line in [
+            "kv put k '' --ttl 1h --timeout 500ms",
+            "kv scan --prefix ''",
+            "token create --name a --role admin --bytes-per-second 1MiB --expires-in 1h30m",
+            "plan --bytes-per-second 64MiB",
+            "cert create-node --role store --name a --host *.example.com,::1 --days 90d",
+            "bench --seconds 1m --warm-up 500ms --value-size 4KiB",
+        ] {
+            parse(line).expect(line);
+        }
     }
 }

@@ -60,12 +60,15 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
     let target = args.target()?;
     if !args.load.no_load {
         let loaded = holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
-        eprintln!("loaded {} keys in {:.1} s", loaded.keys, loaded.seconds);
+        output::note(format!(
+            "loaded {} keys in {:.1} s",
+            loaded.keys, loaded.seconds
+        ));
     }
     let report = holdfast_bench::run(&workload, &target).map_err(to_cli_error)?;
     match args.output {
         OutputFormat::Json => output::json(&report),
-        OutputFormat::Table => output::line(report),
+        OutputFormat::Table => output::multiline(report.to_string()),
     }
 }
 

@@ -2,6 +2,8 @@
 //! ([`roles`]), data commands that go through a router ([`kv`]) and admin commands that go through
 //! the placement driver ([`admin`]).
 #![forbid(unsafe_code)]
+// These macros do not escape data. Use the `output` module.
+#![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod admin;
 mod api;
@@ -19,19 +21,25 @@ mod up;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-
 use crate::args::{Cli, Command};
-use crate::exit::CliResult;
+use crate::exit::{CliResult, ExitKind};
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli = match Cli::parse_checked(std::env::args_os()) {
+        Ok(cli) => cli,
+        // Clap would print the invalid argument without escaping it.
+        Err(error) if error.use_stderr() => {
+            output::note(error.to_string().trim_end());
+            return ExitCode::from(ExitKind::Usage as u8);
+        }
+        Err(help) => help.exit(),
+    };
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.is_silent() {
-                eprintln!("holdfast: {error}");
+                output::note(format!("holdfast: {error}"));
             }
             error.exit_code()
         }

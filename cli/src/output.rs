@@ -1,8 +1,12 @@
-//! Command output on stdout, as a table or as JSON.
+//! Command output as text, tables or JSON.
+//!
+//! Every function here escapes control characters, so callers can pass keys, names and server
+//! messages as they are. Commands must not print in any other way.
 
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use comfy_table::{Table, presets};
+use holdfast_common::text::escape;
 use serde::Serialize;
 
 use crate::exit::CliResult;
@@ -26,18 +30,47 @@ pub(crate) fn print<T: Serialize>(
 ) -> CliResult {
     match format {
         OutputFormat::Json => json(value),
-        OutputFormat::Table => line(table(header, rows(value))),
+        OutputFormat::Table => multiline(table(header, rows(value))),
     }
 }
 
 /// Prints `value` as indented JSON.
 pub(crate) fn json<T: Serialize>(value: &T) -> CliResult {
-    line(serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?)
+    let document = serde_json::to_string_pretty(value).map_err(anyhow::Error::from)?;
+    write_line(&escape::json(&document))
 }
 
-/// Prints one line.
+/// Prints `value` as JSON on one line.
+pub(crate) fn json_line(value: &serde_json::Value) -> CliResult {
+    write_line(&escape::json(&value.to_string()))
+}
+
+/// Prints one line, which may contain tabs. Newlines are escaped.
 pub(crate) fn line(text: impl std::fmt::Display) -> CliResult {
-    check_write(writeln!(std::io::stdout().lock(), "{text}"))
+    multiline(text.to_string().replace('\n', "\\n"))
+}
+
+/// Prints text that may span several lines.
+pub(crate) fn multiline(text: impl AsRef<[u8]>) -> CliResult {
+    write_line(&escape::multiline(text))
+}
+
+/// Prints a stored value: as escaped text to a terminal, and byte for byte to a file or pipe.
+pub(crate) fn value(value: &[u8]) -> CliResult {
+    let mut out = std::io::stdout();
+    if out.is_terminal() {
+        return multiline(value);
+    }
+    check_write(out.write_all(value).and_then(|()| out.flush()))
+}
+
+/// Prints a message to stderr. Unlike `eprintln!`, it does not panic if stderr is closed.
+pub(crate) fn note(text: impl std::fmt::Display) {
+    let _ = writeln!(std::io::stderr(), "{}", escape::multiline(text.to_string()));
+}
+
+fn write_line(escaped: &str) -> CliResult {
+    check_write(writeln!(std::io::stdout().lock(), "{escaped}"))
 }
 
 /// Checks the result of a write to stdout. A broken pipe (`| head`) exits the process with code 0.
@@ -53,7 +86,7 @@ fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
     // No borders or wrapping, even on a terminal: wrapped keys and addresses cannot be copied.
     table.load_preset(presets::NOTHING);
     table.set_header(header.iter().map(|title| title.to_string()));
-    table.add_rows(rows);
+    table.add_rows(rows.iter().map(|row| row.iter().map(escape::single_line)));
     table.trim_fmt()
 }
 

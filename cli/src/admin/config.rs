@@ -2,11 +2,11 @@
 
 use clap::Subcommand;
 use reqwest::Method;
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::cell;
-use crate::args::AdminArgs;
-use crate::exit::{CliError, CliResult};
+use crate::args::{AdminArgs, check_unique, parse_pair};
+use crate::exit::CliResult;
 use crate::output;
 
 #[derive(Debug, Subcommand)]
@@ -18,9 +18,10 @@ pub(crate) enum ConfigCommand {
     },
     /// Change live settings
     Set {
-        /// Settings to change; each value is parsed as JSON, or else taken as a string
-        #[arg(required = true, value_name = "NAME=VALUE")]
-        settings: Vec<String>,
+        /// Settings to change, such as split_bytes=64MiB, merge_after_ms=10m or
+        /// schedulers.hot=false; write lists as JSON
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = parse)]
+        settings: Vec<(String, Value)>,
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -34,12 +35,8 @@ pub(crate) async fn run(command: ConfigCommand) -> CliResult {
             (admin, settings)
         }
         ConfigCommand::Set { settings, admin } => {
-            let patch = Value::Object(
-                settings
-                    .iter()
-                    .map(|setting| parse(setting))
-                    .collect::<CliResult<Map<_, _>>>()?,
-            );
+            check_unique(&settings)?;
+            let patch = Value::from_iter(settings);
             let settings = admin
                 .api()?
                 .send_json(Method::PATCH, "/v1/config", &patch)
@@ -47,21 +44,30 @@ pub(crate) async fn run(command: ConfigCommand) -> CliResult {
             (admin, settings)
         }
     };
-    output::print(admin.output, &settings, &["SETTING", "VALUE"], |settings| {
-        let fields = settings.as_object().into_iter().flatten();
-        fields
-            .map(|(name, value)| vec![name.clone(), cell(value)])
-            .collect()
-    })
+    output::print(admin.output, &settings, &["SETTING", "VALUE"], rows)
 }
 
-fn parse(setting: &str) -> CliResult<(String, Value)> {
-    let (name, text) = setting
-        .split_once('=')
-        .ok_or_else(|| CliError::usage(format!("{setting}: expected NAME=VALUE")))?;
+/// Lists the settings under the names that `config set` accepts.
+fn rows(settings: &Value) -> Vec<Vec<String>> {
+    let mut rows = Vec::new();
+    for (name, value) in settings.as_object().into_iter().flatten() {
+        match value.as_object() {
+            Some(table) => rows.extend(
+                table
+                    .iter()
+                    .map(|(inner, value)| vec![format!("{name}.{inner}"), cell(value)]),
+            ),
+            None => rows.push(vec![name.clone(), cell(value)]),
+        }
+    }
+    rows
+}
+
+fn parse(setting: &str) -> Result<(String, Value), &'static str> {
+    let (name, text) = parse_pair(setting)?;
     Ok((
-        name.to_owned(),
-        serde_json::from_str(text).unwrap_or_else(|_| Value::String(text.to_owned())),
+        name,
+        serde_json::from_str(&text).unwrap_or(Value::String(text)),
     ))
 }
 

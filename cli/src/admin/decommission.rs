@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use holdfast_common::env::clock;
+use holdfast_common::text::escape;
 use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -102,7 +103,7 @@ pub(super) async fn run(args: &ChangeArgs, id: u64, action: &str) -> CliResult {
             total = total.max(remaining);
             progress.set_length(total);
             progress.set_position(total - remaining);
-            progress.set_message(progress_message(unit, &store["drain"]));
+            progress.set_message(escape::single_line(progress_message(unit, &store["drain"])));
             clock::sleep(POLL_INTERVAL).await;
             store = poll_store(&api, id).await?;
         }

@@ -17,6 +17,7 @@ pub(crate) mod token;
 mod verify;
 mod wait;
 
+use holdfast_common::text::escape;
 use serde_json::Value;
 
 /// Formats a JSON value as a table cell: strings without quotes, null as an empty cell.
@@ -32,7 +33,7 @@ fn cell(value: &Value) -> String {
 fn key_cell(row: &Value, field: &str) -> String {
     match row[format!("{field}_base64")].as_str() {
         Some(base64) => format!("base64:{base64}"),
-        None => cell(&row[field]),
+        None => escape::field(cell(&row[field])),
     }
 }
 

@@ -112,10 +112,10 @@ async fn add(members: &[String], args: &ChangeArgs) -> CliResult {
         .await?;
     let all_members = added["members"].as_array().into_iter().flatten();
     let all_members: Vec<&str> = all_members.filter_map(Value::as_str).collect();
-    eprintln!(
+    output::note(format!(
         "holdfast: start each new member with an empty data directory and --members {}",
         all_members.join(",")
-    );
+    ));
     let pairs = members.iter().filter_map(|member| member.split_once('='));
     let names: Vec<&str> = pairs.map(|(name, _)| name).collect();
     if args.no_wait {
@@ -146,10 +146,10 @@ async fn replace(name: &str, args: &ChangeArgs) -> CliResult {
         ));
     }
     let removed = remove(&api, name).await?;
-    eprintln!(
+    output::note(format!(
         "holdfast: {name} was removed: start it with the same name and an empty data \
          directory, at any address"
-    );
+    ));
     if args.no_wait {
         return print_result(args.admin.output, &removed, format!("{name}: removed"));
     }

@@ -1,11 +1,12 @@
 //! `holdfast plan`: a scheduler dry run that simulates adding, removing or losing stores.
 
 use clap::Args;
+use holdfast_common::text::units::Unit;
 use reqwest::Method;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::cell;
-use crate::args::AdminArgs;
+use crate::args::{AdminArgs, check_unique, parse_pair};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
@@ -15,8 +16,13 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 0)]
     add_stores: u64,
     /// Label for the added stores (repeatable)
-    #[arg(long = "label", value_name = "NAME=VALUE", requires = "add_stores")]
-    labels: Vec<String>,
+    #[arg(
+        long = "label",
+        value_name = "NAME=VALUE",
+        requires = "add_stores",
+        value_parser = parse_pair,
+    )]
+    labels: Vec<(String, String)>,
     /// ID of a store to decommission (repeatable)
     #[arg(long = "remove-store", value_name = "STORE")]
     remove_stores: Vec<u64>,
@@ -24,7 +30,7 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_name = "SELECTOR")]
     fail: Vec<String>,
     /// Transfer rate to or from each store [default: the move_bytes_per_second setting]
-    #[arg(long)]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| Unit::Bytes.parse::<u64>(text))]
     bytes_per_second: Option<u64>,
     #[command(flatten)]
     admin: AdminArgs,
@@ -32,15 +38,10 @@ pub(crate) struct PlanArgs {
 
 /// Requests a plan and prints it. Fails if a store in `--remove-store` cannot be decommissioned.
 pub(crate) async fn run(args: PlanArgs) -> CliResult {
-    let labels = args.labels.iter().map(|label| {
-        let pair = label.split_once('=');
-        let (name, value) =
-            pair.ok_or_else(|| CliError::usage(format!("{label}: expected NAME=VALUE")))?;
-        Ok((name.to_owned(), Value::from(value)))
-    });
+    check_unique(&args.labels)?;
     let request = json!({
         "add_stores": args.add_stores,
-        "labels": labels.collect::<CliResult<Map<_, _>>>()?,
+        "labels": Value::from_iter(args.labels),
         "remove_stores": args.remove_stores,
         "fail": args.fail,
         "bytes_per_second": args.bytes_per_second,

@@ -62,6 +62,11 @@ pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult
     if let Some(file) = &args.file {
         keys.extend(read_keys(file)?);
     }
+    if keys.is_empty() {
+        return Err(CliError::usage(
+            "--file has no keys: list one split key per line",
+        ));
+    }
     keys.sort_unstable();
     keys.dedup();
     let api = change.admin.api()?;
@@ -172,6 +177,9 @@ pub(super) async fn scatter(args: ScatterArgs) -> CliResult {
             &json!({}),
         )
         .await;
+    }
+    if args.end.is_some() && args.start >= args.end {
+        return Err(CliError::usage("--start must be less than --end"));
     }
     let api = args.change.admin.api()?;
     let ranges = api.list("/v1/ranges").await?;

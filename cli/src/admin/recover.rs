@@ -152,8 +152,13 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let done = || async { Json(json!({"id": 2, "state": "done"})) };
-        // All other paths return 404.
-        let routes = Router::new().route("/v1/operators/2", get(done));
+        let not_found = (
+            reqwest::StatusCode::NOT_FOUND,
+            Json(json!({"code": "not_found"})),
+        );
+        let routes = Router::new()
+            .route("/v1/operators/2", get(done))
+            .fallback(not_found);
         tokio::spawn(async move { axum::serve(listener, routes).await });
         let api = ApiClient::new(&url, &AuthArgs::default()).unwrap();
         let running = |id: u64| json!({"id": id, "state": "running"});

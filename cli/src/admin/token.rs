@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand, ValueEnum};
+use holdfast_common::text::units::Unit;
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -71,7 +72,12 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "N", default_value_t = 0)]
     requests_per_second: u32,
     /// Rate limit on body bytes per router; 0 means unlimited
-    #[arg(long, value_name = "N", default_value_t = 0)]
+    #[arg(
+        long,
+        default_value_t = 0,
+        value_name = "SIZE",
+        value_parser = |text: &str| Unit::Bytes.parse::<u64>(text),
+    )]
     bytes_per_second: u64,
     /// Maximum concurrent requests per router; 0 means unlimited
     #[arg(long, value_name = "N", default_value_t = 0)]
@@ -159,7 +165,7 @@ async fn create(args: &CreateArgs) -> CliResult {
     let is_first = api.get("/v1/auth").await?["credentials"] == 0;
     let created = api.send_json(Method::POST, "/v1/tokens", &body).await?;
     if is_first {
-        eprintln!("holdfast: {AUTH_ENABLED_NOTICE}");
+        output::note(format!("holdfast: {AUTH_ENABLED_NOTICE}"));
     }
     if args.admin.output == OutputFormat::Json {
         return output::json(&created);
@@ -167,7 +173,7 @@ async fn create(args: &CreateArgs) -> CliResult {
     match created["token"].as_str() {
         // Print only the token on stdout, so that `TOKEN=$(holdfast token create …)` works.
         Some(token) => {
-            eprintln!("holdfast: this token is shown only once; keep it secret");
+            output::note("holdfast: this token is shown only once; keep it secret");
             output::line(token)
         }
         None => output::line(format_args!(
@@ -212,20 +218,10 @@ fn format_time(ms: u64) -> String {
 
 /// Parses a duration with a unit suffix into seconds.
 fn parse_duration_secs(text: &str) -> Result<u64, String> {
-    let invalid = || "expected a number followed by s, m, h or d, such as 12h".to_owned();
-    let unit = text.chars().last().ok_or_else(invalid)?;
-    let factor = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3_600,
-        'd' => 86_400,
-        _ => return Err(invalid()),
-    };
-    let number: u64 = text[..text.len() - 1].parse().map_err(|_| invalid())?;
-    number
-        .checked_mul(factor)
-        .filter(|seconds| *seconds > 0)
-        .ok_or_else(invalid)
+    match Unit::Seconds.parse(text) {
+        Ok(seconds @ 1..) if text.ends_with(char::is_alphabetic) => Ok(seconds),
+        _ => Err("expected a number followed by s, m, h or d, such as 12h".to_owned()),
+    }
 }
 
 #[cfg(test)]
@@ -250,7 +246,7 @@ mod tests {
             "d",
             "0s",
             "-1h",
-            "1w",
+            "1x",
             "99999999999999999999d",
             "7é",
         ] {

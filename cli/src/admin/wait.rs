@@ -166,7 +166,7 @@ mod tests {
         );
         let not_found = (
             StatusCode::NOT_FOUND,
-            json!({"detail": "operator 7 not found"}),
+            json!({"code": "not_found", "detail": "operator 7 not found"}),
         );
         assert_eq!(
             run_with_responses(vec![accepted.clone(), not_found]).await,

@@ -4,20 +4,24 @@ mod auth;
 
 use std::time::Duration;
 
+use holdfast_common::text::escape;
 use reqwest::redirect::Policy;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::Value;
 
-pub(crate) use self::auth::{AuthArgs, DEFAULT_TIMEOUT, with_default_scheme};
+#[cfg(test)]
+pub(crate) use self::auth::DEFAULT_TIMEOUT;
+pub(crate) use self::auth::{AuthArgs, with_default_scheme};
 use crate::exit::{CliError, CliResult, ExitKind};
 
 /// Read timeout. Some endpoints wait up to a minute for other nodes before they respond.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The fields of an RFC 9457 problem document that commands use.
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 struct ProblemDetails {
+    code: Option<String>,
     title: Option<String>,
     detail: Option<String>,
 }
@@ -36,6 +40,9 @@ impl ApiClient {
 
     /// Creates a client with the given read timeout.
     fn with_read_timeout(base: &str, auth: &AuthArgs, read_timeout: Duration) -> CliResult<Self> {
+        if base.is_empty() {
+            return Err(CliError::usage("the server address is empty"));
+        }
         let mut client = reqwest::Client::builder()
             .connect_timeout(Duration::from_secs(5))
             .read_timeout(read_timeout)
@@ -168,7 +175,8 @@ impl From<holdfast_client::Error> for CliError {
             Error::InvalidAddress(_) | Error::InvalidCredentials(_) => Self::usage(text),
             Error::Rejected(problem) => {
                 let status = StatusCode::from_u16(problem.status).unwrap_or_default();
-                Self::new(exit_for(status), problem.detail)
+                let hint = "check that --router is the HTTP address of a router";
+                rejection(status, &problem.code, &problem.detail, hint)
             }
             Error::Unavailable(_) => Self::new(ExitKind::Unavailable, text),
             Error::OutcomeUnknown(_) => Self::new(ExitKind::OutcomeUnknown, text),
@@ -180,19 +188,30 @@ impl From<holdfast_client::Error> for CliError {
 /// Converts a non-2xx response into an error.
 async fn error_from_response(response: Response) -> CliError {
     let status = response.status();
-    let text = response.text().await.unwrap_or_default();
-    let message = match serde_json::from_str::<ProblemDetails>(&text) {
-        Ok(ProblemDetails {
-            detail: Some(detail),
-            ..
-        }) => detail,
-        Ok(ProblemDetails {
-            title: Some(title), ..
-        }) => title,
-        _ if text.is_empty() => status.to_string(),
-        _ => text.chars().take(500).collect(),
+    let hint = match response.url().path().starts_with("/v1/") {
+        true => "check that --placement is the HTTP address of a placement member",
+        false => "check the URL",
     };
-    CliError::new(exit_for(status), message)
+    let text = response.text().await.unwrap_or_default();
+    let problem: ProblemDetails = serde_json::from_str(&text).unwrap_or_default();
+    let message = match problem.detail.or(problem.title) {
+        Some(message) => message,
+        None if text.is_empty() => status.to_string(),
+        None => text.trim_end().chars().take(500).collect(),
+    };
+    rejection(status, &problem.code.unwrap_or_default(), &message, hint)
+}
+
+/// Builds the error for a rejected request. Only the problem code `not_found` means that an object
+/// does not exist. Any other 404 means that the server does not serve this API, and gets `hint`.
+fn rejection(status: StatusCode, code: &str, detail: &str, hint: &str) -> CliError {
+    let detail = escape::single_line(detail);
+    if matches!(status.as_u16(), 404 | 405) && code != "not_found" {
+        return CliError::usage(format!(
+            "the server does not serve this API ({detail}): {hint}"
+        ));
+    }
+    CliError::new(exit_for(status), detail)
 }
 
 /// Maps an HTTP error status to an exit code.

@@ -14,7 +14,9 @@ use clap::{Args, Subcommand, ValueEnum};
 use holdfast_common::env::clock;
 use holdfast_common::rpc::Role;
 use holdfast_common::security::tls::{CertIdentity, IdentityKind};
+use holdfast_common::text::units::Unit;
 use holdfast_common::types::ids::ClusterId;
+use rustls::pki_types::ServerName;
 
 use self::authority::{CertAuthority, CertRequest};
 use crate::exit::{CliError, CliResult};
@@ -68,7 +70,7 @@ pub(crate) struct NodeArgs {
     name: String,
     /// Host names and IP addresses that HTTP clients connect to, in addition to localhost
     /// (comma-separated or repeatable)
-    #[arg(long = "host", value_name = "HOST", value_delimiter = ',')]
+    #[arg(long = "host", value_name = "HOST", value_delimiter = ',', value_parser = parse_host)]
     hosts: Vec<String>,
     #[command(flatten)]
     signing: SigningArgs,
@@ -105,11 +107,27 @@ pub(crate) struct SigningArgs {
 #[derive(Debug, Args)]
 pub(crate) struct ValidityArgs {
     /// Validity in days [default: 3650 for a CA, 365 for a node, 90 for a client]
-    #[arg(long, value_parser = clap::value_parser!(i64).range(1..=MAX_DAYS))]
+    #[arg(long, value_parser = parse_days)]
     days: Option<i64>,
     /// Overwrite existing files
     #[arg(long)]
     force: bool,
+}
+
+fn parse_days(text: &str) -> Result<i64, String> {
+    match Unit::Days.parse(text) {
+        Ok(days @ 1..=MAX_DAYS) => Ok(days),
+        _ => Err(format!(
+            "expected 1 to {MAX_DAYS} whole days, such as 90 or 90d"
+        )),
+    }
+}
+
+/// Rejects a host that no client could match against the certificate.
+fn parse_host(text: &str) -> Result<String, &'static str> {
+    ServerName::try_from(text.strip_prefix("*.").unwrap_or(text))
+        .map(|_| text.to_owned())
+        .map_err(|_| "expected a host name or IP address, without a scheme or port")
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]

@@ -19,16 +19,16 @@ use crate::output::{self, OutputFormat};
     group = clap::ArgGroup::new("target")
         .required(true)
         .multiple(true)
-        .args(["key", "prefix", "start", "end"]),
+        .args(["key", "prefix", "start", "end", "all"]),
 )]
 pub(crate) struct DeleteArgs {
     /// Key to delete
-    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(conflicts_with_all = ["prefix", "start", "end", "all"])]
     key: Option<OsString>,
     /// Delete only if the key has this revision
-    #[arg(long, value_name = "REVISION", requires = "key")]
+    #[arg(long, value_name = "REVISION", conflicts_with_all = ["prefix", "start", "end", "all"])]
     if_revision: Option<u64>,
-    /// Delete all keys with this prefix; an empty prefix deletes every key
+    /// Delete all keys with this prefix
     #[arg(long, conflicts_with_all = ["start", "end"])]
     prefix: Option<OsString>,
     /// Start of the key range to delete (inclusive)
@@ -37,12 +37,35 @@ pub(crate) struct DeleteArgs {
     /// End of the key range to delete (exclusive)
     #[arg(long)]
     end: Option<OsString>,
+    /// Delete every key in the cluster
+    #[arg(long)]
+    all: bool,
     #[command(flatten)]
     data: DataArgs,
 }
 
+impl DeleteArgs {
+    /// Rejects an empty prefix or bound without `--all`, because the API treats it as unbounded.
+    fn check_bounds(&self) -> CliResult {
+        for (flag, bound) in [
+            ("--prefix", &self.prefix),
+            ("--start", &self.start),
+            ("--end", &self.end),
+        ] {
+            let problem = match (bound.as_ref().map(|key| key.is_empty()), self.all) {
+                (Some(true), false) => "must not be empty: to delete every key, use --all",
+                (Some(false), true) => "cannot be combined with --all, which deletes every key",
+                _ => continue,
+            };
+            return Err(CliError::usage(format!("{flag} {problem}")));
+        }
+        Ok(())
+    }
+}
+
 /// Deletes the selected keys. Deleting a key that does not exist succeeds.
 pub(crate) async fn run(args: DeleteArgs) -> CliResult {
+    args.check_bounds()?;
     let client = args.data.conn.client()?;
     let Some(key) = &args.key else {
         return delete_range(&client, args).await;
@@ -124,11 +147,12 @@ mod tests {
             prefix: Some("tmp/".into()),
             start: None,
             end: None,
+            all: false,
             data: DataArgs {
                 output: OutputFormat::Table,
                 conn: ConnectionArgs {
                     url,
-                    timeout: DEFAULT_TIMEOUT.as_secs(),
+                    timeout: DEFAULT_TIMEOUT,
                     auth: AuthArgs::default(),
                 },
             },

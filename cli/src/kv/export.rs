@@ -1,7 +1,8 @@
 //! `holdfast kv export`: writes rows to an NDJSON or TSV file.
 
-use std::fs::File;
+use std::fs::{File, Permissions};
 use std::io::{self, BufWriter, Stdout, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -10,18 +11,20 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use holdfast_client::{Client, Error};
+use tempfile::NamedTempFile;
 
-use super::import::{format_of, is_gzip};
-use super::rows::{self, FileFormat, RawRow};
+use super::framing::{self, Digest};
+use super::rows::{self, FileFormat, RawRow, is_gzip};
 use super::selection::SelectionArgs;
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct ExportArgs {
     /// Output file, or `-` for stdout; gzip-compressed if the name ends in .gz
     file: PathBuf,
-    /// File format [default: from the file extension, otherwise ndjson]
+    /// File format [default: from the file extension, or ndjson if there is none]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
     /// Export a consistent snapshot; pauses writes for a few milliseconds and cannot resume if
@@ -38,38 +41,49 @@ pub(crate) struct ExportArgs {
 /// complete and synced.
 pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let client = args.conn.client()?;
-    let format = args.format.unwrap_or_else(|| format_of(&args.file));
+    let format = args.format.or_else(|| FileFormat::of(&args.file));
+    let format = format.ok_or_else(|| {
+        CliError::usage(format!(
+            "{}: unsupported file extension: use .ndjson or .tsv, or set --format",
+            args.file.display()
+        ))
+    })?;
     let progress =
         indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style()?);
     let mut rows = entries(&client, &args);
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
-    let partial = partial_path(&args.file);
-    let mut out = match file {
+    let partial = file.map(create_partial).transpose();
+    let partial =
+        partial.map_err(|error| CliError::usage(format!("{}: {error}", args.file.display())))?;
+    let mut out = match &partial {
         None => ExportWriter::Stdout(BufWriter::new(std::io::stdout())),
-        Some(file) => ExportWriter::create(&partial, is_gzip(file))
-            .map_err(|error| CliError::usage(format!("{}: {error}", partial.display())))?,
+        Some(partial) => ExportWriter::create(partial.path(), is_gzip(&args.file))?,
     };
+    out.write(format!("{}\n", framing::header(format)).as_bytes())?;
+    let mut digest = Digest::default();
     let (mut line, mut expiring) = (Vec::new(), 0u64);
     while let Some(entry) = rows.try_next().await? {
         line.clear();
         expiring += u64::from(entry.expires_ms.is_some());
         rows::format(format, entry, &mut line);
+        digest.add(&line);
         out.write(&line)?;
         progress.inc(1);
     }
+    out.write(format!("{}\n", digest.trailer(format)).as_bytes())?;
     out.finish()?;
-    if let Some(file) = file {
-        std::fs::rename(&partial, file)?;
+    if let Some((file, partial)) = file.zip(partial) {
+        partial.persist(file).map_err(io::Error::from)?;
         let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
     }
     progress.finish_and_clear();
-    eprintln!("exported {} rows", progress.position());
+    output::note(format!("exported {} rows", progress.position()));
     if format == FileFormat::Tsv && expiring > 0 {
-        eprintln!(
+        output::note(format!(
             "warning: {expiring} rows have a TTL, which TSV does not preserve; use NDJSON to keep \
              it"
-        );
+        ));
     }
     Ok(())
 }
@@ -140,10 +154,24 @@ impl ExportWriter {
     }
 }
 
-fn partial_path(file: &Path) -> PathBuf {
-    let mut name = file.as_os_str().to_owned();
-    name.push(".partial");
-    PathBuf::from(name)
+/// Creates the temporary file that will replace `file`. Its name is unique, so that concurrent
+/// exports cannot mix their rows, and it is deleted if the export fails.
+fn create_partial(file: &Path) -> io::Result<NamedTempFile> {
+    let permissions = match file.symlink_metadata() {
+        Ok(existing) if existing.is_file() => existing.permissions(),
+        // The rename would replace the device, pipe or link instead of writing to it.
+        Ok(_) => {
+            return Err(io::Error::other(
+                "not a regular file: export to `-` and redirect the output",
+            ));
+        }
+        Err(_) => Permissions::from_mode(0o666),
+    };
+    tempfile::Builder::new()
+        .prefix("holdfast-export-")
+        .suffix(".partial")
+        .permissions(permissions)
+        .tempfile_in(file.parent().unwrap_or(Path::new(".")))
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! `holdfast kv get`: reads one key.
 
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use clap::Args;
@@ -27,7 +26,7 @@ pub(crate) struct GetArgs {
 /// Staleness bound for `--stale`. The client caps it at the largest value that the API accepts.
 const MAX_STALENESS: Duration = Duration::MAX;
 
-/// Prints the raw value, followed by a newline if stdout is a terminal.
+/// Prints the value.
 pub(crate) async fn run(args: GetArgs) -> CliResult {
     let client = args.data.conn.client()?;
     let key = arg_bytes(&args.key);
@@ -42,10 +41,5 @@ pub(crate) async fn run(args: GetArgs) -> CliResult {
         row["revision"] = json!(record.revision.to_string());
         return output::json(&row);
     }
-    let mut out = std::io::stdout().lock();
-    output::check_write(out.write_all(&record.value))?;
-    if out.is_terminal() {
-        out.write_all(b"\n")?;
-    }
-    output::check_write(out.flush())
+    output::value(&record.value)
 }

@@ -1,6 +1,7 @@
 //! `holdfast kv import`: loads rows from an NDJSON or TSV file.
 
 use std::collections::HashSet;
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -12,12 +13,17 @@ use holdfast_client::Client;
 use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::rows::{self, FileFormat, RawRow};
+use super::framing::Verifier;
+use super::rows::{self, FileFormat, RawRow, is_gzip};
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
 
 /// Maximum TTL that a router accepts (100 years).
 const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
+
+/// Maximum line length. An 8 MiB value takes 48 MiB if every byte is escaped.
+const MAX_LINE_BYTES: u64 = 64 << 20;
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -36,7 +42,15 @@ pub(crate) struct ImportArgs {
 /// Writes every unexpired row and stops at the first error. Importing the same file again is safe.
 pub(crate) async fn run(args: ImportArgs) -> CliResult {
     let client = args.conn.client()?;
-    let format = args.format.unwrap_or_else(|| format_of(&args.file));
+    let format = args.format.or_else(|| FileFormat::of(&args.file));
+    let format = format.unwrap_or(FileFormat::Ndjson);
+    // A pipe can be read only once, so it is verified while its rows are written.
+    if args.file != Path::new("-")
+        && args.file.is_file()
+        && let Err(error) = verify(&args.file, format)
+    {
+        return exit_result(0, vec![error]);
+    }
     let (source, progress) = open(&args.file)?;
     let mut lines = RowParser::new(source, format);
     let (mut in_flight, mut in_flight_keys) = (FuturesUnordered::new(), HashSet::new());
@@ -77,34 +91,42 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     }
     progress.finish_and_clear();
     exit_result(written, errors)?;
-    eprintln!("imported {written} rows");
+    output::note(format!("imported {written} rows"));
     if expired > 0 {
-        eprintln!("skipped {expired} expired rows");
+        output::note(format!("skipped {expired} expired rows"));
     }
+    Ok(())
+}
+
+/// Parses a whole file without writing any row.
+fn verify(file: &Path, format: FileFormat) -> CliResult {
+    let (source, progress) = open(file)?;
+    progress.set_message("verifying");
+    let mut lines = RowParser::new(source, format);
+    while lines.read()?.is_some() {}
+    progress.finish_and_clear();
     Ok(())
 }
 
 /// Derives the import's result from the row errors, given in order of occurrence. Once any row may
 /// have been written, the import cannot report `Unavailable`, which means that nothing was applied.
 fn exit_result(written: u64, errors: Vec<CliError>) -> CliResult {
-    let is_unknown = |error: &CliError| error.kind() == ExitKind::OutcomeUnknown;
-    let may_have_written = written > 0 || errors.iter().any(is_unknown);
-    match errors.into_iter().next() {
-        None => Ok(()),
-        Some(first)
-            if may_have_written
-                && matches!(
-                    first.kind(),
-                    ExitKind::Unavailable | ExitKind::OutcomeUnknown
-                ) =>
-        {
-            let message = format!(
-                "stopped after importing {written} rows: {first}; rerun the command to continue"
-            );
-            Err(CliError::new(ExitKind::OutcomeUnknown, message))
-        }
-        Some(first) => Err(first),
+    let Some(first) = errors.first() else {
+        return Ok(());
+    };
+    let is_unknown = |error: &&CliError| error.kind() == ExitKind::OutcomeUnknown;
+    let unknown = errors.iter().filter(is_unknown).count();
+    let mut message = format!("import failed, {written} rows written");
+    if unknown > 0 {
+        message += &format!(" and possibly {unknown} more");
     }
+    Err(match first.kind() {
+        ExitKind::Unavailable | ExitKind::OutcomeUnknown if written > 0 || unknown > 0 => {
+            let message = format!("{message}: {first}; rerun the command to continue");
+            CliError::new(ExitKind::OutcomeUnknown, message)
+        }
+        kind => CliError::new(kind, format!("{message}: {first}")),
+    })
 }
 
 /// A row and its line number.
@@ -126,6 +148,7 @@ impl NumberedRow {
 struct RowParser {
     source: Box<dyn BufRead>,
     format: FileFormat,
+    verifier: Verifier,
     text: Vec<u8>,
     number: u64,
 }
@@ -135,6 +158,7 @@ impl RowParser {
         Self {
             source,
             format,
+            verifier: Verifier::new(format),
             text: Vec::new(),
             number: 0,
         }
@@ -144,19 +168,29 @@ impl RowParser {
     fn read(&mut self) -> CliResult<Option<NumberedRow>> {
         loop {
             self.text.clear();
-            if self.source.read_until(b'\n', &mut self.text)? == 0 {
+            self.number += 1;
+            let number = self.number;
+            let invalid = |error: &dyn Display| CliError::usage(format!("line {number}: {error}"));
+            let mut source = self.source.by_ref().take(MAX_LINE_BYTES);
+            let length = source.read_until(b'\n', &mut self.text).map_err(|error| {
+                invalid(&format!("the file is incomplete or unreadable: {error}"))
+            })?;
+            if length == 0 {
+                self.verifier.finish().map_err(CliError::usage)?;
                 return Ok(None);
             }
-            self.number += 1;
-            let (text, number) = (
-                self.text.strip_suffix(b"\n").unwrap_or(&self.text),
-                self.number,
-            );
-            if text.is_empty() {
-                continue;
+            if source.limit() == 0 {
+                return Err(invalid(&"the line is too long: write one row per line"));
             }
-            let row = rows::parse(self.format, text);
-            let row = row.map_err(|error| CliError::usage(format!("line {number}: {error}")))?;
+            // Some editors start a file with a byte order mark, which is not part of the key.
+            let line = match self.text.strip_prefix("\u{feff}".as_bytes()) {
+                Some(rest) if number == 1 => rest,
+                _ => &self.text,
+            };
+            let Some(text) = self.verifier.check(line).map_err(|error| invalid(&error))? else {
+                continue;
+            };
+            let row = rows::parse(self.format, text).map_err(|error| invalid(&error))?;
             return Ok(Some(NumberedRow { number, row }));
         }
     }
@@ -210,24 +244,6 @@ pub(super) fn spinner_style() -> CliResult<ProgressStyle> {
         ProgressStyle::with_template("{spinner} {pos} rows {msg} {elapsed}")
             .map_err(anyhow::Error::from)?,
     )
-}
-
-/// Returns true if the file name ends in `.gz`.
-pub(super) fn is_gzip(file: &Path) -> bool {
-    file.extension().is_some_and(|extension| extension == "gz")
-}
-
-/// Infers the format from the file extension.
-pub(super) fn format_of(file: &Path) -> FileFormat {
-    let plain = if is_gzip(file) {
-        file.with_extension("")
-    } else {
-        file.to_owned()
-    };
-    match plain.extension() {
-        Some(extension) if extension == "tsv" => FileFormat::Tsv,
-        _ => FileFormat::Ndjson,
-    }
 }
 
 #[cfg(test)]
@@ -289,7 +305,7 @@ mod tests {
             concurrency: 64,
             conn: ConnectionArgs {
                 url,
-                timeout: DEFAULT_TIMEOUT.as_secs(),
+                timeout: DEFAULT_TIMEOUT,
                 auth: AuthArgs::default(),
             },
         };
@@ -361,11 +377,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn format_is_inferred_from_extension() {
-        assert_eq!(format_of(Path::new("a/unicode.tsv.gz")), FileFormat::Tsv);
-        assert_eq!(format_of(Path::new("rows.tsv")), FileFormat::Tsv);
-        assert_eq!(format_of(Path::new("rows.ndjson.gz")), FileFormat::Ndjson);
-        assert_eq!(format_of(Path::new("-")), FileFormat::Ndjson);
+    #[tokio::test]
+    async fn byte_order_mark_and_crlf_are_not_data() {
+        let (url, stored) = mock_router().await;
+        import(FileFormat::Tsv, "\u{feff}a\t1\r\n", url)
+            .await
+            .unwrap();
+        assert_eq!(stored.lock().unwrap()["a"].0, "1");
     }
 }

@@ -2,6 +2,7 @@
 
 mod delete;
 mod export;
+mod framing;
 mod get;
 mod import;
 mod put;

@@ -5,6 +5,7 @@ use std::io::Read;
 
 use clap::Args;
 use holdfast_client::{Condition, PutResponse};
+use holdfast_common::text::units::Unit;
 use serde_json::json;
 
 use super::arg_bytes;
@@ -24,8 +25,12 @@ pub(crate) struct PutArgs {
     /// Write only if the key has this revision (compare-and-set)
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
-    /// Time to live, in seconds
-    #[arg(long, value_name = "SECONDS")]
+    /// Time to live, in seconds or with a unit, such as 90s or 12h
+    #[arg(
+        long,
+        value_name = "DURATION",
+        value_parser = |text: &str| Unit::Seconds.parse::<u64>(text),
+    )]
     ttl: Option<u64>,
     #[command(flatten)]
     data: DataArgs,

@@ -4,8 +4,11 @@
 //! `\t`, `\n`, `\r`, `\\` or `\xHH`, so arbitrary bytes round-trip and other text is unchanged.
 //! Only NDJSON preserves expiry times.
 
+use std::path::Path;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use holdfast_common::text::escape;
 use serde::{Deserialize, Serialize};
 
 /// File format for import and export.
@@ -15,6 +18,28 @@ pub(crate) enum FileFormat {
     Ndjson,
     /// Tab-separated key and value
     Tsv,
+}
+
+impl FileFormat {
+    /// Infers the format from the extension before any `.gz`. A name without an extension implies
+    /// NDJSON. Returns `None` for an unknown extension.
+    pub(super) fn of(file: &Path) -> Option<Self> {
+        let plain = if is_gzip(file) {
+            &file.with_extension("")
+        } else {
+            file
+        };
+        match plain.extension().unwrap_or_default().to_str()? {
+            "" | "ndjson" | "jsonl" => Some(Self::Ndjson),
+            "tsv" => Some(Self::Tsv),
+            _ => None,
+        }
+    }
+}
+
+/// Returns true if the file name ends in `.gz`.
+pub(super) fn is_gzip(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == "gz")
 }
 
 /// Error from parsing a line.
@@ -28,6 +53,8 @@ pub(crate) enum Error {
     Base64(&'static str),
     #[error("missing tab between key and value")]
     NoTab,
+    #[error("more than two columns: write a tab in a value as \\t")]
+    ExtraColumn,
     #[error("invalid escape sequence: expected \\t, \\n, \\r, \\\\ or \\xHH")]
     Escape,
 }
@@ -107,6 +134,9 @@ pub(crate) fn parse(format: FileFormat, line: &[u8]) -> Result<RawRow, Error> {
                 .iter()
                 .position(|&byte| byte == b'\t')
                 .ok_or(Error::NoTab)?;
+            if line[tab + 1..].contains(&b'\t') {
+                return Err(Error::ExtraColumn);
+            }
             Ok(RawRow {
                 key: unescape(&line[..tab])?,
                 value: unescape(&line[tab + 1..])?,
@@ -127,12 +157,13 @@ pub(crate) fn format(format: FileFormat, raw: RawRow, out: &mut Vec<u8>) {
         FileFormat::Ndjson => {
             let row = JsonRow::new(key, value).with_expiry(expires_ms);
             // Strings, base64 and numbers always serialize.
-            serde_json::to_writer(&mut *out, &row).unwrap_or_default();
+            let row = serde_json::to_string(&row).unwrap_or_default();
+            out.extend_from_slice(escape::json(&row).as_bytes());
         }
         FileFormat::Tsv => {
-            escape(&key, out);
+            out.extend_from_slice(escape::field(key).as_bytes());
             out.push(b'\t');
-            escape(&value, out);
+            out.extend_from_slice(escape::field(value).as_bytes());
         }
     }
     out.push(b'\n');
@@ -154,30 +185,6 @@ fn decode_field(
         (Some(text), None) => Ok(text.into_bytes()),
         (None, Some(base64)) => BASE64.decode(base64).map_err(|_| Error::Base64(name)),
         _ => Err(Error::Field(name)),
-    }
-}
-
-/// Appends a TSV-escaped key or value to `out`.
-pub(super) fn escape(bytes: &[u8], out: &mut Vec<u8>) {
-    let escape_hex = |bytes: &[u8], out: &mut Vec<u8>| {
-        for byte in bytes {
-            out.extend_from_slice(format!("\\x{byte:02x}").as_bytes());
-        }
-    };
-    for chunk in bytes.utf8_chunks() {
-        for character in chunk.valid().chars() {
-            let mut buffer = [0; 4];
-            let text = character.encode_utf8(&mut buffer).as_bytes();
-            match character {
-                '\t' => out.extend_from_slice(b"\\t"),
-                '\n' => out.extend_from_slice(b"\\n"),
-                '\r' => out.extend_from_slice(b"\\r"),
-                '\\' => out.extend_from_slice(b"\\\\"),
-                _ if character.is_control() => escape_hex(text, out),
-                _ => out.extend_from_slice(text),
-            }
-        }
-        escape_hex(chunk.invalid(), out);
     }
 }
 
@@ -271,15 +278,23 @@ mod tests {
     }
 
     #[test]
-    fn tsv_escapes_control_characters() {
-        let mut line = Vec::new();
-        escape("\u{1b}[2J\u{9b}2J\u{7f}".as_bytes(), &mut line);
-        assert_eq!(line, br"\x1b[2J\xc2\x9b2J\x7f");
+    fn format_is_inferred_from_extension() {
+        for (file, format) in [
+            ("a/unicode.tsv.gz", Some(FileFormat::Tsv)),
+            ("rows.tsv", Some(FileFormat::Tsv)),
+            ("rows.ndjson.gz", Some(FileFormat::Ndjson)),
+            ("-", Some(FileFormat::Ndjson)),
+            ("rows.csv", None),
+            ("rows.tsv.zst", None),
+        ] {
+            assert_eq!(FileFormat::of(Path::new(file)), format, "{file}");
+        }
     }
 
     #[test]
     fn malformed_lines_are_rejected() {
         assert_eq!(parse(FileFormat::Tsv, b"no tab"), Err(Error::NoTab));
+        assert_eq!(parse(FileFormat::Tsv, b"a\tb\tc"), Err(Error::ExtraColumn));
         assert_eq!(parse(FileFormat::Tsv, b"a\\\tb"), Err(Error::Escape));
         assert_eq!(parse(FileFormat::Tsv, b"a\tb\\x1"), Err(Error::Escape));
         assert_eq!(

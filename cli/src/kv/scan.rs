@@ -5,8 +5,9 @@ use std::pin::pin;
 use clap::Args;
 use futures::TryStreamExt;
 use holdfast_client::ScanItem;
+use holdfast_common::text::escape;
 
-use super::rows::{self, JsonRow};
+use super::rows::JsonRow;
 use super::selection::SelectionArgs;
 use crate::args::DataArgs;
 use crate::exit::CliResult;
@@ -20,7 +21,7 @@ pub(crate) struct ScanArgs {
     #[arg(long)]
     keys_only: bool,
     /// Maximum number of rows to print
-    #[arg(long, default_value_t = 1000)]
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
     #[command(flatten)]
     data: DataArgs,
@@ -38,12 +39,14 @@ pub(crate) async fn run(args: ScanArgs) -> CliResult {
     let mut printed = 0;
     while let Some(row) = rows.try_next().await? {
         if printed == args.limit {
-            eprintln!("holdfast: output truncated after {printed} rows; raise --limit to see more");
+            output::note(format!(
+                "holdfast: output truncated after {printed} rows; raise --limit to see more"
+            ));
             break;
         }
         printed += 1;
         match args.data.output {
-            OutputFormat::Json => output::line(to_json(&row, args.keys_only)?)?,
+            OutputFormat::Json => output::json_line(&to_json(&row, args.keys_only)?)?,
             OutputFormat::Table => output::line(to_text(&row, args.keys_only))?,
         }
     }
@@ -65,18 +68,16 @@ fn to_json(row: &ScanItem, keys_only: bool) -> CliResult<serde_json::Value> {
 
 /// Formats a row as TSV that `kv import` can read. Control characters are escaped.
 fn to_text(row: &ScanItem, keys_only: bool) -> String {
-    let mut line = Vec::new();
-    rows::escape(&row.key, &mut line);
-    if !keys_only {
-        line.push(b'\t');
-        rows::escape(&row.value, &mut line);
+    let key = escape::field(&row.key);
+    match keys_only {
+        true => key,
+        false => format!("{key}\t{}", escape::field(&row.value)),
     }
-    String::from_utf8_lossy(&line).into_owned()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::rows::FileFormat;
+    use super::super::rows::{self, FileFormat};
     use super::*;
 
     #[test]

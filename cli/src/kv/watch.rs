@@ -3,9 +3,10 @@
 use clap::Args;
 use futures::TryStreamExt;
 use holdfast_client::{WatchEvent, WatchEventKind};
+use holdfast_common::text::escape;
 use serde_json::Value;
 
-use super::rows::{self, JsonRow};
+use super::rows::JsonRow;
 use super::selection::KeySpanArgs;
 use crate::args::DataArgs;
 use crate::exit::CliResult;
@@ -39,10 +40,12 @@ pub(crate) async fn run(args: WatchArgs) -> CliResult {
         None => client.watch(scan).await?,
     };
     // Only writes made after this point are guaranteed to be delivered.
-    eprintln!("watching; press Ctrl-C to stop");
+    output::note("watching; press Ctrl-C to stop");
     while let Some(event) = events.try_next().await? {
         match args.data.output {
-            OutputFormat::Json => output::line(to_json(&event, args.keys_only, events.cursor())?)?,
+            OutputFormat::Json => {
+                output::json_line(&to_json(&event, args.keys_only, events.cursor())?)?
+            }
             OutputFormat::Table => output::line(to_text(&event, args.keys_only))?,
         }
     }
@@ -79,16 +82,13 @@ fn to_json(event: &WatchEvent, keys_only: bool, cursor: Option<&str>) -> CliResu
 
 /// Formats an event as text. Control characters are escaped.
 fn to_text(event: &WatchEvent, keys_only: bool) -> String {
-    let mut line = event_name(&event.kind).as_bytes().to_vec();
-    line.push(b'\t');
-    rows::escape(&event.key, &mut line);
-    if let WatchEventKind::Put { value, .. } = &event.kind
-        && !keys_only
-    {
-        line.push(b'\t');
-        rows::escape(value, &mut line);
+    let line = format!("{}\t{}", event_name(&event.kind), escape::field(&event.key));
+    match &event.kind {
+        WatchEventKind::Put { value, .. } if !keys_only => {
+            format!("{line}\t{}", escape::field(value))
+        }
+        _ => line,
     }
-    String::from_utf8_lossy(&line).into_owned()
 }
 
 #[cfg(test)]

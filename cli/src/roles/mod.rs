@@ -62,13 +62,3 @@ fn parse_log_format(text: &str) -> Result<LogFormat, String> {
         _ => Err("expected text or json".into()),
     }
 }
-
-/// Parses `NAME=VALUE`, as in `--label zone=a`.
-fn parse_pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
-    if name.is_empty() {
-        Err("name must not be empty".into())
-    } else {
-        Ok((name.to_owned(), value.to_owned()))
-    }
-}

@@ -7,10 +7,12 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use holdfast_common::text::units::Unit;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
+use crate::args::check_unique;
 use crate::exit::{CliError, CliResult};
 
 /// List settings, which are comma-separated in environment variables and flags.
@@ -32,14 +34,53 @@ pub(super) fn merge_layers(
     };
     settings.extend(from_environment(role, environment)?);
     settings.extend(Table::try_from(flags).map_err(anyhow::Error::from)?);
+    convert_units(&mut settings)?;
+    check_rpc_addresses(role, &settings)?;
     Ok(settings)
+}
+
+/// Replaces sizes and durations that have a unit with plain numbers.
+fn convert_units(settings: &mut Table) -> CliResult {
+    for (name, value) in settings {
+        match (&mut *value, Unit::of_setting(name)) {
+            // Users choose the names of labels, so those imply no unit.
+            (Value::Table(table), _) if name != "labels" => convert_units(table)?,
+            (Value::String(text), Some(unit)) => {
+                *value = Value::Integer(unit.parse(text).map_err(|error| {
+                    CliError::usage(format!("invalid configuration: {name} = {text:?}: {error}"))
+                })?);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks the syntax of RPC addresses. They are resolved only when a process connects, and it would
+/// retry a malformed one forever.
+fn check_rpc_addresses(role: &str, settings: &Table) -> CliResult {
+    let placement = settings.get("placement").and_then(Value::as_array);
+    // A router advertises an HTTP address, which needs no port.
+    let advertise = settings.get("advertise").filter(|_| role != "router");
+    let addresses = placement.into_iter().flatten().chain(advertise);
+    for address in addresses.filter_map(Value::as_str) {
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        if host.is_empty() || host.contains('/') || port.parse::<u16>().is_err() {
+            return Err(CliError::usage(format!(
+                "invalid configuration: {address:?} is not an RPC address: expected HOST:PORT"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Deserializes a role's configuration from the merged settings. An unknown setting is a usage
 /// error.
 pub(super) fn parse<T: DeserializeOwned>(settings: Table) -> CliResult<T> {
     settings.try_into().map_err(|error: toml::de::Error| {
-        CliError::usage(format!("invalid configuration: {}", error.message()))
+        // The second line of the error names the setting.
+        let error = error.to_string().trim_end().replace('\n', " ");
+        CliError::usage(format!("invalid configuration: {error}"))
     })
 }
 
@@ -63,10 +104,15 @@ fn read(file: &Path) -> CliResult<Table> {
         .parse()
         .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
     // Accept the hyphenated spelling that flags use.
-    Ok(table
+    let pairs = table
         .into_iter()
-        .map(|(name, value)| (name.replace('-', "_"), value))
-        .collect())
+        .map(|(name, value)| (name.replace('-', "_"), value));
+    unique_table(pairs.collect())
+}
+
+fn unique_table(pairs: Vec<(String, Value)>) -> CliResult<Table> {
+    check_unique(&pairs)?;
+    Ok(Table::from_iter(pairs))
 }
 
 fn from_environment(
@@ -83,7 +129,7 @@ fn from_environment(
             .to_str()
             .ok_or_else(|| CliError::usage(format!("{prefix}{setting} is not valid UTF-8")))?;
         let setting = setting.to_lowercase();
-        let value = parse_env_value(&setting, text);
+        let value = parse_env_value(&setting, text)?;
         settings.insert(setting, value);
     }
     Ok(settings)
@@ -91,30 +137,31 @@ fn from_environment(
 
 /// Converts an environment variable to a typed value. A table is written as comma-separated
 /// `name=value` pairs.
-fn parse_env_value(setting: &str, text: &str) -> Value {
+fn parse_env_value(setting: &str, text: &str) -> CliResult<Value> {
     let parts = || {
         text.split(',')
             .map(str::trim)
             .filter(|part| !part.is_empty())
     };
     if STRING_SETTINGS.contains(&setting) {
-        return Value::String(text.to_owned());
+        return Ok(Value::String(text.to_owned()));
     }
     if LIST_SETTINGS.contains(&setting) {
-        return Value::Array(parts().map(|part| Value::String(part.to_owned())).collect());
+        return Ok(parts().collect::<Vec<_>>().into());
     }
     let table = |read: fn(&str) -> Value| {
-        let pairs = parts().map(|part| part.split_once('=').unwrap_or((part, "")));
-        Value::Table(
-            pairs
-                .map(|(name, text)| (name.to_owned(), read(text)))
-                .collect(),
-        )
+        let pairs = parts().map(|part| match part.split_once('=') {
+            Some((name, text)) => Ok((name.trim().to_owned(), read(text.trim()))),
+            None => Err(CliError::usage(format!(
+                "invalid configuration: {setting}: expected NAME=VALUE, found {part:?}"
+            ))),
+        });
+        unique_table(pairs.collect::<CliResult<_>>()?).map(Value::Table)
     };
     match setting {
         "labels" => table(|text| Value::String(text.to_owned())),
         "limits" => table(parse_scalar),
-        _ => parse_scalar(text),
+        _ => Ok(parse_scalar(text)),
     }
 }
 
@@ -204,11 +251,11 @@ mod tests {
             write_batch_max_delay_ms = 0
         };
         assert_eq!(
-            parse_env_value("limits", "max_scans=8, write_batch_max_delay_ms=0"),
+            parse_env_value("limits", "max_scans=8, write_batch_max_delay_ms=0").unwrap(),
             limits.into()
         );
         assert_eq!(
-            parse_env_value("labels", "rack=7"),
+            parse_env_value("labels", "rack=7").unwrap(),
             toml::toml! { rack = "7" }.into()
         );
     }
@@ -229,5 +276,44 @@ mod tests {
                 .contains("max_pending_reqeusts")
         );
         assert!(merge("name = ", &[], None).is_err());
+    }
+
+    #[test]
+    fn units_are_converted_in_the_file_and_the_environment() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "memory-bytes = '1KiB'\nlabels.ping_ms = '1s'").unwrap();
+        let environment = [
+            ("HOLDFAST_ROUTER_GRACE_MS", "2s"),
+            (
+                "HOLDFAST_ROUTER_LIMITS",
+                "max_value_bytes=2KiB,access_stale_ms=1m",
+            ),
+        ];
+        let environment = environment
+            .into_iter()
+            .map(|(name, value)| (name.into(), value.into()));
+        let merged = merge_layers("router", Some(file.path()), environment, &Table::new());
+        let expected = toml::toml! {
+            memory_bytes = 1024
+            grace_ms = 2000
+            labels = { ping_ms = "1s" }
+            limits = { max_value_bytes = 2048, access_stale_ms = 60000 }
+        };
+        assert_eq!(merged.unwrap(), expected);
+    }
+
+    #[test]
+    fn malformed_values_are_explained() {
+        for (name, value, expected) in [
+            ("MEMORY_BYTES", "10s", "expected a size"),
+            ("MAX_PENDING_REQUESTS", "many", "max_pending_requests"),
+            ("LABELS", "zone", "NAME=VALUE"),
+            ("LABELS", "zone=a,zone=b", "more than once"),
+            ("PLACEMENT", "http://a:7410", "HOST:PORT"),
+            ("ADVERTISE", ":7460", "HOST:PORT"),
+        ] {
+            let error = merge("", &[(&format!("HOLDFAST_STORE_{name}"), value)], None).unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 }

@@ -6,8 +6,9 @@ use clap::Args;
 use serde::Serialize;
 use toml::Table;
 
+use super::ProcessArgs;
 use super::process::{self, ThreadModel};
-use super::{ProcessArgs, parse_pair};
+use crate::args::{check_unique, parse_pair};
 use crate::exit::CliResult;
 
 #[derive(Debug, Args)]
@@ -77,12 +78,20 @@ fn as_table<S: serde::Serializer>(
 
 /// Runs a store.
 pub(crate) fn run(args: StoreRoleArgs) -> CliResult {
+    check_unique(&args.flags.label)?;
     process::run(
         "store",
         &args.process,
         &args.flags,
         ThreadModel::WorkStealing,
-        |config: holdfast_store::Config, process| async move {
+        |mut config: holdfast_store::Config, process| async move {
+            // Kubernetes expands a pod label that does not exist to an empty string.
+            config.labels.retain(|label, value| {
+                if value.is_empty() {
+                    tracing::warn!(label, "ignoring a label that has no value");
+                }
+                !value.is_empty()
+            });
             let render = std::sync::Arc::new(move || process.metrics.render());
             Ok(holdfast_store::run(config, render, process.shutdown).await?)
         },

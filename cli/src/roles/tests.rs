@@ -325,11 +325,11 @@ fn kubernetes_configs_are_valid_with_pod_environment() {
         ("HOLDFAST_PLACEMENT_DATA_DIR", "/var/lib/holdfast/data"),
         (
             "HOLDFAST_PLACEMENT_TLS_CERT",
-            "/etc/holdfast/tls/holdfast-placement-0.pem",
+            "/etc/holdfast-identity/cert.pem",
         ),
         (
             "HOLDFAST_PLACEMENT_TLS_KEY",
-            "/etc/holdfast/tls/holdfast-placement-0-key.pem",
+            "/etc/holdfast-identity/key.pem",
         ),
     ];
     validate_placement("deploy/kubernetes/base/placement.toml", &placement);
@@ -339,14 +339,8 @@ fn kubernetes_configs_are_valid_with_pod_environment() {
             "HOLDFAST_STORE_ADVERTISE_HTTP",
             "holdfast-store-0.holdfast-store:7420",
         ),
-        (
-            "HOLDFAST_STORE_TLS_CERT",
-            "/etc/holdfast/tls/holdfast-store-0.pem",
-        ),
-        (
-            "HOLDFAST_STORE_TLS_KEY",
-            "/etc/holdfast/tls/holdfast-store-0-key.pem",
-        ),
+        ("HOLDFAST_STORE_TLS_CERT", "/etc/holdfast-identity/cert.pem"),
+        ("HOLDFAST_STORE_TLS_KEY", "/etc/holdfast-identity/key.pem"),
         (
             "HOLDFAST_STORE_ADVERTISE",
             "holdfast-store-0.holdfast-store:7460",

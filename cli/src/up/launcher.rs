@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::text::escape;
 use holdfast_store::server::identity::DataDir;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
@@ -268,7 +269,8 @@ impl Launcher {
         for member in &placements {
             writeln!(out, "  console  {}", member.http)?;
         }
-        writeln!(out, "  data     {}", self.members.dir().display())?;
+        let dir = self.members.dir().display().to_string();
+        writeln!(out, "  data     {}", escape::single_line(dir))?;
         writeln!(
             out,
             "  try      curl -X PUT -d hello {}/v1/kv/greeting",

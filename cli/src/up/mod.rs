@@ -18,7 +18,6 @@ mod plan;
 mod ready;
 
 use std::fmt::Display;
-use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -100,10 +99,9 @@ pub(crate) fn run(args: UpArgs) -> CliResult {
     runtime.block_on(launcher::run(args))
 }
 
-/// Prints a message to stderr. Unlike `eprintln!`, it does not panic if stderr is closed, which
-/// would stop the cluster.
+/// Prints a launcher message to stderr.
 fn log(text: impl Display) {
-    let _ = writeln!(std::io::stderr(), "holdfast: {text}");
+    crate::output::note(format!("holdfast: {text}"));
 }
 
 #[cfg(test)]

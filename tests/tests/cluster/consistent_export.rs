@@ -89,7 +89,7 @@ async fn check_export_file_round_trip(cluster: &Cluster, client: &Client) -> any
     run_command(kv_command(cluster, &["import", &file.to_string_lossy()]))?;
     let reexported = export("again.tsv", &["--one-moment"])?;
     let (before, after) = (count_lines(&consistent), count_lines(&reexported));
-    ensure!(before == after && before > 1, "{before} rows, then {after}");
+    ensure!(before == after && before > 3, "{before} rows, then {after}");
     Ok(())
 }
 

@@ -110,10 +110,13 @@ async fn churn_ranges(admin: &Admin) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns the rows of a TSV export, without its header and trailer.
 fn export(cluster: &Cluster) -> anyhow::Result<Vec<u8>> {
     let file = cluster.dir().join("export.tsv");
     run_command(kv_command(cluster, &["export", &file.to_string_lossy()]))?;
-    Ok(std::fs::read(file)?)
+    let text = std::fs::read_to_string(file)?;
+    let lines: Vec<&str> = text.split_inclusive('\n').collect();
+    Ok(lines[1..lines.len() - 1].concat().into_bytes())
 }
 
 pub(crate) fn kv_command(cluster: &Cluster, args: &[&str]) -> Command {

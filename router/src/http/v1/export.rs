@@ -1,4 +1,4 @@
-//! `GET /v1/export`: streams a consistent snapshot of the rows as NDJSON, in the file format of
+//! `GET /v1/export`: streams a consistent snapshot of the rows as NDJSON, in the row format of
 //! `holdfast kv export`.
 //!
 //! The format contains only rows, so no final line marks the export as complete. On failure the
