@@ -27,7 +27,7 @@ RUN groupadd --gid 10001 holdfast \
     && install -d -o 10001 -g 10001 -m 0750 /var/lib/holdfast /var/lib/holdfast/data \
         /pki/authority /pki/operators \
     && install -d -o 10001 -g 10001 -m 0755 /pki/nodes
-COPY --chmod=0755 deploy/image/drain-store deploy/image/bootstrap-or-join \
+COPY --chmod=0755 deploy/image/bootstrap-or-join \
     deploy/image/make-certificates deploy/image/probe /usr/local/bin/
 COPY --from=build /usr/local/bin/holdfast /usr/local/bin/holdfast
 USER 10001:10001

@@ -11,6 +11,14 @@ trap 'rm -rf "$work"' EXIT
 
 step() { printf '== %s\n' "$*"; }
 
+# Usage: reject FILE MESSAGE FILTER
+# Fails if the jq FILTER finds anything in the JSON FILE.
+reject() {
+    local found
+    found=$(jq --compact-output "$3" "$1")
+    [ -z "$found" ] || { printf '%s: %s:\n%s\n' "${1##*/}" "$2" "$found"; exit 1; }
+}
+
 missing=()
 command -v systemd-analyze >/dev/null || missing+=(systemd)
 command -v promtool >/dev/null || missing+=(prometheus)
@@ -35,7 +43,7 @@ bash deploy/test-scripts.sh
 step "Dockerfile"
 hadolint --failure-threshold style deploy/Dockerfile
 # The files that the Dockerfile copies must exist and be in the build context.
-for path in deploy/image/drain-store deploy/image/bootstrap-or-join \
+for path in deploy/image/bootstrap-or-join \
     deploy/image/make-certificates deploy/image/probe console/dist/index.html; do
     [ -e "$path" ] || { echo "$path is missing"; exit 1; }
 done
@@ -57,13 +65,40 @@ if grep -rniE 'insecure[^a-z]*(=|:) *"?true|--insecure' \
 fi
 
 step "Compose"
-docker-compose -f deploy/compose.yaml --profile admin config --quiet 2>"$work/compose"
+docker-compose -f deploy/compose.yaml --profile admin config --format json \
+    >"$work/compose.json" 2>"$work/compose"
 # Compose only warns about unset variables and obsolete fields, so treat any output as an error.
 [ ! -s "$work/compose" ] || { cat "$work/compose"; exit 1; }
+reject "$work/compose.json" "exactly one service must build the image" \
+    '.services | map_values(select(.build)) | keys | select(length != 1)'
+# shellcheck disable=SC2016 # A jq variable.
+reject "$work/compose.json" "a service mounts the keys of other services" \
+    '.services | del(.certificates) | to_entries[] | .key as $name | .value.volumes[]?
+    | select(.source == "nodes" and (.volume.subpath | IN($name, "public") | not)) | $name'
 
 step "Kubernetes"
+# shellcheck disable=SC2016 # Variables of jq and Kubernetes.
+check_pods() {
+    reject "$1" "a pod uses a secret other than the certificates of its role" \
+        '(.metadata.name + "-tls") as $own | .. | objects
+        | (.secretName, .secret.name, .secretKeyRef.name, .secretRef.name) | values
+        | select(. != $own)'
+    reject "$1" "a container mounts the keys of other pods" \
+        'select(.kind == "StatefulSet").spec.template.spec
+        | [.volumes[] | select(.secret and [.secret.items[]?.key] != ["ca.pem"]).name] as $keys
+        | (.containers + .initContainers)[]
+        | [.env[]? | select(.valueFrom.fieldRef.fieldPath == "metadata.name")
+            | "$(\(.name))" + (".pem", "-key.pem")] as $own
+        | .volumeMounts[] | select((.name | IN($keys[])) and (.subPathExpr | IN($own[]) | not))'
+    reject "$1" "a variable is used before it is defined, so Kubernetes does not expand it" \
+        '.spec.template.spec.containers[]?.env as $env | range($env | length) as $i
+        | $env[$i].value | values | scan("[$][(](.*?)[)]")[] | select(IN($env[:$i][].name) | not)'
+}
 for overlay in base one-node zones; do
     kubectl kustomize "deploy/kubernetes/$overlay" >"$work/$overlay.yaml"
+    kubectl patch --local --filename "$work/$overlay.yaml" --type merge --patch '{}' \
+        --output json >"$work/$overlay.json"
+    check_pods "$work/$overlay.json"
     # The newest Kubernetes version and the oldest one worth testing.
     for version in 1.37 1.31; do
         kubernetes-validate --strict --quiet --kubernetes-version "$version" "$work/$overlay.yaml"

@@ -16,9 +16,8 @@ name: holdfast
 
 x-process: &process
   image: ${HOLDFAST_IMAGE:-holdfast:local}
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  # The `certificates` service builds or pulls the image.
+  pull_policy: never
   restart: unless-stopped
   # Gives a store time to transfer its leaders on shutdown.
   stop_grace_period: 30s
@@ -31,6 +30,14 @@ x-process: &process
     certificates: { condition: service_completed_successfully }
   logging: &logging
     options: { max-size: 10m, max-file: "5" }
+
+# Each process mounts only its own directory of this volume. The directory does not exist until the
+# `certificates` job has run, so `nocopy` keeps Docker from opening it earlier.
+x-identity: &identity
+  type: volume
+  source: nodes
+  target: /pki/nodes
+  read_only: true
 
 x-placement: &placement
   HOLDFAST_PLACEMENT_DATA_DIR: /var/lib/holdfast/data
@@ -115,7 +122,9 @@ services:
       HOLDFAST_PLACEMENT_TLS_KEY: /pki/nodes/placement-1-key.pem
       HOLDFAST_PLACEMENT_ADVERTISE: placement-1:7450
     ports: ["127.0.0.1:7410:7410"]
-    volumes: ["placement-1:/var/lib/holdfast", "nodes:/pki/nodes:ro"]
+    volumes:
+      - placement-1:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: placement-1, nocopy: true } }
 
   placement-2:
     <<: *process
@@ -129,7 +138,9 @@ services:
       HOLDFAST_PLACEMENT_TLS_KEY: /pki/nodes/placement-2-key.pem
       HOLDFAST_PLACEMENT_ADVERTISE: placement-2:7450
     ports: ["127.0.0.1:7411:7410"]
-    volumes: ["placement-2:/var/lib/holdfast", "nodes:/pki/nodes:ro"]
+    volumes:
+      - placement-2:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: placement-2, nocopy: true } }
 
   placement-3:
     <<: *process
@@ -143,7 +154,9 @@ services:
       HOLDFAST_PLACEMENT_TLS_KEY: /pki/nodes/placement-3-key.pem
       HOLDFAST_PLACEMENT_ADVERTISE: placement-3:7450
     ports: ["127.0.0.1:7412:7410"]
-    volumes: ["placement-3:/var/lib/holdfast", "nodes:/pki/nodes:ro"]
+    volumes:
+      - placement-3:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: placement-3, nocopy: true } }
 
   store-1:
     <<: *process
@@ -156,7 +169,9 @@ services:
       HOLDFAST_STORE_TLS_KEY: /pki/nodes/store-1-key.pem
       HOLDFAST_STORE_ADVERTISE_HTTP: store-1:7420
       HOLDFAST_STORE_ADVERTISE: store-1:7460
-    volumes: ["store-1:/var/lib/holdfast", "nodes:/pki/nodes:ro"]
+    volumes:
+      - store-1:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: store-1, nocopy: true } }
 
   store-2:
     <<: *process
@@ -169,7 +184,9 @@ services:
       HOLDFAST_STORE_TLS_KEY: /pki/nodes/store-2-key.pem
       HOLDFAST_STORE_ADVERTISE_HTTP: store-2:7420
       HOLDFAST_STORE_ADVERTISE: store-2:7460
-    volumes: ["store-2:/var/lib/holdfast", "nodes:/pki/nodes:ro"]
+    volumes:
+      - store-2:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: store-2, nocopy: true } }
 
   store-3:
     <<: *process
@@ -182,7 +199,9 @@ services:
       HOLDFAST_STORE_TLS_KEY: /pki/nodes/store-3-key.pem
       HOLDFAST_STORE_ADVERTISE_HTTP: store-3:7420
       HOLDFAST_STORE_ADVERTISE: store-3:7460
-    volumes: ["store-3:/var/lib/holdfast", "nodes:/pki/nodes:ro"]
+    volumes:
+      - store-3:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: store-3, nocopy: true } }
 
   router-1:
     <<: *process
@@ -195,7 +214,8 @@ services:
       HOLDFAST_ROUTER_TLS_CERT: /pki/nodes/router-1.pem
       HOLDFAST_ROUTER_TLS_KEY: /pki/nodes/router-1-key.pem
     ports: ["127.0.0.1:7400:7400"]
-    volumes: ["nodes:/pki/nodes:ro"]
+    volumes:
+      - { <<: *identity, volume: { subpath: router-1, nocopy: true } }
 
   router-2:
     <<: *process
@@ -208,7 +228,8 @@ services:
       HOLDFAST_ROUTER_TLS_CERT: /pki/nodes/router-2.pem
       HOLDFAST_ROUTER_TLS_KEY: /pki/nodes/router-2-key.pem
     ports: ["127.0.0.1:7401:7400"]
-    volumes: ["nodes:/pki/nodes:ro"]
+    volumes:
+      - { <<: *identity, volume: { subpath: router-2, nocopy: true } }
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -218,10 +239,10 @@ services:
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ../grafana/prometheus:/etc/prometheus/holdfast:ro
-      # Prometheus needs only the CA certificate. The private keys in this volume are readable only
-      # by the holdfast user.
-      - nodes:/etc/prometheus/pki:ro
+      - { <<: *identity, target: /etc/prometheus/pki, volume: { subpath: public, nocopy: true } }
       - prometheus:/prometheus
+    depends_on:
+      certificates: { condition: service_completed_successfully }
     logging: *logging
 
   grafana:

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Tests `rolling-restart.sh` and `image/drain-store` against a mock cluster: a stub `holdfast`
-# returns canned responses, and restarts are only recorded. Needs jq and takes a few seconds. Run by
-# `check.sh`.
+# Tests `rolling-restart.sh` against a mock cluster: a stub `holdfast` returns canned responses, and
+# restarts are only recorded. Needs jq and takes a few seconds. Run by `check.sh`.
 set -euo pipefail
 cd "$(dirname "$0")"
 
@@ -19,7 +18,6 @@ for arg in "$@"; do
     case $arg in -*) break ;; *) args+=("$arg") ;; esac
 done
 response=$RESPONSES/$(IFS=-; echo "${args[*]}")
-[ ! -e "$response.hangs" ] || exec sleep 30
 cat "$response" 2>/dev/null || { echo "no $response" >&2; exit 4; }
 TEXT
 chmod +x "$work/bin/holdfast"
@@ -60,27 +58,5 @@ mock_cluster null
 mock_cluster 3
 rm "$RESPONSES/store-ls"
 ! restart || fail "the restart succeeded although listing the stores failed"
-
-# A copy of drain-store that keeps its marker file in the work directory.
-sed "s|/var/lib/holdfast|$work|" image/drain-store >"$work/bin/drain-store"
-chmod +x "$work/bin/drain-store"
-export HOLDFAST_STORE_NAME=one PLACEMENT=none
-marker=$work/drained-to-stop
-
-post_start() {
-    : >"$marker"
-    rm -f "$RESPONSES"/*
-    stub store-ls '7 one draining'
-    stub store-resume-7 'store 7: up'
-    [ $# -eq 0 ] || : >"$RESPONSES/$1.hangs"
-    RESUME_SECONDS=2 timeout 10 drain-store post-start >"$work/out" 2>&1
-}
-
-post_start || fail "drain-store post-start failed"
-[ ! -e "$marker" ] || fail "the store was not resumed"
-for step in store-ls store-resume-7; do
-    post_start $step || fail "drain-store post-start did not time out when $step hung"
-    [ -e "$marker" ] || fail "the marker was removed, so the next start would not retry"
-done
 
 echo "script tests passed"

@@ -104,9 +104,9 @@ spec:
             - name: HOLDFAST_PLACEMENT_ADVERTISE
               value: $(HOLDFAST_PLACEMENT_NAME).holdfast-placement:7450
             - name: HOLDFAST_PLACEMENT_TLS_CERT
-              value: /etc/holdfast/tls/$(HOLDFAST_PLACEMENT_NAME).pem
+              value: /etc/holdfast-identity/cert.pem
             - name: HOLDFAST_PLACEMENT_TLS_KEY
-              value: /etc/holdfast/tls/$(HOLDFAST_PLACEMENT_NAME)-key.pem
+              value: /etc/holdfast-identity/key.pem
             - name: HOLDFAST_CA
               value: /etc/holdfast/tls/ca.pem
             - name: HOLDFAST_PLACEMENT_DATA_DIR
@@ -140,10 +140,24 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/holdfast }
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
-            - { name: tls, mountPath: /etc/holdfast/tls, readOnly: true }
+            - { name: ca, mountPath: /etc/holdfast/tls, readOnly: true }
+            # A StatefulSet cannot name a different secret for each pod, so mount only this pod's
+            # files. Kubernetes does not update such mounts until the pod restarts.
+            - name: tls
+              mountPath: /etc/holdfast-identity/cert.pem
+              subPathExpr: $(HOLDFAST_PLACEMENT_NAME).pem
+              readOnly: true
+            - name: tls
+              mountPath: /etc/holdfast-identity/key.pem
+              subPathExpr: $(HOLDFAST_PLACEMENT_NAME)-key.pem
+              readOnly: true
       volumes:
         - name: config
           configMap: { name: holdfast }
+        - name: ca
+          secret:
+            secretName: holdfast-placement-tls
+            items: [{ key: ca.pem, path: ca.pem }]
         - name: tls
           secret: { secretName: holdfast-placement-tls, defaultMode: 0440 }
   volumeClaimTemplates:

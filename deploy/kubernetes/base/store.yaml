@@ -57,7 +57,7 @@ spec:
       # HOLDFAST_ROUTER_SERVICE_HOST, which Holdfast would parse as settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # 30 seconds for the drain, and the rest for the graceful shutdown after SIGTERM.
+      # On SIGTERM, a store transfers its leaders and finishes its requests.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
@@ -84,9 +84,9 @@ spec:
             - name: HOLDFAST_STORE_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: HOLDFAST_STORE_TLS_CERT
-              value: /etc/holdfast/tls/$(HOLDFAST_STORE_NAME).pem
+              value: /etc/holdfast-identity/cert.pem
             - name: HOLDFAST_STORE_TLS_KEY
-              value: /etc/holdfast/tls/$(HOLDFAST_STORE_NAME)-key.pem
+              value: /etc/holdfast-identity/key.pem
             - name: HOLDFAST_CA
               value: /etc/holdfast/tls/ca.pem
             - name: NODE
@@ -98,14 +98,6 @@ spec:
               value: $(HOLDFAST_STORE_NAME).holdfast-store:7460
             - name: HOLDFAST_STORE_LABELS
               value: node=$(NODE)
-            # The token for drain-store. Without the secret, the store stops without draining.
-            - name: HOLDFAST_TOKEN_FILE
-              value: /etc/holdfast/operator/token
-            - name: PLACEMENT
-              value: https://holdfast-admin:7410
-          lifecycle:
-            postStart: { exec: { command: [drain-store, post-start] } }
-            preStop: { exec: { command: [drain-store, pre-stop] } }
           ports:
             - { name: http, containerPort: 7420 }
             - { name: rpc, containerPort: 7460 }
@@ -132,13 +124,24 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/holdfast }
             - { name: config, mountPath: /etc/holdfast, readOnly: true }
-            - { name: operator, mountPath: /etc/holdfast/operator, readOnly: true }
-            - { name: tls, mountPath: /etc/holdfast/tls, readOnly: true }
+            - { name: ca, mountPath: /etc/holdfast/tls, readOnly: true }
+            # A StatefulSet cannot name a different secret for each pod, so mount only this pod's
+            # files. Kubernetes does not update such mounts until the pod restarts.
+            - name: tls
+              mountPath: /etc/holdfast-identity/cert.pem
+              subPathExpr: $(HOLDFAST_STORE_NAME).pem
+              readOnly: true
+            - name: tls
+              mountPath: /etc/holdfast-identity/key.pem
+              subPathExpr: $(HOLDFAST_STORE_NAME)-key.pem
+              readOnly: true
       volumes:
         - name: config
           configMap: { name: holdfast }
-        - name: operator
-          secret: { secretName: holdfast-operator, optional: true, defaultMode: 0440 }
+        - name: ca
+          secret:
+            secretName: holdfast-store-tls
+            items: [{ key: ca.pem, path: ca.pem }]
         - name: tls
           secret: { secretName: holdfast-store-tls, defaultMode: 0440 }
   volumeClaimTemplates:

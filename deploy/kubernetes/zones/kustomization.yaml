@@ -1,6 +1,7 @@
 # Overlay that labels each store with its zone, so that a range's replicas are placed in different
 # zones where possible. Kubernetes 1.35 and later copy a node's zone to its pods' labels. On older
-# versions, run one StatefulSet per zone with HOLDFAST_STORE_LABELS=zone=NAME.
+# versions, run one StatefulSet per zone with HOLDFAST_STORE_LABELS=zone=NAME. If a pod has no zone
+# label, its store logs a warning and starts without a zone.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
