@@ -40,6 +40,12 @@ pub const METRICS: &[Metric] = &[
          batch and the fsync. This is the second stage of a write. On the leader it runs \
          concurrently with replication.",
     ),
+    Metric::histogram(
+        "holdfast_raft_follower_ack_seconds",
+        &[],
+        "Time from sending log entries to a follower until the leader receives its \
+         acknowledgment, including the follower's fsync. Excludes heartbeats and empty appends.",
+    ),
     Metric::gauge(
         "holdfast_raft_log_bytes",
         &[],

@@ -14,6 +14,8 @@ const SENT: &str = "holdfast_raft_messages_sent_total";
 const DROPPED: &str = "holdfast_raft_messages_dropped_total";
 /// Round-trip time of a heartbeat batch, by peer.
 const RTT: &str = "holdfast_raft_peer_rtt_seconds";
+/// Time until a follower acknowledges log entries.
+const FOLLOWER_ACK: &str = "holdfast_raft_follower_ack_seconds";
 /// Finished snapshot transfers, by direction and result.
 const SNAPSHOTS: &str = "holdfast_raft_snapshots_total";
 /// Snapshot bytes transferred, by direction.
@@ -41,6 +43,7 @@ pub(super) struct SendMetrics {
     pub(super) rejected: Counter,
     /// The response was malformed or invalid.
     pub(super) bad_response: Counter,
+    pub(super) follower_ack: Histogram,
     pub(super) snapshots: SnapshotMetrics,
 }
 
@@ -87,6 +90,7 @@ impl SendMetrics {
             lost: dropped("lost"),
             rejected: dropped("rejected"),
             bad_response: dropped("bad_response"),
+            follower_ack: histogram!(FOLLOWER_ACK),
             snapshots: SnapshotMetrics::new("send", ["build", "send"]),
         }
     }

@@ -194,6 +194,10 @@ impl Transport for PeerReplica {
         failure.into_rpc_error(RPCTypes::AppendEntries, self.route, timeout)
     }
 
+    fn record_ack(&self, elapsed: Duration) {
+        self.group.shared.metrics.follower_ack.record(elapsed);
+    }
+
     fn lag(&mut self) -> &mut Lag {
         &mut self.lag
     }

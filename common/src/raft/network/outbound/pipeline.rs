@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::LogIdOptionExt;
@@ -62,6 +63,9 @@ pub(super) trait Transport {
     /// Counts a failed append and converts the failure for openraft.
     fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig>;
 
+    /// Records that the follower acknowledged entries `elapsed` after they were sent.
+    fn record_ack(&self, elapsed: Duration);
+
     /// The follower's lag, which outlives this stream.
     fn lag(&mut self) -> &mut Lag;
 
@@ -71,6 +75,7 @@ pub(super) trait Transport {
 
 struct InFlight<C> {
     call: C,
+    sent_at: Instant,
     bytes: usize,
     prev: Option<LogId>,
     last: Option<LogId>,
@@ -182,6 +187,7 @@ where
         self.bytes_in_flight += bytes;
         self.in_flight.push_back(InFlight {
             call,
+            sent_at: clock::now(),
             bytes,
             prev,
             last,
@@ -241,10 +247,14 @@ where
                 }
                 _ => response,
             };
+            let sent_at = oldest.sent_at;
             this.in_flight.pop_front();
             this.bytes_in_flight -= bytes;
             let result =
                 response.and_then(|response| Ok(convert::append_result(response, prev, last)?));
+            if last != prev && matches!(result, Ok(Ok(_))) {
+                this.transport.record_ack(clock::now() - sent_at);
+            }
             if let Ok(Err(_)) = result {
                 this.failed = true;
                 this.transport.lag().record_conflict(prev, bytes);
@@ -264,7 +274,6 @@ where
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use futures::channel::mpsc;
     use futures::future::BoxFuture;
@@ -290,6 +299,7 @@ mod tests {
     #[derive(Clone, Default)]
     struct MockTransport {
         appends: Arc<Mutex<Vec<RecordedAppend>>>,
+        acks: Arc<Mutex<Vec<Duration>>>,
         lag: Lag,
         acknowledged: Option<LogId>,
     }
@@ -315,6 +325,10 @@ mod tests {
 
         fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig> {
             Unreachable::new(&failure).into()
+        }
+
+        fn record_ack(&self, elapsed: Duration) {
+            self.acks.lock().push(elapsed);
         }
 
         fn lag(&mut self) -> &mut Lag {
@@ -448,6 +462,20 @@ mod tests {
         fn sent_count(&self) -> usize {
             self.transport.sent().len()
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_appends_with_entries_are_timed() {
+        let mut fixture = new_fixture();
+        fixture.submit(append(0, 1, 0));
+        fixture.submit(append(1, 1, 1));
+        assert_eq!(fixture.acknowledged(), None);
+        tokio::time::advance(2 * MAX_DELAY).await;
+        for n in 0..2 {
+            fixture.transport.respond(n, Ok(AppendResponse::Success));
+            assert_eq!(fixture.acknowledged(), Some(1));
+        }
+        assert_eq!(*fixture.transport.acks.lock(), [2 * MAX_DELAY]);
     }
 
     #[tokio::test(start_paused = true)]
