@@ -19,7 +19,7 @@ use std::time::Duration;
 use holdfast_common::env::{blocking, clock, data_dir};
 use holdfast_common::proto::placement::Capacity;
 use parking_lot::Mutex;
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, StatVfs};
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics;
@@ -263,11 +263,18 @@ fn measure(dir: &Path) -> io::Result<Capacity> {
         });
     }
     let stat = rustix::fs::statvfs(dir)?;
-    Ok(Capacity {
-        total: stat.f_blocks * stat.f_frsize,
-        used: data_dir::size(dir)?,
+    Ok(file_system_capacity(&stat, data_dir::size(dir)?))
+}
+
+/// Excludes reserved blocks from the total, as `df` does for its percentage. They would otherwise
+/// appear to be in use.
+fn file_system_capacity(stat: &StatVfs, used: u64) -> Capacity {
+    let reserved = stat.f_bfree.saturating_sub(stat.f_bavail);
+    Capacity {
+        total: stat.f_blocks.saturating_sub(reserved) * stat.f_frsize,
+        used,
         available: stat.f_bavail * stat.f_frsize,
-    })
+    }
 }
 
 #[cfg(test)]
@@ -280,6 +287,14 @@ mod tests {
             used,
             available,
         }
+    }
+
+    #[test]
+    fn reserved_blocks_do_not_count_as_used() {
+        let mut stat = rustix::fs::statvfs("/").expect("statvfs");
+        (stat.f_frsize, stat.f_blocks) = (100, 250);
+        (stat.f_bfree, stat.f_bavail) = (200, 50);
+        assert_eq!(file_system_capacity(&stat, 7), capacity(7, 5_000));
     }
 
     #[test]

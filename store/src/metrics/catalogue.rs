@@ -22,7 +22,14 @@ pub const METRICS: &[Metric] = &[
             Label::one_of("result", &OP_RESULTS),
         ],
         "Completed operations. `redirected`: belongs to another store or range; `rejected`: \
-         overloaded, not ready, disk full or invalid; `unknown`: a write whose outcome is unknown.",
+         overloaded, not ready, disk full or invalid; `unknown`: a write whose outcome is unknown. \
+         A transaction, or one step of 2PC, is one `write`.",
+    ),
+    Metric::counter(
+        "holdfast_store_key_writes_total",
+        &[],
+        "Puts and deletes executed in ranges that this store leads, including each one in a \
+         transaction.",
     ),
     Metric::histogram(
         "holdfast_store_op_duration_seconds",

@@ -170,6 +170,7 @@ const CHECK_RESULTS: [&str; 4] = ["agree", "open", "differ", "failed"];
 
 struct Handles {
     ops: [[Counter; 4]; 3],
+    key_writes: Counter,
     durations: [Histogram; 3],
     reads: [Histogram; 3],
     proposals: [Counter; 3],
@@ -215,6 +216,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
         OP_RESULTS
             .map(|result| counter!("holdfast_store_ops_total", "op" => op, "result" => result))
     }),
+    key_writes: counter!("holdfast_store_key_writes_total"),
     durations: OPS.map(|op| histogram!("holdfast_store_op_duration_seconds", "op" => op)),
     reads: PATHS.map(|path| histogram!("holdfast_raft_read_seconds", "path" => path)),
     proposals: PROPOSALS
@@ -271,6 +273,11 @@ pub(crate) fn init() {
 /// Counts `count` completed operations.
 pub(crate) fn record_ops(op: Op, result: OpResult, count: usize) {
     HANDLES.ops[op as usize][result as usize].increment(count as u64);
+}
+
+/// Counts puts and deletes that this store executed as a leader.
+pub(crate) fn record_key_writes(count: u64) {
+    HANDLES.key_writes.increment(count);
 }
 
 /// Records the latency of an operation. For a batch, pass the latency of its slowest operation.

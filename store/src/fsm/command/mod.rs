@@ -204,17 +204,6 @@ impl Write {
         xxh3_128(&buffer)
     }
 
-    /// Returns the size of the key and payload, in bytes.
-    pub fn data_len(&self) -> usize {
-        let value = match &self.mutation {
-            Mutation::Put { value, .. } => value.len(),
-            Mutation::Delete => 0,
-            Mutation::Txn(txn) => txn::encoded_len(txn),
-            Mutation::Step(step) => step::encoded_len(step),
-        };
-        self.key.as_bytes().len() + value
-    }
-
     fn put(&self, buffer: &mut BytesMut) {
         buffer.put_u64_le(self.session.0);
         buffer.put_u64_le(self.sequence);

@@ -35,7 +35,7 @@ pub(crate) struct LoadMeter {
     sampler: KeySampler,
 }
 
-/// Request counts since the replica started.
+/// Numbers of reads and writes, and the bytes of their keys and values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LoadTotals {
     pub reads: u64,
@@ -78,16 +78,28 @@ impl LoadMeter {
             .add_work(read_units(1, bytes), || (first, last));
     }
 
-    /// Counts a batch of writes, each given as its key and the size of its key and value.
-    pub(crate) fn record_writes<'a>(&self, writes: impl Iterator<Item = (&'a [u8], usize)>) {
-        let (mut count, mut total) = (0, 0);
-        for (key, bytes) in writes {
-            let bytes = bytes as u64;
-            (count, total) = (count + 1, total + bytes);
-            self.sampler.add_work(write_units(1, bytes), || (key, key));
+    /// Counts the requests of one log entry, each given as its key and its accesses. Returns their
+    /// sum.
+    pub(crate) fn record_entry<'a>(
+        &self,
+        requests: impl Iterator<Item = (&'a [u8], LoadTotals)>,
+    ) -> LoadTotals {
+        let mut sum = LoadTotals::default();
+        for (key, request) in requests {
+            sum.reads += request.reads;
+            sum.read_bytes += request.read_bytes;
+            sum.writes += request.writes;
+            sum.written_bytes += request.written_bytes;
+            let units = read_units(request.reads, request.read_bytes)
+                + write_units(request.writes, request.written_bytes);
+            self.sampler.add_work(units, || (key, key));
         }
-        self.writes.fetch_add(count, Ordering::Relaxed);
-        self.written_bytes.fetch_add(total, Ordering::Relaxed);
+        self.reads.fetch_add(sum.reads, Ordering::Relaxed);
+        self.read_bytes.fetch_add(sum.read_bytes, Ordering::Relaxed);
+        self.writes.fetch_add(sum.writes, Ordering::Relaxed);
+        self.written_bytes
+            .fetch_add(sum.written_bytes, Ordering::Relaxed);
+        sum
     }
 
     /// Returns the counts so far.
@@ -186,7 +198,12 @@ mod tests {
     fn requests_are_counted_and_sampling_is_off_by_default() {
         let meter = LoadMeter::default();
         get(&meter, "a");
-        meter.record_writes([(&b"a"[..], 3), (&b"b"[..], 4)].into_iter());
+        let put = |written_bytes| LoadTotals {
+            writes: 1,
+            written_bytes,
+            ..LoadTotals::default()
+        };
+        meter.record_entry([(&b"a"[..], put(3)), (&b"b"[..], put(4))].into_iter());
         let expected = LoadTotals {
             reads: 1,
             read_bytes: 10,

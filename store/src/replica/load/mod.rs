@@ -5,6 +5,7 @@
 //! [`analyze_sample()`] finds a load-based split key or a single hot key in the sample. Neither
 //! tracks time; the store heartbeat polls them.
 
+mod accesses;
 mod load_split;
 mod meter;
 

@@ -55,6 +55,13 @@ fn respond(
     result: &Result<GetResponse, Error>,
     reply: Reply,
 ) {
+    record_result(replica, request, result);
+    // Encode at the exact size. A buffer that grew to fit the value would grow again for the
+    // trailing fields and copy the value.
+    failpoint::send_response(reply, proto::encode(result));
+}
+
+fn record_result(replica: &Replica, request: &GetRequest, result: &Result<GetResponse, Error>) {
     match result {
         Ok(response) => {
             metrics::record_ops(Op::Get, OpResult::Ok, 1);
@@ -64,9 +71,6 @@ fn respond(
         }
         Err(error) => metrics::record_ops(Op::Get, OpResult::from_error(error), 1),
     }
-    // Encode at the exact size. A buffer that grew to fit the value would grow again for the
-    // trailing fields and copy the value.
-    failpoint::send_response(reply, proto::encode(result));
 }
 
 /// Like [`serve`], but also reports the read path and the timings since `arrived`.
@@ -88,6 +92,7 @@ pub(crate) fn explain(
         ReadPath::ReadIndex => get_after_wait(replica, request, staleness_ms),
         ReadPath::Lease | ReadPath::Stale => get(replica, request, staleness_ms),
     };
+    record_result(replica, request, &read);
     let explained = read.map(|response| ExplainGetResponse {
         response,
         path,
@@ -96,10 +101,6 @@ pub(crate) fn explain(
         wait_us: (started - arrived).as_micros() as u64,
         read_us: started.elapsed().as_micros() as u64,
     });
-    let outcome = explained
-        .as_ref()
-        .map_or_else(OpResult::from_error, |_| OpResult::Ok);
-    metrics::record_ops(Op::Get, outcome, 1);
     reply.send(proto::encode(&explained));
 }
 

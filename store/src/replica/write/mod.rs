@@ -35,6 +35,7 @@ use tokio::task::unconstrained;
 
 use self::proposal_queue::QueueFull;
 use super::Replica;
+use super::load::LoadTotals;
 use crate::context::write_limits::MemoryPermit;
 use crate::fsm::command::{Write, encode_writes};
 use crate::metrics::{Op, OpResult, ProposalResult};
@@ -304,8 +305,11 @@ impl InFlightEntry {
             metrics::record_op_duration(Op::Write, now.saturating_duration_since(first.arrived));
         }
         let writes = self.batch.iter().map(|(_, pending)| &pending.write);
-        let sized = writes.map(|write| (write.key.as_bytes().as_ref(), write.data_len()));
-        self.replica.load.record_writes(sized);
+        let applied = writes.zip(&outcomes).filter_map(|(write, outcome)| {
+            let accesses = LoadTotals::of_write(write, outcome.as_ref().ok()?);
+            Some((write.key.as_bytes().as_ref(), accesses))
+        });
+        metrics::record_key_writes(self.replica.load.record_entry(applied).writes);
         let mut ok = 0;
         let (replica, proposed, writes_in_entry) =
             (self.replica.id, self.proposed, outcomes.len() as u32);
