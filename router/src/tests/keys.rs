@@ -531,3 +531,15 @@ async fn pipelined_requests_are_served_in_order() {
     assert_eq!(client.read_response(false).await.text(), "1");
     assert_eq!(client.read_response(false).await.text(), "1");
 }
+
+#[tokio::test]
+async fn explain_header_preserves_range_bounds() {
+    for bound in ["m\u{e9}", "m\u{7f}", "m\u{ffff}", "m\u{1f600}"] {
+        let (cluster, _router, mut client) = start().await;
+        cluster.split(bound, 2);
+        let written = client.put("/v1/kv/z?explain=1", b"1").await;
+        let header = written.header("x-explain").expect("x-explain header");
+        let explanation: serde_json::Value = serde_json::from_str(header).expect("valid JSON");
+        assert_eq!(explanation["range"]["start"], bound);
+    }
+}

@@ -108,16 +108,13 @@ pub(crate) fn describe_write(
 
 /// Adds the `x-explain` header.
 pub(crate) fn add_header(response: &mut Response<Body>, json: Map<String, Value>) {
-    // Header values must be ASCII, so escape other characters in keys.
+    // Header values must be printable ASCII. JSON escapes other characters as UTF-16 code units.
     let text: String = Value::Object(json)
         .to_string()
-        .chars()
-        .map(|c| {
-            if c.is_ascii() {
-                c.to_string()
-            } else {
-                format!("\\u{:04x}", u32::from(c).min(0xfffd))
-            }
+        .encode_utf16()
+        .map(|unit| match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') => char::from(byte).to_string(),
+            _ => format!("\\u{unit:04x}"),
         })
         .collect();
     response.headers_mut().extend(
