@@ -23,6 +23,8 @@ pub(crate) enum RequestOp {
     Put,
     /// Deletes a key.
     Delete,
+    /// Deletes a range of keys.
+    DeleteRange,
     /// Reads a range of keys.
     Scan,
     /// Executes independent operations.
@@ -33,6 +35,17 @@ pub(crate) enum RequestOp {
     Watch,
     /// Health checks, metrics and unknown paths.
     Other,
+}
+
+/// Kind of an operation on the data. One request can contain many operations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OperationKind {
+    /// A read of one key.
+    Read,
+    /// A put or delete of one key.
+    Write,
+    /// A scan, count or export.
+    Scan,
 }
 
 /// Reason why admission control rejected a request.
@@ -46,6 +59,10 @@ pub(crate) enum RejectionReason {
     Scans,
     /// Too many watches.
     Watches,
+    /// Too many cross-range transactions.
+    Transactions,
+    /// A limit of the principal.
+    Quota,
 }
 
 /// Cause of a retry: the `reason` label, in the order of [`RETRY_REASONS`].
@@ -94,11 +111,29 @@ pub(crate) enum LockResolution {
 }
 
 /// Label values, indexed by [`RequestOp`].
-const OPS: [&str; 8] = [
-    "get", "put", "delete", "scan", "batch", "txn", "watch", "other",
+const OPS: [&str; 9] = [
+    "get",
+    "put",
+    "delete",
+    "delete_range",
+    "scan",
+    "batch",
+    "txn",
+    "watch",
+    "other",
 ];
+/// Label values, indexed by [`OperationKind`].
+const OPERATION_KINDS: [&str; 3] = ["read", "write", "scan"];
+const OPERATION_RESULTS: [&str; 2] = ["ok", "failed"];
 /// Label values, indexed by [`RejectionReason`].
-const REJECTIONS: [&str; 4] = ["connections", "memory", "scans", "watches"];
+const REJECTIONS: [&str; 6] = [
+    "connections",
+    "memory",
+    "scans",
+    "watches",
+    "transactions",
+    "quota",
+];
 /// Label values, indexed by [`CacheLookup`].
 const LOOKUPS: [&str; 3] = ["hit", "miss", "stale"];
 
@@ -167,6 +202,17 @@ pub const METRICS: &[Metric] = &[
         "Requests by operation and response status. `op=\"other\"`: health checks, metrics and \
          unknown paths. `code=\"499\"`: the client disconnected before the response. A stream that \
          ends with an error is counted again with the status of that error.",
+    ),
+    Metric::counter(
+        "holdfast_router_operations_total",
+        &[
+            Label::one_of("kind", &OPERATION_KINDS),
+            Label::one_of("result", &OPERATION_RESULTS),
+        ],
+        "Keys read, keys written and scans, including each key of a batch, transaction or range \
+         delete. `ok`: executed, even if the key was absent or a precondition did not hold. \
+         `failed`: status 429 or 5xx. A batch, transaction or range delete that fails as a whole \
+         is one failed write.",
     ),
     Metric::histogram(
         "holdfast_router_request_duration_seconds",
@@ -245,13 +291,16 @@ pub const METRICS: &[Metric] = &[
         "holdfast_router_admission_rejections_total",
         &[Label::one_of("reason", &REJECTIONS)],
         "Requests and connections rejected by admission control, by the limit reached: \
-         connections, memory for bodies, scans or watches.",
+         connections, memory for bodies, scans, watches, cross-range transactions or the quota of \
+         a principal. Each rejected operation of a batch counts.",
     ),
 ];
 
 /// Handles of the router's metrics.
 pub(crate) struct RouterMetrics {
     ops: Vec<OpMetrics>,
+    /// Indexed by [`OperationKind`], then like `OPERATION_RESULTS`.
+    operations: [[Counter; 2]; 3],
     in_flight: Gauge,
     cache_entries: Gauge,
     connections: Gauge,
@@ -306,6 +355,11 @@ impl RouterMetrics {
         };
         Self {
             ops: OPS.into_iter().map(OpMetrics::new).collect(),
+            operations: OPERATION_KINDS.map(|kind| {
+                OPERATION_RESULTS.map(|result| {
+counter!("holdfast_router_operations_total", "kind" => kind, "result" => result)
+})
+            }),
             in_flight: gauge!("holdfast_router_requests_in_flight"),
             cache_entries: gauge!("holdfast_router_range_cache_entries"),
             connections: gauge!("holdfast_router_connections"),
@@ -338,6 +392,9 @@ impl RouterMetrics {
             op,
             status.as_ref().map_or(CLIENT_CLOSED, StatusCode::as_str),
         );
+        if let Some(status) = status {
+            self.count_request_operation(op, status);
+        }
         let outcome = match status {
             Some(status) if status.is_server_error() => 2,
             Some(status) if !status.is_client_error() => 0,
@@ -349,6 +406,32 @@ impl RouterMetrics {
     /// Records an error that ended a streamed response after its headers were sent.
     pub(crate) fn record_stream_error(&self, op: RequestOp, status: StatusCode) {
         self.count_status(op, status.as_str());
+        self.count_request_operation(op, status);
+    }
+
+    /// Counts a request as one operation, unless its handler counts the operations that it
+    /// contains.
+    fn count_request_operation(&self, op: RequestOp, status: StatusCode) {
+        use RequestOp::{Batch, Delete, DeleteRange, Get, Other, Put, Scan, Txn, Watch};
+        let kind = match op {
+            Get => OperationKind::Read,
+            Put | Delete => OperationKind::Write,
+            Scan => OperationKind::Scan,
+            Batch | Txn | DeleteRange if !status.is_success() => OperationKind::Write,
+            Batch | Txn | DeleteRange | Watch | Other => return,
+        };
+        self.record_operations(kind, status.as_u16(), 1);
+    }
+
+    /// Records `count` operations that ended with an HTTP `status`. Invalid and unauthorized
+    /// operations are not counted.
+    pub(crate) fn record_operations(&self, kind: OperationKind, status: u16, count: usize) {
+        let [ok, failed] = &self.operations[kind as usize];
+        match status {
+            ..400 | 404 | 412 => ok.increment(count as u64),
+            429 | 500.. => failed.increment(count as u64),
+            _ => {}
+        }
     }
 
     fn count_status(&self, op: RequestOp, code: &str) {
@@ -494,7 +577,7 @@ impl Drop for WatchGaugeGuard {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::collections::HashMap;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -506,11 +589,16 @@ mod tests {
 
     /// Records counters by name and label values.
     #[derive(Default)]
-    struct CounterRecorder(Mutex<HashMap<String, Arc<AtomicU64>>>);
+    pub(crate) struct CounterRecorder(Mutex<HashMap<String, Arc<AtomicU64>>>);
 
     impl CounterRecorder {
         fn requests(&self, op: &str, code: &str) -> u64 {
-            let series = format!("holdfast_router_requests_total {op} {code}");
+            self.get(&format!("requests_total {op} {code}"))
+        }
+
+        /// Returns a counter, given its name without the prefix and then its label values.
+        pub(crate) fn get(&self, series: &str) -> u64 {
+            let series = format!("holdfast_router_{series}");
             self.0.lock()[&series].load(Ordering::Relaxed)
         }
     }

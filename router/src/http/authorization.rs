@@ -108,6 +108,27 @@ impl RequestContext<'_> {
         })
     }
 
+    /// Writes the start of a range delete to the audit log. The rate limit does not apply, so that
+    /// a client cannot hide a delete behind denied requests.
+    pub(super) fn audit_range_delete(&self, span: &Span) {
+        let tag = |bound: &[u8]| match bound {
+            [] => "unbounded".to_owned(),
+            key => key_tag(key),
+        };
+        tracing::info!(
+            target: "audit",
+            principal = self.principal.to_string(),
+            method = self.head.method.as_str(),
+            action = "delete_range",
+            key_tag = tag(span.start()),
+            end_key_tag = tag(span.end()),
+            decision = "allowed",
+            from = %self.remote_addr,
+            request_id = self.id.as_str(),
+            "range delete"
+        );
+    }
+
     /// Counts a denial and writes it to the audit log with the principal, the action and the client
     /// address. The key is logged only as its tag.
     fn audit_denial(&self, principal: &str, action: &str, key_tag: String, denied: AccessDenied) {

@@ -144,7 +144,8 @@ async fn get_pair(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Respons
         DEFAULT_DEADLINE,
     )
     .await?;
-    Ok(pair_response(key, record))
+    let body = kv::value_body(ctx, pair_json(key, record))?;
+    Ok(response_with_type(body, "application/json"))
 }
 
 async fn put_value(
@@ -315,14 +316,13 @@ async fn execute_put(
         // An unconditional put has no other outcome; the sender enforces this.
         _ => Revision::ZERO,
     };
-    Ok(pair_response(
-        key,
-        Record {
-            revision,
-            expires_ms: 0,
-            value,
-        },
-    ))
+    let record = Record {
+        revision,
+        expires_ms: 0,
+        value,
+    };
+    let body = kv::write_result_body(ctx, pair_json(key, record));
+    Ok(response_with_type(body, "application/json"))
 }
 
 async fn execute_delete(ctx: &RequestContext<'_>, key: Key) -> Result<Response<Body>, Problem> {
@@ -358,11 +358,11 @@ async fn read_json_body<T: DeserializeOwned>(
     })
 }
 
-fn pair_response(key: Key, record: Record) -> Response<Body> {
+fn pair_json(key: Key, record: Record) -> Bytes {
     let mut out = Vec::new();
     json::write_row(&mut out, &Row { key, record }, false);
     out.push(b'\n');
-    response_with_type(Body::full(out), "application/json")
+    out.into()
 }
 
 fn response_with_type(body: Body, content_type: &'static str) -> Response<Body> {

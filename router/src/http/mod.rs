@@ -194,10 +194,12 @@ impl HttpService {
         }
     }
 
-    /// Counts a request that was rejected because the memory budget for bodies is exhausted.
-    fn record_memory_rejection(&self, problem: &Problem) {
-        if problem.code == ProblemCode::Overloaded {
+    /// Counts `problem` as a rejection if the memory budget or a quota caused it.
+    fn record_rejection(&self, problem: &Problem) {
+        if *problem == Problem::memory_exhausted() {
             self.metrics.record_rejection(RejectionReason::Memory);
+        } else if problem.code == ProblemCode::LimitExceeded {
+            self.metrics.record_rejection(RejectionReason::Quota);
         }
     }
 
@@ -240,6 +242,7 @@ impl RequestContext<'_> {
         if self.head.method == Method::OPTIONS {
             return resource.options();
         }
+        self.metrics_guard.op = resource.op(&self.head.method);
         if !self.head.method.is_safe() && csrf::is_cross_site(&self.head.headers, &self.head.uri) {
             let reason = "cross-site request rejected";
             return Err(Problem::new(ProblemCode::Forbidden, reason));
@@ -257,7 +260,6 @@ impl RequestContext<'_> {
                 csrf::host_not_allowed_message("advertise"),
             ));
         }
-        self.metrics_guard.op = resource.op(&self.head.method);
         // Conditional headers apply only to a single key. Batches and transactions carry their
         // conditions in the body.
         if !self.head.method.is_safe() && !matches!(resource, Resource::Key(_)) {
@@ -291,7 +293,10 @@ impl RequestContext<'_> {
         result: Result<Response<Body>, Problem>,
         conn_state: &ConnState,
     ) -> Response<Body> {
-        let mut response = result.unwrap_or_else(|problem| problem.into_response(&self.id));
+        let mut response = result.unwrap_or_else(|problem| {
+            self.service.record_rejection(&problem);
+            problem.into_response(&self.id)
+        });
         // In HTTP/2, a stream can end early without affecting the others on its connection.
         let is_http1 = self.head.version < Version::HTTP_2;
         let has_unread_body = is_http1 && !matches!(self.body, RequestBody::Read);
@@ -363,8 +368,7 @@ impl RequestContext<'_> {
                 } else {
                     RequestBody::Failed
                 };
-                let received = received
-                    .inspect_err(|problem| self.service.record_memory_rejection(problem))?;
+                let received = received?;
                 self.service
                     .metrics
                     .record_request_bytes(op, received.bytes.len());

@@ -79,6 +79,7 @@ impl Resource {
                 _ => RequestOp::Other,
             },
             Self::Explain(_) => RequestOp::Get,
+            Self::Keys if method == Method::DELETE => RequestOp::DeleteRange,
             Self::Keys | Self::Export => RequestOp::Scan,
             Self::Batch => RequestOp::Batch,
             Self::Txn => RequestOp::Txn,

@@ -4,6 +4,7 @@
 mod access;
 mod batches;
 mod compat;
+mod counters;
 mod cross_range_txn;
 mod discovery;
 mod embedded;

@@ -12,7 +12,7 @@ use super::requests::{AnchorOp, back_off, send_despite_overload};
 use super::{ReserveReadBytes, TxnContext, TxnResult, try_one_phase};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::metrics::CrossRangeTxnResult;
+use crate::metrics::{CrossRangeTxnResult, RejectionReason};
 
 /// Runs the transaction in its own task, which completes even if the caller is dropped. Any other
 /// way of releasing its locks would take longer.
@@ -40,6 +40,9 @@ fn spawn_coordinator(
     reserve_reads: ReserveReadBytes,
 ) -> Result<oneshot::Receiver<Result<TxnResult, RequestError>>, RequestError> {
     let Some(permit) = sender.txn_manager().try_acquire_permit() else {
+        sender
+            .metrics()
+            .record_rejection(RejectionReason::Transactions);
         return Err(RequestError::new(
             FailureCode::Overloaded,
             AttemptFailure::RouterOverloaded,

@@ -27,7 +27,7 @@ use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::kv::point::{GetOp, WriteOp};
 use crate::memory_budget::Reservation;
-use crate::metrics::RequestOp;
+use crate::metrics::{OperationKind, RequestOp};
 
 /// Maximum number of in-flight operations per batch.
 const CONCURRENCY: usize = 64;
@@ -98,6 +98,9 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         if index > 0 {
             out.push(b',');
         }
+        if let BatchOpResult::Failed(problem) = &outcome {
+            ctx.service.record_rejection(problem);
+        }
         write_result(&mut out, &outcome, ctx);
     }
     out.extend_from_slice(b"]}\n");
@@ -155,15 +158,19 @@ impl BatchExecutor<'_> {
                 let Some((index, operation)) = queue.remaining.next() else {
                     return (queue, None);
                 };
-                let is_write = !matches!(operation, ValidatedOp::Get(_));
+                let kind = match operation {
+                    ValidatedOp::Get(_) => OperationKind::Read,
+                    ValidatedOp::Put { .. } | ValidatedOp::Delete { .. } => OperationKind::Write,
+                };
+                let is_write = kind == OperationKind::Write;
                 if is_write && queue.is_blocked {
-                    return (queue, Some((index, blocked_result())));
+                    return (queue, Some((index, kind, blocked_result())));
                 }
                 let idempotency_key = idempotency_key
                     .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
                 let outcome = execute_op(sender, operation, idempotency_key, deadline).await;
                 queue.is_blocked |= is_write && outcome.may_change_on_retry();
-                (queue, Some((index, outcome)))
+                (queue, Some((index, kind, outcome)))
             }
         };
         for queue in waiting.by_ref().take(CONCURRENCY) {
@@ -171,8 +178,12 @@ impl BatchExecutor<'_> {
         }
         while let Some((queue, outcome)) = in_flight.next().await {
             match outcome {
-                Some((index, outcome)) => {
-                    self.outcomes[index] = Some(self.reserve_result(outcome));
+                Some((index, kind, outcome)) => {
+                    let outcome = self.reserve_result(outcome);
+                    sender
+                        .metrics()
+                        .record_operations(kind, outcome.status(), 1);
+                    self.outcomes[index] = Some(outcome);
                     in_flight.push(next(queue));
                 }
                 None => in_flight.extend(waiting.next().map(&next)),
@@ -216,6 +227,14 @@ fn blocked_result() -> BatchOpResult {
 }
 
 impl BatchOpResult {
+    fn status(&self) -> u16 {
+        match self {
+            Self::Read(_) => 200,
+            Self::Written(status, _) => *status,
+            Self::Failed(problem) => problem.code.status().as_u16(),
+        }
+    }
+
     /// Returns true if a retry with the same idempotency key may have a different result. Ranges
     /// remember only the results that they decided themselves.
     fn may_change_on_retry(&self) -> bool {
@@ -293,11 +312,7 @@ async fn read(sender: &RequestSender, key: Key, deadline: Instant) -> BatchOpRes
 }
 
 fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext<'_>) {
-    let status = match outcome {
-        BatchOpResult::Read(_) => 200,
-        BatchOpResult::Written(status, _) => *status,
-        BatchOpResult::Failed(problem) => problem.code.status().as_u16(),
-    };
+    let status = outcome.status();
     out.extend_from_slice(format!("{{\"status\":{status}").as_bytes());
     let revision = match outcome {
         BatchOpResult::Read(record) => {

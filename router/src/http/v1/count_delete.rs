@@ -32,7 +32,7 @@ use crate::http::transport::body::Body;
 use crate::http::{HttpService, RequestContext};
 use crate::kv::point::WriteOp;
 use crate::kv::scan::{ScanOptions, Scanner};
-use crate::metrics::{RejectionReason, RequestOp};
+use crate::metrics::{OperationKind, RejectionReason, RequestOp};
 
 /// Maximum number of in-flight deletes per request.
 const CONCURRENCY: usize = 128;
@@ -45,6 +45,13 @@ pub(crate) enum BulkOpKind {
 }
 
 impl BulkOpKind {
+    fn request_op(self) -> RequestOp {
+        match self {
+            Self::Count => RequestOp::Scan,
+            Self::Delete => RequestOp::DeleteRange,
+        }
+    }
+
     /// Returns the name of the JSON field that holds the number of keys.
     fn json_field(self) -> &'static str {
         match self {
@@ -90,6 +97,9 @@ impl BulkOp {
                 "too many concurrent scans (limits.max_scans); retry later",
             )
         })?;
+        if let (BulkOpKind::Delete, Some(span)) = (op_kind, &options.span) {
+            ctx.audit_range_delete(span);
+        }
         Ok(Self {
             access: AccessGrant::for_request(ctx),
             service: service.clone(),
@@ -146,7 +156,7 @@ impl BulkOp {
             let (lines, is_last) = op.progress_lines(result);
             op.service
                 .metrics
-                .record_response_bytes(RequestOp::Scan, lines.len());
+                .record_response_bytes(op.op_kind.request_op(), lines.len());
             Some((lines, ((!is_last).then_some(op), None)))
         });
         Ok(response_with_type(Body::stream(lines), NDJSON))
@@ -163,7 +173,7 @@ impl BulkOp {
         };
         self.service
             .metrics
-            .record_stream_error(RequestOp::Scan, problem.code.status());
+            .record_stream_error(self.op_kind.request_op(), problem.code.status());
         let mut lines = Vec::new();
         if has_progress {
             lines.extend_from_slice(self.count_line(false).as_bytes());
@@ -214,6 +224,9 @@ impl BulkOp {
         while let Some(result) = deletes.next().await {
             match result {
                 Ok(outcome) => {
+                    service
+                        .metrics
+                        .record_operations(OperationKind::Write, 204, 1);
                     self.processed += u64::from(matches!(outcome, WriteOutcome::Deleted(_)))
                 }
                 // `OutcomeUnknown` takes precedence, because any other error would claim that
@@ -240,6 +253,16 @@ impl BulkOp {
             .map(|cursor| format!("\"{}\"", cursor.encode()));
         let cursor = cursor.unwrap_or_else(|| "null".to_owned());
         format!("{{\"{json_field}\":{processed},\"next_cursor\":{cursor}}}\n")
+    }
+}
+
+impl Drop for BulkOp {
+    /// Writes the result of a range delete to the audit log, even if the client has disconnected.
+    fn drop(&mut self) {
+        if self.op_kind == BulkOpKind::Delete {
+            let (deleted, request_id) = (self.processed, self.id.as_str());
+            tracing::info!(target: "audit", deleted, request_id, "range delete ended");
+        }
     }
 }
 

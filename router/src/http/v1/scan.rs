@@ -306,9 +306,7 @@ impl ScanResponder {
                 tokio::task::yield_now().await;
             }
             if !reservation.grow(out.len() - reservation.bytes()) {
-                let problem = Problem::memory_exhausted();
-                self.service.record_memory_rejection(&problem);
-                return Err(problem);
+                return Err(Problem::memory_exhausted());
             }
         }
         self.listing.write_end(

@@ -21,7 +21,7 @@ use crate::http::RequestContext;
 use crate::http::codec::query::Query;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::{Body, SMALL_BYTES};
-use crate::metrics::RequestOp;
+use crate::metrics::{OperationKind, RejectionReason, RequestOp};
 use crate::txn::{ActionResult, TxnResult, execute};
 
 /// An atomic transaction: `then` is executed if all conditions in `if` hold, otherwise `else`.
@@ -76,12 +76,18 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         .budget
         .reserve(0)
         .ok_or_else(Problem::memory_exhausted)?;
+    let metrics = service.metrics.clone();
     // As with bodies, small results are not charged to the memory budget.
     let reserve_reads = move |bytes: usize| {
         let reserved = SMALL_BYTES.max(read_reservation.bytes());
-        bytes <= reserved || read_reservation.grow(bytes - read_reservation.bytes())
+        let fits = bytes <= reserved || read_reservation.grow(bytes - read_reservation.bytes());
+        if !fits {
+            metrics.record_rejection(RejectionReason::Memory);
+        }
+        fits
     };
     let deadline = clock::now() + timeout;
+    let conditions = txn.conditions.len();
     let txn_result = execute(
         &service.sender,
         txn,
@@ -91,7 +97,14 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         reserve_reads,
     )
     .await?;
-    txn_response(ctx, txn_result)
+    let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
+    let gets = txn_result.results.iter().filter(is_get).count();
+    let writes = txn_result.results.len() - gets;
+    let response = txn_response(ctx, txn_result)?;
+    let (metrics, status) = (&service.metrics, response.status().as_u16());
+    metrics.record_operations(OperationKind::Read, status, conditions + gets);
+    metrics.record_operations(OperationKind::Write, status, writes);
+    Ok(response)
 }
 
 pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {

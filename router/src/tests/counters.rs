@@ -1,0 +1,43 @@
+//! Tests of how rejected requests are counted.
+
+use super::*;
+use crate::metrics::tests::CounterRecorder;
+
+#[tokio::test]
+async fn responses_over_the_memory_budget_are_counted() {
+    let counters = CounterRecorder::default();
+    let _recorder = ::metrics::set_default_local_recorder(&counters);
+    let limits = Limits {
+        max_body_bytes_in_flight: 150_000,
+        ..Limits::default()
+    };
+    let (cluster, _router, mut client) = start_with(limits).await;
+    cluster.put(b"key", &vec![b'x'; 200_000]);
+    let requests = [
+        ("GET", "/v1/kv/key", ""),
+        ("GET", "/get?key=key", ""),
+        ("GET", "/kv/key", ""),
+        ("GET", "/v1/kv?prefix=key", ""),
+        ("POST", "/v1/batch", r#"{"ops":[{"get":{"key":"key"}}]}"#),
+        ("POST", "/v1/txn", r#"{"then":[{"get":{"key":"key"}}]}"#),
+    ];
+    for (count, (method, path, body)) in (1..).zip(requests) {
+        let response = client.send(method, path, &[], body.as_bytes()).await;
+        assert!(response.text().contains("overloaded"), "{path}");
+        let rejected = counters.get("admission_rejections_total memory");
+        let failed = ["read", "write", "scan"]
+            .map(|kind| counters.get(&format!("operations_total {kind} failed")));
+        assert_eq!((rejected, failed.iter().sum()), (count, count), "{path}");
+    }
+}
+
+#[tokio::test]
+async fn request_that_is_not_admitted_is_counted_under_its_operation() {
+    let counters = CounterRecorder::default();
+    let _recorder = ::metrics::set_default_local_recorder(&counters);
+    let (_cluster, _router, mut client) = start().await;
+    let headers = ["sec-fetch-site: cross-site"];
+    client.send("PUT", "/v1/kv/a", &headers, b"1").await;
+    assert_eq!(counters.get("requests_total put 403"), 1);
+    assert_eq!(counters.get("operations_total write ok"), 0);
+}
