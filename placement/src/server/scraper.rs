@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
 use holdfast_common::rpc::Role;
 use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
@@ -16,8 +15,7 @@ use crate::api::fetch_text;
 use crate::cluster::routers::RouterState;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
-use crate::stats::scrape::sample;
-use crate::stats::scrape::sample::{ScrapeTarget, ScrapedMetrics};
+use crate::stats::scrape::sample::{Sampler, ScrapeTarget, ScrapedMetrics};
 
 /// Interval between scrapes while a console is connected.
 const SCRAPE_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,13 +33,10 @@ const MAX_CONCURRENT_SCRAPES: usize = 16;
 /// Maximum size of one process's response.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Time and results of one scrape.
-type Scrape = (Instant, BTreeMap<ScrapeTarget, ScrapedMetrics>);
-
 /// Scrapes all routers and stores whenever `member` is the leader, until `shutdown`.
 pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: CancellationToken) {
     let (mut ticks, mut tick_count) = (clock::every(SCRAPE_INTERVAL), 0_u32);
-    let mut previous: Option<Scrape> = None;
+    let mut sampler = Sampler::default();
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
@@ -49,7 +44,7 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
         }
         tick_count = tick_count.wrapping_add(1);
         let Ok(leader) = member.leader_state() else {
-            previous = None;
+            sampler = Sampler::default();
             continue;
         };
         let is_watched = leader.watchers.load(Ordering::Acquire) > 0;
@@ -60,18 +55,10 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
             scraped = scrape(targets(&member, &leader), tls.as_ref()) => scraped,
             () = shutdown.cancelled() => return,
         };
-        let now = (clock::now(), scraped);
-        if let Some((previous_time, previous)) = &previous {
-            let seconds = now.0.duration_since(*previous_time).as_secs_f64();
-            leader.stats_history().push(sample::compute_sample(
-                previous,
-                &now.1,
-                seconds,
-                clock::wall_ms(),
-            ));
+        if let Some(sample) = sampler.sample(scraped, clock::now(), clock::wall_ms()) {
+            leader.stats_history().push(sample);
             leader.notify_stats_sample();
         }
-        previous = Some(now);
     }
 }
 

@@ -15,8 +15,12 @@ pub struct StatsHistory {
 }
 
 impl StatsHistory {
-    /// Appends a sample, evicting the oldest at the limit.
+    /// Appends a sample, evicting the oldest at the limit. Only the newest sample keeps its
+    /// `last_minute`.
     pub fn push(&mut self, sample: Value) {
+        if let Some(Value::Object(previous)) = self.samples.back_mut() {
+            previous.remove("last_minute");
+        }
         self.samples.push_back(sample);
         self.next += 1;
         if self.samples.len() > MAX_SAMPLES {

@@ -1,7 +1,8 @@
 //! Computes cluster statistics for the interval between two scrapes. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
+use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::StoreId;
 use serde_json::{Map, Value, json};
 
@@ -14,7 +15,7 @@ const STAGES: [(&str, &str); 9] = [
     ("propose_wait", "holdfast_raft_propose_wait_seconds"),
     ("log_append", "holdfast_raft_log_append_seconds"),
     ("fsync", "holdfast_wal_fsync_seconds"),
-    ("peer_rtt", "holdfast_raft_peer_rtt_seconds"),
+    ("follower_ack", "holdfast_raft_follower_ack_seconds"),
     ("log_commit", "holdfast_raft_log_commit_seconds"),
     ("apply_wait", "holdfast_raft_apply_wait_seconds"),
     ("apply", "holdfast_raft_apply_seconds"),
@@ -23,12 +24,22 @@ const STAGES: [(&str, &str); 9] = [
 ];
 
 const ROUTER_SECONDS: &str = "holdfast_router_request_duration_seconds";
-const ROUTER_REQUESTS: &str = "holdfast_router_requests_total";
+const ROUTER_OPERATIONS: &str = "holdfast_router_operations_total";
 const ROUTER_IN: &str = "holdfast_router_request_bytes_total";
 const ROUTER_OUT: &str = "holdfast_router_response_bytes_total";
+const STORE_WRITES: &str = "holdfast_store_key_writes_total";
 
-/// Classes into which the console groups client operations.
-const OP_CLASSES: [&str; 4] = ["read", "write", "scan", "other"];
+/// Classes into which the console groups request latencies.
+const OP_CLASSES: [&str; 5] = ["read", "write", "batch", "scan", "other"];
+
+/// Length of the window that `last_minute` summarizes, in seconds.
+const WINDOW_SECONDS: f64 = 60.0;
+
+/// Maximum number of consecutive scrapes that are discarded because a process did not respond.
+const MAX_DISCARDED_SCRAPES: u32 = 2;
+
+/// The metrics of each process, or their increase over an interval.
+type Scrape = BTreeMap<ScrapeTarget, ScrapedMetrics>;
 
 /// A scraped process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -58,15 +69,19 @@ impl ScrapedMetrics {
 
     fn add_series(&mut self, series: &Series<'_>) {
         match series.name {
-            ROUTER_REQUESTS => {
-                *self.counters.entry(op_class(series)).or_default() += series.value;
-                let failed = series
-                    .label("code")
-                    .is_some_and(|code| code.starts_with('5') || code == "429");
-                if failed {
-                    *self.counters.entry("failed").or_default() += series.value;
-                }
+            ROUTER_OPERATIONS => {
+                let name = match (series.label("result"), series.label("kind")) {
+                    (Some("failed"), _) => "failed",
+                    (_, Some("read")) => "read",
+                    (_, Some("write")) => "write",
+                    (_, Some("scan")) => "scan",
+                    _ => return,
+                };
+                *self.counters.entry(name).or_default() += series.value;
             }
+            STORE_WRITES => *self.counters.entry("write").or_default() += series.value,
+            // Health checks and scrapes are not client traffic.
+            ROUTER_IN | ROUTER_OUT if series.label("op") == Some("other") => {}
             ROUTER_IN => *self.counters.entry("in").or_default() += series.value,
             ROUTER_OUT => *self.counters.entry("out").or_default() += series.value,
             name => {
@@ -178,21 +193,72 @@ fn histogram_name(metric: &str, series: &Series<'_>) -> Option<&'static str> {
 
 fn op_class(series: &Series<'_>) -> &'static str {
     match series.label("op") {
-        Some("get" | "head") => "read",
-        Some("put" | "delete" | "batch" | "txn") => "write",
+        Some("get") => "read",
+        Some("put" | "delete") => "write",
+        Some("batch" | "txn") => "batch",
         Some("scan") => "scan",
         _ => "other",
     }
 }
 
-/// Computes the statistics for the `seconds` between scrapes `before` and `now`. Processes that are
-/// missing from `before` are skipped.
-pub(crate) fn compute_sample(
-    before: &BTreeMap<ScrapeTarget, ScrapedMetrics>,
-    now: &BTreeMap<ScrapeTarget, ScrapedMetrics>,
-    seconds: f64,
-    at_ms: u64,
-) -> Value {
+/// Turns successive scrapes into samples.
+#[derive(Default)]
+pub(crate) struct Sampler {
+    previous: Option<(Instant, Scrape)>,
+    discarded: u32,
+    /// Length in seconds and increases of the intervals in the window, oldest first.
+    intervals: VecDeque<(f64, Scrape)>,
+}
+
+impl Sampler {
+    /// Returns the statistics since the previous sample, and under `last_minute` those of the
+    /// window. The console cannot derive the latter, because quantiles cannot be averaged.
+    ///
+    /// Returns `None` for the first scrape. Also does so if a process has just stopped responding,
+    /// so that a slow response lengthens the interval instead of showing a drop in traffic.
+    pub(crate) fn sample(&mut self, scrape: Scrape, now: Instant, at_ms: u64) -> Option<Value> {
+        let Some((previous_time, previous)) = &self.previous else {
+            self.previous = Some((now, scrape));
+            return None;
+        };
+        let is_complete = previous.keys().all(|target| scrape.contains_key(target));
+        if !is_complete && self.discarded < MAX_DISCARDED_SCRAPES {
+            self.discarded += 1;
+            return None;
+        }
+        let seconds = now.duration_since(*previous_time).as_secs_f64();
+        let increases = scrape.iter().filter_map(|(target, metrics)| {
+            Some((target.clone(), metrics.since(previous.get(target)?)))
+        });
+        let increases: Scrape = increases.collect();
+        (self.previous, self.discarded) = (Some((now, scrape)), 0);
+        let mut sample = summarize(&increases, seconds);
+        sample["at_ms"] = at_ms.into();
+        sample["last_minute"] = self.advance_window(increases, seconds);
+        Some(sample)
+    }
+
+    /// Adds an interval to the window and returns the window's statistics.
+    fn advance_window(&mut self, increases: Scrape, seconds: f64) -> Value {
+        self.intervals.push_back((seconds, increases));
+        let mut seconds: f64 = self.intervals.iter().map(|(length, _)| length).sum();
+        while let Some((oldest, _)) = self.intervals.front()
+            && seconds - oldest >= WINDOW_SECONDS
+        {
+            seconds -= oldest;
+            self.intervals.pop_front();
+        }
+        let mut total = Scrape::new();
+        for (target, increase) in self.intervals.iter().flat_map(|(_, increases)| increases) {
+            total.entry(target.clone()).or_default().add(increase);
+        }
+        summarize(&total, seconds)
+    }
+}
+
+/// Returns the rates and latencies of an interval of `seconds`.
+fn summarize(increases: &Scrape, seconds: f64) -> Value {
+    let seconds = seconds.max(0.001);
     let (mut clients, mut pipeline, mut stores) = (
         ScrapedMetrics::default(),
         ScrapedMetrics::default(),
@@ -200,25 +266,24 @@ pub(crate) fn compute_sample(
     );
     let stages = || STAGES.iter().map(|(name, _)| *name);
     let mut router_count = 0_usize;
-    for (source, metrics) in now {
-        let Some(before) = before.get(source) else {
-            continue;
-        };
-        let delta = metrics.since(before);
+    for (source, delta) in increases {
         match source {
             ScrapeTarget::Router(_) => {
                 router_count += 1;
-                clients.add(&delta);
+                clients.add(delta);
             }
             ScrapeTarget::Store(id) => {
-                stores.push(json!({"id": id, "stages": delta.summaries(stages())}));
-                pipeline.add(&delta);
+                stores.push(json!({
+                    "id": id,
+                    "writes": delta.counter("write") / seconds,
+                    "stages": delta.summaries(stages()),
+                }));
+                pipeline.add(delta);
             }
         }
     }
-    let per_second = |name: &str| clients.counter(name) / seconds.max(0.001);
+    let per_second = |name: &str| clients.counter(name) / seconds;
     json!({
-        "at_ms": at_ms,
         "seconds": seconds,
         "routers": router_count,
         "traffic": {
@@ -237,12 +302,26 @@ pub(crate) fn compute_sample(
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use holdfast_common::env::clock;
+
     use super::*;
+
+    /// Returns the samples for scrapes that are `seconds` apart.
+    fn samples(scrapes: impl IntoIterator<Item = Scrape>, seconds: u64) -> Vec<Value> {
+        let (mut sampler, mut now) = (Sampler::default(), clock::now());
+        let samples = scrapes.into_iter().filter_map(|scrape| {
+            now += Duration::from_secs(seconds);
+            sampler.sample(scrape, now, 0)
+        });
+        samples.collect()
+    }
 
     fn router(puts: u32, failed: u32) -> ScrapedMetrics {
         ScrapedMetrics::parse(&format!(
-            "holdfast_router_requests_total{{op=\"put\",code=\"201\"}} \
-             {puts}\nholdfast_router_requests_total{{op=\"put\",code=\"503\"}} \
+            "holdfast_router_operations_total{{kind=\"write\",result=\"ok\"}} \
+             {puts}\nholdfast_router_operations_total{{kind=\"write\",result=\"failed\"}} \
              {failed}\n\
              holdfast_router_request_duration_seconds_bucket\
              {{op=\"put\",outcome=\"ok\",le=\"0.001\"}} \
@@ -272,12 +351,41 @@ mod tests {
             (source("b"), router(10, 0)),
             (source("new"), router(999, 0)),
         ]);
-        let sample = compute_sample(&before, &now, 2.0, 5);
-        assert_eq!(sample["traffic"]["writes"], 11.0);
+        let sample = &samples([before, now], 2)[0];
+        assert_eq!(sample["traffic"]["writes"], 10.0);
         assert_eq!(sample["traffic"]["failed"], 1.0);
         assert_eq!(sample["traffic"]["reads"], 0.0);
         assert_eq!(sample["latency"]["write"]["count"], 20.0);
         assert_eq!(sample["latency"]["read"], Value::Null);
+    }
+
+    #[test]
+    fn missed_scrape_lengthens_the_interval() {
+        let up = |puts| Scrape::from([(ScrapeTarget::Router("a".to_owned()), router(puts, 0))]);
+        let down = Scrape::new;
+        let samples = samples([up(0), down(), up(40), down(), down(), down()], 2);
+        assert_eq!(samples[0]["traffic"]["writes"], 10.0);
+        assert_eq!(
+            samples[1]["routers"], 0,
+            "a dead router does not stop the samples"
+        );
+    }
+
+    #[test]
+    fn last_minute_has_the_quantiles_of_all_its_observations() {
+        // One slow fsync in the first interval, and 1,000 fast ones in each later interval.
+        let scrapes = [(0, 0), (0, 1), (1_000, 1_001), (2_000, 2_001)].map(|(fast, all)| {
+            let metrics = ScrapedMetrics::parse(&format!(
+                "holdfast_wal_fsync_seconds_bucket{{le=\"0.001\"}} {fast}\n\
+                 holdfast_wal_fsync_seconds_bucket{{le=\"1\"}} {all}\n"
+            ));
+            Scrape::from([(ScrapeTarget::Store(StoreId(1)), metrics)])
+        });
+        let samples = samples(scrapes, 30);
+        let fsync = |i: usize| &samples[i]["last_minute"]["stages"]["fsync"];
+        assert_eq!(fsync(1)["count"], 1_001.0);
+        assert!(fsync(1)["p99"].as_f64().is_some_and(|p99| p99 < 0.001));
+        assert_eq!(fsync(2)["count"], 2_000.0);
     }
 
     #[test]
@@ -290,7 +398,7 @@ mod tests {
             (ScrapeTarget::Store(StoreId(1)), store(8)),
             (ScrapeTarget::Store(StoreId(2)), store(4)),
         ]);
-        let sample = compute_sample(&before, &now, 1.0, 5);
+        let sample = &samples([before, now], 1)[0];
         assert_eq!(sample["stages"]["write"]["count"], 7.0);
         assert_eq!(
             sample["stages"]["fsync"]["p99"]

@@ -299,7 +299,7 @@ fn quantize(number: u64) -> u64 {
     (number >> dropped_bits) << dropped_bits
 }
 
-/// Maps a rate to logarithmic steps of about 10%.
+/// Maps a rate to logarithmic steps of about 2%.
 fn quantize_rate(per_second: f64) -> i64 {
     if per_second < 0.05 {
         return i64::MIN;
@@ -308,7 +308,7 @@ fn quantize_rate(per_second: f64) -> i64 {
         clippy::cast_possible_truncation,
         reason = "the logarithm of a finite number is small"
     )]
-    let step = (per_second.ln() * 10.0).round() as i64;
+    let step = (per_second.ln() * 50.0).round() as i64;
     step
 }
 
@@ -415,8 +415,8 @@ mod tests {
         assert_eq!(quantize(1_000_000), quantize(1_000_100));
         assert_ne!(quantize(1_000_000), quantize(1_100_000));
         assert_eq!((quantize(0), quantize(63)), (0, 63));
-        assert_eq!(quantize_rate(100.0), quantize_rate(101.0));
-        assert_ne!(quantize_rate(100.0), quantize_rate(150.0));
+        assert_eq!(quantize_rate(100.0), quantize_rate(100.2));
+        assert_ne!(quantize_rate(100.0), quantize_rate(103.0));
         assert_eq!(quantize_rate(0.0), quantize_rate(0.01));
     }
 }
