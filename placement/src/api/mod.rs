@@ -202,11 +202,15 @@ fn routes(admin: AdminState) -> Router {
         .merge(local_routes)
         .fallback(console::serve)
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
-        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
             auth::middleware::authorize,
         ))
+        .layer(middleware::from_fn_with_state(
+            admin.clone(),
+            auth::audit_object::attach,
+        ))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
             auth::session::resolve_session,

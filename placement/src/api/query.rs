@@ -76,7 +76,8 @@ impl Query {
     }
 }
 
-fn percent_decode(text: &str) -> Vec<u8> {
+/// Decodes the name or value of a query parameter.
+pub(super) fn percent_decode(text: &str) -> Vec<u8> {
     let spaced = if text.contains('+') {
         Cow::Owned(text.replace('+', " "))
     } else {

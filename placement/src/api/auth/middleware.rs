@@ -33,6 +33,7 @@ use holdfast_common::types::key::Span;
 use metrics::counter;
 use parking_lot::Mutex;
 
+use super::audit_object::{AuditObject, without_secrets};
 use super::session::SessionKey;
 use crate::api::AdminState;
 use crate::api::problem::Problem;
@@ -102,7 +103,7 @@ impl AdminState {
 }
 
 /// Returns the permission that a request requires, or `None` if it is public.
-fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
+pub(super) fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
     let is_api = path.starts_with("/v1/") || path.starts_with("/api/");
     match path {
         _ if !is_api => None,
@@ -163,6 +164,8 @@ pub(crate) async fn authorize(
         Err(AccessDenied::Unknown)
             if request.uri().path().starts_with("/v1/") && !admin.is_leader() =>
         {
+            // The leader logs the decision, but it sees this member's address, not the client's.
+            write_audit_line(&request, &remote, "unknown", "forwarded", None);
             request.extensions_mut().insert(UnverifiedToken);
             next.run(request).await
         }
@@ -232,8 +235,8 @@ fn while_permitted(
     response.map(|body| Body::from_stream(body.into_data_stream().take_until(Box::pin(ended))))
 }
 
-/// Writes the audit log line for a change or a denial. Never logs tokens, or the query string,
-/// which may contain keys.
+/// Writes the audit log line for a change or a denial. The object is omitted for an
+/// unauthenticated client, which could otherwise fill the log with text of its choice.
 pub(crate) fn audit(
     request: &Request,
     remote: &RemotePeer,
@@ -242,6 +245,18 @@ pub(crate) fn audit(
 ) {
     let decision = result.err().map_or("allowed", AccessDenied::as_str);
     counter!("holdfast_access_decisions_total", "decision" => decision).increment(1);
+    let object = request.extensions().get::<AuditObject>();
+    let object = object.filter(|_| !result.is_err_and(|denied| denied.is_unauthenticated()));
+    write_audit_line(request, remote, principal, decision, object);
+}
+
+fn write_audit_line(
+    request: &Request,
+    remote: &RemotePeer,
+    principal: &str,
+    decision: &str,
+    object: Option<&AuditObject>,
+) {
     let from = remote.addr.map(|addr| addr.to_string()).unwrap_or_default();
     let request_id = request.headers().get(crate::api::REQUEST_ID);
     let request_id = request_id
@@ -251,7 +266,8 @@ pub(crate) fn audit(
         target: "audit",
         principal,
         method = request.method().as_str(),
-        path = request.uri().path(),
+        path = without_secrets(request.uri().path()),
+        object = object.map(|object| tracing::field::display(&object.0)),
         decision,
         from,
         request_id,

@@ -1,0 +1,212 @@
+//! Describes the object of an admin request for the audit log.
+//!
+//! The description consists of the request's query parameters and JSON body, so a new endpoint is
+//! covered without code of its own. Secrets are removed and keys are replaced by their tags. Both
+//! are recognized by the words in the field's name, and tokens and private keys also by their form.
+
+use axum::body::{Body, Bytes};
+use axum::extract::{FromRequest, Request, State};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use holdfast_common::security::acl::{AccessAction, TOKEN_BYTES, TOKEN_PREFIX, key_tag};
+use holdfast_common::types::ids::StoreId;
+use serde_json::{Map, Value, json};
+
+use super::middleware::required_action;
+use crate::api::AdminState;
+use crate::api::query::percent_decode;
+
+/// Words that mark a field as secret.
+const SECRET_WORDS: [&str; 5] = ["token", "secret", "password", "private", "value"];
+
+/// Words that mark a field as containing user keys.
+const KEY_WORDS: [&str; 6] = ["key", "keys", "prefix", "start", "end", "cursor"];
+
+const REDACTED: &str = "[redacted]";
+
+/// Maximum length of one field, in characters. A long field therefore cannot displace the others.
+const MAX_FIELD_CHARS: usize = 1_024;
+
+/// Maximum length of the query or the body, in characters.
+const MAX_PART_CHARS: usize = 8 * MAX_FIELD_CHARS;
+
+/// The description of a request, without secrets or control characters.
+#[derive(Clone)]
+pub(super) struct AuditObject(pub(super) String);
+
+/// Middleware that attaches an [`AuditObject`] to each request that changes something or needs the
+/// admin role. It reads the whole body, within the size limit.
+pub(crate) async fn attach(
+    State(admin): State<AdminState>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let action = required_action(request.method(), request.uri().path());
+    if action.is_none_or(|action| action != AccessAction::Administer && request.method().is_safe())
+    {
+        return next.run(request).await;
+    }
+    let (mut head, body) = request.into_parts();
+    let body = match Bytes::from_request(Request::from_parts(head.clone(), body), &()).await {
+        Ok(body) => body,
+        Err(rejection) => return rejection.into_response(),
+    };
+    let target = resolve_id(&admin, head.uri.path());
+    let object = describe(target, head.uri.query().unwrap_or_default(), &body);
+    head.extensions.insert(AuditObject(object));
+    next.run(Request::from_parts(head, Body::from(body))).await
+}
+
+/// Names the credential or store whose ID is in the path. The ID alone identifies nothing once the
+/// request has removed its object.
+fn resolve_id(admin: &AdminState, path: &str) -> Option<Value> {
+    let mut segments = path.strip_prefix("/v1/")?.split('/');
+    let collection = segments.next()?;
+    let id: u64 = decode(segments.next()?).trim().parse().ok()?;
+    let state = admin.member.get()?.group.shared().state();
+    match collection {
+        "tokens" => {
+            let credentials = &state.access.rules.credentials;
+            let credential = credentials.iter().find(|credential| credential.id == id)?;
+            Some(json!({"name": credential.name, "role": credential.permission}))
+        }
+        "stores" => Some(json!({"name": state.stores.get(&StoreId(id))?.name})),
+        _ => None,
+    }
+}
+
+fn decode(text: &str) -> String {
+    String::from_utf8_lossy(&percent_decode(text)).into_owned()
+}
+
+/// Returns a JSON object with those of `target`, `query` and `body` that the request has.
+fn describe(target: Option<Value>, query: &str, body: &[u8]) -> String {
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    let query: Map<_, _> = pairs
+        .map(|(name, value)| (decode(name), decode(value).into()))
+        .collect();
+    let parts = [
+        ("target", target),
+        ("query", (!query.is_empty()).then(|| query.into())),
+        ("body", serde_json::from_slice(body).ok()),
+    ];
+    let parts = parts
+        .into_iter()
+        .filter_map(|(name, part)| Some((name, shorten(redact(name, part?), MAX_PART_CHARS))));
+    let text = parts.collect::<Value>().to_string();
+    text.replace(char::is_control, "\u{fffd}")
+}
+
+/// Returns the loggable form of the field `name`. The JSON parser bounds the recursion.
+fn redact(name: &str, value: Value) -> Value {
+    let has_word = |words: &[&str]| name.split('_').any(|word| words.contains(&word));
+    match value {
+        Value::Null | Value::Bool(_) | Value::Number(_) => value,
+        _ if has_word(&SECRET_WORDS) => REDACTED.into(),
+        Value::String(text) if has_word(&KEY_WORDS) => {
+            let decoded = STANDARD
+                .decode(&text)
+                .ok()
+                .filter(|_| has_word(&["base64"]));
+            format!("key_tag:{}", key_tag(&decoded.unwrap_or(text.into_bytes()))).into()
+        }
+        Value::String(text) => without_secrets(&text).into(),
+        Value::Array(items) => items
+            .into_iter()
+            .map(|item| shorten(redact(name, item), MAX_FIELD_CHARS))
+            .collect(),
+        Value::Object(fields) => fields
+            .into_iter()
+            .map(|(name, value)| {
+                (
+                    without_secrets(&name),
+                    shorten(redact(&name, value), MAX_FIELD_CHARS),
+                )
+            })
+            .collect(),
+    }
+}
+
+/// Replaces a value whose JSON form exceeds `max_chars` with the start of that form.
+fn shorten(value: Value, max_chars: usize) -> Value {
+    let text = value.to_string();
+    match text.char_indices().nth(max_chars) {
+        Some((end, _)) => format!("{}…", &text[..end]).into(),
+        None => value,
+    }
+}
+
+/// Removes tokens and private keys that a client put in the wrong place, such as a token in place
+/// of its ID.
+pub(super) fn without_secrets(text: &str) -> String {
+    if text.contains("PRIVATE KEY") {
+        return REDACTED.to_owned();
+    }
+    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
+    let words = text.split_inclusive(is_separator);
+    words
+        .map(|word| match word.split_once(TOKEN_PREFIX) {
+            Some((before, secret)) if secret.len() >= TOKEN_BYTES => {
+                let separator = secret.trim_start_matches(|c| !is_separator(c));
+                format!("{before}{REDACTED}{separator}")
+            }
+            _ => word.to_owned(),
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::security::acl::new_token;
+
+    use super::*;
+
+    fn described(query: &str, body: &Value) -> Value {
+        let text = describe(None, query, body.to_string().as_bytes());
+        assert!(!text.contains(char::is_control), "{text:?}");
+        serde_json::from_str(&text).expect("valid JSON")
+    }
+
+    #[test]
+    fn fields_of_any_endpoint_are_recorded() {
+        let body = json!({"name": "hf_app", "future": {"stores": [1, 2], "max_keys": 3}});
+        let expected = json!({"query": {"peer": "a:1"}, "body": body});
+        assert_eq!(described("peer=a%3A1", &body), expected);
+    }
+
+    #[test]
+    fn keys_are_replaced_by_their_tags() {
+        let tag = format!("key_tag:{}", key_tag(b"abc"));
+        let expected = json!({"query": {"start": tag}, "body": {"keys_base64": [tag]}});
+        assert_eq!(
+            described("start=abc", &json!({"keys_base64": ["YWJj"]})),
+            expected
+        );
+    }
+
+    #[test]
+    fn secrets_are_removed_wherever_they_appear() {
+        let token = new_token();
+        let body = json!({
+            "name": format!("Bearer {token}"),
+            "nested": [{"secret_key": "hunter2", token.as_str(): 1}],
+            "certificate": "-----BEGIN PRIVATE KEY-----\nhunter2",
+        });
+        let text = described(&format!("id={token}&password=hunter2"), &body).to_string();
+        assert!(
+            !text.contains(&token[..10]) && !text.contains("hunter2"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn long_field_does_not_displace_the_others() {
+        let body = json!({"prefixes": vec!["\u{9b}\n"; 5_000], "role": "admin"});
+        let object = described("", &body);
+        assert_eq!(object["body"]["role"], "admin");
+        assert!(object.to_string().len() < MAX_PART_CHARS);
+    }
+}
