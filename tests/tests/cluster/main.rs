@@ -1,6 +1,7 @@
 //! Process-level tests. Each starts a real cluster with `holdfast up`, then writes to it, kills
 //! members and restarts them.
 
+mod audit_log;
 mod authorization;
 mod bank;
 mod chaos;
@@ -8,6 +9,7 @@ mod client;
 mod compat;
 mod consistency_check;
 mod consistent_export;
+mod console_stats;
 mod corruption;
 mod credential_rotation;
 mod disk_rollback;

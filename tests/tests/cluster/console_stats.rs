@@ -1,0 +1,204 @@
+//! Checks the statistics that the console receives against a known load. Rates are integrated over
+//! time, so the results do not depend on the speed of the machine.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use holdfast_tests::ClusterOptions;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use crate::start_cluster;
+
+/// The `stats` events of `/v1/live`.
+struct Samples {
+    stream: reqwest::Response,
+    unparsed: String,
+    received: Vec<Value>,
+}
+
+impl Samples {
+    /// Receives samples until `condition` holds.
+    async fn until(&mut self, condition: impl Fn(&Self) -> bool) -> anyhow::Result<()> {
+        while !condition(self) {
+            let chunk = self.stream.chunk().await?.context("the stream ended")?;
+            self.unparsed += &String::from_utf8_lossy(&chunk);
+            while let Some((event, rest)) = self.unparsed.split_once("\n\n") {
+                if let Some(data) = event.strip_prefix("event: stats\ndata: ") {
+                    self.received.push(serde_json::from_str(data)?);
+                }
+                self.unparsed = rest.to_owned();
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the sum of a count, or the integral of a rate.
+    fn total(&self, pointer: &str) -> usize {
+        let amounts = self.received.iter().filter_map(|sample| {
+            let value = sample.pointer(pointer)?.as_f64()?;
+            match pointer.ends_with("/count") {
+                true => Some(value),
+                false => Some(value * sample["seconds"].as_f64()?),
+            }
+        });
+        amounts.sum::<f64>().round() as usize
+    }
+
+    fn store_writes(&self) -> usize {
+        (0..3)
+            .map(|i| self.total(&format!("/stores/{i}/writes")))
+            .sum()
+    }
+
+    fn stage(&self, name: &str) -> usize {
+        self.total(&format!("/stages/{name}/count"))
+    }
+}
+
+/// Returns requests of every kind, each with the numbers of reads, writes and scans in it.
+fn known_load() -> Vec<(Method, &'static str, Value, [usize; 3])> {
+    let put = |key: &str| json!({"put": {"key": key, "value": "v"}});
+    let get = |key: &str| json!({"get": {"key": key}});
+    let puts = |prefix: &str, count| {
+        (0..count)
+            .map(|i| put(&format!("{prefix}{i}")))
+            .collect::<Value>()
+    };
+    let mixed = json!({"ops": [get("b1"), get("absent"), {"delete": {"key": "b0"}}]});
+    let cross_range = json!({"then": [put("d"), put("x"), put("y"), get("z")]});
+    let exists = json!({"key": "absent", "exists": true});
+    let unmet = json!({"if": [exists], "then": puts("e", 5), "else": [get("a")]});
+    let pair = json!({"key": "g", "value": "v"});
+    vec![
+        (Method::PUT, "/v1/kv/a", json!(1), [0, 1, 0]),
+        (Method::GET, "/v1/kv/a", Value::Null, [1, 0, 0]),
+        (Method::GET, "/v1/explain/a", Value::Null, [1, 0, 0]),
+        (Method::DELETE, "/v1/kv/a", Value::Null, [0, 1, 0]),
+        (
+            Method::POST,
+            "/v1/batch",
+            json!({"ops": puts("b", 100)}),
+            [0, 100, 0],
+        ),
+        (Method::POST, "/v1/batch", mixed, [2, 1, 0]),
+        (
+            Method::POST,
+            "/v1/txn",
+            json!({"then": puts("c", 20)}),
+            [0, 20, 0],
+        ),
+        (Method::POST, "/v1/txn", cross_range, [1, 3, 0]),
+        (Method::POST, "/v1/txn", unmet, [2, 0, 0]),
+        (Method::DELETE, "/v1/kv?prefix=b", Value::Null, [0, 99, 0]),
+        (Method::GET, "/v1/kv?prefix=c", Value::Null, [0, 0, 1]),
+        (Method::GET, "/v1/kv?count=true", Value::Null, [0, 0, 1]),
+        (Method::PUT, "/kv/f", json!({"value": "v"}), [0, 1, 0]),
+        (Method::POST, "/set", pair, [0, 1, 0]),
+        (Method::GET, "/get?key=f", Value::Null, [1, 0, 0]),
+        (Method::POST, "/delete", json!({"key": "f"}), [0, 1, 0]),
+        (Method::GET, "/kv", Value::Null, [0, 0, 1]),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let (client, admin) = (cluster.client(), cluster.admin());
+    admin.disable_schedulers().await?;
+    admin.split("m").await?;
+    let url = format!("{}/v1/live", cluster.member("placement-1")?.http);
+    let request = reqwest::Client::new()
+        .get(url)
+        .timeout(Duration::from_secs(90));
+    let mut samples = Samples {
+        stream: request.send().await?,
+        unparsed: String::new(),
+        received: Vec::new(),
+    };
+    // An idle cluster sends heartbeats and is scraped, but shows no traffic and no write stages.
+    let is_idle = |sample: &Value| {
+        sample["routers"] == 1
+            && sample["stores"][2].is_object()
+            && sample["traffic"]["bytes_out"] == 0.0
+            && sample["stages"]["follower_ack"].is_null()
+    };
+    let ends_idle = |samples: &Samples| samples.received.last().is_some_and(is_idle);
+    samples.until(ends_idle).await.context("never idle")?;
+    samples.received.clear();
+
+    let (mut reads, mut writes, mut scans, mut bytes_in, mut bytes_out) = (0, 0, 0, 0, 0);
+    for (method, path, body, counts) in known_load() {
+        let body = if body.is_null() {
+            String::new()
+        } else {
+            body.to_string()
+        };
+        bytes_in += body.len();
+        let response = client.send(client.request(method, path).body(body)).await?;
+        ensure!(response.status < 300, "{path}: {}", response.status);
+        bytes_out += response.body.len();
+        (reads, writes, scans) = (reads + counts[0], writes + counts[1], scans + counts[2]);
+    }
+    let is_complete =
+        |samples: &Samples| samples.total("/traffic/scans") >= scans && ends_idle(samples);
+    samples.until(is_complete).await?;
+
+    for (pointer, expected) in [
+        ("/traffic/reads", reads),
+        ("/traffic/writes", writes),
+        ("/traffic/scans", scans),
+        ("/traffic/failed", 0),
+        ("/traffic/bytes_in", bytes_in),
+        ("/traffic/bytes_out", bytes_out),
+        ("/latency/read/count", 3),
+        ("/latency/write/count", 5),
+        ("/latency/batch/count", 5),
+        ("/latency/scan/count", scans),
+    ] {
+        let actual = samples.total(pointer);
+        ensure!(actual == expected, "{pointer} is {actual}, not {expected}");
+    }
+    // A store also counts the retry of a write whose response was late.
+    let router = reqwest::get(format!("{}/metrics", client.url()))
+        .await?
+        .text()
+        .await?;
+    let is_exact = router.contains("retries_total{reason=\"no_response\"} 0\n");
+    let store_writes = samples.store_writes();
+    ensure!(
+        store_writes == writes || (store_writes > writes && !is_exact),
+        "stores: {store_writes}"
+    );
+    let entries = samples.stage("write");
+    for stage in ["log_commit", "apply_wait"] {
+        ensure!(samples.stage(stage) == entries, "{stage}");
+    }
+    // The requests are sequential, so each one that writes passes through every stage separately.
+    let requests = known_load()
+        .iter()
+        .filter(|(.., counts)| counts[1] > 0)
+        .count();
+    for stage in [
+        "write",
+        "propose_wait",
+        "log_append",
+        "fsync",
+        "follower_ack",
+        "apply",
+    ] {
+        ensure!(samples.stage(stage) >= requests, "{stage}");
+    }
+
+    let has_key_counts = async || {
+        let ranges = &admin.get("/v1/ranges").await?["items"];
+        Ok(ranges[0]["keys"] == 22 && ranges[1]["keys"] == 2)
+    };
+    admin
+        .wait_until(
+            "the key counts are exact",
+            Duration::from_secs(30),
+            has_key_counts,
+        )
+        .await
+}
