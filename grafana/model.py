@@ -10,6 +10,9 @@ PANEL_HEIGHT = 8
 SELECTED_INSTANCES = 'job=~"$job",instance=~"$instance"'
 CLUSTER = 'job=~"$job"'
 
+# Excludes health checks and metrics scrapes from the router's request metrics.
+CLIENT_REQUESTS = ',op!="other"'
+
 
 @dataclass
 class Panel:
@@ -35,12 +38,9 @@ class Dashboard:
     rows: list = field(default_factory=list)  # (title, [Panel])
 
 
-def rate(metric, by=""):
-    return (
-        f"sum by ({by}) (rate({metric}{{@}}[$__rate_interval]))"
-        if by
-        else f"sum(rate({metric}{{@}}[$__rate_interval]))"
-    )
+def rate(metric, by="", where=""):
+    grouped = f" by ({by}) " if by else ""
+    return f"sum{grouped}(rate({metric}{{@{where}}}[$__rate_interval]))"
 
 
 def quantile(q, metric, by="", where=""):
@@ -179,7 +179,8 @@ def variable(name, label, query, multi):
         "sort": 1,
         "multi": multi,
         "includeAll": multi,
-        "allValue": ".+" if multi else None,
+        # Without a custom value, "All" expands to the listed instances and excludes other roles.
+        "allValue": None,
         "current": {"selected": True, "text": ["All"], "value": ["$__all"]} if multi else {},
     }
 

@@ -1,8 +1,9 @@
 """Overview dashboard: cluster health, traffic and capacity."""
 
-from model import Dashboard, Panel, quantile, rate
+from model import CLIENT_REQUESTS, Dashboard, Panel, quantile, rate
 
 from .process import PROCESS
+from .router import OPERATIONS
 
 OK, WARNING, CRITICAL = "green", "orange", "red"
 
@@ -22,7 +23,7 @@ def stat(title, description, expression, thresholds, unit="none", legend="", wid
 HEALTH = [
     stat(
         "Stores up",
-        "Stores that are sending heartbeats to the placement driver.",
+        "Stores that are sending heartbeats and are not draining or being decommissioned.",
         'max(holdfast_placement_stores{#,state="up"})',
         ((None, CRITICAL), (1, OK)),
     ),
@@ -93,21 +94,23 @@ HEALTH = [
 ]
 
 TRAFFIC = [
+    OPERATIONS,
     Panel(
         "Requests",
-        "Requests completed by routers, by operation.",
+        "HTTP requests completed by routers, by operation. A batch is one request.",
         "reqps",
-        [("{{op}}", rate("holdfast_router_requests_total", "op"))],
+        [("{{op}}", rate("holdfast_router_requests_total", "op", CLIENT_REQUESTS))],
     ),
     Panel(
         "Error rate",
-        "Fraction of responses with a 5xx status.",
+        "Fraction of client requests with a 5xx status. Excludes health checks and scrapes.",
         "percentunit",
         [
             (
                 "5xx",
-                'sum(rate(holdfast_router_requests_total{@,code=~"5.."}[$__rate_interval])) '
-                "/ sum(rate(holdfast_router_requests_total{@}[$__rate_interval]))",
+                rate("holdfast_router_requests_total", where=CLIENT_REQUESTS + ',code=~"5.."')
+                + " / "
+                + rate("holdfast_router_requests_total", where=CLIENT_REQUESTS),
             )
         ],
         thresholds=((None, "transparent"), (0.01, CRITICAL)),

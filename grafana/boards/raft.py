@@ -2,20 +2,25 @@
 
 from model import Dashboard, Panel, mean, quantile, rate
 
-# The leader's log append overlaps the commit stage, so it is left out of the stacked panel.
+# Appends and follower acks overlap the commit stage, so they are left out of the stacked panel.
 STAGES = [
     ("1 propose wait", "holdfast_raft_propose_wait_seconds"),
     ("3 commit", "holdfast_raft_log_commit_seconds"),
     ("4 apply wait", "holdfast_raft_apply_wait_seconds"),
     ("5 apply", "holdfast_raft_apply_seconds"),
 ]
-ALL_STAGES = [STAGES[0], ("2 append", "holdfast_raft_log_append_seconds"), *STAGES[1:]]
+ALL_STAGES = [
+    STAGES[0],
+    ("2 append", "holdfast_raft_log_append_seconds"),
+    ("2 follower ack", "holdfast_raft_follower_ack_seconds"),
+    *STAGES[1:],
+]
 
 PIPELINE = [
     Panel(
         "Write latency breakdown",
         "Mean time in each stage on the leader, stacked: waiting to be proposed, replicating to a "
-        "quorum, waiting to be applied, and applying.",
+        "quorum, waiting to be applied, and applying. The apply time includes followers.",
         "s",
         [(name, mean(metric)) for name, metric in STAGES],
         width=12,
@@ -23,8 +28,8 @@ PIPELINE = [
     ),
     Panel(
         "Stage latency p99",
-        "The append stage covers the local log writes of leaders and followers. It overlaps the "
-        "commit stage.",
+        "The append stage covers the local log writes of leaders and followers. It and the "
+        "follower acknowledgment overlap the commit stage.",
         "s",
         [(name, quantile(0.99, metric)) for name, metric in ALL_STAGES],
         width=12,

@@ -1,29 +1,42 @@
 """Router dashboard: client requests, latency, load and routing."""
 
-from model import Dashboard, Panel, quantile, rate
+from model import CLIENT_REQUESTS, Dashboard, Panel, quantile, rate
 
 from .process import PROCESS
 
 DURATION_METRIC = "holdfast_router_request_duration_seconds"
 
+OPERATIONS = Panel(
+    "Operations",
+    "Keys read, keys written and scans, including each key of a batch, transaction or range "
+    "delete. Failed operations had status 429 or 5xx.",
+    "ops",
+    [
+        ("{{kind}}", rate("holdfast_router_operations_total", "kind", ',result="ok"')),
+        ("failed", rate("holdfast_router_operations_total", where=',result="failed"')),
+    ],
+    width=24,
+)
+
 REQUESTS = [
+    OPERATIONS,
     Panel(
         "Requests by operation",
-        "Completed requests, by operation.",
+        "Completed HTTP requests, by operation. A batch is one request.",
         "reqps",
-        [("{{op}}", rate("holdfast_router_requests_total", "op"))],
+        [("{{op}}", rate("holdfast_router_requests_total", "op", CLIENT_REQUESTS))],
     ),
     Panel(
         "Requests by status",
         "Completed requests, by HTTP status.",
         "reqps",
-        [("{{code}}", rate("holdfast_router_requests_total", "code"))],
+        [("{{code}}", rate("holdfast_router_requests_total", "code", CLIENT_REQUESTS))],
     ),
     Panel(
         "Requests by router",
         "Completed requests per router. The rates should be similar.",
         "reqps",
-        [("{{instance}}", rate("holdfast_router_requests_total", "instance"))],
+        [("{{instance}}", rate("holdfast_router_requests_total", "instance", CLIENT_REQUESTS))],
     ),
     Panel(
         "Latency p50",
@@ -47,9 +60,15 @@ REQUESTS = [
     ),
     Panel(
         "Latency heatmap",
-        "Latency distribution of all requests.",
+        "Latency distribution of client requests.",
         "s",
-        [("{{le}}", f"sum by (le) (increase({DURATION_METRIC}_bucket{{@}}[$__rate_interval]))")],
+        [
+            (
+                "{{le}}",
+                "sum by (le) ("
+                f"increase({DURATION_METRIC}_bucket{{@{CLIENT_REQUESTS}}}[$__rate_interval]))",
+            )
+        ],
         kind="heatmap",
         width=24,
     ),
@@ -74,7 +93,7 @@ LOAD = [
         "Bps",
         [
             ("in", rate("holdfast_router_request_bytes_total")),
-            ("out", rate("holdfast_router_response_bytes_total")),
+            ("out", rate("holdfast_router_response_bytes_total", where=CLIENT_REQUESTS)),
         ],
     ),
     Panel(

@@ -7,9 +7,12 @@ from .process import PROCESS
 OPERATIONS = [
     Panel(
         "Operations",
-        "Completed operations, by type.",
+        "Completed operations, by type. A transaction is one write, whatever its number of keys.",
         "ops",
-        [("{{op}}", rate("holdfast_store_ops_total", "op"))],
+        [
+            ("{{op}}", rate("holdfast_store_ops_total", "op")),
+            ("keys written", rate("holdfast_store_key_writes_total")),
+        ],
     ),
     Panel(
         "Unsuccessful operations",
@@ -181,9 +184,11 @@ ENGINE = [
 RANGES = [
     Panel(
         "Range size",
-        "Distribution of range sizes, with each range weighted equally.",
+        "Distribution of range sizes, with each range weighted equally. The mean is exact; the "
+        "quantiles are estimated from buckets that are a factor of four apart.",
         "bytes",
-        [(f"p{q * 100:g}", quantile(q, "holdfast_range_size_bytes")) for q in (0.5, 0.99)],
+        [("mean", mean("holdfast_range_size_bytes"))]
+        + [(f"p{q * 100:g}", quantile(q, "holdfast_range_size_bytes")) for q in (0.5, 0.99)],
     ),
     Panel(
         "Splits",

@@ -18,6 +18,7 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.dont_write_bytecode = True
 
+import known_load  # noqa: E402
 import structure  # noqa: E402
 from boards import DASHBOARDS  # noqa: E402
 from processes import GRAFANA, Cluster, Prometheus, Sandbox, get, wait_for  # noqa: E402
@@ -25,7 +26,6 @@ from processes import GRAFANA, Cluster, Prometheus, Sandbox, get, wait_for  # no
 # Alerts that a killed store triggers. Scrapes fail immediately, the placement driver marks the
 # store down after 30 seconds, and each alert then waits for its `for` duration.
 STORE_DOWN_ALERTS = {"HoldfastProcessDown", "HoldfastStoreHeartbeatMissing", "HoldfastStoreDown"}
-RATE_INTERVAL = "10s"
 
 
 def log(text):
@@ -110,7 +110,8 @@ def check_panels(prometheus, since):
         for panel in structure.panels(board):
             for target in panel["targets"]:
                 query_count += 1
-                if error := query_error(prometheus, target["expr"], since):
+                expression = prometheus.expand(board, target["expr"])
+                if error := query_error(prometheus, expression, since):
                     reason = reasons[board["uid"], panel["title"]]
                     if error == "empty" and reason:
                         log(f"no data, which is allowed ({reason}): {panel['title']}")
@@ -119,23 +120,16 @@ def check_panels(prometheus, since):
                             f"{board['uid']} / {panel['title']}: {error}: {target['expr']}"
                         )
         for variable in board["templating"]["list"][1:]:
-            if not variable_values(prometheus, variable["query"]["query"]):
+            if not prometheus.variable_values(variable):
                 errors.append(f"{board['uid']}: variable {variable['name']} has no values")
     fail_on(errors, f"{query_count} panel queries")
-
-
-def substitute_variables(expression):
-    values = {"$__rate_interval": RATE_INTERVAL, "$job": "holdfast", "$instance": ".+"}
-    for name, value in values.items():
-        expression = expression.replace(name, value)
-    return expression
 
 
 def query_error(prometheus, expression, since):
     try:
         response = prometheus.request(
             "query_range",
-            query=substitute_variables(expression),
+            query=expression,
             start=since,
             end=time.time(),
             step=2,
@@ -144,14 +138,6 @@ def query_error(prometheus, expression, since):
         return str(error)
     values = (float(value) for series in response["result"] for _, value in series["values"])
     return None if any(math.isfinite(value) for value in values) else "empty"
-
-
-def variable_values(prometheus, query):
-    """Evaluates `label_values(selector, label)` the way Grafana does."""
-    selector, label = (
-        substitute_variables(query).removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
-    )
-    return prometheus.request(f"label/{label}/values", **{"match[]": selector})
 
 
 def main():
@@ -172,6 +158,7 @@ def main():
         since = time.time()
         log("cluster and Prometheus started")
         check_metrics(cluster)
+        fail_on(known_load.find_errors(cluster, prometheus), "panel values under a known load")
         bench = [holdfast, "bench"]
         common = ["--seconds", 150, "--router", cluster.router]
         mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]

@@ -11,6 +11,7 @@ import urllib.request
 from pathlib import Path
 
 GRAFANA = Path(__file__).parents[1]
+RATE_INTERVAL = "10s"
 
 
 def free_base_port():
@@ -167,6 +168,21 @@ class Prometheus:
         if response["status"] != "success":
             raise ValueError(response.get("error", "request failed"))
         return response["data"]
+
+    def variable_values(self, variable):
+        """Evaluates a variable's `label_values(selector, label)` the way Grafana does."""
+        query = variable["query"]["query"].replace("$job", "holdfast")
+        selector, label = query.removeprefix("label_values(").removesuffix(")").rsplit(", ", 1)
+        return self.request(f"label/{label}/values", **{"match[]": selector})
+
+    def expand(self, board, expression):
+        """Substitutes a dashboard's variables, with all instances selected."""
+        variable = board["templating"]["list"][-1]
+        instances = variable["allValue"] or "|".join(self.variable_values(variable))
+        values = {"$__rate_interval": RATE_INTERVAL, "$job": "holdfast", "$instance": instances}
+        for name, value in values.items():
+            expression = expression.replace(name, value)
+        return expression
 
     def firing(self):
         return {

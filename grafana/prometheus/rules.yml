@@ -8,8 +8,8 @@ groups:
         expr: sum by (job, op) (rate(holdfast_router_requests_total[5m]))
       - record: job:holdfast_router_errors:ratio_rate5m
         expr: |
-          sum by (job) (rate(holdfast_router_requests_total{code=~"5.."}[5m]))
-            / sum by (job) (rate(holdfast_router_requests_total[5m]))
+          sum by (job) (rate(holdfast_router_requests_total{op!="other",code=~"5.."}[5m]))
+            / sum by (job) (rate(holdfast_router_requests_total{op!="other"}[5m]))
       - record: job_op:holdfast_router_request_duration_seconds:p99_5m
         expr: |
           histogram_quantile(0.99, sum by (job, op, le) (

@@ -15,9 +15,10 @@ const SECONDS_BUCKETS: [f64; 16] = [
     1.0, 3.2, 10.0,
 ];
 
-/// Bucket upper bounds for histograms of counts.
-const COUNT_BUCKETS: [f64; 12] = [
-    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 1024.0, 4096.0, 16384.0,
+/// Bucket upper bounds for histograms of counts. Zero has its own bucket, because quantiles are
+/// interpolated: the p99 of a series of zeros would otherwise be 0.99.
+const COUNT_BUCKETS: [f64; 13] = [
+    0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 1024.0, 4096.0, 16384.0,
 ];
 
 /// Bucket upper bounds for `_bytes` histograms.
