@@ -7,3 +7,24 @@ export const launch = () =>
     // Containers lack the user namespaces that the sandbox needs. Only our own pages are opened.
     args: ['--no-sandbox', '--disable-gpu', '--force-color-profile=srgb'],
   });
+
+/** Returns the text on a page that is cut off, overflows its box, or wraps outside a paragraph. */
+export const layoutDefects = (page) =>
+  page.evaluate(async () => {
+    await document.fonts.ready;
+    const defects = [];
+    for (const element of document.querySelectorAll('html, body *')) {
+      if (!element.checkVisibility() || element.closest('.sr-only, .uplot, textarea')) continue;
+      const text = element.textContent.trim().slice(0, 60);
+      if (text && element.scrollWidth > element.clientWidth + 1) defects.push(`cut off: ${text}`);
+      const hasText = [...element.childNodes].some(
+        (node) => node instanceof Text && node.data.trim(),
+      );
+      if (!hasText || element.closest('p, pre')) continue;
+      const range = document.createRange();
+      range.selectNodeContents(element);
+      const boxes = [...range.getClientRects()];
+      if (boxes.some((box) => box.top >= boxes[0].bottom)) defects.push(`wraps: ${text}`);
+    }
+    return defects;
+  });

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { mkdir } from 'node:fs/promises';
 import { after, before, test } from 'node:test';
-import { launch } from './browser.mjs';
+import { launch, layoutDefects } from './browser.mjs';
 import { startCluster } from './cluster.mjs';
 import { serve } from './fake.mjs';
 
@@ -58,7 +58,7 @@ async function open(path, allowed = []) {
 const dialog = (page) => page.getByRole('dialog');
 const row = (page, store) => page.locator(`[data-store="${store}"]`);
 
-test('every page shows its title, connects and logs no errors', async () => {
+test('every page shows its title, fits 1280 px, connects and logs no errors', async () => {
   const pages = {
     '': /./,
     stores: 'Stores',
@@ -77,7 +77,26 @@ test('every page shows its title, connects and logs no errors', async () => {
     await page.locator('main h1', { hasText: title }).waitFor();
     await page.getByText('Live from placement-1').waitFor();
     await screenshot(path || 'overview');
+    assert.deepEqual(await layoutDefects(page), [], path);
   }
+  await close();
+});
+
+test('every setting is shown with a description', async () => {
+  const { page, close } = await open('/settings');
+  const { schedulers, ...fields } = await (await fetch(`${cluster.console}/v1/config`)).json();
+  for (const name of Object.keys(fields))
+    assert.notEqual(await page.locator(`label[for="${name}"] + p`).innerText(), '', name);
+  for (const name of Object.keys(schedulers)) {
+    const has = page.getByRole('switch', { name: name.replaceAll('_', ' '), exact: true });
+    assert.notEqual(await page.locator('li', { has }).locator('p + p').innerText(), '', name);
+  }
+  await page.getByLabel('leader preference').fill('zone=a, zone=b');
+  await page.getByRole('button', { name: 'Apply 1 change' }).click();
+  await dialog(page).getByRole('button', { name: 'Apply' }).click();
+  await page.getByText('Settings updated.').waitFor();
+  const config = await (await fetch(`${cluster.console}/v1/config`)).json();
+  assert.deepEqual(config.leader_preference, ['zone=a', 'zone=b']);
   await close();
 });
 

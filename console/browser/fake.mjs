@@ -43,8 +43,65 @@ function range(i, count, tick) {
     keys: (i * 31) % 90_000,
     reads_per_second: (i * 13) % 400,
     writes_per_second: (i * 17 + tick) % 90,
-    state: 'ok',
+    state: i === 2 ? 'under' : 'ok',
     operator_id: null,
+  };
+}
+
+const OPERATORS = [
+  ['transfer_leader', 'Leader imbalance: store-3 has 341, store-1 has 322'],
+  ['move_replica', 'Load imbalance: store-3 has 41,200 units per second, and the mean is 22,800'],
+].map(([kind, why], i) => ({
+  id: 12_000 + i,
+  kind,
+  why,
+  change: { from_store: 3, to_store: 1 },
+  range_id: 1,
+  source: 'balance_leaders',
+  state: 'done',
+  reason: null,
+  steps: [],
+  progress: { done: 1, total: 1 },
+  created_ms: Date.now() - 2_700_250,
+  ended_ms: Date.now() - 2_700_000,
+}));
+
+const decisionFor = (operator) => ({
+  ...operator,
+  at_ms: operator.created_ms,
+  count: 1,
+  scheduler: operator.source,
+  scores: [1, 2, 3].map((store_id) => ({ store_id, score: 333 })),
+  verdict: 'taken',
+  operator_id: operator.id,
+});
+
+/** Returns statistics in which each latency has a different p50, in milliseconds from `firstMs`. */
+function stats(seconds, firstMs) {
+  const summaries = (...names) =>
+    Object.fromEntries(
+      names.map((name, i) => [
+        name,
+        { count: 7, p50: (firstMs + i) / 1000, p99: (firstMs + i) / 500 },
+      ]),
+    );
+  const stages = summaries(
+    'propose_wait',
+    'log_append',
+    'fsync',
+    'follower_ack',
+    'log_commit',
+    'apply_wait',
+    'apply',
+    'write',
+  );
+  return {
+    seconds,
+    routers: 1,
+    traffic: { reads: 123_000, scans: 400, writes: 1_000, failed: 0 },
+    latency: summaries('read', 'write', 'batch'),
+    stages,
+    stores: Array.from({ length: STORES }, (_, i) => ({ id: i + 1, writes: 111, stages })),
   };
 }
 
@@ -85,15 +142,20 @@ function initialState(count) {
     about: { version: '0', has_launcher: false },
     cluster,
     stores,
+    operators: OPERATORS,
+    decisions: OPERATORS.map(decisionFor),
     config: { replication_factor: 3 },
   };
 }
 
-/** Serves a cluster of `count` ranges and updates `updatesPerTick` of them every 250 ms. */
-export async function serve(count, updatesPerTick) {
+/**
+ * Serves a cluster of `count` ranges and updates `updatesPerTick` of them every 250 ms. Its history
+ * has `samples` samples, two seconds apart.
+ */
+export async function serve(count, updatesPerTick, samples = 1) {
   const server = createServer(async (request, response) => {
     const path = new URL(request.url, 'http://x').pathname;
-    if (path === '/v1/live') return streamUpdates(response, count, updatesPerTick);
+    if (path === '/v1/live') return streamUpdates(response, count, updatesPerTick, samples);
     if (path === '/v1/session')
       return response
         .writeHead(200, { 'content-type': 'application/json' })
@@ -124,7 +186,7 @@ export async function serve(count, updatesPerTick) {
 /** Generates a hotspot that moves through the key space, and one that stays in place. */
 function heatmap(count) {
   const [rows, columns] = [96, 120];
-  const now = Math.floor(Date.now() / 1000);
+  const now = Math.floor(Date.now() / 60_000) * 60;
   const bucketStart = (b) => keyOf(Math.floor((b * count) / rows), count);
   const heat = (t, b) =>
     Math.max(
@@ -142,14 +204,15 @@ function heatmap(count) {
       start: bucketStart(b),
       end: b + 1 === rows ? '' : bucketStart(b + 1),
     })),
-    times: Array.from({ length: columns }, (_, t) => now - (columns - t) * 30),
+    times: Array.from({ length: columns }, (_, t) => now - (columns - t) * 60),
+    seconds: Array(columns).fill(60),
     values: Array.from({ length: columns }, (_, t) =>
       Array.from({ length: rows }, (_, b) => heat(t, b)),
     ),
   };
 }
 
-function streamUpdates(response, count, updatesPerTick) {
+function streamUpdates(response, count, updatesPerTick, samples) {
   response.writeHead(200, { 'content-type': 'text/event-stream' });
   const send = (data) =>
     response.write(`event: state\ndata: ${JSON.stringify({ at_ms: Date.now(), ...data })}\n\n`);
@@ -161,6 +224,14 @@ function streamUpdates(response, count, updatesPerTick) {
       more: i + 1_000 < count,
       ranges: all.slice(i, i + 1_000),
     });
+  }
+  for (let age = samples - 1; age >= 0; age--) {
+    const sample = {
+      ...stats(2, 21 + Math.min(age, 9)),
+      at_ms: Date.now() - age * 2_000,
+      last_minute: stats(20, 11),
+    };
+    response.write(`event: stats\ndata: ${JSON.stringify(sample)}\n\n`);
   }
   let tick = 0;
   const timer = setInterval(() => {

@@ -1,6 +1,7 @@
 <script lang="ts">
   import { untrack } from 'svelte';
   import uPlot from 'uplot';
+  import { MIN_SPAN_SECONDS, timeTicks } from '../lib/axis';
   import { timeOfDay } from '../lib/format';
   import { themeColor, theme } from '../lib/theme.svelte';
 
@@ -82,12 +83,18 @@
     return {
       width,
       height,
-      padding: [10, 18, 0, 0],
+      padding: [10, 26, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { size: 5 }, drag: { x: false, y: false } },
       hooks: { setCursor: [(self) => (cursorIndex = self.cursor.idx ?? null)] },
       scales: {
-        x: { time: true },
+        x: {
+          time: true,
+          range: (self) => {
+            const last = self.data[0][self.data[0].length - 1] ?? Date.now() / 1000;
+            return [Math.min(self.data[0][0] ?? last, last - MIN_SPAN_SECONDS), last];
+          },
+        },
         y: { range: (_self, _low, high) => [0, Math.max(high * 1.12, minAxisMax)] },
       },
       axes: [
@@ -96,12 +103,12 @@
           size: 22,
           gap: 4,
           grid: { show: false },
-          space: 90,
+          splits: (self, _axis, from, to) => timeTicks(from, to, self.width - 80),
           values: (_self, splits) => splits.map((s) => timeOfDay(s * 1000)),
         },
         {
           ...axis,
-          size: 54,
+          size: 58,
           gap: 6,
           space: 34,
           values: (_self, splits) => splits.map((v) => formatValue(v)),
@@ -123,11 +130,16 @@
 </script>
 
 <figure class="min-w-0">
-  <figcaption class="flex flex-wrap items-baseline gap-x-4 gap-y-0.5 px-4 pt-3">
-    <span class="font-semibold">{name}</span>
+  <figcaption class="flex flex-wrap items-baseline gap-x-3 gap-y-0.5 px-4 pt-3">
+    <span class="flex w-full items-baseline justify-between">
+      <span class="font-semibold">{name}</span>
+      <span class="text-xs text-fg-subtle">
+        {cursorTime === undefined ? '' : timeOfDay(cursorTime)}
+      </span>
+    </span>
     {#each lines as line, i (line.name)}
       {#if !(line.dashed && lines[i - 1]?.color === line.color)}
-        <span class="flex items-baseline gap-1.5 text-sm text-fg-muted">
+        <span class="flex items-baseline gap-1 text-xs text-fg-muted">
           <svg viewBox="0 0 12 4" class="w-3 self-center" aria-hidden="true">
             <path
               d="M0 2h12"
@@ -146,9 +158,6 @@
         </span>
       {/if}
     {/each}
-    <span class="ml-auto text-xs text-fg-subtle">
-      {cursorTime === undefined ? '' : timeOfDay(cursorTime)}
-    </span>
   </figcaption>
   <div
     bind:this={container}

@@ -43,7 +43,7 @@
       (weight, i) =>
         (edges[i + 1] = (edges[i] ?? 0) + (weight + minFraction * total) / paddedTotal),
     );
-    if (ranges.length > 0 && (edges[ranges.length] ?? 0) <= 0)
+    if (ranges.length > 0 && weights.every((weight) => weight === 0))
       edges.forEach((_, i) => (edges[i] = i / ranges.length));
     return edges;
   });

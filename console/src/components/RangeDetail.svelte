@@ -55,7 +55,7 @@
     <dd><KeyLabel bytes={range.endKey} end maxLength={200} /></dd>
     <dt class="text-fg-subtle">Approx. size</dt>
     <dd>
-      {plural(range.keys, 'key')}, {bytes(range.size_bytes)}
+      <div>{plural(range.keys, 'key')}, {bytes(range.size_bytes)}</div>
       <a class="link" href="/data?start={toQueryValue(range.startKey)}">Browse keys</a>
     </dd>
     <dt class="text-fg-subtle">Traffic</dt>
@@ -63,7 +63,7 @@
     <dt class="text-fg-subtle">Epoch</dt>
     <dd>bounds {range.epoch.bounds}, membership {range.epoch.membership}</dd>
   </dl>
-  <table class="data-table -mx-1 w-auto">
+  <table class="data-table">
     <thead>
       <tr>
         <th class="!px-1">Replica</th>
@@ -91,30 +91,45 @@
       {/each}
     </tbody>
   </table>
-  <div class="flex flex-wrap gap-1.5">
-    <button class="button" disabled={isBusy} {...session.adminAttrs} onclick={() => split(range)}>
+  <div class="flex flex-wrap gap-1">
+    <button
+      class="button small"
+      disabled={isBusy}
+      {...session.adminAttrs}
+      onclick={() => split(range)}
+    >
       Split
     </button>
     <button
-      class="button"
+      class="button small"
       disabled={isBusy || !next}
       {...session.adminAttrs}
       onclick={() => merge(range)}
     >
       Merge →
     </button>
-    <button class="button" disabled={isBusy} {...session.adminAttrs} onclick={() => move(range)}>
+    <button
+      class="button small"
+      disabled={isBusy}
+      {...session.adminAttrs}
+      onclick={() => move(range)}
+    >
       Move
     </button>
     <button
-      class="button"
+      class="button small"
       disabled={isBusy}
       {...session.adminAttrs}
       onclick={() => transferLeader(range)}
     >
       Transfer leader
     </button>
-    <button class="button" disabled={isBusy} {...session.adminAttrs} onclick={() => scatter(range)}>
+    <button
+      class="button small"
+      disabled={isBusy}
+      {...session.adminAttrs}
+      onclick={() => scatter(range)}
+    >
       Scatter
     </button>
   </div>
@@ -123,13 +138,9 @@
       <p class="label pb-1">Recent operators</p>
       <ul class="flex flex-col gap-1">
         {#each operators as operator (operator.id)}
-          <li class="flex items-baseline gap-2">
-            <a
-              class="min-w-0 flex-1 truncate hover:underline"
-              href="/operators/{operator.id}"
-              title={operator.reason ?? operator.why}
-            >
-              {humanize(operator.kind)} <span class="text-fg-subtle">{operator.why}</span>
+          <li class="flex flex-wrap items-baseline gap-x-2">
+            <a class="min-w-0 flex-1 hover:underline" href="/operators/{operator.id}">
+              {humanize(operator.kind)}
             </a>
             {#if operator.state === 'running'}
               <span class="text-sm text-accent">
@@ -138,9 +149,10 @@
             {:else}
               <StatusBadge state={operator.state} />
             {/if}
-            <span class="w-14 text-right text-xs text-fg-subtle">
+            <span class="w-16 text-right text-xs text-fg-subtle">
               {timeAgo(operator.ended_ms ?? operator.created_ms, live.now)}
             </span>
+            <p class="w-full text-sm text-fg-subtle">{operator.reason ?? operator.why}</p>
           </li>
         {/each}
       </ul>

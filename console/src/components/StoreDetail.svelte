@@ -16,7 +16,7 @@
   const leaderRanges = $derived(hostedRanges.filter((range) => range.leader_store === store.id));
   const node = $derived(launcher.node(store.name));
   const stages = $derived(
-    live.stats.at(-1)?.stores.find((sample) => sample.id === store.id)?.stages,
+    live.stats.at(-1)?.last_minute?.stores.find((sample) => sample.id === store.id)?.stages,
   );
   const writes = $derived(leaderRanges.reduce((sum, range) => sum + range.writes_per_second, 0));
   const reads = $derived(leaderRanges.reduce((sum, range) => sum + range.reads_per_second, 0));

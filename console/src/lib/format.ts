@@ -25,6 +25,8 @@ export function rate(n: number): string {
 
 export function seconds(s: number | null | undefined): string {
   if (s === null || s === undefined) return '–';
+  // Quantiles within the smallest histogram bucket are not measurements.
+  if (s > 0 && s < 1e-4) return '<100 µs';
   if (s < 1e-3) return `${Math.round(s * 1e6)} µs`;
   if (s < 0.1) return `${(s * 1e3).toFixed(s < 0.01 ? 2 : 1)} ms`;
   if (s < 1) return `${Math.round(s * 1e3)} ms`;

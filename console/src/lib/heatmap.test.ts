@@ -1,5 +1,5 @@
 import { expect, test } from 'vitest';
-import { heatColor, toTimeMajor, intensity } from './heatmap.ts';
+import { columnsByMinute, heatColor, toTimeMajor, intensity } from './heatmap.ts';
 
 const buckets = ['a', 'b', 'c'].map((start) => ({ start, end: `${start}z` }));
 
@@ -9,6 +9,7 @@ test('a bucket-major map is transposed', () => {
     unit: '',
     buckets,
     times: [1, 2],
+    seconds: [1, 1],
     values: [
       [1, 2],
       [3, 4],
@@ -34,4 +35,10 @@ test('intensity runs from 0 for no load to 1 for the maximum', () => {
   expect(intensity(3, 10)).toBeGreaterThan(0.3);
   expect(heatColor(0, false)).toEqual([236, 234, 226]);
   expect(heatColor(2, true).every((channel) => channel <= 255)).toBe(true);
+});
+
+test('columns are as wide as the time that they cover', () => {
+  expect(columnsByMinute({ times: [600, 780, 900], seconds: [180, 60, 60] })).toEqual([
+    0, 0, 0, 1, -1, 2,
+  ]);
 });

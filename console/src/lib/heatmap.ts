@@ -6,6 +6,8 @@ export interface HeatMap {
   buckets: { start: string; start_base64?: string; end: string; end_base64?: string }[];
   /** Seconds since the Unix epoch. */
   times: number[];
+  /** Length of each column. Older columns are longer. */
+  seconds: number[];
   /** Indexed by time, then by bucket. */
   values: number[][];
 }
@@ -16,6 +18,17 @@ export function toTimeMajor(map: HeatMap): HeatMap {
   const isTimeMajor = rows === map.times.length && columns === map.buckets.length;
   if (isTimeMajor || rows !== map.buckets.length) return map;
   return { ...map, values: map.times.map((_, t) => map.values.map((row) => row[t] ?? 0)) };
+}
+
+/** Returns the column that covers each minute of the map, or -1 for a minute without data. */
+export function columnsByMinute({ times, seconds }: Pick<HeatMap, 'times' | 'seconds'>): number[] {
+  const columns: number[] = [];
+  times.forEach((time, t) => {
+    const first = (time - (times[0] ?? 0)) / 60;
+    // A long column that is still being filled overlaps the short ones after it, which replace it.
+    for (let i = 0; i < (seconds[t] ?? 0) / 60; i++) columns[first + i] = t;
+  });
+  return Array.from(columns, (t) => t ?? -1);
 }
 
 /**

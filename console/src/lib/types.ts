@@ -136,8 +136,8 @@ export interface LatencySummary {
   p99: number;
 }
 
-export interface StatsSample {
-  at_ms: number;
+/** Rates per second and latencies over an interval of `seconds`. */
+export interface IntervalStats {
   seconds: number;
   routers: number;
   traffic: {
@@ -148,9 +148,15 @@ export interface StatsSample {
     bytes_in: number;
     bytes_out: number;
   };
-  latency: Record<'read' | 'write' | 'scan' | 'other', LatencySummary | null>;
+  latency: Record<'read' | 'write' | 'batch' | 'scan' | 'other', LatencySummary | null>;
   stages: Record<string, LatencySummary | null>;
-  stores: { id: number; stages: Record<string, LatencySummary | null> }[];
+  stores: { id: number; writes: number; stages: Record<string, LatencySummary | null> }[];
+}
+
+export interface StatsSample extends IntervalStats {
+  at_ms: number;
+  /** The server sends this only with its newest sample. */
+  last_minute?: IntervalStats;
 }
 
 export interface ServerInfo {

@@ -3,7 +3,8 @@
   import Page from '../components/Page.svelte';
   import { get, ApiError, type ProblemDetails } from '../lib/api';
   import { bytes, timeOfDay, duration, rate } from '../lib/format';
-  import { heatColor, toTimeMajor, intensity, type HeatMap } from '../lib/heatmap';
+  import { timeTicks } from '../lib/axis';
+  import { columnsByMinute, heatColor, toTimeMajor, intensity, type HeatMap } from '../lib/heatmap';
   import { toBytes, formatKey } from '../lib/keys';
   import { live } from '../lib/live.svelte';
   import { route } from '../lib/route.svelte';
@@ -36,6 +37,9 @@
   let latestRequest = 0;
 
   const max = $derived(map ? Math.max(0, ...map.values.map((row) => Math.max(0, ...row))) : 0);
+  const minutes = $derived(map ? columnsByMinute(map) : []);
+  const start = $derived(map?.times[0] ?? 0);
+  const span = $derived(minutes.length * 60);
   const labels = $derived.by(() => {
     const buckets = map?.buckets ?? [];
     const step = Math.max(1, Math.ceil(buckets.length / 14));
@@ -83,15 +87,16 @@
   });
 
   function draw(canvas: HTMLCanvasElement, map: HeatMap, max: number, isDark: boolean): void {
-    const [columns, rows] = [Math.max(1, map.times.length), Math.max(1, map.buckets.length)];
-    // Draw one pixel per value and let the browser scale the canvas.
+    const [columns, rows] = [Math.max(1, minutes.length), Math.max(1, map.buckets.length)];
+    // Draw one pixel per minute and bucket and let the browser scale the canvas.
     [canvas.width, canvas.height] = [columns, rows];
     const context = canvas.getContext('2d');
     if (!context) return;
     const image = context.createImageData(columns, rows);
     for (let t = 0; t < columns; t++) {
       for (let b = 0; b < rows; b++) {
-        const [red, green, blue] = heatColor(intensity(map.values[t]?.[b] ?? 0, max), isDark);
+        const value = map.values[minutes[t] ?? -1]?.[b] ?? 0;
+        const [red, green, blue] = heatColor(intensity(value, max), isDark);
         image.data.set([red, green, blue, 255], (b * columns + t) * 4);
       }
     }
@@ -101,10 +106,8 @@
   function cellAt(event: MouseEvent): { t: number; b: number; x: number; y: number } | null {
     if (!map || !canvas) return null;
     const rect = canvas.getBoundingClientRect();
-    const t = Math.min(
-      map.times.length - 1,
-      Math.floor(((event.clientX - rect.left) / rect.width) * map.times.length),
-    );
+    const t =
+      minutes[Math.floor(((event.clientX - rect.left) / rect.width) * minutes.length)] ?? -1;
     const b = Math.min(
       map.buckets.length - 1,
       Math.floor(((event.clientY - rect.top) / rect.height) * map.buckets.length),
@@ -196,8 +199,15 @@
           {/if}
         </div>
         <span></span>
-        <div class="flex justify-between pt-1.5 text-xs text-fg-subtle">
-          <span>{timeOfDay((map.times[0] ?? 0) * 1000)}</span>
+        <div class="relative h-6 text-xs text-fg-subtle">
+          {#each timeTicks(start, start + span, width) as tick (tick)}
+            {@const percent = ((tick - start) / span) * 100}
+            <time class="absolute top-1.5" style:left="{percent}%" style:translate="-{percent}%">
+              {timeOfDay(tick * 1000)}
+            </time>
+          {/each}
+        </div>
+        <div class="col-start-2 flex justify-center pt-1.5 text-xs text-fg-subtle">
           <span class="flex items-center gap-2" title="Logarithmic scale">
             0
             <span class="flex overflow-hidden rounded-[2px]">
@@ -210,7 +220,6 @@
             </span>
             {formatLoad(max)}
           </span>
-          <span>{timeOfDay((map.times.at(-1) ?? 0) * 1000)}</span>
         </div>
       </div>
     {/if}

@@ -144,32 +144,35 @@
           <span class="num">ID</span>
           <span>Type</span>
           <span>Range</span>
-          <span class="wide-only"> Details </span>
-          <span>Reason</span>
+          <span>Details</span>
           <span>Result</span>
           <span class="num">Duration</span>
           <span class="num"> Finished </span>
         </div>
-        <VirtualList items={finished} key={(operator) => operator.id} height={460}>
+        <VirtualList items={finished} key={(operator) => operator.id} rowHeight={50} height={550}>
           {#snippet row(operator)}
             <a
               href="/operators/{operator.id}"
-              class="operator-row h-full items-center border-b border-line/70 hover:bg-inset
+              class="operator-row h-full content-center items-center border-b border-line/70
+                hover:bg-inset
                 {selected?.id === operator.id ? 'bg-accent-soft' : ''}"
             >
               <span class="num text-fg-subtle">{operator.id}</span>
               <span class="truncate">{humanize(operator.kind)}</span>
               <span class="text-fg-muted">{operator.range_id}</span>
-              <span class="wide-only truncate text-fg-muted">{describeChange(operator)}</span>
-              <span class="truncate text-fg-subtle" title={operator.reason ?? operator.why}>
-                {operator.reason ?? operator.why}
-              </span>
+              <span class="truncate text-fg-muted">{describeChange(operator)}</span>
               <span class="truncate"><StatusBadge state={operator.state} /></span>
               <span class="num text-fg-subtle">
                 {operator.ended_ms ? duration(operator.ended_ms - operator.created_ms) : ''}
               </span>
               <span class="num text-fg-subtle">
                 {timeAgo(operator.ended_ms ?? operator.created_ms, live.now)}
+              </span>
+              <span
+                class="col-[2/-1] truncate text-sm text-fg-subtle"
+                title={operator.reason ?? operator.why}
+              >
+                {operator.reason ?? operator.why}
               </span>
             </a>
           {/snippet}
@@ -196,7 +199,7 @@
           {/each}
         </select>
       </div>
-      <VirtualList items={decisions} key={(decision) => decision.id} rowHeight={54} height={620}>
+      <VirtualList items={decisions} key={(decision) => decision.id} rowHeight={74} height={620}>
         {#snippet row(decision)}
           <div class="flex h-full flex-col justify-center gap-0.5 border-t border-line/70 px-4">
             <div class="flex items-baseline gap-3">
@@ -208,7 +211,6 @@
                 {decision.kind ? humanize(decision.kind) : 'no valid action'}
                 {describeChange(decision)}
               </span>
-              <span class="truncate text-fg-subtle" title={decision.why}>{decision.why}</span>
               <span class="ml-auto shrink-0 text-xs text-fg-subtle">
                 {decision.count > 1 ? `${count(decision.count)} times, last ` : ''}{timeAgo(
                   decision.at_ms,
@@ -216,6 +218,7 @@
                 )}
               </span>
             </div>
+            <p class="truncate pl-31 text-sm text-fg-subtle" title={decision.why}>{decision.why}</p>
             <div class="flex items-center gap-3 pl-31 text-sm">
               {#if decision.operator_id !== null}
                 <a
@@ -268,16 +271,13 @@
 <style>
   .operator-row {
     display: grid;
-    grid-template-columns: 3rem 8rem 3.5rem 11rem minmax(6rem, 1fr) 6.5rem 4.5rem 5rem;
+    grid-template-columns: 3rem 8rem 3.5rem minmax(6rem, 1fr) 6.5rem 4.5rem 5rem;
     column-gap: 0.75rem;
     padding-inline: 1rem;
   }
   @media (max-width: 999px) {
     .operator-row {
       grid-template-columns: 2.5rem 7rem 3rem minmax(5rem, 1fr) 6rem 4rem 4.5rem;
-    }
-    .wide-only {
-      display: none;
     }
   }
 </style>

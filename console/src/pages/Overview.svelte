@@ -6,6 +6,7 @@
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
   import { timeAgo, bytes, count, percent, plural, rate, seconds, humanize } from '../lib/format';
   import { live } from '../lib/live.svelte';
+  import type { StatsSample } from '../lib/types';
   import { route } from '../lib/route.svelte';
   import { assessHealth, DISCONNECTED } from '../lib/health';
 
@@ -17,8 +18,11 @@
       : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
   );
   const times = $derived(live.stats.map((sample) => sample.at_ms));
-  const latency = (operation: 'read' | 'write', quantile: 'p50' | 'p99') =>
+  const latency = (operation: 'read' | 'write' | 'batch', quantile: 'p50' | 'p99') =>
     live.stats.map((sample) => sample.latency[operation]?.[quantile] ?? null);
+  /** Traffic is unknown, not zero, while no router responds to scrapes. */
+  const traffic = (select: (traffic: StatsSample['traffic']) => number) =>
+    live.stats.map((sample) => (sample.routers > 0 ? select(sample.traffic) : null));
   const capacity = $derived.by(() => {
     let [total, available, used] = [0, 0, 0];
     for (const { capacity } of live.stores) {
@@ -31,7 +35,7 @@
   const dataBytes = $derived(live.ranges.reduce((sum, range) => sum + range.size_bytes, 0));
   const keys = $derived(live.ranges.reduce((sum, range) => sum + range.keys, 0));
   const up = $derived(live.stores.filter((store) => store.state === 'up').length);
-  const recent = $derived(live.operators.slice(0, 8));
+  const recent = $derived(live.operators.slice(0, 5));
   const severityClasses = {
     ok: 'bg-ok',
     warn: 'bg-warn',
@@ -83,7 +87,7 @@
 
 <dl
   class="panel mb-4 grid grid-cols-2 gap-px overflow-hidden bg-line min-[600px]:grid-cols-3
-    min-[1000px]:grid-cols-6 [&>div]:bg-panel"
+    min-[1000px]:grid-cols-[2fr_2fr_3fr_2fr_2fr_2fr] [&>div]:bg-panel"
 >
   <div class="px-4 py-3">
     <dt class="label">Stores up</dt>
@@ -110,12 +114,12 @@
   <div class="px-4 py-3">
     <dt class="label">Reads/s</dt>
     <dd class="text-xl font-semibold">
-      {latest ? rate(latest.traffic.reads + latest.traffic.scans) : '–'}
+      {latest?.routers ? rate(latest.traffic.reads + latest.traffic.scans) : '–'}
     </dd>
   </div>
   <div class="px-4 py-3">
     <dt class="label">Writes/s</dt>
-    <dd class="text-xl font-semibold">{latest ? rate(latest.traffic.writes) : '–'}</dd>
+    <dd class="text-xl font-semibold">{latest?.routers ? rate(latest.traffic.writes) : '–'}</dd>
   </div>
   <div class="px-4 py-3">
     <dt class="label">Disk capacity</dt>
@@ -140,18 +144,18 @@
         {
           name: 'reads',
           color: 'series-0',
-          values: live.stats.map((point) => point.traffic.reads + point.traffic.scans),
+          values: traffic(({ reads, scans }) => reads + scans),
           filled: true,
         },
         {
           name: 'writes',
           color: 'series-2',
-          values: live.stats.map((point) => point.traffic.writes),
+          values: traffic(({ writes }) => writes),
         },
         {
           name: 'failed',
           color: 'error',
-          values: live.stats.map((point) => point.traffic.failed),
+          values: traffic(({ failed }) => failed),
           dashed: true,
         },
       ]}
@@ -168,6 +172,8 @@
         { name: 'read p99', color: 'series-0', values: latency('read', 'p99'), dashed: true },
         { name: 'write', color: 'series-2', values: latency('write', 'p50') },
         { name: 'write p99', color: 'series-2', values: latency('write', 'p99'), dashed: true },
+        { name: 'batch', color: 'series-3', values: latency('batch', 'p50') },
+        { name: 'batch p99', color: 'series-3', values: latency('batch', 'p99'), dashed: true },
       ]}
     />
   </div>
@@ -236,19 +242,16 @@
     </div>
     <ul class="divide-y divide-line">
       {#each recent as operator (operator.id)}
-        <li class="flex items-baseline gap-3 px-4 py-1.5">
-          <a
-            href="/ranges/{operator.range_id}"
-            class="min-w-0 flex-1 truncate hover:underline"
-            title={operator.why}
-          >
+        <li class="flex flex-wrap items-baseline gap-x-3 px-4 py-1.5">
+          <a href="/ranges/{operator.range_id}" class="min-w-0 flex-1 hover:underline">
             {humanize(operator.kind)}
-            <span class="text-fg-subtle">range {operator.range_id} · {operator.why}</span>
+            <span class="text-fg-subtle">range {operator.range_id}</span>
           </a>
           <span class="shrink-0 text-sm"><StatusBadge state={operator.state} /></span>
           <span class="w-16 shrink-0 text-right text-xs text-fg-subtle">
             {timeAgo(operator.ended_ms ?? operator.created_ms, live.now)}
           </span>
+          <p class="w-full text-sm text-fg-subtle">{operator.why}</p>
         </li>
       {:else}
         <li class="px-4 py-3 text-fg-subtle">No operators yet.</li>

@@ -98,12 +98,12 @@
   </section>
 
   <div
-    class="grid items-start gap-4 {selected ? 'min-[1200px]:grid-cols-[minmax(0,1fr)_24rem]' : ''}"
+    class="grid items-start gap-4 {selected ? 'min-[1200px]:grid-cols-[minmax(0,1fr)_23rem]' : ''}"
   >
     {#if selected}
       <div class="min-[1200px]:order-2"><RangeDetail range={selected} /></div>
     {/if}
-    <section class="panel min-w-0">
+    <section class="panel @container min-w-0">
       <div class="flex flex-wrap items-center gap-3 px-4 pt-3 pb-2">
         <h2>
           {filtered.length === live.ranges.length ? 'All ranges' : plural(filtered.length, 'range')}
@@ -205,9 +205,9 @@
     column-gap: 0.75rem;
     padding-inline: 1rem;
   }
-  @media (max-width: 1399px) {
+  @container (max-width: 60rem) {
     .range-row {
-      grid-template-columns: 2.75rem minmax(6rem, 1fr) 5.5rem 4.75rem 3.5rem 3.75rem 7.5rem;
+      grid-template-columns: 2.5rem minmax(6rem, 1fr) 5rem 4.25rem 3rem 3rem 7.5rem;
       column-gap: 0.625rem;
     }
     .range-row .wide-only {

@@ -9,7 +9,7 @@
   import { session } from '../lib/session.svelte';
   import { toMergePatch } from '../lib/settings';
 
-  /** Help text by setting name. Settings that are not listed are shown without help text. */
+  /** Help text by setting name. A browser test checks that every setting has one. */
   const DESCRIPTIONS: Record<string, string> = {
     replication_factor:
       'Voters per range, 1 to 7. ' +
@@ -22,7 +22,7 @@
     split_bytes_per_second: 'Read and write throughput above which a range is split.',
     split_load_after_ms: 'Time that a range must exceed a load threshold before it is split.',
     move_bytes_per_second: 'Per-store rate limit for sending the data of moving replicas.',
-    leader_preference: 'Labels of the stores that should hold leaders, most preferred first.',
+    leader_preference: 'Comma-separated store labels for leaders, most preferred first.',
     heartbeat_interval_ms: 'Interval between store heartbeats.',
     store_suspect_after_ms:
       'Time without a heartbeat before a store is suspect and receives no leaders.',
@@ -39,7 +39,6 @@
     balance_leaders: 'Balances leaders across stores.',
     split_by_load: 'Splits ranges under high load.',
     hot: 'Balances load across stores by moving hot ranges.',
-    evacuate: 'Moves leaders and replicas off draining or decommissioning stores.',
   };
 
   const LABELS: Record<string, string> = {
@@ -56,10 +55,11 @@
   }
 
   function unitOf(name: string): string {
+    if (name.endsWith('_bytes_per_second')) return 'B/s';
     return name.endsWith('_ms') ? 'ms' : name.endsWith('_bytes') ? 'bytes' : '';
   }
 
-  type Setting = { path: string[]; value: number | boolean | string };
+  type Setting = { path: string[]; value: number | boolean | string; isList?: boolean };
   const settings = $derived(flatten(live.config ?? {}));
   const fields = $derived(settings.filter((setting) => typeof setting.value !== 'boolean'));
   const switches = $derived(settings.filter((setting) => typeof setting.value === 'boolean'));
@@ -77,19 +77,26 @@
       const childPath = [...path, name];
       if (typeof value === 'object' && value !== null && !Array.isArray(value))
         return flatten(value as Record<string, unknown>, childPath);
+      if (Array.isArray(value)) return [{ path: childPath, value: value.join(','), isList: true }];
       return typeof value === 'number' || typeof value === 'boolean' || typeof value === 'string'
         ? [{ path: childPath, value }]
         : [];
     });
   }
 
-  function formatSetting(name: string, value: number | boolean | string): string {
+  function formatSetting(name: string, value: unknown): string {
     if (typeof value !== 'number') return '';
     if (name.endsWith('_ms')) return duration(value);
+    if (name.endsWith('_bytes_per_second')) return `${bytes(value)}/s`;
     return name.endsWith('_bytes') ? bytes(value) : '';
   }
 
-  function parseSetting(setting: Setting, text: string): number | string {
+  function parseSetting(setting: Setting, text: string): number | string | string[] {
+    if (setting.isList)
+      return text
+        .split(',')
+        .map((item) => item.trim())
+        .filter(Boolean);
     return typeof setting.value === 'number' && text.trim() !== '' && Number.isFinite(Number(text))
       ? Number(text)
       : text;
@@ -162,12 +169,12 @@
                       {drafts[id] !== undefined && drafts[id] !== String(setting.value)
                       ? '!border-accent'
                       : ''}"
-                    inputmode="numeric"
+                    inputmode={setting.isList ? 'text' : 'numeric'}
                     value={drafts[id] ?? String(setting.value)}
                     oninput={(event) => (drafts[id] = event.currentTarget.value)}
                     autocomplete="off"
                   />
-                  <span class="w-24 text-sm whitespace-nowrap text-fg-subtle">
+                  <span class="min-w-24 text-sm whitespace-nowrap text-fg-subtle">
                     {unitOf(id)}{unitOf(id) ? ' · ' : ''}{formatSetting(
                       id,
                       drafts[id] === undefined

@@ -5,7 +5,6 @@
   import { storeColor } from '../lib/colors';
   import { rate, seconds } from '../lib/format';
   import { live } from '../lib/live.svelte';
-  import type { StatsSample, LatencySummary } from '../lib/types';
 
   /** Stages of a write on the leader's store, in order. */
   const STAGES: { name: string; title: string; description: string }[] = [
@@ -17,7 +16,7 @@
     {
       name: 'log_append',
       title: 'Log append',
-      description: 'Appended to the Raft log shared by all ranges on the store.',
+      description: 'Until durable in the local Raft log. Includes stage 3.',
     },
     {
       name: 'fsync',
@@ -25,14 +24,14 @@
       description: 'One fsync for all concurrent appends (group commit).',
     },
     {
-      name: 'peer_rtt',
-      title: 'Follower round trip',
-      description: 'Round trip to a follower, including its fsync.',
+      name: 'follower_ack',
+      title: 'Follower ack',
+      description: 'From sending entries until a follower has synced them.',
     },
     {
       name: 'log_commit',
       title: 'Commit',
-      description: 'From proposal until replicated to a quorum.',
+      description: 'From proposal until a quorum has it. Spans stages 2 to 4.',
     },
     {
       name: 'apply_wait',
@@ -42,32 +41,26 @@
     { name: 'apply', title: 'Apply', description: 'Evaluated and written to the storage engine.' },
   ];
 
-  /** Samples from the last minute, so that a brief idle period does not empty the page. */
-  const recent = $derived(live.stats.filter((sample) => sample.at_ms > live.now - 60_000));
+  /** Covers a minute, so that a brief idle period does not empty the page. */
+  const recent = $derived(live.stats.at(-1)?.last_minute);
   const stages = $derived(
-    STAGES.map((stage) => ({
-      ...stage,
-      summary: aggregate(recent, (sample) => sample.stages[stage.name]),
-    })),
+    STAGES.map((stage) => ({ ...stage, summary: recent?.stages[stage.name] })),
   );
-  const total = $derived(aggregate(recent, (sample) => sample.stages.write));
+  const total = $derived(recent?.stages.write);
   const measured = $derived(stages.filter((stage) => stage.summary));
   const maxP99 = $derived(
     Math.max(...measured.map((stage) => stage.summary?.p99 ?? 0), total?.p99 ?? 0, 1e-6),
   );
   const perStore = $derived(
     live.stores.map((store) => {
-      const stageSummary = (stage: string) =>
-        aggregate(
-          recent,
-          (sample) => sample.stores.find((entry) => entry.id === store.id)?.stages[stage],
-        );
+      const stats = recent?.stores.find((entry) => entry.id === store.id);
       return {
         store,
-        write: stageSummary('write'),
-        fsync: stageSummary('fsync'),
-        wait: stageSummary('propose_wait'),
-        rtt: stageSummary('peer_rtt'),
+        writes: stats?.writes,
+        write: stats?.stages.write,
+        fsync: stats?.stages.fsync,
+        wait: stats?.stages.propose_wait,
+        ack: stats?.stages.follower_ack,
       };
     }),
   );
@@ -81,30 +74,6 @@
     return worst && median && worst.p99 > 2.5 * median.p99 && worst.p99 > 0.005 ? worst : null;
   });
   const times = $derived(live.stats.map((sample) => sample.at_ms));
-
-  /**
-   * Merges samples. Counts are summed and the mean, p50 and p90 are weighted by count. The p99 is
-   * the maximum, since its purpose is to expose the worst case.
-   */
-  function aggregate(
-    samples: StatsSample[],
-    select: (sample: StatsSample) => LatencySummary | null | undefined,
-  ): LatencySummary | null {
-    const summaries = samples
-      .map(select)
-      .filter((summary): summary is LatencySummary => summary !== null && summary !== undefined);
-    const count = summaries.reduce((sum, summary) => sum + summary.count, 0);
-    if (count === 0) return null;
-    const weightedMean = (get: (summary: LatencySummary) => number) =>
-      summaries.reduce((sum, summary) => sum + get(summary) * summary.count, 0) / count;
-    return {
-      count,
-      mean: weightedMean((s) => s.mean),
-      p50: weightedMean((s) => s.p50),
-      p90: weightedMean((s) => s.p90),
-      p99: Math.max(...summaries.map((s) => s.p99)),
-    };
-  }
 </script>
 
 <Page
@@ -136,14 +105,14 @@
     <ol class="flex flex-col gap-2.5">
       {#each stages as stage, i (stage.name)}
         <li
-          class="grid grid-cols-[1.25rem_minmax(9rem,15rem)_minmax(0,1fr)_8.5rem] items-center
+          class="grid grid-cols-[1.25rem_minmax(9rem,20rem)_minmax(4rem,1fr)_8.5rem] items-center
             gap-x-3
             {stage.summary ? '' : 'opacity-55'}"
         >
           <span class="text-right text-sm text-fg-subtle">{i + 1}</span>
           <div class="min-w-0">
             <p class="truncate font-medium">{stage.title}</p>
-            <p class="truncate text-xs text-fg-subtle" title={stage.description}>
+            <p class="text-xs text-fg-subtle">
               {stage.description}
             </p>
           </div>
@@ -178,7 +147,7 @@
         {times}
         formatValue={seconds}
         minAxisMax={0.001}
-        lines={live.stores.slice(0, 8).map((store) => ({
+        lines={live.stores.map((store) => ({
           name: store.name,
           color: storeColor(store.id),
           values: live.stats.map(
@@ -194,7 +163,7 @@
         {times}
         formatValue={seconds}
         minAxisMax={0.001}
-        lines={live.stores.slice(0, 8).map((store) => ({
+        lines={live.stores.map((store) => ({
           name: store.name,
           color: storeColor(store.id),
           values: live.stats.map(
@@ -211,26 +180,26 @@
       <thead>
         <tr>
           <th>Store</th>
-          <th class="num">Leader writes/s</th>
+          <th class="num">Leader writes/s, 1 min</th>
           <th class="num">Write p50</th>
           <th class="num"> Write p99 </th>
           <th class="num">Propose wait p99</th>
           <th class="num">fsync p50</th>
           <th class="num"> fsync p99 </th>
-          <th class="num">Follower RTT p99</th>
+          <th class="num">Follower ack p99</th>
         </tr>
       </thead>
       <tbody>
         {#each perStore as entry (entry.store.id)}
           <tr class={slowest?.id === entry.store.id ? 'bg-warn-soft' : ''}>
             <td class="font-medium"><StoreName id={entry.store.id} /></td>
-            <td class="num">{rate((entry.write?.count ?? 0) / 60)}</td>
+            <td class="num">{entry.writes === undefined ? '–' : rate(entry.writes)}</td>
             <td class="num">{seconds(entry.write?.p50)}</td>
             <td class="num">{seconds(entry.write?.p99)}</td>
             <td class="num">{seconds(entry.wait?.p99)}</td>
             <td class="num">{seconds(entry.fsync?.p50)}</td>
             <td class="num">{seconds(entry.fsync?.p99)}</td>
-            <td class="num">{seconds(entry.rtt?.p99)}</td>
+            <td class="num">{seconds(entry.ack?.p99)}</td>
           </tr>
         {/each}
       </tbody>

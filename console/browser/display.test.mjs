@@ -1,0 +1,102 @@
+// Tests of numbers, layout and colors against a mock cluster with large, known values.
+import assert from 'node:assert/strict';
+import { after, before, test } from 'node:test';
+import { launch, layoutDefects } from './browser.mjs';
+import { serve } from './fake.mjs';
+
+const OUT = new URL('out/', import.meta.url).pathname;
+
+let browser;
+before(async () => (browser = await launch()));
+after(() => browser?.close());
+
+/** Opens a page that is 1280 px wide. Each canvas lists the text drawn on it in `labels`. */
+async function open(t, path, { samples = 40, colorScheme = 'light' } = {}) {
+  const fake = await serve(3_000, 0, samples);
+  const page = await browser.newPage({ viewport: { width: 1280, height: 860 }, colorScheme });
+  t.after(() => page.close().finally(fake.close));
+  await page.addInitScript(() => {
+    const context = CanvasRenderingContext2D.prototype;
+    const { clearRect, fillText } = context;
+    context.clearRect = function (...args) {
+      this.canvas.labels = [];
+      clearRect.apply(this, args);
+    };
+    context.fillText = function (...args) {
+      this.canvas.labels?.push(args[0]);
+      fillText.apply(this, args);
+    };
+  });
+  await page.goto(fake.url + path);
+  await page.getByText('Live from placement-1').waitFor();
+  return page;
+}
+
+const texts = async (locator) =>
+  (await locator.allInnerTexts()).map((text) => text.replace(/\s+/g, ' ').trim());
+
+test('the overview shows the reported numbers', async (t) => {
+  const page = await open(t, '/');
+  await page.getByText('21.0 ms').waitFor();
+  const tiles = (await texts(page.locator('main dd'))).map((text) => text.replaceAll(' ', ''));
+  assert.deepEqual(tiles, ['9of9', '3,000×3', '130,813,500139GiB', '123.4k', '1,000', '50%used']);
+  assert.deepEqual(await texts(page.locator('figcaption')), [
+    'Throughput reads 123.4k/s writes 1,000/s failed 0/s',
+    'Latency, p50 / p99 read 21.0 ms / 42.0 ms write 22.0 ms / 44.0 ms batch 23.0 ms / 46.0 ms',
+  ]);
+});
+
+test('the write pipeline shows each stage of the last minute', async (t) => {
+  const page = await open(t, '/writes');
+  await page.getByText('Write latency: p50 18.0 ms, p99 36.0 ms').waitFor();
+  assert.deepEqual(
+    await texts(page.locator('main li .num')),
+    [11, 12, 13, 14, 15, 16, 17].map((ms) => `${ms}.0 ms / ${2 * ms}.0 ms`),
+  );
+  assert.deepEqual(await texts(page.locator('tbody tr').first()), [
+    'store-1 111 18.0 ms 36.0 ms 22.0 ms 13.0 ms 26.0 ms 28.0 ms',
+  ]);
+});
+
+for (const path of ['', 'stores/1', 'ranges', 'ranges/1', 'heat', 'operators', 'writes']) {
+  test(`no text on /${path} wraps or is cut off at 1280 px`, async (t) => {
+    const page = await open(t, `/${path}`);
+    await page.screenshot({ path: `${OUT}large-${path.replace('/', '-') || 'overview'}.png` });
+    assert.deepEqual(await layoutDefects(page), []);
+    if (path !== 'operators') return;
+    await page.getByRole('tab', { name: 'Accepted' }).click();
+    assert.deepEqual(await layoutDefects(page), []);
+  });
+}
+
+for (const samples of [1, 150, 450]) {
+  test(`time axes have at least three labels with ${samples} samples`, async (t) => {
+    const page = await open(t, '/', { samples });
+    await page.getByText('21.0 ms').waitFor();
+    const counts = await page
+      .locator('.uplot canvas')
+      .evaluateAll((canvases) =>
+        canvases.map(({ labels }) => new Set(labels.filter((label) => label.includes(':'))).size),
+      );
+    assert.ok(counts.length === 2 && counts.every((count) => count >= 3), String(counts));
+  });
+}
+
+test('the heat map has a time axis', async (t) => {
+  const page = await open(t, '/heat');
+  await page.locator('time').nth(2).waitFor();
+});
+
+for (const colorScheme of ['light', 'dark']) {
+  test(`healthy stores are not red or amber in the ${colorScheme} theme`, async (t) => {
+    const page = await open(t, '/stores', { colorScheme });
+    const colors = await page
+      .locator('[data-store] td:first-child [style]')
+      .evaluateAll((marks) => marks.map((mark) => getComputedStyle(mark).backgroundColor));
+    assert.equal(new Set(colors).size, 8);
+    for (const color of colors) {
+      const [red, , blue] = color.match(/\d+/g).map(Number);
+      assert.ok(blue > red, color);
+    }
+  });
+}
