@@ -4,8 +4,10 @@
 mod audit_log;
 mod authorization;
 mod bank;
+mod certificate_scripts;
 mod chaos;
 mod client;
+mod command_line;
 mod compat;
 mod consistency_check;
 mod consistent_export;

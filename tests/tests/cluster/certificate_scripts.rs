@@ -1,0 +1,63 @@
+//! Runs the certificate scripts in `deploy/` with the real binary and a stub `kubectl`.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::process::{Command, Output};
+
+use anyhow::{Result, ensure};
+
+/// Reports the secret in `$SECRET` as existing, and accepts all changes.
+const KUBECTL: &str = "#!/bin/sh\n[ \"$1\" != get ] || echo \"$SECRET\"\n";
+
+#[test]
+fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let dir = dir.path();
+    symlink(
+        env!("CARGO_BIN_EXE_holdfast-under-test"),
+        dir.join("holdfast"),
+    )?;
+    fs::write(dir.join("kubectl"), KUBECTL)?;
+    fs::set_permissions(dir.join("kubectl"), Permissions::from_mode(0o755))?;
+    let run = |line: &str, secret: &str| -> Result<Output> {
+        let (script, args) = line.split_once(' ').expect("the script has arguments");
+        Ok(Command::new("bash")
+            .arg(format!("{}/../deploy/{script}", env!("CARGO_MANIFEST_DIR")))
+            .args(args.split(' '))
+            .current_dir(dir)
+            .env(
+                "PATH",
+                format!("{}:{}", dir.display(), std::env::var("PATH")?),
+            )
+            .envs([("MEMBERS", "store s1 s1"), ("SECRET", secret)])
+            .output()?)
+    };
+    let kubernetes = "kubernetes/make-secrets pki 1 1";
+    let compose = "image/make-certificates pki nodes operators";
+    ensure!(run(kubernetes, "")?.status.success() && run(compose, "")?.status.success());
+    let (ca, secret) = (
+        fs::read(dir.join("pki/ca.pem"))?,
+        "secret/holdfast-store-tls",
+    );
+    for (line, file) in [
+        (kubernetes, "pki/holdfast-store-0.pem"),
+        (kubernetes, "pki/router-key.pem"),
+        (kubernetes, "pki/operator.pem"),
+        (compose, "nodes/s1/s1.pem"),
+        (compose, "operators/operator.pem"),
+    ] {
+        fs::remove_file(dir.join(file))?;
+        let output = run(line, secret)?;
+        ensure!(
+            output.status.success() && dir.join(file).exists(),
+            "{file}: {output:?}"
+        );
+    }
+    ensure!(fs::read(dir.join("pki/ca.pem"))? == ca);
+    let wrong_directory = run("kubernetes/make-secrets other 1 1", secret)?;
+    ensure!(
+        wrong_directory.status.code() == Some(2),
+        "{wrong_directory:?}"
+    );
+    Ok(())
+}

@@ -1,0 +1,176 @@
+//! Tests how the CLI handles mistakes, truncated files and data with control characters.
+
+use std::fs::{self, File};
+use std::io::Read;
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use holdfast_tests::{Cluster, ClusterOptions};
+use rustix::pty::{self, OpenptFlags};
+
+use crate::start_cluster;
+
+/// C0, C1 and bidirectional controls, followed by an attempt to forge a line.
+const HOSTILE: &str = "x\u{1b}[2J\u{9b}2J\u{202e}\nforged";
+
+async fn one_store(environment: &'static [(&'static str, &'static str)]) -> Result<Cluster> {
+    start_cluster(ClusterOptions {
+        stores: 1,
+        environment,
+        ..ClusterOptions::default()
+    })
+    .await
+}
+
+/// Builds a command from arguments that are separated by spaces.
+fn command(cluster: &Cluster, line: &str) -> Result<Command> {
+    let mut command = Command::new(cluster.program());
+    command
+        .args(line.split(' '))
+        .current_dir(cluster.dir())
+        .env("HOLDFAST_ROUTER", cluster.client().url())
+        .env("HOLDFAST_PLACEMENT", cluster.member("placement-1")?.http);
+    Ok(command)
+}
+
+/// Runs a command, checks its exit code, and returns its stdout followed by its stderr.
+fn run(cluster: &Cluster, line: &str, code: i32) -> Result<String> {
+    let output = command(cluster, line)?.output()?;
+    ensure!(output.status.code() == Some(code), "{line:?}: {output:?}");
+    Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
+}
+
+/// Returns what a command prints to a terminal. The output must fit in the terminal's buffer.
+fn run_on_terminal(cluster: &Cluster, line: &str) -> Result<String> {
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let controller = pty::openpt(flags)?;
+    pty::unlockpt(&controller)?;
+    let terminal = pty::ioctl_tiocgptpeer(&controller, flags)?;
+    command(cluster, line)?
+        .stdout(terminal.try_clone()?)
+        .stderr(terminal)
+        .status()?;
+    let mut text = Vec::new();
+    // A closed terminal returns EIO after its last byte.
+    let _ = File::from(controller).read_to_end(&mut text);
+    Ok(String::from_utf8(text)?)
+}
+
+fn check_escaped(text: &str) -> Result<()> {
+    let has_controls = text.contains(['\u{1b}', '\u{9b}', '\u{202e}']);
+    ensure!(text.contains("forged") && !has_controls, "{text:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn output_and_logs_escape_control_characters() -> Result<()> {
+    let cluster = one_store(&[]).await?;
+    run(&cluster, &format!("kv put {HOSTILE} {HOSTILE}"), 0)?;
+    cluster.admin().split(HOSTILE).await?;
+    for line in [
+        "range ls",
+        "range ls -o json",
+        "range heat",
+        "kv scan",
+        "kv scan -o json",
+        "kv export -",
+        "kv export --format tsv -",
+    ] {
+        let text = run(&cluster, line, 0)?;
+        check_escaped(&text)?;
+        ensure!(
+            !text.lines().any(|line| line.trim().starts_with("forged")),
+            "{text}"
+        );
+    }
+    ensure!(run(&cluster, &format!("kv get {HOSTILE}"), 0)? == HOSTILE);
+    for line in ["kv get", "range show", "placement replace"] {
+        check_escaped(&run_on_terminal(&cluster, &format!("{line} {HOSTILE}"))?)?;
+    }
+    // The router logs the path of the missing file and exits.
+    let tls = format!("--tls-ca {HOSTILE} --tls-cert {HOSTILE} --tls-key {HOSTILE}");
+    for format in ["text", "json"] {
+        let addresses = "--http 127.0.0.1:0 --placement 127.0.0.1:1";
+        let line = format!("router {addresses} {tls} --log-format {format}");
+        let log = String::from_utf8(command(&cluster, &line)?.output()?.stderr)?;
+        check_escaped(&log)?;
+        ensure!(log.contains(r"\nforged"), "{log}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn truncated_export_is_rejected() -> Result<()> {
+    let cluster = one_store(&[]).await?;
+    run(&cluster, "kv put a first", 0)?;
+    run(&cluster, "kv put b second", 0)?;
+    run(&cluster, "kv export whole.tsv", 0)?;
+    run(&cluster, "kv delete --all", 0)?;
+    let whole = fs::read_to_string(cluster.dir().join("whole.tsv"))?;
+    let (truncated, _) = whole
+        .split_once("cond")
+        .expect("the second row was exported");
+    fs::write(cluster.dir().join("cut.tsv"), truncated)?;
+
+    let error = run(&cluster, "kv import cut.tsv", 2)?;
+    ensure!(
+        error.contains("0 rows written") && error.contains("incomplete"),
+        "{error}"
+    );
+    ensure!(run(&cluster, "kv scan", 0)?.is_empty());
+
+    let stdin = File::open(cluster.dir().join("cut.tsv"))?;
+    let piped = command(&cluster, "kv import --format tsv -")?
+        .stdin(stdin)
+        .output()?;
+    ensure!(
+        str::from_utf8(&piped.stderr)?.contains("1 rows written"),
+        "{piped:?}"
+    );
+    ensure!(run(&cluster, "kv scan", 0)? == "a\tfirst\n");
+
+    run(&cluster, "kv import whole.tsv", 0)?;
+    ensure!(run(&cluster, "kv get b", 0)? == "second");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn wrong_port_is_not_reported_as_not_found() -> Result<()> {
+    let cluster = one_store(&[]).await?;
+    run(&cluster, "kv get missing", 3)?;
+    run(&cluster, "range show 999", 3)?;
+    for (line, member) in [
+        ("kv get k --router", "placement-1"),
+        ("kv get k --router", "store-1"),
+        ("kv export export.tsv --router", "store-1"),
+        ("range show 1 --placement", "router-1"),
+        ("status --placement", "store-1"),
+    ] {
+        let error = run(
+            &cluster,
+            &format!("{line} {}", cluster.member(member)?.http),
+            2,
+        )?;
+        ensure!(error.contains("check that --"), "{error}");
+    }
+    for entry in fs::read_dir(cluster.dir())? {
+        let name = entry?.file_name();
+        ensure!(
+            !name.to_string_lossy().contains("export"),
+            "{name:?} was left behind"
+        );
+    }
+    Ok(())
+}
+
+/// The `zones` overlay produces this variable in a pod that has no zone label.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_starts_without_a_zone() -> Result<()> {
+    let cluster = one_store(&[("HOLDFAST_STORE_LABELS", "zone=,node=n1")]).await?;
+    let stores = run(&cluster, "store ls", 0)?;
+    ensure!(
+        stores.contains("node=n1") && !stores.contains("zone"),
+        "{stores}"
+    );
+    Ok(())
+}
