@@ -74,7 +74,8 @@ fn default_name() -> String {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Maximum number of client connections. Further connections get a 503 and are closed.
+    /// Maximum number of client connections. Further connections get a 503 and are closed. If
+    /// credentials are required, the router first closes connections that have presented none.
     pub max_connections: usize,
     /// Maximum number of connections per credential. A request on a further connection gets a 429,
     /// and the connection is closed.
@@ -82,11 +83,13 @@ pub struct Limits {
     /// Maximum size of a value in bytes, at most [`MAX_VALUE_BYTES`].
     pub max_value_bytes: usize,
     /// Maximum bytes of request and response bodies held in memory across all requests. Requests
-    /// that exceed it get a 429.
+    /// that exceed it get a 429. A credential without the admin role can use at most half.
     pub max_body_bytes_in_flight: usize,
-    /// Maximum number of concurrent scans. Further scans get a 429.
+    /// Maximum number of concurrent scans. Further scans get a 429. A credential without the
+    /// admin role can use at most half.
     pub max_scans: usize,
-    /// Maximum number of concurrent watches. Further watches get a 429.
+    /// Maximum number of concurrent watches. Further watches get a 429. A credential without the
+    /// admin role can use at most half.
     pub max_watches: usize,
     /// Maximum time, in milliseconds, from the first byte of a request to the end of its headers.
     pub header_timeout_ms: u64,

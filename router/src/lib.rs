@@ -27,7 +27,6 @@
 //!   stores' rejections keep it current.
 //! * `auth` checks requests against the access rules and limits the resources of each principal.
 //! * `membership` determines the router's readiness and reports it to the placement driver.
-//! * `memory_budget` limits the memory of all request and response bodies in flight.
 //! * `config` is the startup configuration, and [`metrics`] defines the Prometheus metrics.
 //!
 //! The router keeps serving while the placement driver is unavailable: routes are cached, and
@@ -43,7 +42,6 @@ mod export_snapshot;
 mod http;
 mod kv;
 mod membership;
-mod memory_budget;
 pub mod metrics;
 pub mod routing;
 mod server;

@@ -63,6 +63,8 @@ pub(crate) enum RejectionReason {
     Transactions,
     /// A limit of the principal.
     Quota,
+    /// A tenant has too many operations or transactions in flight.
+    InFlight,
 }
 
 /// Cause of a retry: the `reason` label, in the order of [`RETRY_REASONS`].
@@ -126,13 +128,14 @@ const OPS: [&str; 9] = [
 const OPERATION_KINDS: [&str; 3] = ["read", "write", "scan"];
 const OPERATION_RESULTS: [&str; 2] = ["ok", "failed"];
 /// Label values, indexed by [`RejectionReason`].
-const REJECTIONS: [&str; 6] = [
+const REJECTIONS: [&str; 7] = [
     "connections",
     "memory",
     "scans",
     "watches",
     "transactions",
     "quota",
+    "in_flight",
 ];
 /// Label values, indexed by [`CacheLookup`].
 const LOOKUPS: [&str; 3] = ["hit", "miss", "stale"];

@@ -239,6 +239,11 @@ impl TlsCluster {
         Ok(())
     }
 
+    /// Runs `holdfast cert` in the certificate directory.
+    pub fn cert_command(&self, args: &[&str]) -> anyhow::Result<()> {
+        run_cert_command(&self.program.to_string_lossy(), &self.pki(), args)
+    }
+
     /// Issues every member a new certificate, valid for `days`, and waits until each has reloaded
     /// it.
     pub async fn rotate_certificates(&self, days: u32) -> anyhow::Result<()> {
@@ -255,7 +260,7 @@ impl TlsCluster {
                 &days,
                 "--force",
             ];
-            run_cert_command(&self.program.to_string_lossy(), &self.pki(), &args)?;
+            self.cert_command(&args)?;
             let deadline = Instant::now() + TIMEOUT;
             while self.certificate_expiry(name).await? == before {
                 ensure!(

@@ -1,19 +1,23 @@
 //! A cluster's certificate authority (CA). The CA certificate and every certificate it issues carry
 //! the cluster ID.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
 use holdfast_common::env::clock;
-use holdfast_common::security::tls::CertIdentity;
+use holdfast_common::security::tls::{self, CertIdentity};
 use holdfast_common::types::ids::ClusterId;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType,
+    BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName,
+    DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SanType,
 };
 use time::{Duration, OffsetDateTime};
+use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::parse_x509_pem;
+use x509_parser::num_bigint::BigUint;
+use x509_parser::parse_x509_certificate;
 
 use super::files::{self, PemPair};
 use crate::exit::{CliError, CliResult};
@@ -27,6 +31,8 @@ const CLOCK_SKEW_ALLOWANCE: Duration = Duration::minutes(5);
 /// A CA and its signing key.
 pub(super) struct CertAuthority {
     cluster: ClusterId,
+    subject: String,
+    not_after: OffsetDateTime,
     issuer: Issuer<'static, KeyPair>,
 }
 
@@ -53,22 +59,57 @@ impl CertAuthority {
         })
     }
 
-    /// Loads the CA from `dir`. If `ca.pem` holds several certificates, the first one is used.
+    /// Loads the CA from `dir`. During a rotation `ca.pem` holds several certificates, and the one
+    /// that matches `ca-key.pem` is used.
     pub(super) fn read(dir: &Path) -> CliResult<Self> {
-        let (certificate, key) = files::paths(dir, "ca");
-        let read = |path: &Path| {
-            let read_error = |error| CliError::usage(format!("{}: {error}", path.display()));
-            fs::read_to_string(path).map_err(read_error)
+        let (path, key_path) = files::paths(dir, "ca");
+        let invalid = |path: &Path, reason: &dyn std::fmt::Display| {
+            CliError::usage(format!("{}: {reason}", path.display()))
         };
-        let (pem, key) = (read(&certificate)?, read(&key)?);
-        let invalid = |reason: &dyn std::fmt::Display| {
-            CliError::usage(format!("{}: {reason}", certificate.display()))
+        let chain = tls::read_chain(&path).map_err(CliError::usage)?;
+        let key = fs::read_to_string(&key_path).map_err(|error| invalid(&key_path, &error))?;
+        let key = KeyPair::from_pem(&key).map_err(|error| invalid(&key_path, &error))?;
+        let (der, certificate) = chain
+            .iter()
+            .filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)))
+            .find(|(_, ca)| ca.public_key().subject_public_key.as_ref() == key.public_key_raw())
+            .ok_or_else(|| invalid(&path, &"no certificate matches ca-key.pem"))?;
+        let foreign = "not a CA certificate created by `holdfast cert create-ca`";
+        Ok(Self {
+            cluster: cluster_of(&certificate).ok_or_else(|| invalid(&path, &foreign))?,
+            subject: certificate.subject().to_string(),
+            not_after: certificate.validity().not_after.to_datetime(),
+            issuer: Issuer::from_ca_cert_der(der, key).map_err(|error| invalid(&path, &error))?,
+        })
+    }
+
+    /// Returns the CA's distinguished name, which all CAs of its cluster share.
+    pub(super) fn subject(&self) -> &str {
+        &self.subject
+    }
+
+    /// Returns a PEM revocation list with these serial numbers and revocation times.
+    pub(super) fn sign_crl(
+        &self,
+        revoked: &BTreeMap<BigUint, OffsetDateTime>,
+    ) -> CliResult<String> {
+        let entries = revoked.iter().map(|(serial, time)| RevokedCertParams {
+            serial_number: serial.to_bytes_be().into(),
+            revocation_time: *time,
+            reason_code: None,
+            invalidity_date: None,
+        });
+        let now = now()?;
+        let params = CertificateRevocationListParams {
+            this_update: now.saturating_sub(CLOCK_SKEW_ALLOWANCE),
+            next_update: self.not_after.max(now),
+            crl_number: clock::wall_ms().into(),
+            issuing_distribution_point: None,
+            revoked_certs: entries.collect(),
+            key_identifier_method: KeyIdMethod::Sha256,
         };
-        let cluster = cluster_of(&pem)
-            .ok_or_else(|| invalid(&"not a CA certificate created by `holdfast cert create-ca`"))?;
-        let key = KeyPair::from_pem(&key).map_err(|error| invalid(&error))?;
-        let issuer = Issuer::from_ca_cert_pem(&pem, key).map_err(|error| invalid(&error))?;
-        Ok(Self { cluster, issuer })
+        let pem = params.signed_by(&self.issuer).and_then(|crl| crl.pem());
+        Ok(pem.map_err(anyhow::Error::from)?)
     }
 
     /// Returns the ID of the CA's cluster.
@@ -107,9 +148,14 @@ impl CertAuthority {
     }
 }
 
-fn base_params(common_name: &str, days: i64) -> CliResult<CertificateParams> {
+/// Returns the current time in whole seconds.
+pub(super) fn now() -> CliResult<OffsetDateTime> {
     let now = i64::try_from(clock::wall_ms() / 1000).map_err(anyhow::Error::from)?;
-    let now = OffsetDateTime::from_unix_timestamp(now).map_err(anyhow::Error::from)?;
+    Ok(OffsetDateTime::from_unix_timestamp(now).map_err(anyhow::Error::from)?)
+}
+
+fn base_params(common_name: &str, days: i64) -> CliResult<CertificateParams> {
+    let now = now()?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params
@@ -147,9 +193,7 @@ fn is_host_name(text: &str) -> bool {
 }
 
 /// Extracts the cluster ID from a CA certificate.
-fn cluster_of(pem: &str) -> Option<ClusterId> {
-    let (_, pem) = parse_x509_pem(pem.as_bytes()).ok()?;
-    let certificate = pem.parse_x509().ok()?;
+fn cluster_of(certificate: &X509Certificate<'_>) -> Option<ClusterId> {
     let names = certificate.subject_alternative_name().ok()??;
     names
         .value
@@ -225,5 +269,18 @@ mod tests {
             let result = host_san(host).map_err(|error| error.kind());
             assert_eq!(result.err(), Some(ExitKind::Usage), "{host}");
         }
+    }
+
+    #[test]
+    fn ca_certificate_is_selected_by_its_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = [7, 8].map(|id| CertAuthority::create(ClusterId(id), 1).unwrap());
+        let read = |certificate| {
+            let key = new.key.clone();
+            files::write(dir.path(), "ca", &PemPair { certificate, key }, true).unwrap();
+            CertAuthority::read(dir.path()).ok().map(|ca| ca.cluster())
+        };
+        assert_eq!(read(old.certificate.clone()), None);
+        assert_eq!(read(old.certificate + &new.certificate), Some(ClusterId(8)));
     }
 }

@@ -44,7 +44,8 @@ pub(super) fn write(dir: &Path, name: &str, pair: &PemPair, overwrite: bool) -> 
     write_atomic(&key, &pair.key, 0o600)
 }
 
-fn write_atomic(path: &Path, text: &str, mode: u32) -> CliResult {
+/// Replaces a file atomically.
+pub(super) fn write_atomic(path: &Path, text: &str, mode: u32) -> CliResult {
     let temp_path = path.with_extension("pem.new");
     // A file left by an earlier attempt may have the wrong permissions.
     match fs::remove_file(&temp_path) {

@@ -1,4 +1,4 @@
-//! `holdfast cert`: creates and inspects TLS certificates for nodes and clients.
+//! `holdfast cert`: creates, revokes and inspects TLS certificates for nodes and clients.
 //!
 //! [`authority`] implements the cluster's certificate authority (CA), [`files`] stores certificates
 //! and keys, and [`show`] prints them. `common::security::tls::identity` defines the identities
@@ -6,6 +6,7 @@
 
 mod authority;
 mod files;
+mod revoke;
 mod show;
 
 use std::path::PathBuf;
@@ -37,6 +38,9 @@ pub(crate) enum CertCommand {
     CreateNode(NodeArgs),
     /// Issue a certificate for a client of the HTTP APIs
     CreateClient(ClientArgs),
+    /// Revoke certificates: adds them to crl.pem, which every process reads from the directory of
+    /// its --tls-ca file
+    Revoke(revoke::RevokeArgs),
     /// Show the contents of a certificate
     Show {
         /// Certificate file (PEM)
@@ -83,7 +87,7 @@ pub(crate) struct ClientArgs {
     /// Client name, used to grant access with `holdfast token create --certificate NAME`
     #[arg(long)]
     name: String,
-    /// Give full access without a grant; valid until the certificate expires or the CA is replaced
+    /// Give full access without a grant; valid until the certificate expires or is revoked
     #[arg(long)]
     admin: bool,
     #[command(flatten)]
@@ -170,6 +174,7 @@ pub(crate) fn run(command: CertCommand) -> CliResult {
             };
             sign(kind, &args.name, Vec::new(), &args.signing, &args.validity)
         }
+        CertCommand::Revoke(args) => revoke::run(args),
         CertCommand::Show { file, output } => show::run(&file, output),
     }
 }
@@ -192,7 +197,7 @@ fn sign(
     validity: &ValidityArgs,
 ) -> CliResult {
     // With --force, these names would overwrite the CA's files, which cannot be recovered.
-    if matches!(name, "ca" | "ca-key") {
+    if matches!(name, "ca" | "ca-key" | "crl") {
         return Err(CliError::usage(format!(
             "the name {name} is reserved for the CA's files: choose another name"
         )));
@@ -243,7 +248,7 @@ mod tests {
                 &ca_args.validity,
             )
         };
-        for name in ["ca", "ca-key"] {
+        for name in ["ca", "ca-key", "crl"] {
             let result = sign(name).map_err(|error| error.kind());
             assert_eq!(result, Err(ExitKind::Usage), "{name}");
         }

@@ -24,7 +24,14 @@ pub(super) fn run(file: &Path, format: OutputFormat) -> CliResult {
             file.display()
         )));
     }
-    let header = ["SUBJECT", "NAMES", "NOT BEFORE", "NOT AFTER", "CA"];
+    let header = [
+        "SUBJECT",
+        "NAMES",
+        "NOT BEFORE",
+        "NOT AFTER",
+        "CA",
+        "SERIAL",
+    ];
     output::print(format, &certificates, &header, |all| {
         all.iter().map(row).collect()
     })
@@ -43,6 +50,7 @@ fn describe(der: &[u8]) -> CliResult<Value> {
     Ok(json!({
         "subject": certificate.subject().to_string(),
         "issuer": certificate.issuer().to_string(),
+        "serial": format!("{:x}", certificate.serial),
         "names": names,
         "not_before": validity.not_before.to_string(),
         "not_after": validity.not_after.to_string(),
@@ -76,5 +84,6 @@ fn row(certificate: &Value) -> Vec<String> {
         text("not_before"),
         text("not_after"),
         certificate["is_authority"].to_string(),
+        text("serial"),
     ]
 }

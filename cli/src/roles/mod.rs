@@ -37,7 +37,8 @@ pub(crate) struct ProcessArgs {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) insecure: bool,
-    /// Trusted CA certificates (PEM); enables TLS together with --tls-cert and --tls-key
+    /// Trusted CA certificates (PEM); enables TLS together with --tls-cert and --tls-key. Revoked
+    /// certificates are read from crl.pem in the same directory
     #[arg(long, value_name = "FILE")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_ca: Option<PathBuf>,

@@ -176,7 +176,8 @@ impl ActionKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// The idempotency key, 1 to [`crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`] bytes. It is
-    /// scoped to the write's key: the same bytes on another key identify a different write.
+    /// scoped to the write's key: the same bytes on another key identify a different write. The
+    /// router prefixes it with its owner ([`crate::security::fair_share::PrincipalId::scope`]).
     pub bytes: Bytes,
     /// Deduplication window in milliseconds, measured by the range's revisions. At least 1.
     pub window_ms: u64,

@@ -1,5 +1,5 @@
 //! A connection limiter with a fixed number of slots. When it is full, a new connection evicts the
-//! oldest one.
+//! oldest one of the principal that has the most. A connection is anonymous until it is assigned.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,11 +7,13 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The eviction token of each occupied slot, keyed by slot ID in arrival order.
-#[derive(Default)]
+use crate::security::fair_share::{self, PrincipalId};
+
+/// The owner and eviction token of each occupied slot, keyed by slot ID in arrival order.
+#[derive(Debug, Default)]
 struct ActiveSlots {
     last_id: u64,
-    tokens: BTreeMap<u64, CancellationToken>,
+    tokens: BTreeMap<u64, (PrincipalId, CancellationToken)>,
 }
 
 /// A bounded set of connection slots. Acquiring a slot never waits or fails.
@@ -21,6 +23,7 @@ pub(crate) struct ConnLimiter {
 }
 
 /// An occupied slot, released on drop.
+#[derive(Debug)]
 pub(crate) struct ConnSlot {
     id: u64,
     evicted: CancellationToken,
@@ -36,18 +39,21 @@ impl ConnLimiter {
         }
     }
 
-    /// Acquires a slot, evicting the oldest holder if all slots are occupied.
+    /// Acquires a slot, evicting another holder if all slots are occupied.
     pub(crate) fn acquire(&self) -> ConnSlot {
         let evicted = CancellationToken::new();
         let mut active = self.active.lock();
         let oldest = if active.tokens.len() >= self.limit {
-            active.tokens.pop_first()
+            let slots = active.tokens.iter().map(|(id, (owner, _))| (*owner, *id));
+            fair_share::eviction_victim(slots).and_then(|id| active.tokens.remove(&id))
         } else {
             None
         };
         active.last_id += 1;
         let id = active.last_id;
-        active.tokens.insert(id, evicted.clone());
+        active
+            .tokens
+            .insert(id, (PrincipalId::Anonymous, evicted.clone()));
         drop(active);
         if let Some((_, oldest)) = oldest {
             oldest.cancel();
@@ -61,6 +67,14 @@ impl ConnLimiter {
 }
 
 impl ConnSlot {
+    /// Charges the slot to `principal`.
+    #[cfg(any(test, feature = "axum"))]
+    pub(crate) fn assign(&self, principal: PrincipalId) {
+        if let Some((owner, _)) = self.active.lock().tokens.get_mut(&self.id) {
+            *owner = principal;
+        }
+    }
+
     /// Returns a token that is cancelled when this slot is evicted.
     pub(crate) fn evicted(&self) -> &CancellationToken {
         &self.evicted
@@ -91,5 +105,16 @@ mod tests {
             !evicted(&third) && !evicted(&fourth),
             "a free slot must not cause an eviction"
         );
+    }
+
+    #[test]
+    fn connection_flood_does_not_evict_other_principals() {
+        let limiter = ConnLimiter::new(4);
+        let (admin, tenant) = (limiter.acquire(), limiter.acquire());
+        admin.assign(PrincipalId::Admin(1));
+        tenant.assign(PrincipalId::Tenant(2));
+        let flood: Vec<_> = (0..10).map(|_| limiter.acquire()).collect();
+        assert!(flood[0].evicted().is_cancelled());
+        assert!(!admin.evicted().is_cancelled() && !tenant.evicted().is_cancelled());
     }
 }

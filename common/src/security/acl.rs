@@ -13,6 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 
+use super::fair_share::PrincipalId;
 use super::tls::{CertIdentity, IdentityKind};
 use crate::env::clock;
 use crate::proto::access::{AccessRules, Authenticator, Credential, Permission};
@@ -163,6 +164,22 @@ impl Principal {
             Ok(())
         } else {
             Err(AccessDenied::Forbidden)
+        }
+    }
+
+    /// Returns the ID to which this principal's state and resources are charged.
+    pub fn id(&self) -> PrincipalId {
+        match self {
+            Self::Anonymous => PrincipalId::Anonymous,
+            Self::Credential(credential) => match credential.permission {
+                Permission::Admin => PrincipalId::Admin(credential.id),
+                Permission::ReadOnly | Permission::ReadWrite => PrincipalId::Tenant(credential.id),
+            },
+            // An admin certificate has no credential ID. A renewal keeps its name.
+            Self::Admin(name) => {
+                let digest = Sha256::digest(name.as_bytes());
+                PrincipalId::Admin(u64::from_be_bytes(std::array::from_fn(|i| digest[i])))
+            }
         }
     }
 

@@ -1,5 +1,8 @@
-//! Transport security (TLS), access control and cross-site request checks.
+//! Transport security (TLS), access control, per-principal resource shares and
+//! cross-site request checks.
 
 pub mod acl;
+pub mod budget;
 pub mod csrf;
+pub mod fair_share;
 pub mod tls;

@@ -25,6 +25,7 @@ use axum::routing::{any, get, post};
 use holdfast_common::env::clock;
 use holdfast_common::rpc::tcp::TcpListener;
 use holdfast_common::security::acl::AccessDenied;
+use holdfast_common::security::budget::Budget;
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
@@ -60,6 +61,8 @@ pub struct AdminState {
     render: RenderMetrics,
     authorizer: Arc<Authorizer>,
     sessions: Arc<SessionRegistry>,
+    live_streams: Budget,
+    dry_runs: Budget,
     /// `Host` header values accepted while authentication is disabled.
     allowed_hosts: AllowedHosts,
     insecure: bool,
@@ -90,6 +93,8 @@ impl AdminState {
             render,
             authorizer: Arc::new(Authorizer::new(auth_options.require_auth)),
             sessions: Arc::default(),
+            live_streams: Budget::new(v1::live::MAX_WATCHERS),
+            dry_runs: Budget::new(v1::plan::MAX_PENDING),
             allowed_hosts: AllowedHosts::default(),
             insecure: auth_options.insecure,
             shutdown,
@@ -202,6 +207,10 @@ fn routes(admin: AdminState) -> Router {
         .merge(local_routes)
         .fallback(console::serve)
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
+        .layer(middleware::from_fn_with_state(
+            admin.clone(),
+            auth::middleware::revalidate_after_body,
+        ))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
             auth::middleware::authorize,

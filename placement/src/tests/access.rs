@@ -4,6 +4,7 @@ use futures::StreamExt;
 use holdfast_common::proto::access::{AccessUpdate, Authenticator};
 use holdfast_common::security::acl::hash_token;
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::*;
 
@@ -63,6 +64,49 @@ pub(super) async fn create_first_admin(placement: &TestPlacement) -> String {
         .as_str()
         .expect("token in response")
         .to_owned()
+}
+
+#[tokio::test]
+async fn token_revoked_before_the_body_arrives_is_rejected() {
+    let placement = TestPlacement::started(1).await;
+    let root = create_first_admin(&placement).await;
+    let stolen = create_token(&placement, 0, &root, "stolen", "admin").await;
+    let body = json!({"name": "permanent", "role": "admin"}).to_string();
+    let head = format!(
+        "POST /v1/tokens HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {stolen}\r\n\
+         expect: 100-continue\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
+    let socket = tokio::net::TcpStream::connect(placement.configs[0].http.as_str()).await;
+    let (reader, mut writer) = socket.unwrap().into_split();
+    let mut lines = BufReader::new(reader).lines();
+    let mut next_line = async || lines.next_line().await.unwrap().unwrap();
+    writer.write_all(head.as_bytes()).await.unwrap();
+    assert_eq!(next_line().await, "HTTP/1.1 100 Continue");
+    assert_eq!(next_line().await, "");
+    let revoke = (Method::DELETE, "/v1/tokens/2");
+    let (status, _) = request_with_token(&placement, 0, &root, revoke, Value::Null).await;
+    assert!(status.is_success(), "{status}");
+    writer.write_all(body.as_bytes()).await.unwrap();
+    assert_eq!(next_line().await, "HTTP/1.1 401 Unauthorized");
+}
+
+#[tokio::test]
+async fn reader_cannot_take_all_live_streams() {
+    let placement = TestPlacement::started(1).await;
+    let root = create_first_admin(&placement).await;
+    let greedy = create_token(&placement, 0, &root, "greedy", "read-only").await;
+    let other = create_token(&placement, 0, &root, "other", "read-only").await;
+    let url = format!("http://{}/v1/live", placement.configs[0].http);
+    let open = async |token: &str| {
+        let response = placement.http.get(&url).bearer_auth(token).send().await;
+        response.unwrap().error_for_status()
+    };
+    let mut streams = Vec::new();
+    while let Ok(stream) = open(&greedy).await {
+        streams.push(stream);
+    }
+    assert!(open(&other).await.is_ok() && open(&root).await.is_ok());
 }
 
 /// Waits until a member requires credentials.

@@ -203,6 +203,11 @@ impl Authorizer {
         Ok((principal, quota_guard))
     }
 
+    /// Returns true if requests without a credential are admitted.
+    pub(crate) fn allows_anonymous(&self) -> bool {
+        self.allows_anonymous.load(Ordering::Acquire)
+    }
+
     /// Returns true if no credential is required and the request is addressed to a host name that
     /// is not this router's.
     pub(crate) fn is_disallowed_host(&self, headers: &HeaderMap, uri: &Uri) -> bool {

@@ -1,92 +1,100 @@
-//! Per-principal connection limit, so that one principal cannot use up all connections. Performs no
-//! I/O.
+//! Per-principal connection limits, so that no client can use up all connections. Performs no I/O.
 //!
 //! The principal of a connection is known only from its first request and may change with the next
-//! one. A connection is therefore charged to the principal of its latest request.
+//! one. A connection is therefore charged to the principal of its latest authenticated request.
+//! Until it has one, a full router can evict it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::security::fair_share::PrincipalId;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use super::quota::QuotaExceeded;
 
-/// Connection counts by credential ID. Has at most one entry per open connection.
+/// The connections of a router, by principal.
 #[derive(Debug)]
 pub(crate) struct ConnQuota {
     max_per_principal: usize,
-    counts: Mutex<HashMap<u64, usize>>,
+    authenticated: Budget,
+    /// Tokens that close the connections without a principal, in arrival order.
+    unauthenticated: Mutex<BTreeMap<u64, CancellationToken>>,
+    next_id: AtomicU64,
 }
 
 impl ConnQuota {
-    /// Creates a quota of `max_per_principal` connections for each principal.
-    pub(crate) fn new(max_per_principal: usize) -> Arc<Self> {
+    /// Creates a quota of `max` connections, with at most `max_per_principal` for each principal.
+    pub(crate) fn new(max: usize, max_per_principal: usize) -> Arc<Self> {
         Arc::new(Self {
             max_per_principal,
-            counts: Mutex::default(),
+            authenticated: Budget::new(max),
+            unauthenticated: Mutex::default(),
+            next_id: AtomicU64::new(0),
         })
     }
 
-    /// Charges one more connection to a credential.
-    fn acquire(self: &Arc<Self>, credential_id: u64) -> Result<ConnPermit, QuotaExceeded> {
-        let mut counts = self.counts.lock();
-        let count = counts.entry(credential_id).or_default();
-        if *count >= self.max_per_principal {
-            return Err(QuotaExceeded {
-                limit: "connections",
-                retry_after: Duration::from_secs(1),
-            });
-        }
-        *count += 1;
-        Ok(ConnPermit {
-            credential_id,
+    /// Registers a new connection, which must close when `evicted` is cancelled.
+    pub(crate) fn register(self: &Arc<Self>, evicted: CancellationToken) -> ConnOwner {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        self.unauthenticated.lock().insert(id, evicted);
+        ConnOwner {
+            id,
             quota: self.clone(),
-        })
-    }
-}
-
-/// One connection's share of the quota, released on drop.
-#[derive(Debug)]
-struct ConnPermit {
-    credential_id: u64,
-    quota: Arc<ConnQuota>,
-}
-
-impl Drop for ConnPermit {
-    fn drop(&mut self) {
-        let mut counts = self.quota.counts.lock();
-        if let Some(count) = counts.get_mut(&self.credential_id) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.credential_id);
-            }
+            charged: Mutex::default(),
         }
     }
+
+    /// Closes the oldest connection without a principal. Returns false if there is none.
+    pub(crate) fn evict_unauthenticated(&self) -> bool {
+        let oldest = self.unauthenticated.lock().pop_first();
+        oldest.inspect(|(_, evicted)| evicted.cancel()).is_some()
+    }
 }
 
-/// The credential to which a connection is charged, if any.
-#[derive(Debug, Default)]
-pub(crate) struct ConnOwner(Mutex<Option<ConnPermit>>);
+/// The principal to which a connection is charged, if any.
+#[derive(Debug)]
+pub(crate) struct ConnOwner {
+    id: u64,
+    quota: Arc<ConnQuota>,
+    charged: Mutex<Option<(PrincipalId, Reservation)>>,
+}
 
 impl ConnOwner {
-    /// Charges the connection to the credential that has just sent a request on it.
+    /// Charges the connection to the principal that has just sent a request on it.
     ///
     /// # Errors
-    /// The credential is at its limit. The connection stays charged to its previous owner.
-    pub(crate) fn assign(
-        &self,
-        quota: &Arc<ConnQuota>,
-        credential_id: u64,
-    ) -> Result<(), QuotaExceeded> {
-        let mut permit = self.0.lock();
-        if permit
+    /// The principal is at its limit. The connection stays charged to its previous owner.
+    pub(crate) fn assign(&self, principal: PrincipalId) -> Result<(), QuotaExceeded> {
+        if principal == PrincipalId::Anonymous {
+            return Ok(());
+        }
+        let mut charged = self.charged.lock();
+        if charged
             .as_ref()
-            .is_none_or(|permit| permit.credential_id != credential_id)
+            .is_none_or(|(owner, _)| *owner != principal)
         {
-            *permit = Some(quota.acquire(credential_id)?);
+            let share = self.quota.authenticated.share(principal);
+            let reservation = share
+                .reserve(1)
+                .filter(|_| share.held() <= self.quota.max_per_principal)
+                .ok_or(QuotaExceeded {
+                    limit: "connections",
+                    retry_after: Duration::from_secs(1),
+                })?;
+            *charged = Some((principal, reservation));
+            self.quota.unauthenticated.lock().remove(&self.id);
         }
         Ok(())
+    }
+}
+
+impl Drop for ConnOwner {
+    fn drop(&mut self) {
+        self.quota.unauthenticated.lock().remove(&self.id);
     }
 }
 
@@ -96,25 +104,16 @@ mod tests {
 
     #[test]
     fn connection_is_charged_to_its_latest_principal_until_closed() {
-        let quota = ConnQuota::new(2);
-        let owners: [ConnOwner; 3] = Default::default();
-        assert!(owners[0].assign(&quota, 1).is_ok() && owners[0].assign(&quota, 1).is_ok());
-        assert!(owners[1].assign(&quota, 1).is_ok());
-        assert!(
-            owners[2].assign(&quota, 1).is_err(),
-            "the limit of two is reached"
-        );
-        assert!(
-            owners[2].assign(&quota, 2).is_ok(),
-            "another principal has its own limit"
-        );
-        assert!(owners[1].assign(&quota, 2).is_ok());
-        assert!(owners[2].assign(&quota, 1).is_ok(), "a permit was released");
-        let [first, second, third] = owners;
-        drop((first, third));
-        assert_eq!(quota.counts.lock().get(&1), None);
-        assert_eq!(quota.counts.lock().get(&2), Some(&1));
-        drop(second);
-        assert!(quota.counts.lock().is_empty());
+        let quota = ConnQuota::new(100, 2);
+        let owners = [(); 4].map(|()| quota.register(CancellationToken::new()));
+        let assign = |conn: usize, id| owners[conn].assign(PrincipalId::Tenant(id)).is_ok();
+        assert!(assign(0, 1) && assign(0, 1) && assign(1, 1));
+        assert!(!assign(2, 1), "the limit of two is reached");
+        assert!(assign(2, 2), "another principal has its own limit");
+        assert!(assign(1, 2));
+        assert!(assign(2, 1), "a permit was released");
+        drop(owners);
+        assert!(quota.authenticated.has_capacity_for(100));
+        assert!(!quota.evict_unauthenticated());
     }
 }

@@ -38,11 +38,7 @@ impl RequestContext<'_> {
         let identity = conn_state.client().identity.as_ref();
         match self.service.authorizer.admit(header, identity) {
             Ok((principal, quota_guard)) => {
-                if let Some(credential) = principal.credential()
-                    && let Err(exceeded) = conn_state
-                        .owner()
-                        .assign(&self.service.conn_quota, credential.id)
-                {
+                if let Err(exceeded) = conn_state.owner().assign(principal.id()) {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
                 }

@@ -25,11 +25,11 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::IdempotencyKey;
 use holdfast_common::rpc::server::MAX_STREAMS;
 use holdfast_common::security::acl::Principal;
+use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::security::csrf;
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
 use http::{Method, Response, Version};
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::authorization::AccessGrant;
@@ -47,15 +47,19 @@ use crate::auth::conn_quota::ConnQuota;
 use crate::auth::quota::QuotaGuard;
 use crate::dispatch::sender::RequestSender;
 use crate::membership::Membership;
-use crate::memory_budget::BodyBudget;
 use crate::metrics::{
     RejectionReason, RenderMetrics, RequestMetricsGuard, RequestOp, RouterMetrics,
 };
 use crate::routing::directory::RoutingTable;
+use crate::txn::MAX_IN_FLIGHT_TXNS;
 
 /// Maximum size in bytes of a request line plus headers; larger ones get a 431. A percent-encoded
 /// key can take 3 x 4 KiB, a scan's bounds twice that, and its cursor as much again.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
+
+/// Number of in-flight operations that tenants share. A store accepts this many requests on one
+/// connection, so tenants cannot use them all.
+const MAX_IN_FLIGHT_OPS: usize = 65_536;
 
 /// Reason why a connection ended early. Used only for logging.
 type ConnError = Box<dyn std::error::Error + Send + Sync>;
@@ -73,6 +77,8 @@ pub(crate) struct RequestLimits {
     pub watches: usize,
     /// Interval of watch keepalives, both from the router to clients and from stores to the router.
     pub keepalive_interval: Duration,
+    /// Maximum number of connections.
+    pub connections: usize,
     /// Maximum number of connections per principal.
     pub principal_connections: usize,
     /// Time, in milliseconds, for which idempotency keys are remembered.
@@ -89,14 +95,18 @@ pub(crate) struct HttpService {
     conn_quota: Arc<ConnQuota>,
     request_ids: RequestIdGenerator,
     read_limits: BodyReadLimits,
-    budget: BodyBudget,
-    scans: Arc<Semaphore>,
+    /// Memory for request and response bodies. A request that does not fit is rejected, since
+    /// waiting would only move the queue. Only watches wait: their events stay on the stores.
+    budget: Budget,
+    operations: Budget,
+    txns: Budget,
+    scans: Budget,
     foreground_load: Arc<ForegroundLoad>,
-    exports: Arc<Semaphore>,
-    watches: Arc<Semaphore>,
+    exports: Budget,
+    watches: Budget,
     /// Limits the change feed streams that watches open to stores, since all of them may share one
     /// connection.
-    feeds: Arc<Semaphore>,
+    feeds: Budget,
     keepalive_interval: Duration,
     idempotency_window_ms: u64,
     shutdown: CancellationToken,
@@ -154,15 +164,17 @@ impl HttpService {
             metrics,
             render_metrics,
             authorizer,
-            conn_quota: ConnQuota::new(limits.principal_connections),
+            conn_quota: ConnQuota::new(limits.connections, limits.principal_connections),
             request_ids: RequestIdGenerator::new(),
             read_limits: limits.read,
-            budget: BodyBudget::new(limits.body_bytes),
-            scans: Arc::new(Semaphore::new(limits.scans)),
+            budget: Budget::new(limits.body_bytes),
+            operations: Budget::new(MAX_IN_FLIGHT_OPS),
+            txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
+            scans: Budget::new(limits.scans),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
-            exports: Arc::new(Semaphore::new(v1::export::MAX_CONCURRENT)),
-            watches: Arc::new(Semaphore::new(limits.watches)),
-            feeds: Arc::new(Semaphore::new(MAX_STREAMS)),
+            exports: Budget::new(v1::export::MAX_CONCURRENT),
+            watches: Budget::new(limits.watches),
+            feeds: Budget::new(MAX_STREAMS),
             keepalive_interval: limits.keepalive_interval,
             idempotency_window_ms: limits.idempotency_window_ms,
             shutdown: membership.shutdown.clone(),
@@ -182,6 +194,8 @@ impl HttpService {
             request_ids: RequestIdGenerator::new(),
             read_limits: self.read_limits,
             budget: self.budget.clone(),
+            operations: self.operations.clone(),
+            txns: self.txns.clone(),
             scans: self.scans.clone(),
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
@@ -268,6 +282,11 @@ impl RequestContext<'_> {
         if matches!(resource, Resource::Key(_) | Resource::Batch | Resource::Txn) {
             self.service.foreground_load.record_request(self.started);
         }
+        let operations = match resource {
+            Resource::Batch => v1::batch::CONCURRENCY,
+            _ => 1,
+        };
+        let _in_flight = self.reserve_in_flight(&self.service.operations, operations)?;
         // The other async handlers are boxed to keep the future of single-key requests small.
         match resource {
             Resource::Key(key_offset) => v1::kv::handle(self, key_offset).await,
@@ -325,9 +344,43 @@ impl RequestContext<'_> {
         }
     }
 
-    /// Returns the request's idempotency key, if it has one.
+    /// Returns the request's idempotency key, if it has one, in its principal's namespace.
     fn idempotency_key(&self) -> Result<Option<IdempotencyKey>, Problem> {
-        codec::idempotency::parse(&self.head.headers, self.service.idempotency_window_ms)
+        let key =
+            codec::idempotency::parse(&self.head.headers, self.service.idempotency_window_ms)?;
+        Ok(key.map(|key| IdempotencyKey {
+            bytes: self.principal.id().scope(&key.bytes),
+            ..key
+        }))
+    }
+
+    /// Returns the principal's share of a resource.
+    fn share(&self, budget: &Budget) -> Budget {
+        budget.share(self.principal.id())
+    }
+
+    /// Returns the principal's share of the memory for bodies.
+    fn memory(&self) -> Budget {
+        self.share(&self.service.budget)
+    }
+
+    /// Charges in-flight work to a tenant. Other principals are not charged, because a lower layer
+    /// enforces the overall limit.
+    fn reserve_in_flight(
+        &self,
+        budget: &Budget,
+        amount: usize,
+    ) -> Result<Option<Reservation>, Problem> {
+        if !self.principal.id().is_tenant() {
+            return Ok(None);
+        }
+        self.share(budget).reserve(amount).map(Some).ok_or_else(|| {
+            self.service
+                .metrics
+                .record_rejection(RejectionReason::InFlight);
+            let detail = "the credential has used its share of in-flight requests; retry later";
+            Problem::new(ProblemCode::Overloaded, detail)
+        })
     }
 
     /// Reads and discards a small body that the handler did not need, so that the connection can be
@@ -359,10 +412,11 @@ impl RequestContext<'_> {
         op: RequestOp,
         limits: BodyReadLimits,
     ) -> Result<ReceivedBody, Problem> {
+        let memory = self.memory();
         match &mut self.body {
             RequestBody::Read | RequestBody::Failed => Ok(ReceivedBody::empty()),
             RequestBody::Unread(body) => {
-                let received = transport::body::read(body, limits, &self.service.budget).await;
+                let received = transport::body::read(body, limits, &memory).await;
                 self.body = if received.is_ok() {
                     RequestBody::Read
                 } else {

@@ -235,6 +235,7 @@ fn request_limits(limits: &Limits) -> RequestLimits {
         // Send keepalives before an idle watch response would hit the idle timeout.
         keepalive_interval: KEEPALIVE_INTERVAL
             .min(Duration::from_millis(limits.idle_timeout_ms) / 3),
+        connections: limits.max_connections,
         principal_connections: limits.max_connections_per_principal,
         idempotency_window_ms: limits.idempotency_window_ms,
     }

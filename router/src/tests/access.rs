@@ -567,3 +567,71 @@ async fn excess_http2_connection_is_closed() {
         .await
         .expect("the connection is closed");
 }
+
+#[tokio::test]
+async fn idempotency_keys_are_scoped_to_their_principal() {
+    let (_cluster, _router, mut client) = start_with_auth().await;
+    for (token, status) in [("writer", 201), ("writer-a", 204), ("writer", 201)] {
+        let headers = [
+            &format!("authorization: Bearer {token}"),
+            "idempotency-key: 1",
+        ];
+        let response = client.send("PUT", "/v1/kv/a/k", &headers, token.as_bytes());
+        assert_eq!(response.await.status, status, "{token}");
+    }
+}
+
+#[tokio::test]
+async fn tenants_leave_watches_and_connections_for_others() {
+    let few_watches = Limits {
+        max_watches: 4,
+        ..Limits::default()
+    };
+    let few_connections = Limits {
+        max_connections: 4,
+        ..Limits::default()
+    };
+    for limits in [few_watches, few_connections] {
+        let (_cluster, router, _client) = start_with_auth_and_limits(limits).await;
+        let mut open = Vec::new();
+        // Clients without a credential cannot hold the connections either.
+        for _ in 0..4 {
+            open.push(router.client().await);
+        }
+        for (token, status) in [
+            ("reader", 200),
+            ("reader", 200),
+            ("reader", 429),
+            ("writer", 200),
+            ("writer-a", 429),
+            ("admin", 200),
+        ] {
+            let mut client = router.client().await;
+            let response = send_as(&mut client, token, "GET", "/v1/watch?prefix=a/", b"").await;
+            assert_eq!(response.status, status, "{token}");
+            open.push(client);
+        }
+    }
+}
+
+#[tokio::test]
+async fn tenant_cannot_use_all_body_memory() {
+    let limits = Limits {
+        max_value_bytes: 100_000,
+        max_body_bytes_in_flight: 100_000,
+        ..Limits::default()
+    };
+    let (cluster, router, _client) = start_with_auth_and_limits(limits).await;
+    let value = vec![b'v'; 60_000];
+    cluster.put(b"k", &value);
+    for (method, path, body) in [
+        ("PUT", "/v1/kv/k", &value[..]),
+        ("GET", "/v1/kv/k", b""),
+        ("GET", "/v1/kv", b""),
+    ] {
+        for token in ["writer", "admin"] {
+            let response = send_as(&mut router.client().await, token, method, path, body).await;
+            assert_eq!(response.status == 429, token == "writer", "{token} {path}");
+        }
+    }
+}

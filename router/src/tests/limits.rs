@@ -274,3 +274,25 @@ async fn shutdown_closes_connections_after_the_grace_period() {
     router.stop().await;
     assert!(stuck.is_closed().await);
 }
+
+#[tokio::test]
+async fn value_limit_applies_to_batches_and_transactions() {
+    let limits = Limits {
+        max_value_bytes: 4,
+        ..Limits::default()
+    };
+    let (_cluster, _router, mut client) = start_with(limits).await;
+    for (path, list) in [
+        ("/v1/batch", "ops"),
+        ("/v1/txn", "then"),
+        ("/v1/txn", "else"),
+    ] {
+        for (value, status) in [("1234", 200), ("12345", 413)] {
+            let body = serde_json::json!({list: [{"put": {"key": "k", "value": value}}]});
+            let response = client
+                .send("POST", path, &[], body.to_string().as_bytes())
+                .await;
+            assert_eq!(response.status, status, "{body}");
+        }
+    }
+}

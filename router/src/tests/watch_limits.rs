@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use holdfast_common::env::clock;
+use holdfast_common::security::budget::Budget;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
 use holdfast_common::types::revision::Revision;
-use tokio::sync::Semaphore;
 
 use super::mock_feed::MockFeeds;
 use super::watches::{
@@ -14,7 +14,6 @@ use super::watches::{
 };
 use super::*;
 use crate::dispatch::sender::RequestSender;
-use crate::memory_budget::BodyBudget;
 use crate::metrics::RouterMetrics;
 use crate::routing::directory::RoutingTable;
 use crate::watch::{Error, Watch, WatchOptions};
@@ -111,14 +110,14 @@ async fn range_streams_are_limited() {
     let routing = Arc::new(RoutingTable::new(vec![client], metrics.clone()));
     routing.apply_map_event(cluster.map());
     let sender = RequestSender::new(routing, metrics, Duration::from_secs(2), Duration::ZERO);
-    let stream_permits = Arc::new(Semaphore::new(3));
+    let stream_permits = Budget::new(3);
     let start_watch = || {
         let options = WatchOptions {
             span: Span::everything(),
             keys_only: false,
             resume_from: None,
             stream_timeout: Duration::from_secs(15),
-            budget: BodyBudget::new(MAX_VALUE_BYTES),
+            budget: Budget::new(MAX_VALUE_BYTES),
             stream_permits: stream_permits.clone(),
         };
         Watch::start(
@@ -139,7 +138,7 @@ async fn range_streams_are_limited() {
     };
     assert_eq!(watch_error, Error::TooManyStreams);
     drop(watch);
-    while stream_permits.available_permits() < 3 {
+    while stream_permits.held() > 0 {
         tokio::task::yield_now().await;
     }
 }

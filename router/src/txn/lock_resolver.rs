@@ -53,7 +53,7 @@ const MAX_CLEANUP_RETRIES: u32 = 6;
 
 /// Maximum number of in-flight cross-range transactions, including those whose clients have
 /// disconnected.
-const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
+pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
 
 /// The router's state for cross-range transactions, both its own and those of other routers.
 #[derive(Debug)]

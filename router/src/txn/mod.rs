@@ -32,7 +32,9 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::lock_resolver::{TxnManager, on_lock_conflict, resolve_lock_now};
+pub(crate) use self::lock_resolver::{
+    MAX_IN_FLIGHT_TXNS, TxnManager, on_lock_conflict, resolve_lock_now,
+};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::rpc::STREAM_WINDOW;
+use holdfast_common::security::budget::{Budget, Reservation};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::memory_budget::{BodyBudget, Reservation};
 
 /// Maximum time that a batch is buffered while waiting for a permit. Usually the permit is
 /// available immediately.
@@ -29,7 +28,7 @@ const LARGE_BATCH_BYTES: usize = 256 * 1024;
 #[derive(Debug)]
 pub(super) struct SendLimiter {
     slot: Arc<Semaphore>,
-    budget: BodyBudget,
+    budget: Budget,
 }
 
 /// Permit to send one batch. Drop it once the whole batch has been sent to the client.
@@ -41,7 +40,7 @@ pub(super) struct SendPermit {
 
 impl SendLimiter {
     /// Creates a limiter that charges large batches to `budget`.
-    pub(super) fn new(budget: BodyBudget) -> Self {
+    pub(super) fn new(budget: Budget) -> Self {
         let slot = Arc::new(Semaphore::new(1));
         Self { slot, budget }
     }
@@ -108,7 +107,7 @@ impl SendLimiter {
     pub(super) fn grow(&self, mut permit: SendPermit, bytes: usize) -> Option<SendPermit> {
         let extra = self
             .charged_bytes(bytes)
-            .saturating_sub(permit.reservation.bytes());
+            .saturating_sub(permit.reservation.amount());
         permit.reservation.grow(extra).then_some(permit)
     }
 
@@ -133,7 +132,7 @@ mod tests {
             (0, SMALL_BATCH_BYTES),
             (4 * STREAM_WINDOW, LARGE_BATCH_BYTES),
         ] {
-            let limiter = SendLimiter::new(BodyBudget::new(limit));
+            let limiter = SendLimiter::new(Budget::new(limit));
             let first = limiter
                 .acquire_with_timeout(LARGE_BATCH_BYTES)
                 .await
@@ -156,7 +155,7 @@ mod tests {
     #[tokio::test]
     async fn large_batch_is_charged_to_budget() {
         const LIMIT: usize = 10 * LARGE_BATCH_BYTES;
-        let budget = BodyBudget::new(LIMIT);
+        let budget = Budget::new(LIMIT);
         let limiter = SendLimiter::new(budget.clone());
         let permit = limiter
             .acquire_with_timeout(LIMIT - 5)

@@ -22,9 +22,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
+use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 
 use self::backpressure::{SendLimiter, SendPermit};
 use self::blocking_locks::BlockingLocks;
@@ -36,7 +37,6 @@ use self::range_subscriber::{
 use self::subscription::RangeSubscription;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::memory_budget::BodyBudget;
 
 /// Maximum number of ranges in a new watch.
 const MAX_INITIAL_RANGES: usize = 256;
@@ -57,9 +57,9 @@ pub(crate) struct WatchOptions {
     /// Maximum time without a message from a store before another replica is tried.
     pub stream_timeout: Duration,
     /// Memory budget for large values.
-    pub budget: BodyBudget,
+    pub budget: Budget,
     /// Limit on range streams, shared by all watches.
-    pub stream_permits: Arc<Semaphore>,
+    pub stream_permits: Budget,
 }
 
 /// Reason why a watch fails to start, or ends.
@@ -86,7 +86,7 @@ pub(crate) struct Watch {
     send_permit: Option<SendPermit>,
     batches: mpsc::Receiver<Result<RangeBatch, SubscriberExit>>,
     /// Stream permit of the first subscriber.
-    _stream_permit: OwnedSemaphorePermit,
+    _stream_permit: Reservation,
 }
 
 impl Watch {
@@ -110,11 +110,11 @@ impl Watch {
         if ranges > max_ranges {
             return Err(Error::TooManyRanges);
         }
-        if ranges > options.stream_permits.available_permits() {
+        if !options.stream_permits.has_capacity_for(ranges) {
             return Err(Error::TooManyStreams);
         }
-        let stream_permit = options.stream_permits.clone().try_acquire_owned();
-        let stream_permit = stream_permit.map_err(|_| Error::TooManyStreams)?;
+        let stream_permit = options.stream_permits.reserve(1);
+        let stream_permit = stream_permit.ok_or(Error::TooManyStreams)?;
         let sender = Arc::new(sender);
         loop {
             let (ready_tx, ready) = mpsc::channel(1);

@@ -20,6 +20,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
 use holdfast_common::proto::feed::{FeedBatch, FeedError};
 use holdfast_common::rpc::ResponseStream;
+use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -78,7 +79,7 @@ pub(super) struct SubscriberContext {
     /// Limit on additional subscribers of this watch.
     pub subscriber_permits: Arc<Semaphore>,
     /// Limit on range streams, shared by all watches.
-    pub stream_permits: Arc<Semaphore>,
+    pub stream_permits: Budget,
 }
 
 /// Task that streams the changes of one range for a watch.
@@ -93,7 +94,7 @@ pub(super) struct RangeSubscriber {
     pub startup: Option<WatchStartup>,
     /// Per-watch and router-wide permits. `None` for the first subscriber, whose permit the watch
     /// holds.
-    pub _permits: Option<[OwnedSemaphorePermit; 2]>,
+    pub _permits: Option<(OwnedSemaphorePermit, Reservation)>,
 }
 
 impl RangeSubscriber {
@@ -302,16 +303,16 @@ impl RangeSubscriber {
 
 impl SubscriberContext {
     /// Acquires the permits for one more subscriber.
-    async fn acquire_permits(&self) -> Result<[OwnedSemaphorePermit; 2], Error> {
+    async fn acquire_permits(&self) -> Result<(OwnedSemaphorePermit, Reservation), Error> {
         let subscriber_permits = self.subscriber_permits.clone().try_acquire_owned();
         let subscriber_permit = subscriber_permits.map_err(|_| Error::TooManyRanges)?;
         match clock::timeout(
             STREAM_PERMIT_TIMEOUT,
-            self.stream_permits.clone().acquire_owned(),
+            self.stream_permits.reserve_when_available(1),
         )
         .await
         {
-            Ok(Ok(stream_permit)) => Ok([subscriber_permit, stream_permit]),
+            Ok(stream_permit) => Ok((subscriber_permit, stream_permit)),
             _ => Err(Error::TooManyStreams),
         }
     }

@@ -1,4 +1,4 @@
-//! Tests token revocation and certificate rotation while clients are sending requests.
+//! Tests revocation and certificate rotation while clients are sending requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -168,5 +168,43 @@ async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Res
             "the revoked token was not tried after the deadline"
         );
     }
+    cluster.assert_no_errors()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Result<()> {
+    let cluster = TlsCluster::start(PROGRAM).await?;
+    cluster.cert_command(&["create-client", "--name", "stolen", "--admin"])?;
+    let read = |name| std::fs::read(cluster.pki().join(name));
+    let pem = [read("stolen.pem")?, read("stolen-key.pem")?].concat();
+    let (mut responses, builder) = (Vec::new(), reqwest::Client::builder);
+    for builder in [builder().http1_only(), builder().http2_prior_knowledge()] {
+        let client = builder
+            .use_rustls_tls()
+            .add_root_certificate(reqwest::Certificate::from_pem(&cluster.ca()?)?)
+            .identity(reqwest::Identity::from_pem(&pem)?)
+            .no_proxy()
+            .build()?;
+        for (member, path) in [
+            ("router-1", "/v1/watch?prefix=a&timeout_ms=60000"),
+            ("placement-1", "/v1/live"),
+            ("store-1", "/debug/ranges"),
+        ] {
+            let url = cluster.url(member)? + path;
+            let response = client.get(&url).send().await?.error_for_status()?;
+            responses.push((client.clone(), url, response));
+        }
+    }
+    cluster.cert_command(&["revoke", "stolen.pem"])?;
+    for (client, url, mut response) in responses {
+        let rejected = async {
+            while let Ok(Some(_)) = response.chunk().await {}
+            while client.get(&url).send().await.is_ok() {}
+        };
+        let result = tokio::time::timeout(Duration::from_secs(60), rejected).await;
+        ensure!(result.is_ok(), "{url} still serves the certificate");
+    }
+    // Other certificates of the same CA keep working.
+    cluster.create_token("root", "admin").await?;
     cluster.assert_no_errors()
 }

@@ -9,9 +9,12 @@ use rcgen::{
     KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
 use crate::proto::is_permitted;
+use crate::rpc::tcp;
+use crate::security::tls::socket::{ListenerKind, Socket};
 use crate::security::tls::{Tls, TlsFiles};
 
 /// A certificate authority that signs any request.
@@ -23,7 +26,7 @@ impl TestCa {
     fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params
             .distinguished_name
             .push(DnType::CommonName, "a test's authority");
@@ -60,6 +63,24 @@ impl TestCa {
             cert,
             key: key_file,
         }
+    }
+
+    /// Returns a PEM revocation list with one serial number.
+    fn crl(&self, serial: u64) -> String {
+        let params = rcgen::CertificateRevocationListParams {
+            this_update: date_time_ymd(2001, 1, 1),
+            next_update: date_time_ymd(2002, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: date_time_ymd(2001, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        params.signed_by(&self.issuer).unwrap().pem().unwrap()
     }
 
     fn tls(&self, uri: &str) -> Tls {
@@ -411,4 +432,108 @@ async fn router_cannot_impersonate_a_store() {
         "{error:?}"
     );
     server.stop().await;
+}
+
+/// Connects two processes and returns both ends, unless one rejects the other. `local` accepts the
+/// connection if it has a `listener_kind`, and otherwise dials.
+async fn connect_pair(
+    local: &Tls,
+    peer: &Tls,
+    listener_kind: Option<ListenerKind>,
+) -> Option<(Socket, Socket)> {
+    let listener = tcp::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let dialed = tcp::TcpStream::connect(listener.local_addr().unwrap())
+        .await
+        .unwrap();
+    let (accepted, _) = listener.accept().await.unwrap();
+    let (local, peer) = match listener_kind {
+        Some(kind) => tokio::join!(
+            Socket::accept(accepted, Some(local), kind),
+            Socket::connect(dialed, Some(peer))
+        ),
+        None => tokio::join!(
+            Socket::connect(dialed, Some(local)),
+            Socket::accept(accepted, Some(peer), ListenerKind::Rpc)
+        ),
+    };
+    Some((local.ok()?.0, peer.ok()?.0))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum TrustLoss {
+    Expiry,
+    CaRemoval,
+    Revocation,
+}
+
+async fn check_trust_loss(loss: TrustLoss, kind: Option<ListenerKind>) {
+    let (old, new, dir) = (TestCa::new(), TestCa::new(), TempDir::new().unwrap());
+    let both = old.issuer.pem() + &new.issuer.pem();
+    let load = |files: TlsFiles| {
+        std::fs::write(&files.ca, &both).unwrap();
+        Tls::load(files).unwrap()
+    };
+    let files = new.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
+    let (local, uri) = (load(files.clone()), "holdfast://7/store/s2");
+    let (mut kept, mut kept_peer) = connect_pair(&local, &new.tls(uri), kind).await.unwrap();
+    let peer_dir = TempDir::new().unwrap();
+    // On a slow machine, the certificate can expire before the handshake.
+    let (peer, (socket, _peer_socket)) = loop {
+        let peer = load(old.issue_to(peer_dir.path(), uri, |params| {
+            params.serial_number = Some(200.into());
+            if loss == TrustLoss::Expiry {
+                let soon = Duration::from_secs(clock::wall_ms() / 1_000 + 1);
+                params.not_after = date_time_ymd(1970, 1, 1) + soon;
+            }
+        }));
+        if let Some(pair) = connect_pair(&local, &peer, kind).await {
+            break (peer, pair);
+        }
+    };
+    // The peer neither writes nor reads, so both tasks block.
+    let (mut reader, mut writer) = socket.split();
+    let reading = tokio::spawn(async move { reader.read_u8().await.unwrap_err() });
+    let writing = tokio::spawn(async move { while writer.write_all(&[0; 4_096]).await.is_ok() {} });
+    match loss {
+        TrustLoss::Expiry => {}
+        TrustLoss::CaRemoval => std::fs::write(&files.ca, new.issuer.pem()).unwrap(),
+        TrustLoss::Revocation => std::fs::write(files.crl(), new.crl(1) + &old.crl(200)).unwrap(),
+    }
+    let error = reading.await.unwrap().to_string();
+    assert!(error.contains("certificate"), "{loss:?} {kind:?}: {error}");
+    writing.await.unwrap();
+    let reconnected = connect_pair(&local, &peer, kind).await;
+    assert!(reconnected.is_none(), "{loss:?} {kind:?}");
+    kept_peer.write_u8(7).await.unwrap();
+    assert_eq!(
+        kept.read_u8().await.unwrap(),
+        7,
+        "other peers stay connected"
+    );
+}
+
+#[tokio::test]
+async fn open_connection_fails_once_its_peer_is_no_longer_trusted() {
+    let kinds = [Some(ListenerKind::Http), Some(ListenerKind::Rpc), None];
+    let cases = [
+        TrustLoss::Expiry,
+        TrustLoss::CaRemoval,
+        TrustLoss::Revocation,
+    ]
+    .into_iter()
+    .flat_map(|loss| kinds.map(|kind| check_trust_loss(loss, kind)));
+    clock::timeout(Duration::from_secs(60), futures::future::join_all(cases))
+        .await
+        .expect("every connection is closed");
+}
+
+#[test]
+fn truncated_revocation_list_fails_to_load() {
+    let (ca, dir) = (TestCa::new(), TempDir::new().unwrap());
+    let files = ca.issue_to(dir.path(), "holdfast://7/store/s1", |_| ());
+    for length in [0, 100] {
+        std::fs::write(files.crl(), &ca.crl(1)[..length]).unwrap();
+        let error = Tls::load(files.clone()).unwrap_err().to_string();
+        assert!(error.contains("crl.pem"), "{error}");
+    }
 }

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Router;
@@ -17,6 +18,8 @@ use super::http_conn_limiter::{HttpConnLimiter, LimitedSocket};
 use super::listener::{AcceptedConn, Listener};
 use super::socket::Socket;
 use crate::env::clock;
+use crate::rpc::conn_limiter::ConnSlot;
+use crate::security::fair_share::PrincipalId;
 
 /// Maximum number of established connections waiting to be served. No new connection is accepted
 /// while one is waiting.
@@ -26,12 +29,22 @@ const MAX_READY_CONNS: usize = 16;
 const MAX_CONNECTIONS: usize = 512;
 
 /// The client of an HTTP connection. Handlers extract it as `ConnectInfo<RemotePeer>`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RemotePeer {
     /// The socket address, if known.
     pub addr: Option<SocketAddr>,
     /// The client's identity, if it presented a certificate.
     pub identity: Option<CertIdentity>,
+    slot: Weak<ConnSlot>,
+}
+
+impl RemotePeer {
+    /// Charges the connection to `principal`, so that a flood of other connections cannot evict it.
+    pub fn assign(&self, principal: PrincipalId) {
+        if let Some(slot) = self.slot.upgrade() {
+            slot.assign(principal);
+        }
+    }
 }
 
 /// Serves `routes` until `shutdown` is cancelled, then finishes the in-flight requests. Handlers
@@ -79,8 +92,9 @@ impl axum::serve::Listener for HttpAcceptor {
             let incoming = tokio::select! {
                 biased;
                 Some(AcceptedConn { socket, addr, identity }) = self.ready.recv() => {
-                    let addr = Some(addr);
-                    return (self.limiter.admit(socket), RemotePeer { addr, identity });
+                    let socket = self.limiter.admit(socket);
+                    let (addr, slot) = (Some(addr), Arc::downgrade(&socket.slot));
+                    return (socket, RemotePeer { addr, identity, slot });
                 }
                 incoming = self.listener.accept() => incoming,
             };
@@ -106,7 +120,7 @@ impl axum::serve::Listener for HttpAcceptor {
     fn local_addr(&self) -> io::Result<RemotePeer> {
         Ok(RemotePeer {
             addr: Some(self.listener.local_addr()?),
-            identity: None,
+            ..RemotePeer::default()
         })
     }
 }

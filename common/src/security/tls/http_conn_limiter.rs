@@ -1,4 +1,5 @@
-//! Limits the number of HTTP connections. At the limit, a new connection evicts the oldest one.
+//! Limits the number of HTTP connections. At the limit, a new connection evicts the oldest one of
+//! the principal that has the most.
 //!
 //! An idle client is indistinguishable from one that is waiting for a response, which may take an
 //! hour, so there is no idle timeout. Eviction ensures that a client that leaves many connections
@@ -7,6 +8,7 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -21,7 +23,7 @@ pub(super) struct HttpConnLimiter(ConnLimiter);
 pub(super) struct LimitedSocket<S> {
     socket: S,
     evicted: Pin<Box<WaitForCancellationFutureOwned>>,
-    _slot: ConnSlot,
+    pub(super) slot: Arc<ConnSlot>,
 }
 
 impl HttpConnLimiter {
@@ -30,13 +32,13 @@ impl HttpConnLimiter {
         Self(ConnLimiter::new(limit))
     }
 
-    /// Admits a connection, evicting the oldest one if the limit is reached.
+    /// Admits a connection, evicting another one if the limit is reached.
     pub(super) fn admit<S>(&self, socket: S) -> LimitedSocket<S> {
         let slot = self.0.acquire();
         LimitedSocket {
             socket,
             evicted: Box::pin(slot.evicted().clone().cancelled_owned()),
-            _slot: slot,
+            slot: Arc::new(slot),
         }
     }
 }

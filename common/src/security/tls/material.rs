@@ -1,19 +1,23 @@
-//! Loads the CA, certificate and key files and builds the rustls configurations.
+//! Loads the CA, CRL, certificate and key files and builds the rustls configurations.
 
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, Side};
+use x509_parser::parse_x509_certificate;
 
 use super::identity::{self, CertIdentity};
+use super::revocation::{CRL_FILE, RevokedSet};
 use super::verifier::MemberVerifier;
 
 /// Maximum size of a certificate or key file, in bytes.
@@ -66,6 +70,11 @@ pub enum Error {
 }
 
 impl TlsFiles {
+    /// Returns the path of the certificate revocation lists. The file need not exist.
+    pub fn crl(&self) -> PathBuf {
+        self.ca.with_file_name(CRL_FILE)
+    }
+
     /// Returns the paths if all three are set, or `None` if none is.
     ///
     /// # Errors
@@ -101,6 +110,9 @@ pub struct TlsMaterial {
     /// Configuration for connecting to other cluster processes. The server must present a
     /// certificate signed by a cluster CA.
     pub client: Arc<ClientConfig>,
+    client_verifier: Arc<dyn ClientCertVerifier>,
+    server_verifier: Arc<MemberVerifier>,
+    pub(super) revoked: RevokedSet,
 }
 
 impl TlsMaterial {
@@ -129,20 +141,69 @@ impl TlsMaterial {
             )
         };
 
-        let rpc_server = server_config(&provider, &roots, (chain.clone(), key.clone_key()), true)
-            .map_err(mismatch)?;
+        let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
+        let invalid_ca = |error| invalid_file(&files.ca, error);
+        let client_verifier = builder.clone().build().map_err(invalid_ca)?;
+        let optional_verifier = builder
+            .allow_unauthenticated()
+            .build()
+            .map_err(invalid_ca)?;
+        let algorithms = provider.signature_verification_algorithms;
+        let server_verifier = Arc::new(MemberVerifier::new(roots, algorithms));
+
+        let own = || (chain.clone(), key.clone_key());
+        let rpc_server =
+            server_config(&provider, client_verifier.clone(), own()).map_err(mismatch)?;
         let mut http_server =
-            server_config(&provider, &roots, (chain.clone(), key.clone_key()), false)
-                .map_err(mismatch)?;
+            server_config(&provider, optional_verifier, own()).map_err(mismatch)?;
         http_server.alpn_protocols = HTTP_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        let client = client_config(&provider, &roots, (chain, key)).map_err(mismatch)?;
+        let client = client_config(&provider, server_verifier.clone(), own()).map_err(mismatch)?;
         Ok(Self {
             identity,
             not_after,
             rpc_server: Arc::new(rpc_server),
             http_server: Arc::new(http_server),
             client: Arc::new(client),
+            client_verifier,
+            server_verifier,
+            revoked: RevokedSet::read(&files.crl())?,
         })
+    }
+
+    /// Verifies the chain of a peer on `side` as a handshake would at `now`, in seconds since the
+    /// Unix epoch.
+    pub(super) fn verify_chain(
+        &self,
+        chain: &[CertificateDer<'_>],
+        side: Side,
+        now: u64,
+    ) -> Result<(), rustls::Error> {
+        let (leaf, rest) = chain
+            .split_first()
+            .ok_or(rustls::Error::NoCertificatesPresented)?;
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
+        match side {
+            Side::Client => self
+                .client_verifier
+                .verify_client_cert(leaf, rest, now)
+                .map(drop),
+            Side::Server => self.server_verifier.verify(leaf, rest, now),
+        }
+    }
+
+    /// Fails if a certificate in `chain` is revoked or malformed.
+    pub(super) fn check_revocation(
+        &self,
+        chain: &[CertificateDer<'_>],
+    ) -> Result<(), rustls::Error> {
+        for der in chain {
+            let (_, parsed) =
+                parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
+            if self.revoked.contains(&parsed) {
+                return Err(CertificateError::Revoked.into());
+            }
+        }
+        Ok(())
     }
 }
 
@@ -152,19 +213,9 @@ type CertChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 /// not present its certificate again and could outlive it.
 fn server_config(
     provider: &Arc<CryptoProvider>,
-    roots: &Arc<RootCertStore>,
+    verifier: Arc<dyn ClientCertVerifier>,
     (chain, key): CertChainAndKey,
-    require_client_cert: bool,
 ) -> Result<ServerConfig, rustls::Error> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-    let verifier = if require_client_cert {
-        verifier
-    } else {
-        verifier.allow_unauthenticated()
-    };
-    let verifier = verifier
-        .build()
-        .map_err(|error| rustls::Error::General(error.to_string()))?;
     let mut config = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
@@ -176,14 +227,13 @@ fn server_config(
 
 fn client_config(
     provider: &Arc<CryptoProvider>,
-    roots: &Arc<RootCertStore>,
+    verifier: Arc<MemberVerifier>,
     (chain, key): CertChainAndKey,
 ) -> Result<ClientConfig, rustls::Error> {
-    let verifier = MemberVerifier::new(roots.clone(), provider.signature_verification_algorithms);
     let mut config = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_custom_certificate_verifier(verifier)
         .with_client_auth_cert(chain, key)?;
     config.resumption = Resumption::disabled();
     // Peers are identified by their certificates, not by the address dialed.
@@ -229,7 +279,7 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
     PrivateKeyDer::from_pem_slice(&text).map_err(|_| invalid_file(path, "no PEM private key found"))
 }
 
-fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
+pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
     let io_error = |source| Error::Io {
         path: path.to_owned(),
         source,
@@ -248,7 +298,7 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
     Ok(text)
 }
 
-fn invalid_file(path: &Path, reason: impl ToString) -> Error {
+pub(super) fn invalid_file(path: &Path, reason: impl ToString) -> Error {
     Error::File {
         path: path.to_owned(),
         reason: reason.to_string(),

@@ -1,8 +1,8 @@
 //! Mutual TLS 1.3 with the cluster's own certificate authorities, and certificate hot reload.
 //!
-//! [`Tls`] holds a process's certificate and trusted CAs. When a connection is made, the files are
-//! checked for changes, at most once per second. New connections use the new files and existing
-//! connections are unaffected.
+//! [`Tls`] holds a process's certificate, its trusted CAs and the revoked certificates. The files
+//! are checked for changes at most once per second. New connections use the new files, and an open
+//! connection is closed if they no longer trust its peer.
 //!
 //! [`identity`] parses the identity in a certificate, [`material`] builds the rustls configurations
 //! from the files, [`socket`] is a connection with or without TLS, and [`listener`] accepts HTTP
@@ -15,7 +15,9 @@ mod http_conn_limiter;
 pub mod identity;
 pub mod listener;
 mod material;
+mod revocation;
 pub mod socket;
+mod verified_stream;
 mod verifier;
 
 use std::os::unix::fs::MetadataExt;
@@ -31,6 +33,8 @@ pub use self::acceptor::RemotePeer;
 pub use self::acceptor::serve;
 pub use self::identity::{CertIdentity, IdentityKind};
 pub use self::material::{Error, TlsFiles, TlsMaterial, read_chain, read_key, read_roots};
+pub use self::revocation::{CRL_FILE, read_crls};
+pub use self::verified_stream::VerifiedStream;
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::rpc::Role;
@@ -52,7 +56,7 @@ struct TlsShared {
 #[derive(Debug)]
 struct ReloadState {
     material: Arc<TlsMaterial>,
-    stamps: [Option<FileStamp>; 3],
+    stamps: [Option<FileStamp>; 4],
     /// True if the last reload hit an I/O error, which may clear without the files changing again.
     read_failed: bool,
     checked_at: Instant,
@@ -86,8 +90,8 @@ impl Tls {
         self.0.state.lock().material.identity.clone()
     }
 
-    /// Returns the TLS configuration for a new connection, first reloading the files if a check is
-    /// due and they have changed.
+    /// Returns the TLS configuration, first reloading the files if a check is due and they have
+    /// changed.
     pub fn current(&self) -> Arc<TlsMaterial> {
         let mut state = self.0.state.lock();
         let now = clock::now();
@@ -122,6 +126,7 @@ impl TlsShared {
                 tracing::info!(
                     identity = %new.identity,
                     not_after = new.not_after,
+                    revoked = new.revoked.len(),
                     "reloaded TLS certificates"
                 );
                 counter!("holdfast_tls_reloads_total", "result" => "ok").increment(1);
@@ -146,8 +151,8 @@ fn report_expiry(material: &TlsMaterial) {
     gauge!("holdfast_tls_certificate_not_after_seconds").set(material.not_after as f64);
 }
 
-fn stamps(files: &TlsFiles) -> [Option<FileStamp>; 3] {
-    [&files.ca, &files.cert, &files.key].map(|path| {
+fn stamps(files: &TlsFiles) -> [Option<FileStamp>; 4] {
+    [&files.ca, &files.cert, &files.key, &files.crl()].map(|path| {
         let metadata = std::fs::metadata(path).ok()?;
         Some((
             metadata.ino(),
@@ -180,7 +185,8 @@ impl Tls {
         identity
             .check_claim(role, name, ClusterId::NONE)
             .map_err(|source| Error::Identity { path, source })?;
-        tracing::info!(%identity, "mutual TLS is enabled");
+        let revoked = tls.current().revoked.len();
+        tracing::info!(%identity, revoked, "mutual TLS is enabled");
         Ok(Some(tls))
     }
 

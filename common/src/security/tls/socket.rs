@@ -7,10 +7,10 @@ use std::task::{Context, Poll};
 
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, WriteHalf};
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::identity::{self, CertIdentity};
-use super::{Tls, TlsMaterial};
+use super::{Tls, TlsMaterial, VerifiedStream};
 use crate::rpc::tcp::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
 /// The server name that the TLS API requires. It is never checked, because peers are identified by
@@ -23,7 +23,7 @@ pub enum Socket {
     /// Plaintext.
     Plain(TcpStream),
     /// Encrypted with TLS.
-    Tls(Box<TlsStream<TcpStream>>),
+    Tls(Box<VerifiedStream>),
 }
 
 /// The read half of a [`Socket`].
@@ -32,7 +32,7 @@ pub enum SocketReader {
     /// Plaintext.
     Plain(OwnedReadHalf),
     /// Encrypted with TLS.
-    Tls(ReadHalf<TlsStream<TcpStream>>),
+    Tls(ReadHalf<VerifiedStream>),
 }
 
 /// The write half of a [`Socket`].
@@ -41,7 +41,7 @@ pub enum SocketWriter {
     /// Plaintext.
     Plain(OwnedWriteHalf),
     /// Encrypted with TLS.
-    Tls(WriteHalf<TlsStream<TcpStream>>),
+    Tls(WriteHalf<VerifiedStream>),
 }
 
 /// A failure to establish a TLS connection.
@@ -90,7 +90,8 @@ impl Socket {
             (ListenerKind::Http, None) => None,
             (_, chain) => Some(peer_identity(chain, &material)?),
         };
-        Ok((Self::Tls(Box::new(stream.into())), peer))
+        let stream = VerifiedStream::new(stream.into(), peer.as_ref(), tls, material)?;
+        Ok((Self::Tls(Box::new(stream)), peer))
     }
 
     /// Performs the client side of the TLS handshake, if `tls` is set. Returns the socket and the
@@ -117,7 +118,8 @@ impl Socket {
                 used_as: "a server".to_owned(),
             }));
         }
-        Ok((Self::Tls(Box::new(stream.into())), Some(peer)))
+        let stream = VerifiedStream::new(stream.into(), Some(&peer), tls, material)?;
+        Ok((Self::Tls(Box::new(stream)), Some(peer)))
     }
 
     /// Sets `TCP_NODELAY`, so that small packets are sent without delay.

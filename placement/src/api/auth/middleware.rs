@@ -1,5 +1,5 @@
-//! Authentication and authorization middleware of the admin API. Each request is checked once,
-//! before its handler.
+//! Authentication and authorization middleware of the admin API. Each request is checked before
+//! its handler: when its headers have arrived, and again when its body has.
 //!
 //! | Request | Requires |
 //! |---|---|
@@ -16,8 +16,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::body::{Body, Bytes};
+use axum::extract::{ConnectInfo, FromRequest, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -127,7 +127,9 @@ pub(crate) async fn authorize(
     let identity = effective_identity(request.headers(), remote.identity.as_ref());
     request.headers_mut().remove(IDENTITY_HEADER);
     let Some(action) = required_action(request.method(), request.uri().path()) else {
-        return next.run(request).await;
+        // A router revalidates the token of a proxied stream, but does not know its session.
+        let session_key = request.extensions().get::<SessionKey>().copied();
+        return while_permitted(next.run(request).await, admin, (None, session_key));
     };
     if let Some(member) = admin.member.get() {
         member.wait_for_rollback_check().await;
@@ -159,7 +161,13 @@ pub(crate) async fn authorize(
                 request.headers_mut().insert(IDENTITY_HEADER, value);
             }
             let session_key = request.extensions().get::<SessionKey>().copied();
-            while_permitted(next.run(request).await, admin, (principal, session_key))
+            remote.assign(principal.id());
+            request.extensions_mut().insert(principal.clone());
+            while_permitted(
+                next.run(request).await,
+                admin,
+                (Some(principal), session_key),
+            )
         }
         Err(AccessDenied::Unknown)
             if request.uri().path().starts_with("/v1/") && !admin.is_leader() =>
@@ -178,14 +186,38 @@ pub(crate) async fn authorize(
     }
 }
 
+/// Middleware that receives the body of an authorized request and then checks its credential again.
+/// Otherwise a client could hold back the body and use its rights long after losing them.
+pub(crate) async fn revalidate_after_body(
+    State(admin): State<AdminState>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(principal) = request.extensions().get::<Principal>().cloned() else {
+        return next.run(request).await;
+    };
+    let (head, body) = request.into_parts();
+    let request = match Bytes::from_request(Request::from_parts(head.clone(), body), &()).await {
+        Ok(body) => Request::from_parts(head, Body::from(body)),
+        Err(rejection) => return rejection.into_response(),
+    };
+    let result = match request.extensions().get::<SessionKey>() {
+        Some(key) if !admin.sessions.is_open(*key, clock::now()) => Err(AccessDenied::Expired),
+        _ => admin
+            .access_table()
+            .revalidate(&principal, clock::wall_ms()),
+    };
+    if let Err(denied) = result {
+        audit(&request, &remote(&request), &principal.to_string(), result);
+        return Problem::denied(denied).into_response();
+    }
+    next.run(request).await
+}
+
 /// Returns the peer address and certificate identity of the request's connection.
 pub(crate) fn remote(request: &Request) -> RemotePeer {
     let remote = request.extensions().get::<ConnectInfo<RemotePeer>>();
-    let unknown = || RemotePeer {
-        addr: None,
-        identity: None,
-    };
-    remote.map_or_else(unknown, |ConnectInfo(remote)| remote.clone())
+    remote.map_or_else(RemotePeer::default, |ConnectInfo(remote)| remote.clone())
 }
 
 /// Returns the identity to authorize: the connection's own, or the one forwarded by a placement
@@ -212,7 +244,7 @@ fn effective_identity(
 fn while_permitted(
     response: Response,
     admin: AdminState,
-    (principal, session_key): (Principal, Option<SessionKey>),
+    (principal, session_key): (Option<Principal>, Option<SessionKey>),
 ) -> Response {
     let content_type = response.headers().get(header::CONTENT_TYPE);
     if content_type.is_none_or(|content_type| content_type != "text/event-stream") {
@@ -223,12 +255,13 @@ fn while_permitted(
         let logged_in = || {
             session_key.is_none_or(|session_key| admin.sessions.is_open(session_key, clock::now()))
         };
-        while logged_in()
-            && admin
+        let is_valid = |principal| {
+            admin
                 .access_table()
-                .revalidate(&principal, clock::wall_ms())
+                .revalidate(principal, clock::wall_ms())
                 .is_ok()
-        {
+        };
+        while logged_in() && principal.as_ref().is_none_or(is_valid) {
             ticks.tick().await;
         }
     };

@@ -8,6 +8,7 @@ use axum::extract::RawQuery;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use holdfast_common::env::blocking;
+use holdfast_common::security::acl::Principal;
 use holdfast_common::types::ids::StoreId;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{LeaderContext, json, query};
+use crate::api::{AdminState, LeaderContext, json, query};
 use crate::schedule::dry_run::{
     DryRun, DryRunResult, FailureTarget, PlannedChange, RejectedRemoval, Scenario, StoreSummary,
     Violation,
@@ -23,6 +24,9 @@ use crate::schedule::dry_run::{
 
 /// Maximum length of each list in the response. Further items are only counted.
 const MAX_LISTED: usize = 1_000;
+
+/// Maximum number of dry runs that are running or waiting.
+pub(crate) const MAX_PENDING: usize = 16;
 
 /// Limits concurrent dry runs, because each copies the whole cluster state.
 static DRY_RUN_PERMITS: Semaphore = Semaphore::const_new(1);
@@ -44,6 +48,8 @@ pub(crate) struct PlanRequest {
 /// `POST /v1/plan`
 pub(crate) async fn dry_run(
     Extension(ctx): Extension<LeaderContext>,
+    Extension(admin): Extension<AdminState>,
+    Extension(principal): Extension<Principal>,
     RawQuery(raw_query): RawQuery,
     bytes: Bytes,
 ) -> Result<Response, Problem> {
@@ -51,7 +57,9 @@ pub(crate) async fn dry_run(
     let request: PlanRequest = query::parse_body(&bytes)?;
     let rate = request.bytes_per_second;
     let scenario = scenario(request)?;
-    let _permit = DRY_RUN_PERMITS
+    let pending = admin.dry_runs.share(principal.id()).reserve(1);
+    let pending = pending.ok_or_else(|| Problem::unavailable("too many dry runs; retry later"))?;
+    let permit = DRY_RUN_PERMITS
         .acquire()
         .await
         .map_err(|error| Problem::unavailable(error.to_string()))?;
@@ -66,7 +74,12 @@ pub(crate) async fn dry_run(
         )
     };
     let (rate, simulator) = prepared.ok_or_else(unsettled)?;
-    let result = blocking::run(move || simulator.run(&scenario)).await;
+    let result = blocking::run(move || {
+        // The run continues if the client disconnects.
+        let _guards = (pending, permit);
+        simulator.run(&scenario)
+    })
+    .await;
     let report = result
         .map_err(|error| Problem::unavailable(error.to_string()))?
         .map_err(|error| Problem::invalid(error.to_string()))?;

@@ -17,8 +17,8 @@ pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 /// Header with the lowest key number that the client may still retry.
 pub(crate) const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
 
-/// Maximum length of a client's key in bytes. With the suffix that a batch appends, it still fits
-/// [`holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`].
+/// Maximum length of a client's key in bytes. With the principal's prefix and the suffix that a
+/// batch appends, it still fits [`holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`].
 pub(crate) const MAX_KEY_LEN: usize = 200;
 
 /// Returns the request's idempotency key, if it has one.
@@ -108,6 +108,7 @@ fn invalid(header: &HeaderName, reason: &'static str) -> Problem {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::security::fair_share::PrincipalId;
     use holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
     use http::header::HeaderValue;
 
@@ -180,7 +181,7 @@ mod tests {
     #[test]
     fn batch_operations_get_distinct_keys() {
         let idempotency_key = IdempotencyKey {
-            bytes: vec![b'x'; MAX_KEY_LEN].into(),
+            bytes: PrincipalId::Admin(u64::MAX).scope(&[b'x'; MAX_KEY_LEN]),
             window_ms: 5,
             done_below: 0,
         };

@@ -11,12 +11,12 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::security::budget::{Budget, Reservation};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 use super::incoming_body::{ChunkResult, IncomingBody};
 use crate::auth::quota::QuotaGuard;
 use crate::http::problem::{Problem, ProblemCode};
-use crate::memory_budget::{BodyBudget, Reservation};
 
 /// Bodies up to this many bytes are not charged to the memory budget. The connection limit bounds
 /// their total.
@@ -58,7 +58,7 @@ impl ReceivedBody {
 pub(crate) async fn read(
     body: &mut IncomingBody,
     limits: BodyReadLimits,
-    budget: &BodyBudget,
+    budget: &Budget,
 ) -> Result<ReceivedBody, Problem> {
     let declared_len = body
         .declared_len
@@ -169,7 +169,7 @@ struct BodyBuffer<'a> {
     /// Upper bound on the body length.
     max_len: usize,
     limits: BodyReadLimits,
-    budget: &'a BodyBudget,
+    budget: &'a Budget,
 }
 
 impl BodyBuffer<'_> {
@@ -182,7 +182,7 @@ impl BodyBuffer<'_> {
         if let Some(reservation) = &self.reservation {
             // Allocate exactly the reserved amount.
             self.received
-                .reserve_exact(reservation.bytes() - self.received.len());
+                .reserve_exact(reservation.amount() - self.received.len());
         }
         self.received.extend_from_slice(data);
         Ok(())
@@ -191,7 +191,7 @@ impl BodyBuffer<'_> {
     /// Ensures that the reservation covers `len` bytes. Doubles it if the budget allows, so that a
     /// large body needs few steps.
     fn reserve(&mut self, len: usize) -> Result<(), Problem> {
-        let reserved = self.reservation.as_ref().map_or(0, Reservation::bytes);
+        let reserved = self.reservation.as_ref().map_or(0, Reservation::amount);
         if len <= SMALL_BYTES.max(reserved) {
             return Ok(());
         }
@@ -352,7 +352,7 @@ mod tests {
     #[test]
     fn buffer_capacity_stays_within_the_reservation() {
         const MAX_LEN: usize = 100_000;
-        let budget = BodyBudget::new(MAX_LEN);
+        let budget = Budget::new(MAX_LEN);
         let mut buffer = BodyBuffer {
             received: Vec::new(),
             reservation: None,
@@ -371,7 +371,7 @@ mod tests {
             let reserved = buffer
                 .reservation
                 .as_ref()
-                .map_or(SMALL_BYTES, Reservation::bytes);
+                .map_or(SMALL_BYTES, Reservation::amount);
             assert!(buffer.received.capacity() <= reserved, "{reserved}");
         }
         assert!(buffer.append(&[b'x'; 10_000]).is_err());

@@ -23,6 +23,7 @@ use tokio_util::task::TaskTracker;
 use super::http2;
 use super::incoming_body::IncomingBody;
 use super::timeout_io::{ClientInfo, ConnState, ConnTimeouts, TimeoutSocket};
+use crate::auth::conn_quota::ConnOwner;
 use crate::http::{ConnError, HttpService, MAX_HEAD_BYTES};
 use crate::metrics::RejectionReason;
 
@@ -105,13 +106,16 @@ fn open_connections(workers: &[HttpWorker]) -> usize {
 }
 
 /// Assigns a connection to the least loaded worker, or rejects it if `max_connections` are already
-/// open.
+/// open. If credentials are required, it first tries to evict a connection that has presented none.
 fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_connections: usize) {
     let Some(least_loaded) = workers.iter().min_by_key(|worker| worker.connections.len()) else {
         return;
     };
     let mut shared = least_loaded.shared.clone();
-    if open_connections(workers) >= max_connections {
+    let service = &least_loaded.shared.service;
+    if open_connections(workers) >= max_connections
+        && (service.authorizer.allows_anonymous() || !service.conn_quota.evict_unauthenticated())
+    {
         shared
             .service
             .metrics
@@ -122,9 +126,10 @@ fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_conne
     // child tokens avoid contention between workers.
     shared.shutdown = shared.shutdown.child_token();
     let abort = shared.abort.child_token();
+    let owner = service.conn_quota.register(abort.clone());
     let serving = abort.run_until_cancelled_owned(async move {
         let _connection_gauge = shared.service.metrics.track_connection();
-        accept_connection(incoming, &shared).await;
+        accept_connection(incoming, owner, &shared).await;
     });
     least_loaded
         .connections
@@ -142,7 +147,7 @@ struct ListenerShared {
     abort: CancellationToken,
 }
 
-async fn accept_connection(incoming: IncomingConn, shared: &ListenerShared) {
+async fn accept_connection(incoming: IncomingConn, owner: ConnOwner, shared: &ListenerShared) {
     let incoming = match incoming.adopt() {
         Ok(incoming) => incoming,
         Err(error) => return tracing::warn!(%error, "cannot move connection to its worker"),
@@ -157,15 +162,20 @@ async fn accept_connection(incoming: IncomingConn, shared: &ListenerShared) {
         identity,
     })) = accepted
     {
-        serve_connection(socket, ClientInfo { addr, identity }, shared).await;
+        serve_connection(socket, ClientInfo { addr, identity }, owner, shared).await;
     }
 }
 
-async fn serve_connection(socket: Socket, client: ClientInfo, shared: &ListenerShared) {
+async fn serve_connection(
+    socket: Socket,
+    client: ClientInfo,
+    owner: ConnOwner,
+    shared: &ListenerShared,
+) {
     if let Err(error) = socket.set_nodelay() {
         return tracing::debug!(%error, "client disconnected before it was served");
     }
-    let conn_state = Arc::new(ConnState::new(client, shared.shutdown.child_token()));
+    let conn_state = Arc::new(ConnState::new(client, owner, shared.shutdown.child_token()));
     let mut socket = TimeoutSocket::new(socket, conn_state.clone(), shared.timeouts);
     // A client that has sent nothing awaits no response, so shutdown does not wait for it.
     let Some(is_http2) = shared

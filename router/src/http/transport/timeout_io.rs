@@ -76,10 +76,14 @@ pub(crate) struct ConnState {
 impl ConnState {
     /// Creates the state of a new connection, which closes gracefully once `close_token` is
     /// cancelled.
-    pub(crate) fn new(client: ClientInfo, close_token: CancellationToken) -> Self {
+    pub(crate) fn new(
+        client: ClientInfo,
+        owner: ConnOwner,
+        close_token: CancellationToken,
+    ) -> Self {
         Self {
             client,
-            owner: ConnOwner::default(),
+            owner,
             started: AtomicU64::new(0),
             completed: AtomicU64::new(0),
             has_unread_body: AtomicBool::new(false),

@@ -10,6 +10,7 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Consistency, IdempotencyKey, Mutation, Record, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_common::types::revision::Revision;
@@ -26,11 +27,10 @@ use crate::http::codec::query::Query;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::kv::point::{GetOp, WriteOp};
-use crate::memory_budget::Reservation;
 use crate::metrics::{OperationKind, RequestOp};
 
 /// Maximum number of in-flight operations per batch.
-const CONCURRENCY: usize = 64;
+pub(crate) const CONCURRENCY: usize = 64;
 
 /// Maximum bytes of values in one response.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
@@ -74,14 +74,19 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let (request, _reservation): (BatchRequest, _) =
         operations::read_json_body(ctx, RequestOp::Batch).await?;
     let validated = request.validate()?;
+    for (index, operation) in validated.iter().enumerate() {
+        if let ValidatedOp::Put { value, .. } = operation {
+            operations::check_value_limit(value, ctx.service.read_limits.bytes)
+                .map_err(|problem| operations::at_index("ops", index, problem))?;
+        }
+    }
     let mut executor = BatchExecutor {
         sender: &ctx.service.sender,
         idempotency_key,
         deadline: clock::now() + timeout,
         outcomes: (0..validated.len()).map(|_| None).collect(),
         reservation: ctx
-            .service
-            .budget
+            .memory()
             .reserve(0)
             .ok_or_else(Problem::memory_exhausted)?,
     };
@@ -106,7 +111,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     out.extend_from_slice(b"]}\n");
     // The response is already built and the client must learn what was applied, so send it even if
     // it exceeds the memory budget.
-    let _ = reservation.grow(out.len().saturating_sub(reservation.bytes()));
+    let _ = reservation.grow(out.len().saturating_sub(reservation.amount()));
     let mut response = Response::new(Body::with_reservation(out.into(), reservation));
     response
         .headers_mut()
@@ -198,7 +203,7 @@ impl BatchExecutor<'_> {
             return outcome;
         };
         let bytes = record.value.len();
-        if self.reservation.bytes() + bytes > MAX_RESPONSE_BYTES {
+        if self.reservation.amount() + bytes > MAX_RESPONSE_BYTES {
             return BatchOpResult::Failed(Problem::new(
                 ProblemCode::ResponseTooLarge,
                 "batch response exceeds the size limit: read this key in a separate request",

@@ -17,10 +17,10 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Condition, Mutation, Row, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::listing::NDJSON;
 use crate::dispatch::retry;
@@ -73,7 +73,7 @@ pub(crate) struct BulkOp {
     /// Applies to the whole of a buffered response, or to each page of a stream.
     timeout: Duration,
     id: RequestId,
-    _permit: OwnedSemaphorePermit,
+    _permit: Reservation,
 }
 
 impl BulkOp {
@@ -90,7 +90,7 @@ impl BulkOp {
         };
         ctx.authorize_span(action, options.span.as_ref())?;
         let service = ctx.service;
-        let permit = service.scans.clone().try_acquire_owned().map_err(|_| {
+        let permit = ctx.share(&service.scans).reserve(1).ok_or_else(|| {
             service.metrics.record_rejection(RejectionReason::Scans);
             Problem::new(
                 ProblemCode::Overloaded,

@@ -12,9 +12,9 @@ use futures::stream;
 use holdfast_common::proto::export_snapshot::ExportSnapshotError;
 use holdfast_common::proto::kv::Row;
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::budget::Reservation;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY};
 use http::{Method, Response, Version};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::listing::NDJSON;
 use super::page_size;
@@ -57,7 +57,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let Some(span) = span else {
         return Ok(response(Body::Empty, false));
     };
-    let permit = service.exports.clone().try_acquire_owned().map_err(|_| {
+    let permit = ctx.share(&service.exports).reserve(1).ok_or_else(|| {
         service.metrics.record_rejection(RejectionReason::Scans);
         Problem::new(
             ProblemCode::Overloaded,
@@ -87,7 +87,7 @@ struct ExportStream {
     gzip: Option<GzipStream>,
     /// True once the last chunk has been produced.
     is_finished: bool,
-    _permit: OwnedSemaphorePermit,
+    _permit: Reservation,
 }
 
 impl ExportStream {

@@ -303,7 +303,7 @@ pub(crate) fn value_body(ctx: &RequestContext<'_>, value: Bytes) -> Result<Body,
     if value.len() <= SMALL_BYTES {
         return Ok(Body::full(value));
     }
-    let reservation = ctx.service.budget.reserve(value.len());
+    let reservation = ctx.memory().reserve(value.len());
     reservation
         .map(|reservation| Body::with_reservation(value, reservation))
         .ok_or_else(Problem::memory_exhausted)
@@ -312,7 +312,7 @@ pub(crate) fn value_body(ctx: &RequestContext<'_>, value: Bytes) -> Result<Body,
 /// Returns a body for the result of a write. It is sent even if the memory budget is exhausted,
 /// because the client must learn what was applied.
 pub(crate) fn write_result_body(ctx: &RequestContext<'_>, bytes: Bytes) -> Body {
-    match ctx.service.budget.reserve(bytes.len()) {
+    match ctx.memory().reserve(bytes.len()) {
         Some(reservation) => Body::with_reservation(bytes, reservation),
         None => Body::full(bytes),
     }

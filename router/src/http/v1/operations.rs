@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use holdfast_common::proto::kv::{Condition, Record};
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
@@ -19,7 +20,6 @@ use super::kv::{MAX_TTL_SECONDS, key_from_bytes};
 use crate::http::codec::json;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::{BodyReadLimits, RequestContext};
-use crate::memory_budget::Reservation;
 use crate::metrics::RequestOp;
 
 /// Maximum body size in bytes: enough for the largest value in base64 plus the surrounding JSON.
@@ -212,11 +212,16 @@ fn decode_bytes(
 
 /// Rejects a value that exceeds the maximum size.
 fn check_value_size(value: Bytes) -> Result<Bytes, Problem> {
-    if value.len() > MAX_VALUE_BYTES {
-        let detail = format!("value exceeds the limit of {MAX_VALUE_BYTES} bytes");
+    check_value_limit(&value, MAX_VALUE_BYTES).map(|()| value)
+}
+
+/// Rejects a value that is longer than `limit` bytes.
+pub(crate) fn check_value_limit(value: &[u8], limit: usize) -> Result<(), Problem> {
+    if value.len() > limit {
+        let detail = format!("value exceeds the limit of {limit} bytes");
         return Err(Problem::new(ProblemCode::ValueTooLarge, detail));
     }
-    Ok(value)
+    Ok(())
 }
 
 /// Deserializes a list of at most `MAX_ITEMS` items and fails at the first excess item. Without

@@ -14,11 +14,11 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::Row;
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
 use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_KEY_BYTES, MAX_SCAN_LIMIT};
 use http::header::{ACCEPT, CONTENT_ENCODING, HeaderValue, VARY};
 use http::{HeaderMap, Method, Response};
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::count_delete::{BulkOp, BulkOpKind};
 use super::kv;
@@ -239,7 +239,8 @@ pub(crate) struct ScanResponder {
     timeout: Duration,
     id: RequestId,
     gzip: Option<GzipStream>,
-    _permit: OwnedSemaphorePermit,
+    memory: Budget,
+    _permit: Reservation,
 }
 
 impl ScanResponder {
@@ -252,7 +253,7 @@ impl ScanResponder {
     ) -> Result<Self, Problem> {
         ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
         let service = ctx.service;
-        let permit = service.scans.clone().try_acquire_owned().map_err(|_| {
+        let permit = ctx.share(&service.scans).reserve(1).ok_or_else(|| {
             service.metrics.record_rejection(RejectionReason::Scans);
             Problem::new(
                 ProblemCode::Overloaded,
@@ -271,6 +272,7 @@ impl ScanResponder {
             timeout,
             id,
             gzip: gzip::is_accepted(&ctx.head.headers).then(GzipStream::new),
+            memory: ctx.memory(),
             _permit: permit,
         })
     }
@@ -281,8 +283,7 @@ impl ScanResponder {
         let deadline = clock::now() + self.timeout;
         let mut out = Vec::new();
         let mut reservation = self
-            .service
-            .budget
+            .memory
             .reserve(0)
             .ok_or_else(Problem::memory_exhausted)?;
         while !self.scanner.is_finished() && out.len() < MAX_RESPONSE_BYTES {
@@ -305,7 +306,7 @@ impl ScanResponder {
                 self.listing.write_rows(&mut out, chunk);
                 tokio::task::yield_now().await;
             }
-            if !reservation.grow(out.len() - reservation.bytes()) {
+            if !reservation.grow(out.len() - reservation.amount()) {
                 return Err(Problem::memory_exhausted());
             }
         }

@@ -67,20 +67,24 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
             Write
         };
         ctx.authorize_key(access, action.key.as_bytes())?;
+        if let ActionKind::Put { value, .. } = &action.kind {
+            operations::check_value_limit(value, ctx.service.read_limits.bytes)?;
+        }
     }
     if txn.keys().next().is_none() {
         return Err(invalid("a transaction must contain at least one key"));
     }
     let service = ctx.service;
-    let mut read_reservation = service
-        .budget
+    let in_flight = ctx.reserve_in_flight(&service.txns, 1)?;
+    let mut read_reservation = ctx
+        .memory()
         .reserve(0)
         .ok_or_else(Problem::memory_exhausted)?;
     let metrics = service.metrics.clone();
     // As with bodies, small results are not charged to the memory budget.
     let reserve_reads = move |bytes: usize| {
-        let reserved = SMALL_BYTES.max(read_reservation.bytes());
-        let fits = bytes <= reserved || read_reservation.grow(bytes - read_reservation.bytes());
+        let reserved = SMALL_BYTES.max(read_reservation.amount());
+        let fits = bytes <= reserved || read_reservation.grow(bytes - read_reservation.amount());
         if !fits {
             metrics.record_rejection(RejectionReason::Memory);
         }
@@ -93,7 +97,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         txn,
         idempotency_key,
         deadline,
-        reservation,
+        (reservation, in_flight),
         reserve_reads,
     )
     .await?;

@@ -13,9 +13,9 @@ use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::budget::Reservation;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Response};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::sse::EVENT_STREAM;
@@ -63,7 +63,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         .transpose();
     let cursor = cursor.map_err(|error| invalid(format!("invalid cursor: {error}")))?;
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
-    let permit = service.watches.clone().try_acquire_owned().map_err(|_| {
+    let permit = ctx.share(&service.watches).reserve(1).ok_or_else(|| {
         service.metrics.record_rejection(RejectionReason::Watches);
         Problem::new(
             ProblemCode::Overloaded,
@@ -75,8 +75,8 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         keys_only,
         resume_from: cursor,
         stream_timeout: 3 * service.keepalive_interval,
-        budget: service.budget.clone(),
-        stream_permits: service.feeds.clone(),
+        budget: ctx.memory(),
+        stream_permits: ctx.share(&service.feeds),
     };
     let started = Watch::start(
         service.sender.clone_handle(),
@@ -124,7 +124,7 @@ struct WatchResponder {
     next_keepalive_at: Instant,
     /// Earliest time for the next standalone cursor.
     next_id_at: Instant,
-    _permit: OwnedSemaphorePermit,
+    _permit: Reservation,
     _watch_gauge: WatchGaugeGuard,
 }
 

@@ -14,10 +14,14 @@
 //!
 //! # Limits
 //!
-//! Each range holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and [`MAX_BYTES`] bytes. Beyond that, the
-//! keys closest to expiry are evicted early, but never before [`MIN_RETENTION_MS`]; the new write
-//! is rejected instead. A client with a high write rate numbers its keys and reports which are
-//! finished ([`numbered`]), so that only those in flight are kept.
+//! The router prefixes each key with its principal ([`PrincipalId::scope`]), so principals share
+//! neither keys nor floors. A principal holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and
+//! [`MAX_BYTES`] bytes per range, and all of them share twice that ([`fair_share::available`]).
+//!
+//! To make room, a write evicts keys of its own principal or of one that holds more, but never
+//! before [`MIN_RETENTION_MS`]; the write is rejected instead. A client with a high write rate
+//! numbers its keys and reports which are finished ([`numbered`]), so that only those in flight are
+//! kept.
 
 mod numbered;
 
@@ -25,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{IdempotencyKey, WriteOutcome};
+use holdfast_common::security::fair_share::{self, PrincipalId};
 use numbered::ClientFloors;
 
 use super::sessions::{decode_outcome, encode_outcome};
@@ -33,14 +38,16 @@ use crate::storage::corruption::Corruption;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
-/// Maximum number of idempotency keys per range.
+/// Maximum number of idempotency keys per principal and range.
 pub const MAX_IDEMPOTENCY_KEYS: usize = 32_768;
-/// Approximate memory limit for a range's idempotency keys, in bytes.
+/// Approximate memory limit for a principal's idempotency keys in a range, in bytes.
 pub const MAX_BYTES: usize = 12 << 20;
 /// Minimum time that a key is kept even if the table is full, in milliseconds. A key with a shorter
 /// window is kept for its window.
 pub const MIN_RETENTION_MS: u64 = 120_000;
 
+/// Approximate memory limit for all of a range's idempotency keys, in bytes.
+const MAX_TABLE_BYTES: usize = 2 * MAX_BYTES;
 /// Maximum number of expired keys that one entry evicts.
 const MAX_EXPIRED_PER_ENTRY: usize = 256;
 /// Maximum number of keys that one write evicts because their client has finished them.
@@ -55,9 +62,16 @@ const CONTEXT: &str = "idempotency row";
 #[derive(Clone, Debug, Default)]
 pub struct IdempotencyTable {
     records: BTreeMap<ScopedKey, IdempotencyRecord>,
-    /// Index by expiry time.
-    by_expiry: BTreeSet<(u64, ScopedKey)>,
+    /// Has an entry for each principal with records.
+    owners: BTreeMap<PrincipalId, OwnedKeys>,
     clients: ClientFloors,
+    bytes: usize,
+}
+
+/// The keys of one principal.
+#[derive(Clone, Debug, Default)]
+struct OwnedKeys {
+    by_expiry: BTreeSet<(u64, ScopedKey)>,
     bytes: usize,
 }
 
@@ -69,8 +83,13 @@ struct ScopedKey {
 }
 
 impl ScopedKey {
+    /// Returns the bytes charged for the key. The minimum also limits the number of keys.
     fn memory_size(&self) -> usize {
-        self.key.len() + self.id.len() + OVERHEAD_BYTES
+        (self.key.len() + self.id.len() + OVERHEAD_BYTES).max(MAX_BYTES / MAX_IDEMPOTENCY_KEYS)
+    }
+
+    fn owner(&self) -> PrincipalId {
+        PrincipalId::from_scoped(&self.id)
     }
 
     fn row_key(&self) -> Bytes {
@@ -99,7 +118,7 @@ pub enum IdempotencyAdmission {
     Duplicate(WriteOutcome),
     /// The key was used for a different write, or its client has declared it finished.
     Reused,
-    /// The table is full, and no key can be evicted yet.
+    /// The principal's share of the table is full, and no key can be evicted yet.
     Full,
 }
 
@@ -114,8 +133,8 @@ impl IdempotencyTable {
     /// Evicts keys that have expired at `now_ms`, up to a fixed number per call.
     pub fn expire(&mut self, now_ms: u64, rows: &mut WriteBatch) {
         for _ in 0..MAX_EXPIRED_PER_ENTRY {
-            match self.by_expiry.first() {
-                Some((expires_ms, _)) if *expires_ms <= now_ms => self.evict_first(rows),
+            match self.first_to_expire() {
+                Some((expires_ms, key)) if *expires_ms <= now_ms => self.evict(&key.clone(), rows),
                 _ => return,
             }
         }
@@ -123,7 +142,14 @@ impl IdempotencyTable {
 
     /// Returns the earliest expiry time in milliseconds, or `None` if the table is empty.
     pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.by_expiry.first().map(|(expires_ms, _)| *expires_ms)
+        self.first_to_expire().map(|(expires_ms, _)| *expires_ms)
+    }
+
+    fn first_to_expire(&self) -> Option<&(u64, ScopedKey)> {
+        self.owners
+            .values()
+            .filter_map(|owned| owned.by_expiry.first())
+            .min()
     }
 
     /// Checks whether a write to `key` is a duplicate. For a new write, evicts old keys as needed
@@ -146,26 +172,50 @@ impl IdempotencyTable {
             None if self.clients.is_done(&scoped_key.id) => return IdempotencyAdmission::Reused,
             None => {}
         }
-        while self.records.len() >= MAX_IDEMPOTENCY_KEYS
-            || self.bytes + scoped_key.memory_size() > MAX_BYTES
-        {
-            let first = self
-                .by_expiry
-                .first()
-                .and_then(|(_, first)| self.records.get(first));
-            match first {
-                Some(first)
-                    if now_ms
-                        >= first
-                            .expires_ms
-                            .min(first.applied_ms.saturating_add(MIN_RETENTION_MS)) =>
-                {
-                    self.evict_first(rows);
-                }
-                _ => return IdempotencyAdmission::Full,
+        let (owner, size) = (scoped_key.owner(), scoped_key.memory_size());
+        loop {
+            let held = self.owners.get(&owner).map_or(0, |owned| owned.bytes);
+            let room = fair_share::available(owner, MAX_TABLE_BYTES, self.bytes, held)
+                .min(MAX_BYTES.saturating_sub(held));
+            // A client at its limit must still be able to release the keys that it has finished.
+            let released = || {
+                self.finished_by(idempotency_key)
+                    .map(ScopedKey::memory_size)
+            };
+            if size <= room || size <= room + released().sum::<usize>() {
+                return IdempotencyAdmission::New;
+            }
+            match self.eviction_candidate(owner, held, now_ms).cloned() {
+                Some(old) => self.evict(&old, rows),
+                None => return IdempotencyAdmission::Full,
             }
         }
-        IdempotencyAdmission::New
+    }
+
+    /// Returns the keys that recording a write with `key` evicts.
+    fn finished_by(&self, key: &IdempotencyKey) -> impl Iterator<Item = &ScopedKey> {
+        self.clients
+            .finished(&key.bytes, key.done_below)
+            .take(MAX_FINISHED_PER_WRITE)
+    }
+
+    /// Returns a key that `writer`, which holds `held` bytes, may evict early. Prefers the largest
+    /// holder, so that a busy principal does not shorten the retention of the others.
+    fn eviction_candidate(
+        &self,
+        writer: PrincipalId,
+        held: usize,
+        now_ms: u64,
+    ) -> Option<&ScopedKey> {
+        let candidates = self.owners.iter().filter_map(|(owner, owned)| {
+            let (expires_ms, first) = owned.by_expiry.first()?;
+            let may_evict = *expires_ms <= now_ms
+                || ((*owner == writer || owned.bytes > held)
+                    && now_ms.saturating_sub(self.records.get(first)?.applied_ms)
+                        >= MIN_RETENTION_MS);
+            may_evict.then_some((owned.bytes, first))
+        });
+        candidates.max().map(|(_, first)| first)
     }
 
     /// Caches the outcome of a write that [`Self::admit`] reported as new.
@@ -190,17 +240,10 @@ impl IdempotencyTable {
         };
         let scoped_key = scoped_key(key, &idempotency_key.bytes);
         rows.put(scoped_key.row_key(), encode(&record));
-        let done_below = record.done_below;
         self.insert(scoped_key, record);
-        for _ in 0..MAX_FINISHED_PER_WRITE {
-            match self
-                .clients
-                .first_below(&idempotency_key.bytes, done_below)
-                .cloned()
-            {
-                Some(finished) => self.evict(&finished, rows),
-                None => return,
-            }
+        let finished: Vec<_> = self.finished_by(idempotency_key).cloned().collect();
+        for scoped_key in &finished {
+            self.evict(scoped_key, rows);
         }
     }
 
@@ -281,7 +324,8 @@ impl IdempotencyTable {
                 "idempotency key for a user key outside the range: {scoped_key:?}"
             ));
         }
-        if self.by_expiry.len() != self.records.len() {
+        let indexed = self.owners.values().map(|owned| owned.by_expiry.len());
+        if indexed.sum::<usize>() != self.records.len() {
             return Err("the expiry index does not match the idempotency keys".into());
         }
         let mut expected = ClientFloors::default();
@@ -305,7 +349,10 @@ impl IdempotencyTable {
     /// Inserts a record, replacing any with the same key.
     fn insert(&mut self, scoped_key: ScopedKey, record: IdempotencyRecord) {
         self.remove(&scoped_key);
-        self.by_expiry
+        let owned = self.owners.entry(scoped_key.owner()).or_default();
+        owned.bytes += scoped_key.memory_size();
+        owned
+            .by_expiry
             .insert((record.expires_ms, scoped_key.clone()));
         self.clients.insert(&scoped_key, record.done_below);
         self.bytes += scoped_key.memory_size();
@@ -317,17 +364,19 @@ impl IdempotencyTable {
         let Some(record) = self.records.remove(scoped_key) else {
             return false;
         };
-        self.by_expiry
-            .remove(&(record.expires_ms, scoped_key.clone()));
+        let owner = scoped_key.owner();
+        if let Some(owned) = self.owners.get_mut(&owner) {
+            owned.bytes -= scoped_key.memory_size();
+            owned
+                .by_expiry
+                .remove(&(record.expires_ms, scoped_key.clone()));
+            if owned.by_expiry.is_empty() {
+                self.owners.remove(&owner);
+            }
+        }
         self.clients.remove(scoped_key, record.done_below);
         self.bytes -= scoped_key.memory_size();
         true
-    }
-
-    fn evict_first(&mut self, rows: &mut WriteBatch) {
-        if let Some((_, scoped_key)) = self.by_expiry.first().cloned() {
-            self.evict(&scoped_key, rows);
-        }
     }
 
     fn evict(&mut self, scoped_key: &ScopedKey, rows: &mut WriteBatch) {

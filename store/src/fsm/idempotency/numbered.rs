@@ -104,15 +104,17 @@ impl ClientFloors {
         last.map_or(0, |((_, floor), _)| *floor)
     }
 
-    /// Returns the lowest key numbered below `done_below` that belongs to the same client as `id`.
-    pub(super) fn first_below(&self, id: &[u8], done_below: u64) -> Option<&ScopedKey> {
-        let (prefix, _) = parse(id)?;
-        let prefix = Bytes::copy_from_slice(&id[..prefix]);
-        let below =
-            (prefix.clone(), 0, ScopedKey::default())..(prefix, done_below, ScopedKey::default());
-        self.keys
-            .range(below)
-            .next()
+    /// Returns the keys numbered below `done_below` that belong to the same client as `id`, lowest
+    /// first. A write cannot declare itself finished.
+    pub(super) fn finished(&self, id: &[u8], done_below: u64) -> impl Iterator<Item = &ScopedKey> {
+        let below = parse(id).map(|(prefix, number)| {
+            let prefix = Bytes::copy_from_slice(&id[..prefix]);
+            let bound = |number| (prefix.clone(), number, ScopedKey::default());
+            self.keys.range(bound(0)..bound(done_below.min(number)))
+        });
+        below
+            .into_iter()
+            .flatten()
             .map(|(_, _, scoped_key)| scoped_key)
     }
 

@@ -211,6 +211,50 @@ fn memory_usage_is_bounded() {
     assert!(table.bytes <= MAX_BYTES && rejected > 0);
 }
 
+/// Sends write `number` of a principal's client. The user key is long, so few writes fill a table.
+fn write_as(
+    table: &mut IdempotencyTable,
+    owner: PrincipalId,
+    (number, done_below): (u64, u64),
+    now_ms: u64,
+) -> IdempotencyAdmission {
+    let (key, mut rows) = ([b'k'; 4_096], WriteBatch::default());
+    let id = IdempotencyKey {
+        bytes: owner.scope(format!("client/{number:05}").as_bytes()),
+        window_ms: 10 * MIN_RETENTION_MS,
+        done_below,
+    };
+    let admission = table.admit(&key, &id, 0, now_ms, &mut rows);
+    if admission == IdempotencyAdmission::New {
+        let outcome = WriteOutcome::Created(Revision(now_ms));
+        table.record(&key, &id, 0, now_ms, &outcome, &mut rows);
+    }
+    admission
+}
+
+#[test]
+fn tenants_cannot_block_or_evict_other_principals() {
+    use IdempotencyAdmission::{Full, New};
+    use PrincipalId::{Admin, Tenant};
+
+    let table = &mut IdempotencyTable::default();
+    let fill = |table: &mut _, id| (1..).find(|n| write_as(table, Tenant(id), (*n, 1), 2) == Full);
+    assert_eq!(write_as(table, Tenant(99), (1, 1), 1), New);
+    for id in 0..50 {
+        let first_rejected = fill(table, id);
+        assert!(first_rejected > Some(1) || id > 30, "tenant {id}");
+    }
+    assert_eq!(write_as(table, Tenant(50), (1, 1), 2), Full);
+    assert_eq!(write_as(table, Admin(1), (1, 1), 2), New);
+    // A tenant at its limit can release its own keys, or evict them once they are old.
+    assert_eq!(write_as(table, Tenant(0), (9_000, 2), 2), New);
+    let later = 2 + MIN_RETENTION_MS;
+    assert_eq!(write_as(table, Tenant(0), (9_001, 2), later), New);
+    assert_eq!(write_as(table, Tenant(99), (1, 1), later), duplicate(1));
+    assert!(table.bytes <= MAX_TABLE_BYTES);
+    table.validate(&Span::everything()).unwrap();
+}
+
 #[test]
 fn idempotency_keys_follow_user_keys_in_split_and_merge() {
     let mut table = Fixture::default();

@@ -137,7 +137,7 @@ pub(crate) async fn log_in(
         }
     };
     audit(&request, &remote, &principal.to_string(), Ok(()));
-    let id = admin.sessions.open(token, clock::now());
+    let id = admin.sessions.open(principal.id(), token, clock::now());
     let response = no_store_json(principal_json(&admin, Some(&principal)));
     Ok(with_cookie(&admin, &request, response, Some(&id)))
 }

@@ -11,22 +11,25 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::security::acl::hash_token;
+use holdfast_common::security::fair_share::{self, PrincipalId};
 use parking_lot::Mutex;
 
 /// Lifetime of a session.
 pub(super) const SESSION_TTL: Duration = Duration::from_secs(12 * 60 * 60);
 
-/// Maximum number of sessions. At the limit, a new session evicts the one that expires first.
+/// Maximum number of sessions. At the limit, a new session evicts the oldest one of the principal
+/// that has the most.
 const MAX_SESSIONS: usize = 1_000;
 
 /// Number of random bytes in a cookie value.
 const ID_BYTES: usize = 32;
 
 /// Hash of a cookie value. Identifies the session in request extensions.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SessionKey([u8; 32]);
 
 struct ConsoleSession {
+    owner: PrincipalId,
     token: String,
     expires_at: Instant,
 }
@@ -37,19 +40,20 @@ pub(crate) struct SessionRegistry(Mutex<HashMap<SessionKey, ConsoleSession>>);
 
 impl SessionRegistry {
     /// Starts a session for a token and returns the cookie value.
-    pub(crate) fn open(&self, token: &str, now: Instant) -> String {
+    pub(crate) fn open(&self, owner: PrincipalId, token: &str, now: Instant) -> String {
         let id = URL_SAFE_NO_PAD.encode(clock::random_secret::<ID_BYTES>());
         let mut sessions = self.0.lock();
         sessions.retain(|_, session| session.expires_at > now);
         if sessions.len() >= MAX_SESSIONS {
-            let oldest = sessions
+            let entries = sessions
                 .iter()
-                .min_by_key(|(_, session)| session.expires_at);
-            if let Some(oldest) = oldest.map(|(key, _)| *key) {
+                .map(|(key, session)| (session.owner, (session.expires_at, *key)));
+            if let Some((_, oldest)) = fair_share::eviction_victim(entries) {
                 sessions.remove(&oldest);
             }
         }
         let session = ConsoleSession {
+            owner,
             token: token.to_owned(),
             expires_at: now + SESSION_TTL,
         };
@@ -85,11 +89,16 @@ impl SessionRegistry {
 mod tests {
     use super::*;
 
+    const OWNER: PrincipalId = PrincipalId::Tenant(1);
+
     #[tokio::test(start_paused = true)]
     async fn session_ends_on_expiry_or_logout() {
         let registry = SessionRegistry::default();
         let start = clock::now();
-        let (first, second) = (registry.open("hf_a", start), registry.open("hf_b", start));
+        let (first, second) = (
+            registry.open(OWNER, "hf_a", start),
+            registry.open(OWNER, "hf_b", start),
+        );
         assert_ne!(first, second);
         let (key, token) = registry.find(&first, start).expect("session exists");
         assert_eq!(token, "hf_a");
@@ -106,20 +115,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn number_of_sessions_is_bounded() {
+    async fn logins_beyond_the_limit_evict_only_their_own_sessions() {
         let registry = SessionRegistry::default();
         let start = clock::now();
-        let first = registry.open("hf_first", start);
+        let first = registry.open(OWNER, "hf_first", start);
+        let other = registry.open(PrincipalId::Tenant(2), "hf_other", start);
         let later = start + Duration::from_secs(1);
         for _ in 0..MAX_SESSIONS {
-            registry.open("hf_more", later);
+            registry.open(OWNER, "hf_more", later);
         }
         assert_eq!(registry.0.lock().len(), MAX_SESSIONS);
         assert!(
             registry.find(&first, later).is_none(),
             "the session that expires first is evicted"
         );
-        registry.open("hf_last", later + SESSION_TTL);
+        assert!(registry.find(&other, later).is_some());
+        registry.open(OWNER, "hf_last", later + SESSION_TTL);
         assert_eq!(registry.0.lock().len(), 1, "expired sessions are removed");
     }
 }

@@ -27,6 +27,8 @@ use futures::stream::{self, Stream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::MapVersion;
+use holdfast_common::security::acl::Principal;
+use holdfast_common::security::budget::{Budget, Reservation};
 use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -41,7 +43,7 @@ use crate::api::query::Query;
 use crate::api::{AdminState, LeaderContext};
 
 /// Maximum number of concurrent connections.
-const MAX_WATCHERS: usize = 64;
+pub(crate) const MAX_WATCHERS: usize = 64;
 
 /// Maximum time between refreshes. Heartbeat ages and statistics change without a notification.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -50,24 +52,29 @@ const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Counts a connection against [`MAX_WATCHERS`] until dropped.
-struct WatcherSlot(LeaderContext);
+struct WatcherSlot {
+    ctx: LeaderContext,
+    _reservation: Reservation,
+}
 
 impl WatcherSlot {
-    fn acquire(ctx: &LeaderContext) -> Result<Self, Problem> {
-        let watchers = &ctx.leader_state.watchers;
-        let increment = |count: usize| (count < MAX_WATCHERS).then_some(count + 1);
-        let count = watchers.fetch_update(Ordering::AcqRel, Ordering::Acquire, increment);
-        count.map(|_| Self(ctx.clone())).map_err(|_| {
+    fn acquire(ctx: &LeaderContext, share: &Budget) -> Result<Self, Problem> {
+        let reservation = share.reserve(1).ok_or_else(|| {
             Problem::unavailable(format!(
-                "too many live streams: the limit is {MAX_WATCHERS}"
+                "too many live streams: all clients share a limit of {MAX_WATCHERS}"
             ))
+        })?;
+        ctx.leader_state.watchers.fetch_add(1, Ordering::AcqRel);
+        Ok(Self {
+            ctx: ctx.clone(),
+            _reservation: reservation,
         })
     }
 }
 
 impl Drop for WatcherSlot {
     fn drop(&mut self) {
-        let watchers: &AtomicUsize = &self.0.leader_state.watchers;
+        let watchers: &AtomicUsize = &self.ctx.leader_state.watchers;
         watchers.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -76,10 +83,12 @@ impl Drop for WatcherSlot {
 pub(crate) async fn stream(
     Extension(ctx): Extension<LeaderContext>,
     Extension(admin): Extension<AdminState>,
+    Extension(principal): Extension<Principal>,
     RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
     Query::parse(raw_query.as_deref(), &[])?;
-    let watcher = LiveWatcher::new(WatcherSlot::acquire(&ctx)?, &admin);
+    let share = admin.live_streams.share(principal.id());
+    let watcher = LiveWatcher::new(WatcherSlot::acquire(&ctx, &share)?, &admin);
     let leader = ctx.leader_state.clone();
     let leadership_ended = async move { leader.ended().await };
     let mut response =
@@ -112,11 +121,11 @@ impl LiveWatcher {
             "version": env!("CARGO_PKG_VERSION"),
             "has_launcher": admin.upstreams.control.is_some(),
         });
-        let hub = slot.0.member.group.shared().hub();
+        let hub = slot.ctx.member.group.shared().hub();
         let (map, scheduling, samples) = (
             hub.subscribe_map(),
             hub.subscribe_scheduling(),
-            slot.0.leader_state.subscribe_stats(),
+            slot.ctx.leader_state.subscribe_stats(),
         );
         Self {
             map,
@@ -160,7 +169,7 @@ impl LiveWatcher {
         }
         let (samples, next) = self
             .slot
-            .0
+            .ctx
             .leader_state
             .stats_history()
             .since(self.next_sample);
@@ -189,7 +198,7 @@ impl LiveWatcher {
         self.map.mark_unchanged();
         self.scheduling.mark_unchanged();
         self.samples.mark_unchanged();
-        let ctx = &self.slot.0;
+        let ctx = &self.slot.ctx;
         let cache = &ctx.leader_state.state_cache;
         cache.next(|previous| take_snapshot(ctx, &previous)).await
     }

@@ -1,0 +1,125 @@
+//! `holdfast cert revoke`: adds certificates to the CA's certificate revocation list (CRL).
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use holdfast_common::security::tls;
+use x509_parser::num_bigint::BigUint;
+use x509_parser::parse_x509_certificate;
+
+use super::authority::{self, CertAuthority};
+use super::files;
+use crate::exit::{CliError, CliResult};
+use crate::output;
+
+#[derive(Debug, Args)]
+pub(crate) struct RevokeArgs {
+    /// Certificates to revoke (PEM)
+    #[arg(value_name = "FILE", required_unless_present = "serials")]
+    files: Vec<PathBuf>,
+    /// Serial number to revoke, as printed by `holdfast cert show` (repeatable)
+    #[arg(long = "serial", value_name = "HEX", value_parser = parse_serial)]
+    serials: Vec<BigUint>,
+    /// Directory that contains ca.pem and ca-key.pem; crl.pem is created or updated there
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    ca: PathBuf,
+}
+
+fn parse_serial(text: &str) -> Result<BigUint, &'static str> {
+    BigUint::parse_bytes(text.replace(':', "").as_bytes(), 16)
+        .filter(|serial| serial.bits() <= 160)
+        .ok_or("expected up to 40 hexadecimal digits")
+}
+
+/// Rewrites the CRL with its current entries and the given certificates.
+pub(super) fn run(args: RevokeArgs) -> CliResult {
+    let authority = CertAuthority::read(&args.ca)?;
+    let mut serials = args.serials;
+    for file in &args.files {
+        serials.push(serial_of(file, &authority)?);
+    }
+    // Concurrent commands must not lose each other's entries.
+    let directory = File::open(&args.ca)?;
+    directory.lock()?;
+    let path = args.ca.join(tls::CRL_FILE);
+    let (mut revoked, mut has_other_issuer) = (BTreeMap::new(), false);
+    tls::read_crls(&path, |crl| {
+        has_other_issuer |= crl.issuer().to_string() != authority.subject();
+        for entry in crl.iter_revoked_certificates() {
+            revoked.insert(entry.serial().clone(), entry.revocation_date.to_datetime());
+        }
+    })
+    .map_err(CliError::usage)?;
+    if has_other_issuer {
+        return Err(CliError::usage(format!(
+            "{} contains the list of another CA: move that list to a separate file",
+            path.display()
+        )));
+    }
+    let now = authority::now()?;
+    for serial in serials {
+        revoked.entry(serial).or_insert(now);
+    }
+    files::write_atomic(&path, &authority.sign_crl(&revoked)?, 0o644)?;
+    output::line(format_args!(
+        "updated {} ({} revoked): copy it next to the --tls-ca file of every process",
+        path.display(),
+        revoked.len()
+    ))
+}
+
+/// Returns the serial number of the first certificate in `file`. Fails if listing it in this CA's
+/// CRL would have no effect.
+fn serial_of(file: &Path, authority: &CertAuthority) -> CliResult<BigUint> {
+    let invalid = |reason| CliError::usage(format!("{}: {reason}", file.display()));
+    let chain = tls::read_chain(file).map_err(CliError::usage)?;
+    let parsed = chain
+        .first()
+        .and_then(|der| parse_x509_certificate(der).ok());
+    let (_, certificate) = parsed.ok_or_else(|| invalid("no certificate found"))?;
+    if certificate.is_ca() {
+        return Err(invalid(
+            "a CA cannot be revoked: remove it from every ca.pem",
+        ));
+    }
+    if certificate.issuer().to_string() != authority.subject() {
+        return Err(invalid(
+            "issued by another CA: pass that CA's directory to --ca",
+        ));
+    }
+    Ok(certificate.serial.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::types::ids::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn revocations_accumulate_and_a_ca_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let pair = CertAuthority::create(ClusterId(7), 1).unwrap();
+        files::write(dir.path(), "ca", &pair, false).unwrap();
+        let revoke = |serial, files| {
+            run(RevokeArgs {
+                files,
+                serials: vec![parse_serial(serial).unwrap()],
+                ca: dir.path().to_owned(),
+            })
+        };
+        for serial in ["ff01", "07", "00:FF:01"] {
+            revoke(serial, Vec::new()).unwrap();
+        }
+        assert!(revoke("08", vec![dir.path().join("ca.pem")]).is_err());
+        let mut listed = Vec::new();
+        tls::read_crls(&dir.path().join(tls::CRL_FILE), |crl| {
+            let entries = crl.iter_revoked_certificates();
+            listed.extend(entries.map(|entry| format!("{:x}", entry.serial())));
+        })
+        .unwrap();
+        assert_eq!(listed, ["7", "ff01"]);
+    }
+}
