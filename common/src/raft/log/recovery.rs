@@ -40,12 +40,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
     format::check_or_create(dir)?;
     wal::check(dir, KEYSPACES)?.require_intact()?;
     let database = Arc::new(LogDatabase::open(dir, &options)?);
-    let corruption = |reason: String| OpenError::Corrupt {
-        file: dir.to_owned(),
-        offset: 0,
-        reason,
-    };
-    let last_batch = last_batch_number(&database).map_err(|error| corruption(error.to_string()))?;
+    let last_batch = last_batch_number(&database).map_err(|error| open_error(dir, error))?;
     let ack_file = AckFile::open(dir, last_batch)?;
     let queue = Arc::new(LogWriteQueue::default());
     let runtime = Handle::try_current().ok();
@@ -83,11 +78,21 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };
-    let stored = shared
-        .load_all()
-        .map_err(|error| corruption(error.to_string()))?;
+    let stored = shared.load_all().map_err(|error| open_error(dir, error))?;
     *shared.groups.get_mut() = stored;
     Ok(OpenedLog { shared, committer })
+}
+
+/// Classifies a failed read. Corruption quarantines the store, which an I/O error must not do.
+fn open_error(dir: &Path, error: Error) -> OpenError {
+    if !error.is_corruption() {
+        return OpenError::io(dir, error.into());
+    }
+    OpenError::Corrupt {
+        file: dir.to_owned(),
+        offset: 0,
+        reason: error.to_string(),
+    }
 }
 
 /// Returns all groups that have at least one row, in order.
@@ -95,7 +100,7 @@ pub(super) fn list_groups(database: &LogDatabase) -> Result<Vec<GroupId>, Error>
     let mut groups = Vec::new();
     for row in database.scan(keys::GROUP_PREFIX) {
         let group = keys::parse_group(&row?.0)
-            .ok_or_else(|| Error::Failed("group row has an invalid key".to_owned()))?;
+            .ok_or_else(|| Error::CorruptDatabase("group row has an invalid key".to_owned()))?;
         if groups.last() != Some(&group) {
             groups.push(group);
         }
@@ -245,7 +250,7 @@ fn last_batch_number(database: &LogDatabase) -> Result<u64, Error> {
         Some(row) => SequenceMarker::decode(&row)
             .map(|marker| marker.batch_number)
             .ok_or_else(|| {
-                Error::Failed("sequence marker of the last batch is malformed".to_owned())
+                Error::CorruptDatabase("sequence marker of the last batch is malformed".to_owned())
             }),
     }
 }
@@ -266,5 +271,23 @@ fn corrupt(group: GroupId, error: MalformedRecord) -> Error {
     Error::CorruptGroup {
         group,
         reason: error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn io_error_is_not_reported_as_corruption() {
+        let classify = |error: fjall::Error| open_error(Path::new("raft"), error.into());
+        let too_many_files = fjall::Error::Io(Errno::MFILE.into());
+        assert!(matches!(classify(too_many_files), OpenError::Io { .. }));
+        assert!(matches!(
+            classify(fjall::Error::InvalidTrailer),
+            OpenError::Corrupt { .. }
+        ));
     }
 }
