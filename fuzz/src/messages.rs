@@ -65,7 +65,7 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 46] = [
     ("heartbeats", round_trip::<raft::HeartbeatBatch>),
     (
         "heartbeats-response",
-        round_trip::<raft::HeartbeatBatchResponse>,
+        round_trip::<Result<raft::HeartbeatBatchResponse, RaftRejection>>,
     ),
     ("register", round_trip::<placement::RegisterRequest>),
     (

@@ -222,7 +222,7 @@ pub struct HeartbeatBatch {
     pub heartbeats: Vec<GroupHeartbeat>,
 }
 
-/// The response to a [`HeartbeatBatch`].
+/// The response to a [`HeartbeatBatch`], sent as `Result<HeartbeatBatchResponse, RaftRejection>`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatBatchResponse {
     /// One result per heartbeat, in request order.

@@ -127,7 +127,7 @@ fn raft() -> Vec<Seed> {
         message(
             "heartbeats-response",
             "",
-            &raft::HeartbeatBatchResponse { responses },
+            &Ok::<_, RaftRejection>(raft::HeartbeatBatchResponse { responses }),
         ),
     ]
 }

@@ -55,7 +55,7 @@ pub(super) async fn handle_batch<SM>(
     };
     // Groups that miss the deadline keep their initial `TimedOut` result.
     let _ = clock::timeout_at(now + timeout, collect_responses).await;
-    reply.send(proto::encode(&HeartbeatBatchResponse { responses }));
+    super::respond(reply, &Ok(HeartbeatBatchResponse { responses }));
 }
 
 async fn deliver<SM>(

@@ -25,7 +25,7 @@ use super::per_store::PerStore;
 use crate::env::clock;
 use crate::proto::raft::{
     AppendResponse, GroupHeartbeat, HeartbeatBatch, HeartbeatBatchResponse,
-    MAX_HEARTBEATS_PER_BATCH,
+    MAX_HEARTBEATS_PER_BATCH, RaftRejection,
 };
 use crate::proto::{self, DecodeError, method};
 use crate::raft::network::metrics;
@@ -202,8 +202,8 @@ fn distribute_responses(pending: Vec<PendingHeartbeat>, result: Result<Bytes, rp
 fn decode_responses(
     body: &[u8],
     expected: usize,
-) -> Result<Vec<Result<AppendResponse, crate::proto::raft::RaftRejection>>, SendFailure> {
-    let HeartbeatBatchResponse { responses } = proto::decode(body)?;
+) -> Result<Vec<Result<AppendResponse, RaftRejection>>, SendFailure> {
+    let HeartbeatBatchResponse { responses } = proto::decode::<Result<_, RaftRejection>>(body)??;
     if responses.len() != expected {
         return Err(DecodeError::Malformed(postcard::Error::DeserializeUnexpectedEnd).into());
     }
@@ -226,5 +226,15 @@ mod tests {
         assert_eq!(batch_delay(1, max_delay), Duration::from_micros(200));
         assert_eq!(batch_delay(50, max_delay), max_delay);
         assert_eq!(batch_delay(u32::MAX, max_delay), max_delay);
+    }
+
+    #[test]
+    fn rejected_batch_is_not_malformed() {
+        let body = proto::encode(&Err::<(), _>(RaftRejection::Busy));
+        let result = decode_responses(&body, 1);
+        assert!(matches!(
+            result,
+            Err(SendFailure::Rejected(RaftRejection::Busy))
+        ));
     }
 }
