@@ -89,7 +89,10 @@ impl Replica {
             let Some(descriptor) = &view.descriptor else {
                 return Err(kv::Error::NoSuchRange);
             };
-            if view.merge != MergeState::Normal && !failpoint::merge_fence_is_ignored() {
+            if view.merge != MergeState::Normal
+                && target.bounds == descriptor.epoch.bounds
+                && !failpoint::merge_fence_is_ignored()
+            {
                 return Err(merging_error());
             }
             admission::check_span(descriptor, target, span).map(|()| view.last_revision.millis())

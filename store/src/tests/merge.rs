@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use holdfast_common::proto::kv::{Consistency, Error, WriteOutcome};
+use holdfast_common::proto::kv::{Consistency, Error, TargetRange, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::raft::network::RaftGroups;
 use holdfast_common::raft::types::{ApplyResult, SnapshotData};
@@ -257,6 +257,13 @@ async fn frozen_range_rejects_requests_until_rolled_back() {
         .try_write(&address, &cluster.put(target, "z", "no"))
         .await;
     assert!(matches!(written, Err(Error::NotReady(_))), "{written:?}");
+    let leader = cluster.replica_on(cluster.await_leader(RIGHT).await, RIGHT);
+    let stale = TargetRange {
+        bounds: 1,
+        ..target
+    };
+    let scan = leader.unwrap().admit_span(stale, &Span::everything());
+    assert!(matches!(scan, Err(Error::StaleEpoch { .. })), "{scan:?}");
 
     cluster.pause_merges(false);
     cluster.assert_serving().await;
