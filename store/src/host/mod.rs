@@ -12,7 +12,7 @@
 //! a tombstone. Starting or stopping a replica requires the *range lock*, so applying a split never
 //! races with an operator step.
 
-mod checksum;
+pub(crate) mod checksum;
 mod create_replica;
 mod groups;
 mod id_check;

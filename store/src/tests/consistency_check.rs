@@ -2,6 +2,7 @@
 //! detected and reported.
 
 use bytes::Bytes;
+use futures::FutureExt;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::kv::{IdempotencyKey, IdempotentWriteRequest, Mutation, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
@@ -9,6 +10,8 @@ use holdfast_common::types::ids::{RangeId, ReplicaId};
 
 use super::split::{RIGHT, split};
 use super::*;
+use crate::fsm::state::ReplicaIdentity;
+use crate::host::checksum;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
@@ -272,5 +275,23 @@ async fn check_times_out_after_quorum_loss() {
     let result = clock::timeout(TIMEOUT, cluster.store(leader).host.check_consistency(FIRST)).await;
     assert!(matches!(result, Ok(Err(StepError::Busy(_)))), "{result:?}");
     cluster.connect_all().await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn checksum_of_a_replica_without_data_does_not_stop_the_store() {
+    let cluster = Cluster::of(1).await;
+    let ctx = &cluster.store(1).host.ctx;
+    let identity = ReplicaIdentity {
+        range: FIRST,
+        replica: replica(FIRST, 1),
+        store: ctx.store,
+    };
+    checksum::start_checksum(ctx, identity, 1).await;
+    let tasks = &ctx.consistency_checks.0.tasks;
+    tasks.close();
+    tasks.wait().await;
+    assert_eq!(ctx.fatal.wait().now_or_never(), None);
+    assert!(ctx.engine.failure().borrow().is_none());
     cluster.stop_all().await;
 }

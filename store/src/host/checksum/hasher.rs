@@ -20,10 +20,10 @@ use crate::storage::keys::Interval;
 /// A failure to compute a checksum.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ChecksumError {
-    /// The rows could not be read.
+    /// The rows could not be read or decoded.
     #[error(transparent)]
     Engine(#[from] Error),
-    /// The range row is missing or unusable.
+    /// The range row is missing or has no applied index, so there is nothing to compare.
     #[error("{0}")]
     Row(String),
 }
@@ -44,8 +44,7 @@ impl RangeHasher {
         let stored = snapshot
             .get(&key)?
             .ok_or_else(|| ChecksumError::Row("the replica has no data".to_owned()))?;
-        let mut row = RangeRow::decode(stored)
-            .map_err(|corruption| ChecksumError::Row(corruption.to_string()))?;
+        let mut row = RangeRow::decode(stored).map_err(Error::from)?;
         let applied = row
             .applied
             .ok_or_else(|| ChecksumError::Row("the replica has applied no entries".to_owned()))?;

@@ -38,7 +38,7 @@ pub(super) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check:
 /// Takes an engine snapshot and hashes it in the background. Must be called after applying the
 /// check entry and before applying any later one. A failure affects only the status that this
 /// replica reports; applying continues identically on all replicas.
-pub(super) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIdentity, check: u64) {
+pub(crate) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIdentity, check: u64) {
     let checker = ctx.consistency_checks.clone();
     let finish = |status| {
         checker
@@ -72,8 +72,10 @@ pub(super) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIde
                     "failed to compute the checksum of range {}: {error}",
                     identity.range
                 );
-                // Data that cannot be hashed cannot be served either.
-                ctx.fatal.raise(reason.clone());
+                if let ChecksumError::Engine(error) = error {
+                    // Data that cannot be read cannot be served either.
+                    ctx.engine.report_failure(error);
+                }
                 ChecksumStatus::Unavailable(reason)
             }
         };
