@@ -70,6 +70,7 @@ use self::metrics::LogMetrics;
 use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
 use self::state::GroupLogState;
 use crate::proto;
+use crate::env::blocking;
 use crate::raft::types::{Entry, LogId, Vote};
 use crate::storage::stats::SstStatsTracker;
 pub use crate::storage::wal::OpenError;
@@ -259,9 +260,13 @@ impl LogEngine {
         let mut next = 0;
         loop {
             let indices = self.shared.database.indices(id, next, u64::MAX);
-            let chunk = indices
-                .take(DROP_BATCH_ENTRIES)
-                .collect::<Result<Vec<_>, _>>()?;
+            // The scan reads the entries' payloads and may skip any number of tombstones.
+            let read = move || {
+                indices
+                    .take(DROP_BATCH_ENTRIES)
+                    .collect::<Result<Vec<_>, _>>()
+            };
+            let chunk = blocking::run(read).await.map_err(|_| Error::Closed)??;
             let Some(last) = chunk.last() else { break };
             next = last.saturating_add(1);
             let rows = chunk

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
+use holdfast_common::env::blocking;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::raft::log::GroupLog;
@@ -104,7 +105,7 @@ pub struct RangeStateMachine {
 }
 
 /// Rebuilds a range's state from its range row and its outcome, idempotency, lock and decision
-/// rows.
+/// rows. Blocks: these rows are short-lived, so there may be any number of tombstones among them.
 ///
 /// # Errors
 /// Fails if a row cannot be read or decoded, or if the rows are inconsistent.
@@ -195,7 +196,7 @@ impl RangeStateMachine {
         };
         machine.engine.persist().await?;
         let view = machine.engine.snapshot().await?;
-        machine.load(&view)?;
+        machine.load(view).await?;
         if let (Some(state), Some(feed)) = (&machine.state, machine.host.take_feed(identity.range))
         {
             machine.shared.feed().resume(feed, state.last_revision);
@@ -208,7 +209,7 @@ impl RangeStateMachine {
         self.shared.clone()
     }
 
-    fn load(&mut self, view: &EngineSnapshot) -> Result<(), OpenError> {
+    async fn load(&mut self, view: EngineSnapshot) -> Result<(), OpenError> {
         let range = self.identity.range;
         let Some(stored) = view.get(&keys::range_row(range))? else {
             return Ok(());
@@ -224,7 +225,9 @@ impl RangeStateMachine {
         }
         self.applied = row.applied;
         self.membership = row.membership.clone().into();
-        let state = load_range_state(view, range, row, self.identity.store)?;
+        let store = self.identity.store;
+        let state = blocking::run(move || load_range_state(&view, range, row, store)).await;
+        let state = state.map_err(|_| crate::storage::engine::Error::Closed)??;
         self.shared.set(AppliedState::new(&state, self.applied));
         self.state = Some(state);
         Ok(())
@@ -636,7 +639,7 @@ impl RaftStateMachine<TypeConfig> for RangeStateMachine {
         )
         .await?;
         let view = self.engine.snapshot().await?;
-        self.load(&view).map_err(io::Error::other)?;
+        self.load(view).await.map_err(io::Error::other)?;
         self.host.descriptor_changed(self.identity.range);
         Ok(())
     }
