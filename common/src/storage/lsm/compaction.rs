@@ -3,7 +3,7 @@
 //! fjall's workers treat a full disk as fatal, cannot be cancelled, compact only after a flush, and
 //! spin if there are several. So fjall gets a strategy with very high thresholds, and this thread
 //! calls lsm-tree's leveled compaction. A compaction filter, which lsm-tree calls for each value,
-//! aborts a compaction when the disk is almost full or the database closes.
+//! aborts a compaction when the disk is almost full, the caller cancels it or the database closes.
 
 use std::io::{self, ErrorKind};
 use std::panic::AssertUnwindSafe;
@@ -18,6 +18,8 @@ use fjall::compaction::filter::{
 };
 use fjall::{AbstractTree as _, LsmError, Result, SeqNo};
 use lsm_tree::compaction::{CompactionStrategy, PullDown};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use super::database::{BackgroundSignals, FjallShared};
 use super::keyspace::Keyspace;
@@ -50,6 +52,8 @@ pub(super) struct CompactionControl {
     is_stopped: AtomicBool,
     /// A compaction is writing SSTs and has not touched the manifest, so an error changes nothing.
     is_abortable: AtomicBool,
+    /// The reply channel of the full compaction that is running.
+    requester: Mutex<Option<oneshot::Sender<bool>>>,
 }
 
 impl CompactionControl {
@@ -60,6 +64,7 @@ impl CompactionControl {
             flushing_bytes: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
             is_abortable: AtomicBool::new(false),
+            requester: Mutex::default(),
         }
     }
 
@@ -69,6 +74,13 @@ impl CompactionControl {
 
     pub(super) fn is_stopped(&self) -> bool {
         self.is_stopped.load(Ordering::Relaxed)
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.requester
+            .lock()
+            .as_ref()
+            .is_some_and(oneshot::Sender::is_closed)
     }
 
     /// True if writing `bytes` leaves enough free space, or if the file system does not report it.
@@ -143,6 +155,11 @@ impl CompactionFilter for AbortingFilter {
         self.unchecked_bytes += item.key().len() + item.value()?.len();
         if self.unchecked_bytes >= CHECK_BYTES {
             self.unchecked_bytes = 0;
+            if self.control.is_cancelled() {
+                return Err(
+                    io::Error::new(ErrorKind::Interrupted, "cancelled by the caller").into(),
+                );
+            }
             let flushing_bytes = self.control.flushing_bytes.load(Ordering::Relaxed);
             if !self.control.has_space(flushing_bytes) {
                 return Err(io::Error::from(ErrorKind::StorageFull).into());
@@ -175,7 +192,11 @@ pub(super) fn run(shared: &FjallShared) -> Result<()> {
 
         let mut result = Ok(true);
         if let Some(reply) = request {
-            result = compact_fully(shared).inspect(|is_done| _ = reply.send(*is_done));
+            *shared.control.requester.lock() = Some(reply);
+            result = compact_fully(shared);
+            if let (Some(reply), Ok(is_done)) = (shared.control.requester.lock().take(), &result) {
+                let _ = reply.send(*is_done);
+            }
         }
         let started = clock::now();
         let result = result.and_then(|_| compact_due(shared));
@@ -240,8 +261,8 @@ fn compact_fully(shared: &FjallShared) -> Result<bool> {
     Ok(is_done)
 }
 
-/// Runs one compaction, if `strategy` chooses any. Returns false if it was aborted for lack of
-/// space, which leaves the keyspace unchanged.
+/// Runs one compaction, if `strategy` chooses any. Returns false if it was cancelled or ran out
+/// of space, which leaves the keyspace unchanged.
 fn compact(
     shared: &FjallShared,
     keyspace: &Keyspace,
@@ -262,6 +283,13 @@ fn compact(
                     error.kind(),
                     ErrorKind::StorageFull | ErrorKind::QuotaExceeded
                 ) =>
+        {
+            false
+        }
+        Err(LsmError::Io(error))
+            if is_abortable
+                && error.kind() == ErrorKind::Interrupted
+                && shared.control.is_cancelled() =>
         {
             false
         }

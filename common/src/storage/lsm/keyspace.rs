@@ -50,7 +50,7 @@ impl Keyspace {
         memtable_bytes: u64,
         seqno: SeqNo,
     ) -> Result<Self> {
-        let version = Arc::new(Version::capture(&inner, None)?);
+        let version = Arc::new(Version::capture(&inner, None, &[])?);
         Ok(Self {
             inner,
             has_garbage_filter,
@@ -85,7 +85,7 @@ impl Keyspace {
         } else {
             Some(Arc::clone(&old.active))
         };
-        let version = Arc::new(Version::capture(&self.inner, sealed)?);
+        let version = Arc::new(Version::capture(&self.inner, sealed, &old.ssts)?);
         let mut current = self.current.write();
         current.version = version;
         current.seqno = seqno.unwrap_or(current.seqno);

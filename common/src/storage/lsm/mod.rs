@@ -8,6 +8,7 @@
 mod compaction;
 mod database;
 mod keyspace;
+mod scan;
 #[cfg(feature = "simulation")]
 mod simulated;
 #[cfg(test)]
@@ -27,6 +28,23 @@ pub type KeyspaceId = usize;
 
 /// Key-value pairs in key order, from either end. Pins the same data as its [`Snapshot`].
 pub type Iter = Box<dyn DoubleEndedIterator<Item = Result<(Bytes, Bytes)>> + Send>;
+
+/// The keys of a [`Snapshot::scan`]. Pins the same data as its [`Snapshot`].
+pub type Scan = Box<dyn Iterator<Item = Result<ScannedKey>> + Send>;
+
+/// The [cost](ScannedKey::cost) of a seek.
+pub const SEEK_COST: usize = 16;
+
+/// A key that a scan has visited.
+#[derive(Clone, Debug)]
+pub struct ScannedKey {
+    /// The key.
+    pub key: Bytes,
+    /// Its value, or `None` if the key is deleted or is newer than the snapshot.
+    pub value: Option<Bytes>,
+    /// The work done for this key: one unit for each stored version, and one for every 512 bytes.
+    pub cost: usize,
+}
 
 /// Lower and upper bound of a scan. The lower bound must not exceed the upper bound.
 pub type KeyRange<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -91,7 +109,8 @@ pub trait Database: Send + Sync {
 
     /// Starts a flush followed by a compaction of all SSTs into the last level, which needs free
     /// space for a copy of the live data. The receiver yields false if space ran out, and closes if
-    /// the database fails or is dropped, or if another call replaces the request.
+    /// the database fails or is dropped, or if another call replaces the request. Dropping the
+    /// receiver cancels the compaction.
     fn compact_fully(&self) -> oneshot::Receiver<bool> {
         let (reply, done) = oneshot::channel();
         let _ = reply.send(true);
@@ -125,8 +144,26 @@ pub trait Snapshot: Send + Sync {
     /// Returns the value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
 
-    /// Returns the pairs in a key range.
+    /// Returns the pairs in a key range. One step may skip any number of tombstones and overwritten
+    /// values, so async tasks must use [`scan`](Self::scan) instead.
     fn range(&self, range: KeyRange<'_>) -> Iter;
+
+    /// Returns the keys in a key range, including deleted ones, so that the work of one step is
+    /// bounded. The default is for a database without tombstones.
+    fn scan(&self, range: KeyRange<'_>, reverse: bool) -> Scan {
+        let keys = self.range(range).map(|pair| {
+            pair.map(|(key, value)| ScannedKey {
+                key,
+                value: Some(value),
+                cost: 1,
+            })
+        });
+        if reverse {
+            Box::new(keys.rev())
+        } else {
+            Box::new(keys)
+        }
+    }
 }
 
 /// SSTs that are being written for ingestion. Dropping it discards them.
@@ -167,6 +204,8 @@ pub struct SstInfo {
     pub level: usize,
     /// Its size in bytes.
     pub bytes: u64,
+    /// The size of its entries before block compression, in bytes.
+    pub raw_bytes: u64,
 }
 
 /// Number of levels in a keyspace.

@@ -464,3 +464,44 @@ fn full_compaction_rewrites_the_last_level() {
     assert!(db.get(0, b"a").expect("read").is_none());
     assert!(db.get(0, b"b").expect("read").is_some());
 }
+
+#[test]
+fn a_scan_reports_tombstones_and_seeks_past_old_versions() {
+    let (_dir, db) = create(LARGE);
+    for version in 0..=200 {
+        write(&db, "b", Some(&[version])).expect("commit");
+    }
+    write(&db, "a", None).expect("commit");
+    write(&db, "c", Some(&[7])).expect("commit");
+    let snapshot = db.snapshot(0);
+    for key in ["b", "d"].repeat(200) {
+        write(&db, key, Some(&[0])).expect("commit");
+    }
+    let mut expected = [None, Some(200), Some(7), None];
+    for reverse in [false, true] {
+        let values = snapshot.scan((Unbounded, Unbounded), reverse).map(|key| {
+            let key = key.expect("read");
+            assert!(key.cost <= 2 * SEEK_COST, "{key:?}");
+            key.value.map(|value| value[0])
+        });
+        assert_eq!(values.collect::<Vec<_>>(), expected);
+        expected.reverse();
+    }
+}
+
+#[test]
+fn a_cancelled_full_compaction_stops_and_loses_nothing() {
+    let (_dir, db, gate) = compacting();
+    gate.set_closed(false);
+    assert!(compact_fully(&db));
+    gate.set_closed(true);
+    let before = gate.keys();
+    let request = db.compact_fully();
+    wait_until("the full compaction", || gate.keys() > before);
+    drop(request);
+    gate.set_closed(false);
+    assert!(compact_fully(&db));
+    assert!(gate.keys() - before < 2 * KEYS.len());
+    assert_version(&*db.snapshot(0), 5);
+    wait_until("the cleanup", || has_only_live_files(&db));
+}

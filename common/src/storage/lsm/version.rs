@@ -4,17 +4,22 @@
 //! of its snapshots pins every memtable and SST created after it. A [`Version`] holds direct
 //! references instead. It needs no lock, and the library is free to discard all history.
 
+use std::collections::HashMap;
+use std::fs::File;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Result, SeqNo};
 use lsm_tree::table::filter::standard_bloom;
-use lsm_tree::{InternalValue, Memtable, Tree};
+use lsm_tree::table::{Block, DataBlock};
+use lsm_tree::{BoxedIterator, CompressionType, InternalValue, Memtable, Table, Tree};
 
-use super::{Iter, KeyRange, Snapshot, SstInfo};
+use super::scan::{KeyScan, OwnedRange};
+use super::{Iter, KeyRange, Scan, Snapshot, SstInfo};
 
 type SearchSsts = dyn Fn(&[u8], SeqNo) -> lsm_tree::Result<Option<InternalValue>> + Send + Sync;
-type Scan = dyn Fn(KeyRange<'_>, SeqNo) -> Iter + Send + Sync;
+type ReadRuns = dyn Fn(&OwnedRange) -> Vec<BoxedIterator<'static>> + Send + Sync;
+type ReadPairs = dyn Fn(KeyRange<'_>, SeqNo) -> Iter + Send + Sync;
 
 /// The memtables and SSTs of a keyspace at a point in time.
 pub(super) struct Version {
@@ -28,17 +33,21 @@ pub(super) struct Version {
     pub(super) l0_runs: usize,
     // Closures, because lsm-tree does not export the types that they hold.
     search_ssts: Box<SearchSsts>,
-    scan: Box<Scan>,
+    read_pairs: Box<ReadPairs>,
+    /// Returns the entries of each sorted run, including tombstones and overwritten values.
+    pub(super) read_runs: Box<ReadRuns>,
     /// Keeps the directory locked: dropping the last reference to an obsolete SST deletes its file.
     _keyspace: fjall::Keyspace,
 }
 
 impl Version {
     /// Captures the current version and discards the library's older ones. `sealed` is the last
-    /// memtable that was sealed; no other may be sealed during the call.
+    /// memtable that was sealed; no other may be sealed during the call. `known` lists SSTs whose
+    /// metadata need not be read again.
     pub(super) fn capture(
         keyspace: &fjall::Keyspace,
         sealed: Option<Arc<Memtable>>,
+        known: &[SstInfo],
     ) -> Result<Self> {
         let tree = &keyspace.tree;
         let (ssts, is_flushing, latest) = loop {
@@ -53,6 +62,19 @@ impl Version {
                 break (ssts, is_flushing, latest);
             }
         };
+        let known: HashMap<_, _> = known.iter().map(|sst| (sst.id, sst.raw_bytes)).collect();
+        let raw_bytes = |sst: &Table| {
+            let bytes = known
+                .get(&sst.id())
+                .copied()
+                .or_else(|| read_raw_bytes(sst));
+            // The size is used only for estimates, so a failed read must not fail the database.
+            bytes.unwrap_or(sst.metadata.file_size)
+        };
+        let runs: Vec<_> = ssts
+            .iter_levels()
+            .flat_map(|level| level.iter().cloned())
+            .collect();
         let levels = ssts.iter_levels().enumerate();
         let listed = levels.flat_map(|(level, runs)| {
             runs.iter()
@@ -61,6 +83,7 @@ impl Version {
                     id: sst.id(),
                     level,
                     bytes: sst.metadata.file_size,
+                    raw_bytes: raw_bytes(sst),
                 })
         });
         Ok(Self {
@@ -78,7 +101,16 @@ impl Version {
                     .find_map(|sst| sst.get(key, seqno, hash).transpose())
                     .transpose()
             }),
-            scan: Box::new(move |range, seqno| {
+            read_runs: Box::new(move |range| {
+                let overlapping = runs.iter().filter_map(|run| {
+                    let (first, last) = run.range_overlap_indexes(range)?;
+                    let (run, range) = (Arc::clone(run), range.clone());
+                    let entries = (first..=last).flat_map(move |sst| run[sst].range(range.clone()));
+                    Some(Box::new(entries) as BoxedIterator<'static>)
+                });
+                overlapping.collect()
+            }),
+            read_pairs: Box::new(move |range, seqno| {
                 let entries =
                     Tree::create_internal_range::<&[u8], _>(latest.clone(), &range, seqno, None);
                 Box::new(entries.map(|entry| {
@@ -109,6 +141,14 @@ impl Version {
     }
 }
 
+/// Reads the uncompressed size of an SST's entries, which lsm-tree stores but does not expose.
+fn read_raw_bytes(sst: &Table) -> Option<u64> {
+    let file = File::open(&*sst.path).ok()?;
+    let block = Block::from_file(&file, sst.regions.metadata, CompressionType::None).ok()?;
+    let property = DataBlock::new(block).point_read(b"user_data_size", SeqNo::MAX)?;
+    Some(u64::from_le_bytes(*property.value.first_chunk()?))
+}
+
 /// A version, and the sequence number below which its entries belong to complete batches.
 #[derive(Clone)]
 pub(super) struct VersionAt {
@@ -124,9 +164,13 @@ impl Snapshot for VersionAt {
     fn range(&self, range: KeyRange<'_>) -> Iter {
         // The reference count tells the keyspace that the version's files are still in use.
         let version = Arc::clone(&self.version);
-        let pairs = (version.scan)(range, self.seqno);
+        let pairs = (version.read_pairs)(range, self.seqno);
         Box::new(pairs.inspect(move |_| {
             let _pinned = &version;
         }))
+    }
+
+    fn scan(&self, range: KeyRange<'_>, reverse: bool) -> Scan {
+        Box::new(KeyScan::new(self.clone(), range, reverse))
     }
 }

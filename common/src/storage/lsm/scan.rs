@@ -1,0 +1,155 @@
+//! A scan that does a bounded amount of work in each step.
+//!
+//! lsm-tree's iterator skips tombstones and overwritten values internally, so its caller can
+//! neither count them nor stop among them. This one merges the same sources and reports every key.
+
+use std::iter::Peekable;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
+use std::sync::Arc;
+
+use fjall::{Result, SeqNo};
+use lsm_tree::merge::Merger;
+use lsm_tree::{BoxedIterator, InternalValue, Memtable, Slice, ValueType};
+
+use super::version::VersionAt;
+use super::{KeyRange, SEEK_COST, ScannedKey, Snapshot as _};
+
+/// Versions of one key after which the scan seeks past the rest, like RocksDB's
+/// `max_sequential_skip_in_iterations`.
+const MAX_VERSIONS: usize = 16;
+
+/// Bytes that take about as long to read as one small entry.
+const BYTES_PER_COST: usize = 512;
+
+pub(super) type OwnedRange = (Bound<Slice>, Bound<Slice>);
+
+/// See [`Snapshot::scan`](super::Snapshot::scan).
+pub(super) struct KeyScan {
+    entries: Peekable<BoxedIterator<'static>>,
+    // Dropped after `entries`, so that a reader never frees a memtable or deletes an SST.
+    snapshot: VersionAt,
+    range: OwnedRange,
+    reverse: bool,
+}
+
+impl KeyScan {
+    pub(super) fn new(snapshot: VersionAt, range: KeyRange<'_>, reverse: bool) -> Self {
+        let range = (range.0.map(Slice::from), range.1.map(Slice::from));
+        Self {
+            entries: merge(&snapshot, &range, reverse).peekable(),
+            snapshot,
+            range,
+            reverse,
+        }
+    }
+
+    /// Consumes all versions of the key of `entry`, which is the first of them in scan order.
+    fn read_key(&mut self, mut entry: InternalValue) -> Result<ScannedKey> {
+        let key = entry.key.user_key.clone();
+        let (mut newest, mut value, mut cost) = (None, None, 0);
+        for _ in 0..MAX_VERSIONS {
+            cost += 1 + (key.len() + entry.value.len()) / BYTES_PER_COST;
+            if entry.key.seqno < self.snapshot.seqno && Some(entry.key.seqno) > newest {
+                newest = Some(entry.key.seqno);
+                value = (!entry.is_tombstone()).then(|| entry.value.into());
+            }
+            // An error may hide a newer version, so it belongs to this key.
+            let next = self
+                .entries
+                .next_if(|next| !matches!(next, Ok(next) if next.key.user_key != key));
+            match next {
+                Some(next) => entry = next?,
+                None => {
+                    return Ok(ScannedKey {
+                        key: key.into(),
+                        value,
+                        cost,
+                    });
+                }
+            }
+        }
+        if self.reverse {
+            self.range.1 = Excluded(key.clone());
+        } else {
+            self.range.0 = Excluded(key.clone());
+        }
+        self.entries = merge(&self.snapshot, &self.range, self.reverse).peekable();
+        Ok(ScannedKey {
+            value: self.snapshot.get(&key)?,
+            key: key.into(),
+            cost: cost + SEEK_COST,
+        })
+    }
+}
+
+impl Iterator for KeyScan {
+    type Item = Result<ScannedKey>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let first = self.entries.next()?.map_err(Into::into);
+        Some(first.and_then(|first| self.read_key(first)))
+    }
+}
+
+/// Returns all entries of the memtables and SSTs in `range`, in scan order.
+fn merge(snapshot: &VersionAt, range: &OwnedRange, reverse: bool) -> BoxedIterator<'static> {
+    let mut sources = (snapshot.version.read_runs)(range);
+    for memtable in snapshot.version.memtables() {
+        let entries = MemtableEntries::new(Arc::clone(memtable), |memtable| {
+            read_memtable(memtable, range)
+        });
+        sources.push(Box::new(entries));
+    }
+    let merged = Merger::new(sources);
+    if reverse {
+        Box::new(merged.rev())
+    } else {
+        Box::new(merged)
+    }
+}
+
+fn read_memtable<'a>(memtable: &'a Memtable, (start, end): &OwnedRange) -> BoxedIterator<'a> {
+    // lsm-tree exports no constructor for its keys, and the one for entries rejects an empty key.
+    let template = InternalValue::from_components("-", "", 0, ValueType::Value).key;
+    let at = |key: &Slice, seqno| {
+        let mut position = template.clone();
+        (position.user_key, position.seqno) = (key.clone(), seqno);
+        position
+    };
+    let bound = |bound: &Bound<Slice>, outer, inner| match bound {
+        Included(key) => Included(at(key, outer)),
+        Excluded(key) => Excluded(at(key, inner)),
+        Unbounded => Unbounded,
+    };
+    // The versions of a key are ordered newest first.
+    let range = (bound(start, SeqNo::MAX, 0), bound(end, 0, SeqNo::MAX));
+    Box::new(memtable.items.range(range).map(|entry| {
+        Ok(InternalValue {
+            key: entry.key().clone(),
+            value: entry.value().clone(),
+        })
+    }))
+}
+
+self_cell::self_cell!(
+    /// An iterator together with the memtable that it borrows.
+    struct MemtableEntries {
+        owner: Arc<Memtable>,
+        #[covariant]
+        dependent: BoxedIterator,
+    }
+);
+
+impl Iterator for MemtableEntries {
+    type Item = lsm_tree::Result<InternalValue>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.with_dependent_mut(|_, entries| entries.next())
+    }
+}
+
+impl DoubleEndedIterator for MemtableEntries {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.with_dependent_mut(|_, entries| entries.next_back())
+    }
+}
