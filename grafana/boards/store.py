@@ -157,6 +157,20 @@ ENGINE = [
         width=12,
     ),
     Panel(
+        "Dead data",
+        "Estimated disk space of deleted and overwritten rows.",
+        "bytes",
+        [("{{instance}}", "holdfast_engine_dead_bytes{@}")],
+        width=12,
+    ),
+    Panel(
+        "Full compactions",
+        "Compactions that rewrite all data of a store to free the space of dead rows, by result.",
+        "ops",
+        [("{{result}}", rate("holdfast_engine_full_compactions_total", "result"))],
+        width=12,
+    ),
+    Panel(
         "Cache hit rate",
         "Fraction of lookups that hit, by cache.",
         "percentunit",

@@ -6,6 +6,7 @@
 //! ([`crate::rpc`]) adds request IDs, deadlines and the cluster ID.
 
 pub mod access;
+pub mod compaction;
 pub mod consistency_check;
 pub mod disk;
 pub mod export_snapshot;
@@ -163,6 +164,9 @@ pub mod method {
     pub const STORE_STOPPING: u16 = 0x0411;
     /// `()` → `()`, from a router that checks if it can reach the store.
     pub const STORE_PROBE: u16 = 0x0430;
+    /// [`super::compaction::CompactionRequest`] → [`super::compaction::CompactionStatus`], from the
+    /// placement driver to a store.
+    pub const STORE_COMPACT: u16 = 0x0440;
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -170,7 +174,7 @@ pub mod method {
 ///
 /// | caller | on a placement member | on a store |
 /// |---|---|---|
-/// | placement member | Raft, membership, map | steps, recovery status, consistency checks |
+/// | placement member | Raft, membership, map | steps, recovery status, checks, compactions |
 /// | store | map, access rules, registration, reports | Raft, store-to-store methods, point reads |
 /// | router | map, members, access rules, heartbeats, health, leave | reads, writes, probes |
 /// | admin tool | nothing | nothing |

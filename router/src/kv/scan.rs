@@ -121,7 +121,9 @@ impl Scanner {
         self.staleness_ms = self.staleness_ms.max(response.staleness_ms);
         self.remaining = page.remaining_after(&response);
         self.rows_left -= response.rows.len().min(self.rows_left);
-        self.probe_width = if response.rows.is_empty() { 2 } else { 1 };
+        // An empty page with a resume key ended among deleted rows, so the range has more to read.
+        let is_range_empty = response.rows.is_empty() && response.resume_key.is_none();
+        self.probe_width = if is_range_empty { 2 } else { 1 };
         Ok(response.rows)
     }
 

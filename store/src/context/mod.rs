@@ -20,9 +20,11 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::compaction::CompactionState;
 use holdfast_common::raft::network::SnapshotStaging;
 use holdfast_common::rpc::{Client, PeerLeases};
 use holdfast_common::types::ids::StoreId;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::addresses::StoreAddresses;
@@ -82,6 +84,10 @@ pub(crate) struct StoreContext {
     pub removed: CancellationToken,
     /// Rate-limits writes while flushes or compactions fall behind.
     pub flow: FlowControl,
+    /// Held by the scan that may skip a long run of deleted or expired rows.
+    pub long_scan_turn: Mutex<()>,
+    /// State of the latest manual compaction.
+    pub manual_compaction: watch::Sender<CompactionState>,
     /// Hibernation and failure detection state.
     pub hibernation: HibernateContext,
     /// State of replica consistency checks.

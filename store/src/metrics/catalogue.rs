@@ -4,8 +4,8 @@
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 
 use super::{
-    CACHES, CHECK_RESULTS, ELECTIONS, HIBERNATION_ROLES, MERGES, OP_RESULTS, OPS, PATHS, PROPOSALS,
-    ROLES, SPLITS, STALLS, STATES, WAKE_CAUSES,
+    CACHES, CHECK_RESULTS, COMPACTION_RESULTS, COMPACTION_TRIGGERS, ELECTIONS, HIBERNATION_ROLES,
+    MERGES, OP_RESULTS, OPS, PATHS, PROPOSALS, ROLES, SPLITS, STALLS, STATES, WAKE_CAUSES,
 };
 
 const PEER: Label = Label::dynamic(
@@ -142,6 +142,20 @@ pub const METRICS: &[Metric] = &[
         "holdfast_engine_l0_runs",
         &[],
         "L0 sorted runs awaiting compaction. Writes are throttled from 8 runs and rejected at 26.",
+    ),
+    Metric::gauge(
+        "holdfast_engine_dead_bytes",
+        &[],
+        "Estimated bytes of SSTs that hold deleted and overwritten rows.",
+    ),
+    Metric::counter(
+        "holdfast_engine_full_compactions_total",
+        &[
+            Label::one_of("trigger", &COMPACTION_TRIGGERS),
+            Label::one_of("result", &COMPACTION_RESULTS),
+        ],
+        "Compactions of all SSTs, which free the space of deleted and overwritten rows. `failed`: \
+         too little free space; `cancelled`: stopped because writes would have been throttled.",
     ),
     Metric::histogram(
         "holdfast_engine_write_delay_seconds",

@@ -97,6 +97,28 @@ pub(crate) enum StallCause {
     Ssts,
 }
 
+/// The reason for a full compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CompactionTrigger {
+    /// Deleted and overwritten rows take a large part of the SSTs.
+    DeadData,
+    /// The store rejects puts.
+    LowSpace,
+    /// An administrator requested it.
+    Manual,
+}
+
+/// The result of a full compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CompactionResult {
+    /// All SSTs were rewritten.
+    Succeeded,
+    /// The disk had too little space.
+    Failed,
+    /// It was stopped so that leveled compactions can keep up with writes.
+    Cancelled,
+}
+
 /// An engine cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cache {
@@ -150,6 +172,8 @@ const STATES: [&str; 4] = ["leader", "follower", "learner", "no_leader"];
 const ROLES: [&str; 4] = ["leader", "candidate", "follower", "learner"];
 const ELECTIONS: [&str; 3] = ["won", "lost", "timed_out"];
 const STALLS: [&str; 3] = ["overlay", "memtables", "ssts"];
+const COMPACTION_TRIGGERS: [&str; 3] = ["dead_data", "low_space", "manual"];
+const COMPACTION_RESULTS: [&str; 3] = ["succeeded", "failed", "cancelled"];
 const CACHES: [&str; 2] = ["rows", "blocks"];
 /// Outcomes of a range merge.
 const MERGES: [&str; 2] = ["committed", "rolled_back"];
@@ -191,6 +215,9 @@ struct Handles {
     stalls: [Counter; 3],
     pending_compaction: Gauge,
     l0_runs: Gauge,
+    dead_bytes: Gauge,
+    /// Indexed by trigger, then result.
+    full_compactions: [[Counter; 3]; 3],
     write_delay: Histogram,
     /// Indexed by cache, then hit (0) or miss (1).
     cache_requests: [[Counter; 2]; 2],
@@ -239,6 +266,13 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     stalls: STALLS.map(|cause| counter!("holdfast_engine_write_stalls_total", "cause" => cause)),
     pending_compaction: gauge!("holdfast_engine_pending_compaction_bytes"),
     l0_runs: gauge!("holdfast_engine_l0_runs"),
+    dead_bytes: gauge!("holdfast_engine_dead_bytes"),
+    full_compactions: COMPACTION_TRIGGERS.map(|trigger| {
+        COMPACTION_RESULTS.map(|result| {
+            let labels = [("trigger", trigger), ("result", result)];
+            counter!("holdfast_engine_full_compactions_total", &labels)
+        })
+    }),
     write_delay: histogram!("holdfast_engine_write_delay_seconds"),
     read_pool_rows: counter!("holdfast_engine_read_pool_rows_total"),
     cache_requests: CACHES.map(|cache| {
@@ -376,6 +410,16 @@ pub(crate) fn record_read_pool_rows(rows: usize) {
 pub(crate) fn set_compaction_backlog(pending_bytes: u64, l0_runs: usize) {
     HANDLES.pending_compaction.set(pending_bytes as f64);
     HANDLES.l0_runs.set(l0_runs as f64);
+}
+
+/// Sets the estimated disk space of deleted and overwritten rows.
+pub(crate) fn set_dead_bytes(bytes: u64) {
+    HANDLES.dead_bytes.set(bytes as f64);
+}
+
+/// Counts a full compaction that has ended.
+pub(crate) fn record_full_compaction(trigger: CompactionTrigger, result: CompactionResult) {
+    HANDLES.full_compactions[trigger as usize][result as usize].increment(1);
 }
 
 /// Records how long flow control delays a write.

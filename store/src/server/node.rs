@@ -51,7 +51,7 @@ use crate::lifecycle::{local_state, startup, unsafe_recovery};
 use crate::storage::engine;
 use crate::storage::engine::Engine;
 use crate::worker::export_snapshot::ExportSnapshots;
-use crate::worker::{consistency_check, manual_compaction, tick, ttl_gc};
+use crate::worker::{consistency_check, full_compaction, tick, ttl_gc};
 use crate::{feed, hibernate, host};
 
 /// Failure to start a store.
@@ -209,6 +209,8 @@ impl Store {
             fatal: FatalSignal::default(),
             removed: CancellationToken::new(),
             flow: FlowControl::new(engine.memtable_bytes()),
+            long_scan_turn: Default::default(),
+            manual_compaction: Default::default(),
             hibernation: hibernate_context(config, &timings, log.stall_monitor()),
             consistency_checks: ConsistencyChecker::new(config.consistency_check_config()),
             feeds: FeedManager::new(feeds),
@@ -337,7 +339,7 @@ impl Store {
         });
         self.tasks
             .spawn(ctx.disk.clone().run(self.stop_background.clone()));
-        self.tasks.spawn(manual_compaction::run(
+        self.tasks.spawn(full_compaction::run(
             self.host.clone(),
             self.stop_background.clone(),
         ));

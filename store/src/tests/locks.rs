@@ -175,8 +175,9 @@ async fn scan_stops_at_key_locked_in_its_snapshot() {
     let view = replica.ctx.engine.snapshot().await.unwrap();
     cluster.finish(target, "b").await;
     let request = scan_request(target, Span::new("a", "z").unwrap());
-    let page = scan::scan_view(&replica, &request, 0, &locks, view)
+    let page = scan::scan_view(&replica, &request, 0, &locks, view, true)
         .await
+        .unwrap()
         .unwrap();
     let names: Vec<_> = page.rows.iter().map(|row| row.key.to_string()).collect();
     assert_eq!(

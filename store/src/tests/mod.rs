@@ -2,6 +2,7 @@
 //! driver. The tests send operator steps to the stores directly.
 
 mod consistency_check;
+mod dead_data;
 mod disk_full;
 mod export_snapshot;
 mod flow;

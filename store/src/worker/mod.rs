@@ -3,6 +3,6 @@
 
 pub(crate) mod consistency_check;
 pub(crate) mod export_snapshot;
-pub(crate) mod manual_compaction;
+pub(crate) mod full_compaction;
 pub(crate) mod tick;
 pub(crate) mod ttl_gc;

@@ -9,7 +9,7 @@ use super::stale::UNKNOWN_STALENESS_MS;
 use crate::failpoint;
 use crate::fsm::transactions::Lock;
 use crate::storage::corruption::Corruption;
-use crate::storage::record;
+use crate::storage::{keys, record};
 
 /// Maximum number of stored rows visited per page. Expired rows are skipped, and their number is
 /// unbounded.
@@ -63,7 +63,7 @@ impl ScanPage {
     /// Fails if the row is corrupt.
     pub(crate) fn offer(&mut self, key: Bytes, stored: &Bytes) -> Result<bool, Corruption> {
         if self.is_full() {
-            self.resume = Some(if self.reverse { next_key(&key) } else { key });
+            self.end_before(&key);
             return Ok(false);
         }
         self.visited += 1;
@@ -78,6 +78,16 @@ impl ScanPage {
         self.bytes += key.as_bytes().len() + record.value.len();
         self.rows.push(Row { key, record });
         Ok(true)
+    }
+
+    /// Ends the page so that the next one starts with `key`.
+    pub(super) fn end_before(&mut self, key: &Bytes) {
+        self.resume = Some(resume_key(key, self.reverse));
+    }
+
+    /// Returns the number of rows on the page.
+    pub(super) fn row_count(&self) -> usize {
+        self.rows.len()
     }
 
     /// Returns the rows and the resume key for the next page.
@@ -141,13 +151,7 @@ impl<'a> VisibleSpan<'a> {
             self.staleness_ms = UNKNOWN_STALENESS_MS;
             return Ok(());
         }
-        let locked = key.as_bytes();
-        let resume = if self.request.reverse {
-            next_key(locked)
-        } else {
-            locked.clone()
-        };
-        if self.end_at(resume) {
+        if self.end_at(resume_key(key.as_bytes(), self.request.reverse)) {
             Ok(())
         } else {
             Err(lock.conflict_error(key))
@@ -155,12 +159,13 @@ impl<'a> VisibleSpan<'a> {
     }
 }
 
-/// Returns the immediate successor of `key`, the smallest exclusive end that includes it.
-fn next_key(key: &Bytes) -> Bytes {
-    let mut end = Vec::with_capacity(key.len() + 1);
-    end.extend_from_slice(key);
-    end.push(0);
-    Bytes::from(end)
+/// Returns the resume key of a page that ends just before `key` in scan order.
+pub(super) fn resume_key(key: &Bytes, reverse: bool) -> Bytes {
+    if reverse {
+        keys::successor(key)
+    } else {
+        key.clone()
+    }
 }
 
 #[cfg(test)]

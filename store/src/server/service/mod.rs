@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use dashmap::DashMap;
 use holdfast_common::env::clock;
+use holdfast_common::proto::compaction::CompactionRequest;
 use holdfast_common::proto::consistency_check::{
     CheckReport, ChecksumRequest, ConsistencyCheckRequest,
 };
@@ -44,6 +45,7 @@ use crate::host::Host;
 use crate::replica::Replica;
 use crate::replica::read::read_index::PendingRead;
 use crate::worker::export_snapshot::ExportSnapshots;
+use crate::worker::full_compaction;
 
 /// Maximum number of read slots preallocated per connection. A batch is usually about as large as
 /// the previous one.
@@ -272,6 +274,13 @@ impl StoreService {
         });
     }
 
+    fn compact(&self, request: &Request, reply: Reply) {
+        if let Some((request, reply)) = decode::<CompactionRequest>(request, reply) {
+            let status = full_compaction::serve(self.host.clone(), request);
+            tokio::spawn(async move { reply.send(proto::encode(&status.await)) });
+        }
+    }
+
     fn checksum(&self, request: &Request, reply: Reply) {
         if let Some((query, reply)) = decode::<ChecksumRequest>(request, reply) {
             reply.send(proto::encode(&self.host.checksum_status(&query)));
@@ -338,6 +347,7 @@ impl StoreService {
             method::STORE_PING => self.ping(request, reply),
             method::STORE_SUPPORT => self.support(request, reply),
             method::STORE_CONSISTENCY_CHECK => self.check(request, reply),
+            method::STORE_COMPACT => self.compact(request, reply),
             method::STORE_CHECKSUM => self.checksum(request, reply),
             method::STORE_CHECK_REPORT => self.check_report(request, reply),
             method::STORE_FEED_RETAIN => self.retain_feed(request, reply),

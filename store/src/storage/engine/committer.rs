@@ -23,6 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
 use super::batch::WriteBatch;
+use super::empty_spans::EmptySpanCache;
 use super::error::Error;
 use super::pending::{DrainedBatches, PendingWrites, Sequence};
 use super::read_pool::{ReadLatency, ReadPool};
@@ -46,6 +47,7 @@ const RETIRE_ROWS: usize = 64;
 pub(super) struct EngineShared {
     pub(super) db: Arc<dyn Database>,
     pub(super) pending: RwLock<PendingWrites>,
+    pub(super) empty_spans: Arc<Mutex<EmptySpanCache>>,
     pub(super) sst_stats: Mutex<SstStatsTracker>,
     pub(super) read_latency: ReadLatency,
     pub(super) read_pool: ReadPool,
@@ -94,6 +96,7 @@ impl EngineShared {
             read_latency: ReadLatency::default(),
             read_pool: ReadPool::default(),
             db,
+            empty_spans: Arc::default(),
             pending: RwLock::new(PendingWrites::new(options.row_cache_bytes)),
             failure: watch::Sender::new(None),
             deleted_records: AtomicU64::new(0),
@@ -291,7 +294,11 @@ impl CommitWorker {
         let (mut bytes, mut deleted_records) = (0, 0);
         let split_commit = crate::failpoint::applied_index_is_written_early();
         let mut rest = Vec::new();
+        let mut puts = vec![MARKER_KEY.into()];
         for row in coalesced.rows() {
+            if row.value.is_some() {
+                puts.push(row.key[..].into());
+            }
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             deleted_records +=
                 u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
@@ -303,6 +310,7 @@ impl CommitWorker {
             };
             batch.push(change(Bytes::copy_from_slice(&row.key), row.value.take()));
         }
+        shared.empty_spans.lock().record_commit(puts);
         shared.db.commit(batch)?;
         if split_commit {
             shared.db.commit(rest)?;
@@ -387,7 +395,11 @@ impl CommitWorker {
                 CommitterRequest::Persist(reply) => drop(reply.send(Ok(()))),
                 CommitterRequest::Snapshot(reply) => {
                     let snapshot = snapshot.get_or_insert_with(|| {
-                        EngineSnapshot::new(db.snapshot(DATA), failure.clone())
+                        EngineSnapshot::new(
+                            db.snapshot(DATA),
+                            failure.clone(),
+                            &self.shared.empty_spans,
+                        )
                     });
                     drop(reply.send(Ok(snapshot.clone())));
                 }

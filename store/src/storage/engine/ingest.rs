@@ -58,6 +58,7 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
     // All rows in the intervals are committed and none is being written, so this removes all of
     // them from the overlay.
     shared.pending.write().invalidate(&intervals);
+    shared.empty_spans.lock().record_ingestion(&intervals);
     ingestion.finish()?;
     Ok(())
 }

@@ -15,6 +15,8 @@
 
 mod batch;
 mod committer;
+mod cursor;
+mod empty_spans;
 mod error;
 mod ingest;
 mod open;
@@ -31,6 +33,7 @@ use std::time::Duration;
 pub use batch::{Row, WriteBatch};
 use bytes::Bytes;
 use committer::{Committer, CommitterRequest, EngineShared};
+pub(crate) use cursor::Cursor;
 pub use error::{Error, OpenError};
 use holdfast_common::env::clock;
 use holdfast_common::storage::lsm::{KeyspaceId, KeyspaceStats};
@@ -235,7 +238,7 @@ impl Engine {
 
     /// Frees the disk space of all rows that were deleted or overwritten before the call, by
     /// rewriting every SST. Returns false if there is no space for a copy of the live rows, or if
-    /// the engine has failed.
+    /// the engine has failed. Dropping the future cancels the compaction.
     pub(crate) async fn reclaim_space(&self) -> bool {
         self.persist().await.is_ok() && self.0.shared.db.compact_fully().await.unwrap_or(false)
     }

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::storage::lsm;
 use holdfast_common::storage::lsm::Snapshot;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::empty_spans::{EmptySpanCache, EmptySpans};
 use super::error::Error;
 use crate::storage::keys::Interval;
 
@@ -21,13 +23,25 @@ use crate::storage::keys::Interval;
 /// disk space is low.
 #[derive(Clone)]
 pub struct EngineSnapshot {
-    inner: Arc<dyn Snapshot>,
-    failure: watch::Sender<Option<Error>>,
+    pub(super) inner: Arc<dyn Snapshot>,
+    pub(super) failure: watch::Sender<Option<Error>>,
+    pub(super) empty_spans: EmptySpans,
+    pub(super) empty_span_cache: Arc<Mutex<EmptySpanCache>>,
 }
 
 impl EngineSnapshot {
-    pub(super) fn new(inner: Arc<dyn Snapshot>, failure: watch::Sender<Option<Error>>) -> Self {
-        Self { inner, failure }
+    /// Wraps a snapshot of the latest commit that `cache` has recorded.
+    pub(super) fn new(
+        inner: Arc<dyn Snapshot>,
+        failure: watch::Sender<Option<Error>>,
+        cache: &Arc<Mutex<EmptySpanCache>>,
+    ) -> Self {
+        Self {
+            inner,
+            failure,
+            empty_spans: cache.lock().snapshot(),
+            empty_span_cache: cache.clone(),
+        }
     }
 
     /// Returns the value of `key`.
@@ -61,7 +75,8 @@ impl fmt::Debug for EngineSnapshot {
 }
 
 /// Iterator over a snapshot's rows. It keeps the underlying data alive and may outlive the
-/// snapshot.
+/// snapshot. One step may skip any number of tombstones, so use it only on a blocking thread. Async
+/// tasks use a `Cursor`.
 pub struct RowIter {
     rows: lsm::Iter,
     failure: watch::Sender<Option<Error>>,

@@ -599,4 +599,5 @@ async fn memtable_size_follows_the_latest_open_options() {
     }
 }
 
+mod cursor;
 mod model;

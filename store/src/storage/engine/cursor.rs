@@ -1,0 +1,101 @@
+//! The scan for async tasks. Each step does bounded work, and runs of tombstones are visited only
+//! once, because they are recorded as [empty spans](super::empty_spans).
+
+use std::ops::Bound::{Excluded, Included};
+use std::{iter, mem};
+
+use bytes::Bytes;
+use holdfast_common::storage::lsm::{SEEK_COST, Scan, ScannedKey};
+
+use super::{EngineSnapshot, Error};
+use crate::storage::keys::{self, Interval};
+
+/// Cost from which a run of tombstones is worth recording.
+const MIN_RUN_COST: usize = 4 * SEEK_COST;
+
+/// Iterator over all rows of an interval, and over the deleted keys that it visits between them.
+pub(crate) struct Cursor {
+    snapshot: EngineSnapshot,
+    keys: Scan,
+    interval: Interval,
+    reverse: bool,
+    /// The first and the last deleted key since the last row, in scan order.
+    run: Option<(Bytes, Bytes)>,
+    run_cost: usize,
+}
+
+impl Cursor {
+    /// Creates a cursor at the start of `interval`, or at its end if `reverse` is set.
+    pub(crate) fn new(snapshot: &EngineSnapshot, interval: Interval, reverse: bool) -> Self {
+        Self {
+            keys: seek(snapshot, &interval, reverse),
+            snapshot: snapshot.clone(),
+            interval,
+            reverse,
+            run: None,
+            run_cost: 0,
+        }
+    }
+
+    /// Adds a deleted key to the run, and seeks past the known empty span that contains it.
+    fn skip(&mut self, deleted: &mut ScannedKey) {
+        if let Some(empty) = self.snapshot.empty_spans.find(&deleted.key) {
+            if self.reverse {
+                self.interval.end = empty.start.clone();
+            } else {
+                self.interval.start = empty.end.clone();
+            }
+            self.keys = seek(&self.snapshot, &self.interval, self.reverse);
+            deleted.cost += SEEK_COST;
+        }
+        let first = self
+            .run
+            .take()
+            .map_or_else(|| deleted.key.clone(), |(first, _)| first);
+        self.run = Some((first, deleted.key.clone()));
+        self.run_cost += deleted.cost;
+    }
+
+    fn end_run(&mut self) {
+        if let Some((first, last)) = self.run.take()
+            && mem::take(&mut self.run_cost) >= MIN_RUN_COST
+            && first != last
+        {
+            // The keys are copied so that they do not pin their blocks in memory.
+            let empty = Interval {
+                start: Bytes::copy_from_slice(first.as_ref().min(&last)),
+                end: keys::successor(first.as_ref().max(&last)),
+            };
+            let mut cache = self.snapshot.empty_span_cache.lock();
+            cache.record_empty(&self.snapshot.empty_spans, empty);
+        }
+    }
+}
+
+fn seek(snapshot: &EngineSnapshot, Interval { start, end }: &Interval, reverse: bool) -> Scan {
+    if start >= end {
+        return Box::new(iter::empty());
+    }
+    snapshot
+        .inner
+        .scan((Included(start), Excluded(end)), reverse)
+}
+
+impl Iterator for Cursor {
+    type Item = Result<ScannedKey, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut next = self.keys.next()?;
+        match &mut next {
+            Ok(deleted) if deleted.value.is_none() => self.skip(deleted),
+            _ => self.end_run(),
+        }
+        Some(next.map_err(|error| super::record_failure(&self.snapshot.failure, error.into())))
+    }
+}
+
+impl Drop for Cursor {
+    fn drop(&mut self) {
+        self.end_run();
+    }
+}

@@ -1,0 +1,88 @@
+//! Deleted data neither slows down scans nor keeps its disk space.
+
+use holdfast_common::proto::kv::ScanRequest;
+use holdfast_common::types::key::Span;
+
+use super::*;
+use crate::replica::read::scan;
+use crate::storage::engine::WriteBatch;
+use crate::storage::keys;
+
+/// Scans the first range. Returns the keys of each page, and how often the scan was polled.
+async fn pages(cluster: &Cluster, reverse: bool) -> (Vec<Vec<Key>>, usize) {
+    let replica = cluster.store(1).host.replica(FIRST).unwrap();
+    let mut request = ScanRequest {
+        target: cluster.target(&key("a")).unwrap().1,
+        consistency: Consistency::Linearizable,
+        span: Span::everything(),
+        reverse,
+        keys_only: true,
+        limit: 10,
+        max_bytes: 1_000,
+    };
+    let (mut pages, mut polls) = (Vec::new(), 0);
+    loop {
+        let mut page = Box::pin(scan::scan(&replica, &request, 0));
+        let polls_so_far = &mut polls;
+        let counted = std::future::poll_fn(move |context| {
+            *polls_so_far += 1;
+            page.as_mut().poll(context)
+        });
+        let page = counted.await.unwrap();
+        pages.push(page.rows.into_iter().map(|row| row.key).collect());
+        request.span = match page.resume_key {
+            None => return (pages, polls),
+            Some(end) if reverse => Span::new("", end).unwrap(),
+            Some(start) => Span::new(start, "").unwrap(),
+        };
+    }
+}
+
+#[tokio::test]
+async fn scan_over_tombstones_yields_is_bounded_and_is_not_repeated() {
+    for (reverse, first, last) in [(false, "a", "z"), (true, "z", "a")] {
+        let cluster = Cluster::with_first_range(1).await;
+        cluster.write("a", "1").await;
+        cluster.write("z", "1").await;
+        let mut batch = WriteBatch::default();
+        for job in 0..210_000 {
+            batch.delete(keys::record(format!("q{job:06}").as_bytes()));
+        }
+        cluster.store(1).host.ctx.engine.write(batch);
+
+        let (keys, polls) = pages(&cluster, reverse).await;
+        assert_eq!(keys, [[key(first)], [key(last)]]);
+        assert!(polls > 400, "{polls}");
+        cluster.write("q100000", "1").await;
+        let (keys, polls) = pages(&cluster, reverse).await;
+        assert_eq!(keys, [[key(first), key("q100000"), key(last)]]);
+        assert!(polls < 10, "{polls}");
+        cluster.stop_all().await;
+    }
+}
+
+/// The values compress well, so the size of the SSTs alone does not show that half of them is dead.
+#[tokio::test]
+async fn space_of_overwritten_rows_is_reclaimed_after_a_restart() {
+    let mut cluster = Cluster::with_first_range(1).await;
+    let sst_bytes = |cluster: &Cluster| -> u64 {
+        let ssts = cluster.store(1).host.ctx.engine.stats().ssts;
+        ssts.iter().map(|sst| sst.bytes).sum()
+    };
+    for name in 0..20 {
+        cluster.write(&name.to_string(), &"v".repeat(1 << 20)).await;
+    }
+    assert!(cluster.store(1).host.ctx.engine.reclaim_space().await);
+    let full = sst_bytes(&cluster);
+    for name in 0..9 {
+        cluster.write(&name.to_string(), "small").await;
+    }
+    cluster.stop(1).await;
+    cluster.start(1).await;
+    eventually("a full compaction", || async {
+        (sst_bytes(&cluster) < full * 3 / 4).then_some(())
+    })
+    .await;
+    assert_eq!(cluster.read("19").await.unwrap().len(), 1 << 20);
+    cluster.stop_all().await;
+}
