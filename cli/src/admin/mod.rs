@@ -1,6 +1,7 @@
 //! Admin commands, which use the placement driver's HTTP API.
 
 mod check;
+mod compact;
 pub(crate) mod config;
 mod decommission;
 mod heat;

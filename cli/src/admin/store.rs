@@ -1,11 +1,11 @@
-//! `holdfast store ls|show|drain|decommission|resume|verify`: manages stores.
+//! `holdfast store ls|show|drain|decommission|resume|compact|verify`: manages stores.
 
 use std::path::PathBuf;
 
 use clap::Subcommand;
 use serde_json::Value;
 
-use super::{cell, decommission, labels_cell, verify};
+use super::{cell, compact, decommission, labels_cell, verify};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::CliResult;
 use crate::output::{self, OutputFormat};
@@ -51,6 +51,16 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// Free the disk space of deleted and overwritten data now
+    ///
+    /// Rewrites all data of the store, which needs free space for a copy of its live data and can
+    /// throttle heavy writes. Compact one store at a time.
+    Compact {
+        /// Store ID
+        id: u64,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
     /// Check a stopped store's data directory for corruption
     Verify {
         /// Data directory of the store
@@ -84,6 +94,7 @@ pub(crate) async fn run(command: StoreCommand) -> CliResult {
             change,
         } => drain_or_decommission(id, dry_run, &change, "decommission").await,
         StoreCommand::Resume { id, admin } => decommission::resume(&admin, id).await,
+        StoreCommand::Compact { id, change } => compact::run(&change, id).await,
         StoreCommand::Verify { data_dir, output } => verify::run(&data_dir, output).await,
     }
 }

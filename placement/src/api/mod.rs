@@ -147,6 +147,10 @@ fn routes(admin: AdminState) -> Router {
             post(v1::decommission::decommission),
         )
         .route("/v1/stores/{id}/resume", post(v1::decommission::resume))
+        .route(
+            "/v1/stores/{id}/compact",
+            get(v1::compaction::show).post(v1::compaction::start),
+        )
         .route("/v1/ranges", get(v1::ranges::list))
         .route("/v1/ranges/split", post(v1::ranges::split))
         .route("/v1/ranges/{id}", get(v1::ranges::show))

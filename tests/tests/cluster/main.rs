@@ -8,6 +8,7 @@ mod certificate_scripts;
 mod chaos;
 mod client;
 mod command_line;
+mod compaction;
 mod compat;
 mod consistency_check;
 mod consistent_export;

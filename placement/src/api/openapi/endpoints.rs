@@ -213,6 +213,27 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
         ..mutation("/v1/stores/{id}/resume", "Return a store to service", &[])
     },
     ApiOperation {
+        query: &[(
+            "wait",
+            FieldType::Boolean,
+            "Wait for the compaction to end before responding, for up to 45 seconds",
+        )],
+        responses: &[
+            (200, "The compaction has ended; `state` is its result"),
+            (202, "The compaction is queued or running"),
+        ],
+        problems: LOOKUP_ERRORS,
+        ..mutation(
+            "/v1/stores/{id}/compact",
+            "Compact all data of a store to free the space of deleted and overwritten rows",
+            &[],
+        )
+    },
+    lookup(
+        "/v1/stores/{id}/compact",
+        "Get the state of a store's latest manual compaction, and its estimated dead bytes",
+    ),
+    ApiOperation {
         query: &[],
         responses: &[(
             200,

@@ -1,6 +1,7 @@
 //! Handlers of the `/v1` admin API, one module per resource.
 
 pub(crate) mod cluster;
+pub(crate) mod compaction;
 pub(crate) mod consistency_check;
 pub(crate) mod decisions;
 pub(crate) mod decommission;

@@ -1,0 +1,39 @@
+//! Tests manual compaction through the CLI and the admin API.
+
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use holdfast_tests::ClusterOptions;
+use serde_json::Value;
+
+use crate::{PROGRAM, start_cluster};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manual_compaction_frees_the_space_of_deleted_keys() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let run = |args: &[&str]| -> anyhow::Result<_> {
+        Ok(Command::new(PROGRAM)
+            .env("HOLDFAST_PLACEMENT", cluster.member("placement-1")?.http)
+            .env("HOLDFAST_ROUTER", cluster.member("router-1")?.http)
+            .args(args)
+            .output()?)
+    };
+    let compact = || {
+        let output = run(&["store", "compact", "1", "--output", "json"])?;
+        ensure!(output.status.success(), "{output:?}");
+        let status: Value = serde_json::from_slice(&output.stdout)?;
+        ensure!(status["state"] == "succeeded", "{status}");
+        status["sst_bytes"].as_u64().context("no size")
+    };
+    let value: String = (0..20_000).map(|number| number.to_string()).collect();
+    ensure!(run(&["kv", "put", "large", &value])?.status.success());
+    let full = compact()?;
+    ensure!(run(&["kv", "delete", "large"])?.status.success());
+    ensure!(compact()? < full / 2);
+    ensure!(run(&["store", "compact", "9"])?.status.code() == Some(3));
+    Ok(())
+}
