@@ -68,7 +68,7 @@ async fn store_is_rebuilt_and_counts_towards_the_quorum_again() -> anyhow::Resul
         .admin()
         .wait_until("writes succeed", MINUTE, can_write)
         .await?;
-    ensure!(client.get("a").await?.body == "newer");
+    ensure!(client.get("a").await?.body == b"newer");
     Ok(())
 }
 
@@ -132,7 +132,7 @@ async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyh
         ranges.iter().all(|range| range.voters() == [1, 2, 4]),
         "{ranges:?}"
     );
-    ensure!(client.get("z").await?.body == "kept");
+    ensure!(client.get("z").await?.body == b"kept");
     Ok(())
 }
 
