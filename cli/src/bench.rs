@@ -67,9 +67,15 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
     }
     let report = holdfast_bench::run(&workload, &target).map_err(to_cli_error)?;
     match args.output {
-        OutputFormat::Json => output::json(&report),
-        OutputFormat::Table => output::multiline(report.to_string()),
+        OutputFormat::Json => output::json(&report)?,
+        OutputFormat::Table => output::multiline(report.to_string())?,
     }
+    // A server that is not a router returns 404 for every read.
+    if report.operations == report.not_found {
+        let message = "no key was read or written: check the report, --router and --no-load";
+        return Err(CliError::new(ExitKind::Other, message));
+    }
+    Ok(())
 }
 
 impl BenchArgs {

@@ -201,7 +201,11 @@ fn build_http_client(
 /// Checks that the address is usable with these options, and returns it without trailing slashes.
 fn validate_address(address: &str, options: &ClientOptions) -> Result<String, Error> {
     let base = address.trim_end_matches('/');
-    if !base.starts_with("http://") && !base.starts_with("https://") {
+    // A proxy may need a path prefix, but a path under `/v1/kv` would become part of every key.
+    let is_base_url = reqwest::Url::parse(base).is_ok_and(|url| {
+        !url.path().contains("/v1/kv") && url.query().is_none() && url.fragment().is_none()
+    });
+    if !is_base_url || (!base.starts_with("http://") && !base.starts_with("https://")) {
         return Err(Error::InvalidAddress(address.to_owned()));
     }
     if base.starts_with("https://") && options.tls.is_none() {
@@ -288,6 +292,9 @@ mod tests {
         let connect =
             |addresses: &[&str]| Client::with_routers(addresses, ClientOptions::default());
         assert!(connect(&["http://a:1", "http://b:1/"]).is_ok());
+        for address in ["http://a:99999", "http://a:1/v1/kv", "http://a:1/?x"] {
+            assert!(connect(&[address]).is_err(), "{address}");
+        }
         assert!(matches!(connect(&[]), Err(Error::InvalidAddress(_))));
         assert!(matches!(
             connect(&["http://a:1", "b:1"]),

@@ -6,7 +6,7 @@ use serde::Deserialize;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The router address is missing or is not an HTTP URL.
-    #[error("invalid router address {0:?}")]
+    #[error("invalid router address {0:?}: expected a URL such as http://127.0.0.1:7400")]
     InvalidAddress(String),
     /// The token or the certificates are invalid, or `https` is used without a trusted CA.
     #[error("{0}")]

@@ -64,6 +64,10 @@ fn to_cli_error(error: Error) -> CliError {
         Error::Directory(error @ identity::Error::InUse(_)) => {
             CliError::new(ExitKind::Unavailable, error)
         }
+        Error::Directory(identity::Error::NoIdentity(dir)) => CliError::usage(format!(
+            "{} has no IDENTITY file: check that it is a store's data directory",
+            dir.display()
+        )),
         Error::Directory(error) => CliError::usage(error),
         error @ Error::Interrupted => CliError::new(ExitKind::Other, error),
     }

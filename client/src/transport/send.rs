@@ -540,8 +540,15 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn delete_fails_against_a_server_that_accepts_any_request() {
+        let server = MockRouter::start(vec![reply(200, "", "<html>")]).await;
+        let client = Client::new(&server.address).expect("create the client");
+        assert!(client.delete("k").await.is_err());
+    }
+
+    #[tokio::test]
     async fn dot_segment_keys_are_sent_in_the_query() {
-        let router = MockRouter::start(vec![reply(200, "ETag: \"7\"\r\n", "v")]).await;
+        let router = MockRouter::start(vec![reply(204, "ETag: \"7\"\r\n", "")]).await;
         let client = Client::new(&router.address).expect("create the client");
         client.get("..").await.expect("request succeeds");
         client

@@ -153,6 +153,12 @@ async fn wrong_port_is_not_reported_as_not_found() -> Result<()> {
         )?;
         ensure!(error.contains("check that --"), "{error}");
     }
+    let bench = "bench get --no-load --clients 1 --warm-up 0 --seconds 100ms --router";
+    run(
+        &cluster,
+        &format!("{bench} {}", cluster.member("store-1")?.http),
+        1,
+    )?;
     for entry in fs::read_dir(cluster.dir())? {
         let name = entry?.file_name();
         ensure!(
