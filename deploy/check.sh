@@ -85,7 +85,8 @@ check_pods() {
         | select(. != $own)'
     reject "$1" "a container mounts the keys of other pods" \
         'select(.kind == "StatefulSet").spec.template.spec
-        | [.volumes[] | select(.secret and [.secret.items[]?.key] != ["ca.pem"]).name] as $keys
+        | [.volumes[] | select(.secret and [.secret.items[]?.key] != ["ca.pem", "crl.pem"]).name]
+            as $keys
         | (.containers + .initContainers)[]
         | [.env[]? | select(.valueFrom.fieldRef.fieldPath == "metadata.name")
             | "$(\(.name))" + (".pem", "-key.pem")] as $own

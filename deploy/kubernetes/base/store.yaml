@@ -141,7 +141,9 @@ spec:
         - name: ca
           secret:
             secretName: holdfast-store-tls
-            items: [{ key: ca.pem, path: ca.pem }]
+            items: [{ key: ca.pem, path: ca.pem }, { key: crl.pem, path: crl.pem }]
+            # crl.pem exists only once a certificate has been revoked.
+            optional: true
         - name: tls
           secret: { secretName: holdfast-store-tls, defaultMode: 0440 }
   volumeClaimTemplates:

@@ -6,8 +6,11 @@ use std::process::{Command, Output};
 
 use anyhow::{Result, ensure};
 
-/// Reports the secret in `$SECRET` as existing, and accepts all changes.
-const KUBECTL: &str = "#!/bin/sh\n[ \"$1\" != get ] || echo \"$SECRET\"\n";
+/// Prints its arguments to stderr, and reports the secret in `$SECRET` as existing.
+const KUBECTL: &str = r#"#!/bin/sh
+echo "$@" >&2
+[ "$1" != get ] || echo "$SECRET"
+"#;
 
 #[test]
 fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
@@ -54,6 +57,9 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
         );
     }
     ensure!(fs::read(dir.join("pki/ca.pem"))? == ca);
+    fs::write(dir.join("pki/crl.pem"), "revocations")?;
+    ensure!(String::from_utf8(run(kubernetes, secret)?.stderr)?.contains("=pki/crl.pem"));
+    ensure!(run(compose, "")?.status.success() && dir.join("nodes/s1/crl.pem").exists());
     let wrong_directory = run("kubernetes/make-secrets other 1 1", secret)?;
     ensure!(
         wrong_directory.status.code() == Some(2),
