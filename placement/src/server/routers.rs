@@ -10,6 +10,7 @@ use holdfast_common::proto::router::{
 use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget};
 use holdfast_common::types::ids::StoreId;
 
+use crate::api::auth::audit_object::describe_target;
 use crate::cluster::view::ClusterView;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
@@ -126,7 +127,7 @@ fn authorize_leave(member: &Member, request: &LeaveRequest, require_auth: bool) 
         principal = name,
         method = "POST",
         path = "/leave",
-        object = format!("store {}", request.store),
+        object = %describe_target(&request.store),
         decision = decision.map_or_else(|denied| denied.as_str(), |()| "allowed"),
         request_id = request.request_id,
         "admin request"

@@ -81,6 +81,11 @@ fn decode(text: &str) -> String {
     String::from_utf8_lossy(&percent_decode(text)).into_owned()
 }
 
+/// Describes the object of an admin action that does not arrive through the admin API.
+pub(crate) fn describe_target(name: &str) -> String {
+    describe(Some(json!({"name": name})), "", &[])
+}
+
 /// Returns a JSON object with those of `target`, `query` and `body` that the request has.
 fn describe(target: Option<Value>, query: &str, body: &[u8]) -> String {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());

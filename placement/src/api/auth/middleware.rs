@@ -1,5 +1,5 @@
 //! Authentication and authorization middleware of the admin API. Each request is checked before
-//! its handler: when its headers have arrived, and again when its body has.
+//! its handler, and its credential must still be valid once its body has arrived.
 //!
 //! | Request | Requires |
 //! |---|---|
