@@ -6,13 +6,14 @@ use holdfast_common::raft::log::{LogEngine, LogOptions};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 
 use super::split::{RIGHT, split};
-use super::{Cluster, FIRST, await_dir_released, eventually, key, replica};
+use super::{Cluster, FIRST, Timers, await_dir_released, eventually, key, replica};
 use crate::admin::SplitOrder;
 
 /// The WAL position does not go back here, so only the leader's heartbeat can reveal the loss.
 #[tokio::test]
 async fn follower_that_lost_acknowledged_entries_stops() {
-    let mut cluster = Cluster::with_first_range(3).await;
+    // A new leader would not know what the follower has acknowledged.
+    let mut cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
     cluster.write("a", "1").await;
     cluster.stop(3).await;
     let dir = cluster.members[2].dir.path();
