@@ -73,11 +73,13 @@ async fn request_forwarded_to_a_paused_leader_times_out() {
     let placement = TestPlacement::started(3).await;
     let leader = placement.leader().await;
     let resume = placement.pause(leader).await;
-    let response = placement
-        .request((leader + 1) % 3, Method::GET, "/v1/cluster", None)
-        .await;
+    let follower = (leader + 1) % 3;
+    let (read, (status, problem)) = tokio::join!(
+        placement.get(follower, "/v1/cluster"),
+        placement.post(follower, "/v1/stores/1/drain", json!({})),
+    );
     drop(resume);
-    let (status, problem) = response.expect("send request");
+    assert_eq!(read["code"], "unavailable", "a read has no effect: {read}");
     assert_eq!(
         (status, &problem["code"]),
         (StatusCode::GATEWAY_TIMEOUT, &json!("outcome_unknown")),
