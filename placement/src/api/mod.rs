@@ -213,21 +213,19 @@ fn routes(admin: AdminState) -> Router {
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .layer(middleware::from_fn_with_state(
             admin.clone(),
-            auth::middleware::revalidate_after_body,
+            auth::middleware::authorize,
         ))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
-            auth::middleware::authorize,
+            auth::session::resolve_session,
         ))
+        // This layer receives the body, and must run before the two above. Otherwise a client could
+        // hold back the body and use its rights long after losing them.
         .layer(middleware::from_fn_with_state(
             admin.clone(),
             auth::audit_object::attach,
         ))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
-        .layer(middleware::from_fn_with_state(
-            admin.clone(),
-            auth::session::resolve_session,
-        ))
         .layer(middleware::from_fn_with_state(
             admin.clone(),
             proxy::upstream::reject_cross_site,

@@ -16,8 +16,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
-use axum::extract::{ConnectInfo, FromRequest, Request, State};
+use axum::body::Body;
+use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -184,34 +184,6 @@ pub(crate) async fn authorize(
             Problem::denied(denied).into_response()
         }
     }
-}
-
-/// Middleware that receives the body of an authorized request and then checks its credential again.
-/// Otherwise a client could hold back the body and use its rights long after losing them.
-pub(crate) async fn revalidate_after_body(
-    State(admin): State<AdminState>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let Some(principal) = request.extensions().get::<Principal>().cloned() else {
-        return next.run(request).await;
-    };
-    let (head, body) = request.into_parts();
-    let request = match Bytes::from_request(Request::from_parts(head.clone(), body), &()).await {
-        Ok(body) => Request::from_parts(head, Body::from(body)),
-        Err(rejection) => return rejection.into_response(),
-    };
-    let result = match request.extensions().get::<SessionKey>() {
-        Some(key) if !admin.sessions.is_open(*key, clock::now()) => Err(AccessDenied::Expired),
-        _ => admin
-            .access_table()
-            .revalidate(&principal, clock::wall_ms()),
-    };
-    if let Err(denied) = result {
-        audit(&request, &remote(&request), &principal.to_string(), result);
-        return Problem::denied(denied).into_response();
-    }
-    next.run(request).await
 }
 
 /// Returns the peer address and certificate identity of the request's connection.
