@@ -4,7 +4,9 @@ use bytes::Bytes;
 use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
 use holdfast_common::proto::raft::{self, AppendRequest, RaftRejection};
-use holdfast_common::proto::{self, access, feed, hibernation, merge, recovery};
+use holdfast_common::proto::{
+    self, access, compaction, feed, hibernation, merge, recovery, rollback, router,
+};
 use holdfast_common::raft::network::fuzzing;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,7 +18,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 46] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 52] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -123,6 +125,12 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 46] = [
     ),
     ("feed-retain", round_trip::<feed::FeedRetainRequest>),
     ("feed-catch-up", round_trip::<feed::FeedCatchUpRequest>),
+    ("wal-position", round_trip::<raft::WalPositionReport>),
+    ("restore-state", round_trip::<rollback::RestoreStateRequest>),
+    ("router-heartbeat", round_trip::<router::RouterHeartbeat>),
+    ("leave", round_trip::<router::LeaveRequest>),
+    ("compaction", round_trip::<compaction::CompactionRequest>),
+    ("store-stopping", round_trip::<placement::StoreStopping>),
 ];
 
 pub(crate) fn target(data: &[u8]) {
