@@ -183,7 +183,7 @@ groups:
       - alert: HoldfastClientCancellations
         expr: |
           sum by (job) (rate(holdfast_router_requests_total{code="499"}[5m]))
-            / sum by (job) (rate(holdfast_router_requests_total[5m])) > 0.1
+            / sum by (job) (rate(holdfast_router_requests_total{op!="other"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
