@@ -70,6 +70,8 @@ pub(super) struct Verifier {
     /// Present between a header and its trailer.
     digest: Option<Digest>,
     is_empty: bool,
+    /// Number of rows outside any export, which no checksum covers.
+    pub(super) unverified_rows: u64,
 }
 
 impl Verifier {
@@ -78,6 +80,7 @@ impl Verifier {
             format,
             digest: None,
             is_empty: true,
+            unverified_rows: 0,
         }
     }
 
@@ -110,8 +113,9 @@ impl Verifier {
                 Err(Error::Mismatch)
             };
         }
-        if let Some(digest) = &mut self.digest {
-            digest.add(line);
+        match &mut self.digest {
+            Some(digest) => digest.add(line),
+            None => self.unverified_rows += 1,
         }
         Ok(Some(text))
     }

@@ -13,7 +13,7 @@ use holdfast_client::Client;
 use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::framing::Verifier;
+use super::framing::{Verifier, header};
 use super::rows::{self, FileFormat, RawRow, is_gzip};
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -92,6 +92,10 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     progress.finish_and_clear();
     exit_result(written, errors)?;
     output::note(format!("imported {written} rows"));
+    // gzip has a checksum of its own.
+    if lines.verifier.unverified_rows > 0 && args.file.extension().is_none_or(|name| name != "gz") {
+        output::note("the input has no export checksum, so it was not checked for truncation");
+    }
     if expired > 0 {
         output::note(format!("skipped {expired} expired rows"));
     }
@@ -187,6 +191,11 @@ impl RowParser {
                 Some(rest) if number == 1 => rest,
                 _ => &self.text,
             };
+            // A pipe has no file extension, but an export's header gives its format.
+            if number == 1 && line.starts_with(header(FileFormat::Tsv).as_bytes()) {
+                self.format = FileFormat::Tsv;
+                self.verifier = Verifier::new(self.format);
+            }
             let Some(text) = self.verifier.check(line).map_err(|error| invalid(&error))? else {
                 continue;
             };
@@ -260,6 +269,14 @@ mod tests {
 
     use super::*;
     use crate::api::{AuthArgs, DEFAULT_TIMEOUT};
+
+    #[test]
+    fn header_determines_the_format_of_an_export() {
+        let text = b"# holdfast export begin\na\t1\n";
+        let mut lines = RowParser::new(Box::new(&text[..]), FileFormat::Ndjson);
+        assert!(matches!(lines.read(), Ok(Some(_))));
+        assert_eq!(lines.verifier.unverified_rows, 0);
+    }
 
     /// Value and requested TTL of each key.
     type StoredRows = Arc<Mutex<HashMap<String, (String, Option<String>)>>>;
