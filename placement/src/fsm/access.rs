@@ -5,6 +5,7 @@
 //! while authentication is required.
 
 use holdfast_common::proto::access::{AccessRules, Credential, Permission};
+use holdfast_common::security::acl::{TOKEN_BYTES, TOKEN_PREFIX};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of credentials. Routers receive all of them in one message.
@@ -155,6 +156,15 @@ fn validate_credential(requested: &Credential) -> Result<(), AccessError> {
             "name must be 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes or underscores"
         ));
     }
+    // The audit log would redact such a name.
+    if name
+        .split_once(TOKEN_PREFIX)
+        .is_some_and(|(_, rest)| rest.len() >= TOKEN_BYTES)
+    {
+        return invalid(format!(
+            "name looks like a token: shorten it or remove {TOKEN_PREFIX:?}"
+        ));
+    }
     if requested.prefixes.len() > MAX_PREFIXES {
         return invalid(format!(
             "a credential can have at most {MAX_PREFIXES} prefixes"
@@ -282,6 +292,10 @@ mod tests {
         for invalid in [
             Credential {
                 name: String::new(),
+                ..admin.clone()
+            },
+            Credential {
+                name: "hf_name_that_the_audit_log_would_redact".into(),
                 ..admin.clone()
             },
             Credential {
