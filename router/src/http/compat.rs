@@ -110,7 +110,16 @@ pub(super) struct KeyBody {
 #[derive(Deserialize, ToSchema)]
 pub(super) struct LeaveBody {
     /// Name, ID or RPC address of the store.
+    #[serde(deserialize_with = "string_or_number")]
     node_id: String,
+}
+
+fn string_or_number<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    match serde_json::Value::deserialize(deserializer)? {
+        serde_json::Value::String(text) => Ok(text),
+        serde_json::Value::Number(id) => Ok(id.to_string()),
+        _ => Err(serde::de::Error::custom("expected a string or a number")),
+    }
 }
 
 /// Handles a request to a compatibility route.
