@@ -208,6 +208,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         _ if from_routers => caller == Role::Router,
         _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
         (Role::Placement, Role::Placement, 0x02) => true,
+        (Role::Placement, Role::Store, 0x02) => method == method::RAFT_WAL_POSITION,
         (Role::Placement, Role::Placement, 0x03) => {
             matches!(
                 method,

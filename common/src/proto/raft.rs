@@ -302,7 +302,7 @@ pub struct WalPosition {
 
 /// Asks a peer to record the sender's WAL position, for disk rollback detection. The response is
 /// the position that the peer has on record afterwards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalPositionReport {
     /// The sender's store or member ID.
     pub node: u64,
@@ -310,6 +310,9 @@ pub struct WalPositionReport {
     pub position: WalPosition,
     /// The peer's previous response, which the sender has found in its WAL.
     pub verified: Option<WalPosition>,
+    /// The RPC address of a placement member. The receiver reports to it too, because a rollback
+    /// may have erased its record of that member.
+    pub member_address: Option<String>,
 }
 
 /// The reason why a Raft message did not reach its replica. The sender must not treat it as an

@@ -234,6 +234,18 @@ fn routes(admin: AdminState) -> Router {
         .with_state(admin)
 }
 
+/// Rejects a change to the settings or the access rules while they may be rolled back. The change
+/// would reuse a version number, and the stores' newer backup would then never be restored.
+pub(crate) fn check_config_is_current(ctx: &LeaderContext) -> Result<(), Problem> {
+    if ctx.member.may_be_rolled_back() {
+        return Err(Problem::unavailable(
+            "no store has confirmed the settings and tokens since the placement driver started: \
+             start a store first",
+        ));
+    }
+    Ok(())
+}
+
 /// Middleware that runs the handler if this member is the leader, and otherwise forwards the
 /// request to the leader.
 async fn route_to_leader(

@@ -185,13 +185,18 @@ impl<'a> ClusterView<'a> {
     /// Returns true if every store has sent a complete report or is down. A new placement leader
     /// schedules nothing before that.
     pub fn has_all_reports(&self) -> bool {
-        self.state.present_stores().all(|store| {
-            self.store_health(store.id) == StoreHealth::Down
-                || self
-                    .reports
-                    .store(store.id)
-                    .is_some_and(|report| report.complete)
-        })
+        self.state
+            .present_stores()
+            .all(|store| !self.awaits_report(store.id))
+    }
+
+    /// Returns true if a store is not down and has not sent a complete report.
+    pub fn awaits_report(&self, store: StoreId) -> bool {
+        self.store_health(store) != StoreHealth::Down
+            && !self
+                .reports
+                .store(store)
+                .is_some_and(|report| report.complete)
     }
 
     /// Returns the leader of a range, unless its store is down.

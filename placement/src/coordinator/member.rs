@@ -93,6 +93,14 @@ impl Member {
         }
     }
 
+    /// Returns true if this is a sole voter whose state no store has confirmed since it started.
+    pub fn may_be_rolled_back(&self) -> bool {
+        let has_report = |leader: Arc<LeaderState>| leader.reports().stores().next().is_some();
+        !self.state_verified.is_cancelled()
+            && self.is_sole_voter()
+            && !self.leader_state().is_ok_and(has_report)
+    }
+
     /// Ends [`Member::wait_for_rollback_check`] if enough stores have reported.
     pub fn update_rollback_check(&self, view: &ClusterView<'_>) {
         let stores = view.state.live_stores().count();
@@ -142,12 +150,18 @@ impl Member {
             };
             Some((member.name.as_str(), problem))
         });
+        let count = state.members.len();
+        let is_incomplete = count.is_multiple_of(2) && !state.removed_members.is_empty();
+        let vacancy = is_incomplete.then(|| {
+            format!("the placement driver has only {count} members: replace the removed one")
+        });
         admitted
             .chain(
                 list.never_joined(&state)
                     .map(|name| (name, "has not joined yet")),
             )
             .map(|(name, problem)| format!("placement member {name} {problem}"))
+            .chain(vacancy)
             .collect()
     }
 

@@ -5,8 +5,14 @@
 //! is rejected while any range needs this store's replica for its quorum, because an administrator
 //! must decide that case. Concurrent requests are checked one at a time.
 
+use std::time::Duration;
+
+use futures::future::join_all;
+use holdfast_common::env::clock;
 use holdfast_common::proto::placement::Error;
-use holdfast_common::proto::recovery::CorruptionReport;
+use holdfast_common::proto::recovery::{CorruptionReport, RecoveryStatusRequest};
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica};
 
@@ -14,6 +20,9 @@ use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult, StateChanges, unexpected_result};
 use crate::fsm::state::{ClusterState, StoreIntent};
+
+/// Time within which a store must respond to count towards a quorum.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Marks the requesting store as lost.
 ///
@@ -34,9 +43,10 @@ pub(crate) async fn handle_store_lost(
         store: request.store,
         directory_id: request.directory_id,
     };
+    let unresponsive = unresponsive_stores(member).await;
     let make_command = || {
         member
-            .with_view(&leader, |view| check_can_lose(request, view))
+            .with_view(&leader, |view| check_can_lose(request, &unresponsive, view))
             .map(|()| command)
     };
     match member.group.propose_serialized(make_command).await? {
@@ -52,8 +62,37 @@ pub(crate) async fn handle_store_lost(
     }
 }
 
+/// Probes all stores. Heartbeats show a store as up for a while after it fails, and it may have
+/// failed together with the requesting store.
+async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
+    let stores: Vec<_> = member
+        .group
+        .shared()
+        .state()
+        .live_stores()
+        .cloned()
+        .collect();
+    let probes = stores.iter().map(|store| async move {
+        let body = proto::encode(&RecoveryStatusRequest { ranges: Vec::new() });
+        let (address, deadline) = (&store.rpc_address, clock::now() + PROBE_TIMEOUT);
+        let call = member.client.call(
+            address,
+            Lane::Fast,
+            method::STORE_RECOVERY_STATUS,
+            body,
+            deadline,
+        );
+        call.await.is_err().then_some(store.id)
+    });
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
 /// Checks that every range keeps a quorum without the store. Performs no I/O.
-fn check_can_lose(request: &CorruptionReport, view: &ClusterView<'_>) -> Result<(), Error> {
+fn check_can_lose(
+    request: &CorruptionReport,
+    unresponsive: &[StoreId],
+    view: &ClusterView<'_>,
+) -> Result<(), Error> {
     let record = view.state.stores.get(&request.store);
     if !record
         .is_some_and(|record| record.is_alive() && record.directory_id == request.directory_id)
@@ -64,7 +103,11 @@ fn check_can_lose(request: &CorruptionReport, view: &ClusterView<'_>) -> Result<
                 record.directory_id == request.directory_id
             }));
     }
-    if !view.has_all_reports() {
+    let mut others = view
+        .state
+        .live_stores()
+        .filter(|store| store.id != request.store);
+    if others.any(|store| view.awaits_report(store.id)) {
         let reason = "the new placement leader has not received heartbeats from all stores yet";
         return Err(Error::Unavailable(reason.to_owned()));
     }
@@ -72,7 +115,7 @@ fn check_can_lose(request: &CorruptionReport, view: &ClusterView<'_>) -> Result<
         .state
         .map
         .iter()
-        .filter(|range| is_needed_for_quorum(range, request.store, view))
+        .filter(|range| is_needed_for_quorum(range, request.store, unresponsive, view))
         .map(|range| range.id)
         .collect();
     match needed.first() {
@@ -87,9 +130,16 @@ fn check_can_lose(request: &CorruptionReport, view: &ClusterView<'_>) -> Result<
 
 /// Returns true if `range` has a voter on `store` and its available voters on other stores are not
 /// a quorum.
-fn is_needed_for_quorum(range: &Descriptor, store: StoreId, view: &ClusterView<'_>) -> bool {
+fn is_needed_for_quorum(
+    range: &Descriptor,
+    store: StoreId,
+    unresponsive: &[StoreId],
+    view: &ClusterView<'_>,
+) -> bool {
     let is_available = |voter: &Replica| {
-        view.store_health(voter.store) == StoreHealth::Up && !view.is_voter_down(range.id, voter)
+        view.store_health(voter.store) == StoreHealth::Up
+            && !view.is_voter_down(range.id, voter)
+            && !unresponsive.contains(&voter.store)
     };
     let others = range
         .voters()
@@ -158,11 +208,20 @@ mod tests {
     }
 
     #[test]
+    fn store_that_has_just_failed_does_not_count_towards_a_quorum() {
+        let result = check_can_lose(&lost_request(2), &[StoreId(3)], &replicated().view());
+        assert!(
+            matches!(result, Err(Error::WouldLoseQuorum { .. })),
+            "{result:?}"
+        );
+    }
+
+    #[test]
     fn store_can_be_lost_only_if_others_keep_a_quorum() {
         let mut cluster = replicated();
         for store in 1..=4 {
             assert_eq!(
-                check_can_lose(&lost_request(store), &cluster.view()),
+                check_can_lose(&lost_request(store), &[], &cluster.view()),
                 Ok(())
             );
         }
@@ -172,7 +231,7 @@ mod tests {
             cluster.heartbeats();
         }
         assert_eq!(
-            check_can_lose(&lost_request(3), &cluster.view()),
+            check_can_lose(&lost_request(3), &[], &cluster.view()),
             Ok(()),
             "the other two are a quorum"
         );
@@ -182,12 +241,12 @@ mod tests {
             example: RangeId(1),
         };
         assert_eq!(
-            check_can_lose(&lost_request(2), &cluster.view()),
+            check_can_lose(&lost_request(2), &[], &cluster.view()),
             Err(needed),
             "one of three is not a quorum"
         );
         assert_eq!(
-            check_can_lose(&lost_request(4), &cluster.view()),
+            check_can_lose(&lost_request(4), &[], &cluster.view()),
             Ok(()),
             "store has no replicas"
         );
@@ -204,10 +263,10 @@ mod tests {
             Error::StateLost(StoreId(2)),
             Error::UnknownStore(StoreId(2)),
         );
-        assert_eq!(check_can_lose(&other, &cluster.view()), Err(unknown));
+        assert_eq!(check_can_lose(&other, &[], &cluster.view()), Err(unknown));
         assert!(mark_lost(&mut cluster, 2));
         assert_eq!(
-            check_can_lose(&lost_request(2), &cluster.view()),
+            check_can_lose(&lost_request(2), &[], &cluster.view()),
             Err(removed),
             "already lost"
         );

@@ -12,7 +12,7 @@ use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::MemberStatus;
 use holdfast_common::raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_common::raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
-use holdfast_common::raft::rollback::{DiskRollback, RollbackDetector};
+use holdfast_common::raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
 use holdfast_common::raft::types::{Node, Raft};
 use holdfast_common::rpc::{
     Client, ClientConfig, ClusterIdCell, PeerInfo, Role, Server, ServerConfig,
@@ -273,8 +273,14 @@ impl MemberParts<'_> {
                 listed in --members; they remain members");
         }
         let resolver = MemberResolver::new(self.peers.clone(), shared.clone());
-        let accept = self.config.accept_rollback;
-        let detector = RollbackDetector::open(log.clone(), self.client.clone(), me.0, accept).await;
+        let detector_config = DetectorConfig {
+            node: me.0,
+            member_address: Some(self.config.rpc_address()),
+            extra_peers: Vec::new(),
+            accept_rollback: self.config.accept_rollback,
+        };
+        let detector =
+            RollbackDetector::open(log.clone(), self.client.clone(), detector_config).await;
         let detector = detector.map_err(|error| Error::Group(error.to_string()))?;
         if let Err(rollback) = detector.check(resolver.peers_of(member_id)).await {
             log.close().await;

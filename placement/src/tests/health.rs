@@ -32,6 +32,11 @@ async fn removed_member_is_not_ready() {
     let body = json!({"name": placement.configs[follower].name});
     placement.post(leader, "/v1/placement/remove", body).await;
     wait_until_not_ready(&placement, follower).await;
+    let cluster = placement.get(leader, "/v1/cluster").await;
+    assert!(
+        failed_checks(&cluster).contains(&"placement_member_not_up"),
+        "{cluster}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

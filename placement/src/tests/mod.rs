@@ -13,6 +13,7 @@ mod members;
 pub(crate) mod mock_cluster;
 mod ranges;
 mod restart;
+mod rollback;
 mod session;
 mod unreachable;
 

@@ -14,7 +14,7 @@ use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::network::{
     Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging,
 };
-use holdfast_common::raft::rollback::{DiskRollback, RollbackDetector};
+use holdfast_common::raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::storage::wal;
@@ -170,9 +170,14 @@ impl Store {
         } = config.memory_budget().stagger_memtables(store);
         let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
         let addresses = Arc::new(StoreAddresses::load(&log)?);
-        let detector =
-            RollbackDetector::open(log.clone(), client.clone(), store.0, config.accept_rollback)
-                .await?;
+        let detector_config = DetectorConfig {
+            node: store.0,
+            member_address: None,
+            // These reveal a rollback even while all stores that saw the newer state are down.
+            extra_peers: config.placement.clone(),
+            accept_rollback: config.accept_rollback,
+        };
+        let detector = RollbackDetector::open(log.clone(), client.clone(), detector_config).await?;
         if let Err(rollback) = detector.check(addresses.peers_of(store)).await {
             engine.close().await;
             log.close().await;

@@ -123,7 +123,8 @@ async fn retire_store(
             Err(CallError::Rejected(
                 error @ (placement::Error::WouldLoseQuorum { .. } | placement::Error::StateLost(_)),
             )) => {
-                tracing::warn!(%error, "cannot move quarantined data aside yet; retrying");
+                tracing::warn!(%error, "cannot move quarantined data aside yet; retrying, see \
+                    docs/operations/runbook.md");
                 clock::sleep(RETRY_DELAY).await;
             }
             Err(error) => return Err(Error::Rejected(error)),

@@ -173,3 +173,35 @@ async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
     ensure!(!can_write(&revoked).await?);
     Ok(())
 }
+
+/// The lagging store and the rolled-back one would form a quorum that lacks the write.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let (admin, client) = (cluster.admin(), cluster.client());
+    cluster.stop_member("store-3").await?;
+    cluster.stop_member("store-2").await?;
+    let dir = cluster
+        .member("store-3")?
+        .data_dir
+        .context("no directory")?;
+    let old = DiskSnapshot::take(&dir)?;
+    cluster.start_member("store-3").await?;
+    let can_write = async || Ok(client.put("a", "newer").await?.status < 300);
+    admin
+        .wait_until("writes succeed", MINUTE, can_write)
+        .await?;
+    cluster.kill("store-1")?;
+    cluster.kill("store-3")?;
+    old.restore()?;
+    cluster.start_member("store-2").await?;
+    cluster.start_member("store-3").await?;
+    let is_detected = async || Ok(was_quarantined(&dir));
+    admin
+        .wait_until("the rollback is detected", MINUTE, is_detected)
+        .await?;
+    cluster.start_member("store-1").await?;
+    wait_until_healthy(&admin).await?;
+    ensure!(client.get("a").await?.body == b"newer");
+    Ok(())
+}

@@ -77,6 +77,7 @@ mod tests {
                 node: 1,
                 position,
                 verified,
+                member_address: None,
             };
             supersedes(&report, recorded)
         };

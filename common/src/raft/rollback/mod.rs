@@ -20,23 +20,27 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use xxhash_rust::xxh3::xxh3_64;
 
 use self::history::{WalHistory, supersedes};
 use super::log::{self, LocalWrite, LogEngine};
 use crate::env::clock;
 use crate::proto::raft::{RaftRejection, WalPosition, WalPositionReport};
 use crate::proto::{self, method};
-use crate::rpc::{Client, Lane};
+use crate::rpc::{Client, Lane, PeerInfo, Role};
 use crate::testing::failpoint;
 
 /// Key of the [`WalHistory`] among the local records.
 const HISTORY_KEY: &[u8] = b"incarnations";
 
-/// Key prefix of the peers' positions. The peer's ID follows (8 bytes, big endian).
+/// Key prefix of the peers' positions. A hash of the peer's identity follows (8 bytes, big endian).
 const PEER_PREFIX: &[u8] = b"peer-position/";
 
 /// Maximum number of peers whose position is recorded.
 const MAX_PEERS: usize = 65_536;
+
+/// Maximum number of addresses that are learned from the reports of placement members.
+const MAX_LEARNED_PEERS: usize = 16;
 
 /// Minimum interval between two reports to a peer.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -52,16 +56,28 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 #[error("the data directory was rolled back to an older state: {0}")]
 pub struct DiskRollback(pub String);
 
+/// The identity and settings of a [`RollbackDetector`].
+pub struct DetectorConfig {
+    /// This process's store or member ID.
+    pub node: u64,
+    /// Its RPC address, if it is a placement member.
+    pub member_address: Option<String>,
+    /// RPC addresses to report to in addition to the Raft peers.
+    pub extra_peers: Vec<String>,
+    /// If true, a rollback is only logged.
+    pub accept_rollback: bool,
+}
+
 /// Checks this process for a rollback, and records the positions that let its peers do the same.
 pub struct RollbackDetector {
     log: LogEngine,
     client: Client,
-    /// This process's store or member ID.
-    node: u64,
+    config: DetectorConfig,
     incarnation: u64,
     history: WalHistory,
-    accept_rollback: bool,
-    /// The last position of each peer, by ID.
+    /// Addresses of the placement members that have reported to this process.
+    learned_peers: Mutex<BTreeSet<Arc<str>>>,
+    /// The last position of each peer, by the hash of its identity.
     recorded: Mutex<BTreeMap<u64, WalPosition>>,
     /// The position that each peer has recorded for this process, by address.
     verified: Mutex<BTreeMap<Arc<str>, WalPosition>>,
@@ -69,16 +85,14 @@ pub struct RollbackDetector {
 }
 
 impl RollbackDetector {
-    /// Starts a new incarnation of the store or member `node`. Must be the first write to `log`.
-    /// With `accept_rollback`, a rollback is only logged.
+    /// Starts a new incarnation of this process. Must be the first write to `log`.
     ///
     /// # Errors
     /// Fails if the log cannot be read or written.
     pub async fn open(
         log: LogEngine,
         client: Client,
-        node: u64,
-        accept_rollback: bool,
+        config: DetectorConfig,
     ) -> Result<Arc<Self>, log::Error> {
         let mut history: WalHistory = log.local_decode(HISTORY_KEY)?.unwrap_or_default();
         let incarnation = clock::random_id();
@@ -98,10 +112,10 @@ impl RollbackDetector {
         Ok(Arc::new(Self {
             log,
             client,
-            node,
+            config,
             incarnation,
             history,
-            accept_rollback,
+            learned_peers: Mutex::default(),
             recorded: Mutex::new(recorded.collect()),
             verified: Mutex::default(),
             detected: watch::Sender::new(None),
@@ -113,7 +127,12 @@ impl RollbackDetector {
     /// # Errors
     /// Fails if a peer has seen a batch that the WAL lacks.
     pub async fn check(&self, peers: Vec<Arc<str>>) -> Result<(), DiskRollback> {
-        join_all(peers.into_iter().map(|peer| self.report_to(peer))).await;
+        join_all(
+            self.all_peers(peers)
+                .into_iter()
+                .map(|peer| self.report_to(peer)),
+        )
+        .await;
         self.rollback().map_or(Ok(()), Err)
     }
 
@@ -140,7 +159,7 @@ impl RollbackDetector {
                     in_flight.remove(&peer);
                 }
                 () = round_is_due => {
-                    let (peers, position) = (peers(), self.position());
+                    let (peers, position) = (self.all_peers(peers()), self.position());
                     let count = u32::try_from(peers.len()).unwrap_or(u32::MAX);
                     next_round = clock::now() + REPORT_INTERVAL.max(INTERVAL_PER_PEER * count);
                     for peer in peers {
@@ -160,23 +179,35 @@ impl RollbackDetector {
     }
 
     /// Handles a peer's report, and returns the position that is now on record for it.
-    pub(crate) fn record(&self, report: &WalPositionReport) -> WalPosition {
+    pub(crate) fn record(&self, sender: &PeerInfo, report: &WalPositionReport) -> WalPosition {
+        if let (Role::Placement, Some(address)) = (sender.role, &report.member_address) {
+            let mut learned = self.learned_peers.lock();
+            if learned.len() < MAX_LEARNED_PEERS {
+                learned.insert(address.as_str().into());
+            }
+        }
+        // A certificate proves the role and the name, so no peer can report for another.
+        let peer = xxh3_64(&proto::encode(&(
+            sender.role as u8,
+            &sender.name,
+            report.node,
+        )));
         let mut recorded = self.recorded.lock();
-        match recorded.get(&report.node) {
+        match recorded.get(&peer) {
             Some(previous) if !supersedes(report, *previous) => return *previous,
             None if recorded.len() >= MAX_PEERS => return report.position,
-            _ => recorded.insert(report.node, report.position),
+            _ => recorded.insert(peer, report.position),
         };
         // A synced write would change this process's own position, and two idle peers would report
         // to each other forever.
-        let key = [PEER_PREFIX, &report.node.to_be_bytes()].concat();
+        let key = [PEER_PREFIX, &peer.to_be_bytes()].concat();
         self.log.local_put_unsynced(&key, &report.position);
         report.position
     }
 
     /// Signals a rollback. Returns false if rollbacks are accepted.
     pub(crate) fn raise(&self, evidence: String) -> bool {
-        if self.accept_rollback || failpoint::fires("rollback-ignored") {
+        if self.config.accept_rollback || failpoint::fires("rollback-ignored") {
             tracing::warn!(
                 evidence,
                 "ignoring a disk rollback because accept_rollback is set"
@@ -185,6 +216,18 @@ impl RollbackDetector {
         }
         self.detected.send_replace(Some(DiskRollback(evidence)));
         true
+    }
+
+    fn all_peers(&self, raft_peers: Vec<Arc<str>>) -> BTreeSet<Arc<str>> {
+        let mut peers = self.learned_peers.lock().clone();
+        peers.extend(
+            self.config
+                .extra_peers
+                .iter()
+                .map(|peer| peer.as_str().into()),
+        );
+        peers.extend(raft_peers);
+        peers
     }
 
     fn position(&self) -> WalPosition {
@@ -197,7 +240,8 @@ impl RollbackDetector {
     /// Sends one report and checks the response. Returns `peer`.
     async fn report_to(&self, peer: Arc<str>) -> Arc<str> {
         let report = WalPositionReport {
-            node: self.node,
+            node: self.config.node,
+            member_address: self.config.member_address.clone(),
             position: self.position(),
             verified: self.verified.lock().get(&peer).copied(),
         };

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{LeaderContext, query};
+use crate::api::{LeaderContext, check_config_is_current, query};
 use crate::fsm::command::{Command, PlacementResult};
 
 /// Maximum number of compare-and-set attempts under concurrent changes.
@@ -32,6 +32,7 @@ pub(crate) async fn patch(
 ) -> Result<Response, Problem> {
     Query::parse(raw_query.as_deref(), &[])?;
     let patch: Value = query::parse_body(&bytes)?;
+    check_config_is_current(&ctx)?;
     for _ in 0..MAX_ATTEMPTS {
         let (version, current) = {
             let state = ctx.member.group.shared().state();

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{AdminState, LeaderContext, query};
+use crate::api::{AdminState, LeaderContext, check_config_is_current, query};
 use crate::coordinator::member::Member;
 use crate::fsm::access::AccessError;
 use crate::fsm::command::{Command, PlacementResult};
@@ -149,6 +149,7 @@ async fn grant(
     token: Option<&str>,
     shutdown: &CancellationToken,
 ) -> Result<u64, Problem> {
+    check_config_is_current(ctx)?;
     let Member {
         group,
         id: member_id,
@@ -176,6 +177,7 @@ async fn grant(
 }
 
 async fn propose(ctx: &LeaderContext, command: Command) -> Result<u64, Problem> {
+    check_config_is_current(ctx)?;
     access_result(ctx.member.group.propose(&command).await?)
 }
 

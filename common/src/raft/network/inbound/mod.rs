@@ -262,7 +262,10 @@ where
             Err(error) => return self.reject_malformed(reply, &error),
         };
         let detector = self.groups.rollback_detector().ok_or(RaftRejection::Busy);
-        respond(reply, &detector.map(|detector| detector.record(&report)));
+        respond(
+            reply,
+            &detector.map(|detector| detector.record(&request.peer, &report)),
+        );
     }
 
     fn handle_snapshot(&self, request: &Request, reply: Reply) {

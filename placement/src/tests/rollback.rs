@@ -1,0 +1,58 @@
+//! Tests of a sole member whose disk may have been rolled back.
+
+use std::fs;
+use std::process::Command;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_cannot_change_until_a_store_has_confirmed_them() {
+    let mut placement = TestPlacement::started(1).await;
+    fake_store::register(&placement.client(), 1, "127.0.0.1:1", None)
+        .await
+        .unwrap();
+    placement.stop(0).await;
+    placement.start(0);
+    placement.wait_until_ready().await;
+    let token = json!({"name": "root", "role": "admin"});
+    let (status, body) = placement.post(0, "/v1/tokens", token).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{body}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
+    let mut placement = TestPlacement::new(3);
+    let added = placement.configs[0].members.split_off(1);
+    placement.start(0);
+    placement.wait_until_ready().await;
+    placement.configs[0].bootstrap = false;
+    placement.stop(0).await;
+    let (log, snapshot) = (
+        placement.path(0).join("raft"),
+        placement.path(0).with_extension("old"),
+    );
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args([&log, &snapshot])
+            .status()
+            .unwrap()
+            .success()
+    );
+    placement.start(0);
+    placement.wait_until_ready().await;
+    placement
+        .post(0, "/v1/placement/add", json!({"members": added}))
+        .await;
+    placement.start(1);
+    placement.start(2);
+    placement.wait_until_ready().await;
+
+    placement.stop(0).await;
+    placement.wait_until_ready().await;
+    fs::remove_dir_all(&log).unwrap();
+    fs::rename(&snapshot, &log).unwrap();
+    placement.start(0);
+    let result = placement.wait_for_exit(0).await;
+    assert!(matches!(result, Err(Error::RolledBack(_))), "{result:?}");
+}
