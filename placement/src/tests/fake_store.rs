@@ -37,6 +37,10 @@ struct StepService {
 
 impl Service for StepService {
     fn call(&self, request: Request, reply: Reply) {
+        if request.method == method::STORE_RECOVERY_STATUS {
+            // The placement driver sends this as a liveness probe and does not read the response.
+            return reply.send(proto::encode(&()));
+        }
         assert_eq!(request.method, method::STORE_STEP);
         let step: Step = proto::decode(&request.body).unwrap();
         let mut mock_stores = self.mock_stores.lock();
