@@ -113,11 +113,19 @@ sim *args:
 # Crash simulated processes at each crash point, and again during recovery
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
-# Check that the simulation detects each planted bug
+# Run the directed schedules, and check that the simulation detects each planted bug
 sim-planted: (planted "syncs-skipped") (planted "syncs-skipped" "--power-loss-only") \
     (planted "applied-apart") (planted "wiped-id-reused" "--wipe-store") \
-    (planted "merge-fence-ignored") (planted "forgetting-hidden") (planted "locks-ignored") \
-    (planted "rollback-ignored" "--from" "2")
+    (planted "forgetting-hidden") (planted "rollback-ignored" "--from" "2") \
+    (sim "--directed" "--seeds" "2") (directed "merge-fence-ignored") \
+    (directed "locks-ignored") (directed "revisions-prefetched") \
+    (directed "sealed-term-unchecked") (directed "sealed-bounds-unchecked") \
+    (directed "secondaries-overtake") (directed "unallocated-ignored") \
+    (directed "snapshot-passes-locks") (directed "secondary-new-revision") \
+    (directed "get-ignores-pending")
+
+[private]
+directed bug: (planted bug "--directed")
 
 [private]
 planted bug *args: (sim "--seeds" "40" "--planted" bug args)
@@ -129,6 +137,8 @@ fuzz seconds="60" target="":
 # Strings that occur only in builds with failpoints or the simulation.
 test_only_strings := "answer-lost|read-without-lease|outcomes-forgotten|bounds-unchecked" + \
     "|merge-fence-ignored|forgetting-hidden|locks-ignored|syncs-skipped|applied-apart" + \
+    "|revisions-prefetched|sealed-term-unchecked|sealed-bounds-unchecked|secondaries-overtake" + \
+    "|unallocated-ignored|snapshot-passes-locks|secondary-new-revision|get-ignores-pending" + \
     "|wiped-id-reused|rollback-ignored|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, starts, serves a write and a read, and stops

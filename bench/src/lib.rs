@@ -34,6 +34,7 @@ mod recorder;
 mod report;
 mod runner;
 mod session;
+mod watch;
 mod workload;
 
 pub use args::{LoadArgs, parse_clients_per_connection};
@@ -46,6 +47,7 @@ pub use runner::run;
 pub use session::holdfast::HttpTarget;
 pub use session::library::LibraryTarget;
 pub use session::{Failure, Target};
+pub use watch::{WatchReport, measure_watch};
 pub use workload::keys::{Key, KeySpace};
 pub use workload::{Consistency, Distribution, InvalidWorkload, Workload, WorkloadKind, Ycsb};
 

@@ -128,7 +128,7 @@ impl LatencyRecorder {
     }
 }
 
-fn new_histogram() -> Histogram<u64> {
+pub(crate) fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, MAX_LATENCY_MICROS, SIGNIFICANT_DIGITS)
         .expect("constant histogram bounds are valid")
 }

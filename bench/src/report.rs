@@ -202,7 +202,7 @@ impl fmt::Display for RunReport {
 }
 
 impl Latency {
-    fn from_histogram(histogram: &Histogram<u64>) -> Self {
+    pub(crate) fn from_histogram(histogram: &Histogram<u64>) -> Self {
         Self {
             mean_us: histogram.mean(),
             p50_us: histogram.value_at_quantile(0.5),

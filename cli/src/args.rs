@@ -66,7 +66,7 @@ fn may_be_empty(command: &[&str], argument: &str) -> bool {
         (command, argument),
         (["kv", "put"], "value")
             | (
-                ["kv", "scan" | "watch" | "export" | "delete"],
+                ["kv", "scan" | "count" | "watch" | "export" | "delete"],
                 "prefix" | "start" | "end"
             )
             | (["range", "ls"], "key")
@@ -319,7 +319,14 @@ mod tests {
             "delete --all --if-revision 7",
             "delete --prefix a --if-revision 7",
             "scan --limit 0",
-            "watch --after ''",
+            "watch --from-revision ''",
+            "watch ''",
+            "watch k --prefix a",
+            "history ''",
+            "get k --stale --revision 7",
+            "get k --at ''",
+            "scan --revision 7 --at 2026-05-04T12:00:00Z",
+            "export --reverse rows.tsv",
             "export rows.csv",
             "export rows.json.gz",
             "export /dev/null",

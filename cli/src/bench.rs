@@ -5,8 +5,9 @@ use std::sync::Arc;
 use clap::{Args, ValueEnum};
 use holdfast_bench::{
     Credentials, DirectSettings, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Target,
+    Workload, WorkloadKind,
 };
-use holdfast_client::ClientOptions;
+use holdfast_client::{Client, ClientOptions};
 
 use crate::api::{AuthArgs, with_default_scheme};
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -35,6 +36,10 @@ pub(crate) struct BenchArgs {
         default_value = "127.0.0.1:7450"
     )]
     placement_rpc: Vec<String>,
+    /// Measure the latency from each write of the put workload to its watch event, through the
+    /// client library
+    #[arg(long, conflicts_with_all = ["via", "threads"])]
+    watch: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     output: OutputFormat,
@@ -57,6 +62,9 @@ enum Transport {
 /// Loads the key set, runs the workload and prints the report.
 pub(crate) fn run(args: BenchArgs) -> CliResult {
     let workload = args.load.workload().map_err(CliError::usage)?;
+    if args.watch {
+        return measure_watch(&args, &workload);
+    }
     let target = args.target()?;
     if !args.load.no_load {
         let loaded = holdfast_bench::load(&workload, &target).map_err(to_cli_error)?;
@@ -78,7 +86,35 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
     Ok(())
 }
 
+fn measure_watch(args: &BenchArgs, workload: &Workload) -> CliResult {
+    if workload.kind != WorkloadKind::Put {
+        return Err(CliError::usage("--watch requires the put workload"));
+    }
+    let target = args.library_target()?;
+    let client = Client::with_routers(target.addresses, target.options)?;
+    let report = holdfast_bench::measure_watch(workload, &client)?;
+    match args.output {
+        OutputFormat::Json => output::json(&report),
+        OutputFormat::Table => output::multiline(report.to_string()),
+    }
+}
+
 impl BenchArgs {
+    fn library_target(&self) -> CliResult<LibraryTarget> {
+        Ok(LibraryTarget {
+            addresses: self
+                .router
+                .iter()
+                .map(|router| with_default_scheme(router))
+                .collect(),
+            options: ClientOptions {
+                http2: self.load.clients_per_connection > 1,
+                ..self.auth.client_options()?
+            },
+            clients_per_connection: self.load.clients_per_connection,
+        })
+    }
+
     fn target(&self) -> CliResult<Target> {
         let target = match self.via {
             Transport::Wire => {
@@ -90,18 +126,7 @@ impl BenchArgs {
                     target.with_clients_per_connection(self.load.clients_per_connection)
                 })
             }
-            Transport::Client => Target::library(LibraryTarget {
-                addresses: self
-                    .router
-                    .iter()
-                    .map(|router| with_default_scheme(router))
-                    .collect(),
-                options: ClientOptions {
-                    http2: self.load.clients_per_connection > 1,
-                    ..self.auth.client_options()?
-                },
-                clients_per_connection: self.load.clients_per_connection,
-            }),
+            Transport::Client => Target::library(self.library_target()?),
             Transport::Stores => Ok(Target::Direct(DirectSettings {
                 tls: self.auth.tls_files()?,
                 ..DirectSettings::new(&self.placement_rpc)

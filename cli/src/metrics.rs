@@ -4,6 +4,7 @@
 use std::fmt::Write as _;
 
 use holdfast_common::raft;
+use holdfast_common::sequencer_client;
 use holdfast_common::telemetry::catalogue::{
     COMMON_METRICS, Label, LabelValues, Metric, PROCESS_METRICS,
 };
@@ -12,13 +13,17 @@ use holdfast_common::telemetry::disk;
 /// A section of the reference: its title and its metrics.
 type Section = (&'static str, &'static [Metric]);
 
-const SECTIONS: [Section; 6] = [
+const SECTIONS: [Section; 7] = [
     ("All processes", COMMON_METRICS),
     ("Router", holdfast_router::metrics::METRICS),
     ("Store", holdfast_store::metrics::METRICS),
     (
         "Raft log and network (stores and placement members)",
         raft::metrics::METRICS,
+    ),
+    (
+        "Sequencer client (stores and routers)",
+        sequencer_client::METRICS,
     ),
     ("Disk (stores and placement members)", disk::METRICS),
     ("Placement driver", holdfast_placement::metrics::METRICS),
@@ -57,9 +62,10 @@ Dashboards, recording rules and alerts are in [`grafana/`](../../grafana). The
 /// Panics if `role` is not `router`, `store` or `placement`.
 pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
     let role_tables = match role {
-        "router" => vec![holdfast_router::metrics::METRICS],
+        "router" => vec![holdfast_router::metrics::METRICS, sequencer_client::METRICS],
         "store" => vec![
             holdfast_store::metrics::METRICS,
+            sequencer_client::METRICS,
             raft::metrics::METRICS,
             disk::METRICS,
         ],

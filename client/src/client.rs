@@ -8,6 +8,7 @@ use reqwest::redirect::Policy;
 use reqwest::{ClientBuilder, Method};
 
 use crate::error::Error;
+use crate::history::ReadAt;
 use crate::idempotency::KeyGenerator;
 use crate::security::{TlsOptions, Token, apply_security};
 use crate::transport::encoding::{append_query, key_path};
@@ -83,8 +84,11 @@ pub struct Record {
     pub value: Bytes,
     /// Revision of the last write to the key.
     pub revision: u64,
-    /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL. Always
-    /// `None` in batch and transaction results.
+    /// Revision of the write that created the key, after it was last absent.
+    pub create_revision: u64,
+    /// Number of puts since the key was last absent, starting at 1.
+    pub version: u64,
+    /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
     pub expires_ms: Option<u64>,
 }
 
@@ -149,7 +153,20 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>, Error> {
-        self.read(&key_path(key.as_ref())).await
+        self.read(&key_path("kv", key.as_ref())).await
+    }
+
+    /// Reads a key as of a revision or time.
+    ///
+    /// # Errors
+    /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
+    pub async fn get_at(
+        &self,
+        key: impl AsRef<[u8]>,
+        at: impl Into<ReadAt>,
+    ) -> Result<Option<Record>, Error> {
+        let path = append_query(&key_path("kv", key.as_ref()), &at.into().to_query());
+        self.read(&path).await
     }
 
     /// Reads a key from any replica. The value may be stale by up to `max_staleness`, which is
@@ -164,7 +181,7 @@ impl Client {
     ) -> Result<Option<Record>, Error> {
         let staleness_ms = max_staleness.min(MAX_STALENESS).as_millis();
         let parameters = format!("consistency=stale&max_staleness={staleness_ms}");
-        self.read(&append_query(&key_path(key.as_ref()), &parameters))
+        self.read(&append_query(&key_path("kv", key.as_ref()), &parameters))
             .await
     }
 
@@ -173,11 +190,7 @@ impl Client {
             .send(Method::GET, path, HeaderMap::new(), Bytes::new())
             .await
         {
-            Ok(response) => Ok(Some(Record {
-                revision: response.revision()?,
-                expires_ms: response.expires_ms(),
-                value: response.body,
-            })),
+            Ok(response) => response.into_record().map(Some),
             Err(Error::Rejected(problem)) if problem.code == "not_found" => Ok(None),
             Err(error) => Err(error),
         }
@@ -222,7 +235,7 @@ mod tests {
 
     use super::*;
     use crate::Scan;
-    use crate::mock_router::{MockRouter, reply};
+    use crate::mock_router::{MockRouter, record, record_headers, reply};
 
     /// Returns the first bytes that a client with these options sends for a get or a watch.
     async fn first_request_bytes(options: ClientOptions, use_watch: bool) -> String {
@@ -267,18 +280,15 @@ mod tests {
 
     #[tokio::test]
     async fn get_returns_expiry() {
-        let (no_ttl, with_ttl) = (
-            "ETag: \"7\"\r\n",
-            "ETag: \"8\"\r\nHoldfast-Expires-Ms: 1700\r\n",
-        );
+        let no_ttl = &record_headers(7);
+        let with_ttl = &(record_headers(8) + "Holdfast-Expires-Ms: 1700\r\n");
         let router =
             MockRouter::start(vec![reply(200, no_ttl, "v"), reply(200, with_ttl, "v")]).await;
         let client = Client::new(&router.address).expect("create the client");
         for (revision, expires_ms) in [(7, None), (8, Some(1_700))] {
             let record = Record {
-                value: "v".into(),
-                revision,
                 expires_ms,
+                ..record(revision, "v")
             };
             assert_eq!(
                 client.get("k").await.expect("request succeeds"),

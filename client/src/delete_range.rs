@@ -12,7 +12,7 @@ use crate::transport::retry::StreamBackoff;
 
 impl Client {
     /// Deletes every key that `scan` selects and streams the running count of deleted keys. The
-    /// scan's direction and limit are ignored.
+    /// scan's direction and limit are ignored. The router rejects a scan at a revision or time.
     ///
     /// The router deletes one page at a time, each atomically. A key written concurrently may or
     /// may not be deleted. If the connection breaks, the delete resumes with the remaining keys,
@@ -41,7 +41,7 @@ impl Client {
         let state = DeleteRangeState {
             client: self.clone(),
             // The API deletes all keys only if given an explicit empty prefix.
-            path: format!("/v1/kv?{}", scan.span_query()),
+            path: format!("/v1/kv?{}{}", scan.span_query(), scan.snapshot_param()),
             lines: None,
             backoff: StreamBackoff::new(self.options.timeout),
             deleted_earlier: 0,

@@ -42,10 +42,15 @@ impl Error {
         }
     }
 
-    /// Returns true if a watch cannot resume because the events after its cursor are no longer
-    /// retained (410). The caller must read the keys again.
+    /// Returns true if the request needs a revision below the compact revision (410). The caller
+    /// must read the keys again at a newer revision.
     pub fn is_compacted(&self) -> bool {
         matches!(self, Self::Rejected(problem) if problem.status == 410)
+    }
+
+    /// Returns true if the request names a revision that the cluster has not reached (400).
+    pub fn is_future_revision(&self) -> bool {
+        matches!(self, Self::Rejected(problem) if problem.code == "future_revision")
     }
 
     /// Returns the key's current revision after a failed condition, for use in the next

@@ -1,9 +1,7 @@
-//! Snapshot exports: a consistent stream of rows that either completes or ends with an error.
-
-use std::time::Duration;
+//! Exports: snapshot scans whose revision the cluster retains until they finish.
 
 use bytes::Bytes;
-use futures::stream::{self, Stream, TryStreamExt};
+use futures::stream::{self, BoxStream, StreamExt};
 use reqwest::Method;
 use serde_json::Value;
 
@@ -13,6 +11,7 @@ use crate::scan::Scan;
 use crate::transport::body_stream::{BodyStream, truncated};
 use crate::transport::encoding;
 use crate::transport::lines::LineBuffer;
+use crate::transport::retry::StreamBackoff;
 
 /// A row returned by an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,130 +24,160 @@ pub struct ExportItem {
     pub expires_ms: Option<u64>,
 }
 
+/// A running export.
+pub struct Export {
+    /// Revision of the snapshot.
+    pub revision: u64,
+    /// The rows in key order, read only as fast as the stream is polled. The stream ends after the
+    /// first error.
+    pub rows: BoxStream<'static, Result<ExportItem, Error>>,
+}
+
 impl Client {
-    /// Streams a consistent snapshot of the keys that `scan` selects, in key order. The scan's
-    /// direction and limit are ignored. Rows are read only as fast as the stream is polled.
+    /// Exports a snapshot of the keys that `scan` selects. The scan's direction and limit are
+    /// ignored. Unlike a scan, an export keeps its revision from being compacted while it runs.
     ///
-    /// The snapshot is taken between the first poll and the first row, which pauses writes for a
-    /// few milliseconds. Stores retain the snapshot's SSTs until the stream ends or is dropped.
-    ///
-    /// The request is retried until the export starts, but a started export cannot be resumed. If
-    /// the connection then breaks, the stream ends with [`Error::Unavailable`] and the caller must
-    /// discard the rows it received.
+    /// If the connection breaks, the export resumes at the same revision, on another router if
+    /// necessary. It fails after [`ClientOptions::timeout`](crate::ClientOptions::timeout) without
+    /// progress.
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
     /// use futures::TryStreamExt;
     /// use holdfast_client::Scan;
     ///
-    /// let accounts: Vec<_> = client.export(Scan::prefix("account/")).try_collect().await?;
-    /// println!("{} accounts", accounts.len());
+    /// let export = client.export(Scan::prefix("account/")).await?;
+    /// let accounts: Vec<_> = export.rows.try_collect().await?;
+    /// println!("{} accounts at revision {}", accounts.len(), export.revision);
     /// # Ok(())
     /// # }
     /// ```
-    pub fn export(
-        &self,
-        scan: Scan,
-    ) -> impl Stream<Item = Result<ExportItem, Error>> + Send + use<> {
-        let client = self.clone();
-        let start = async move {
-            let path = format!("/v1/export?{}", scan.span_query());
-            let opened = client.open_stream(
-                &client.streaming_http,
-                Method::GET,
-                &path,
-                "application/x-ndjson",
-            );
-            let state = ExportState {
-                body: opened.await?,
-                buffer: LineBuffer::default(),
-                idle_timeout: client.options.timeout,
-            };
-            Ok::<_, Error>(stream::try_unfold(state, |mut state| async move {
-                let next = state.next().await?;
-                Ok::<_, Error>(next.map(|row| (row, state)))
-            }))
+    ///
+    /// # Errors
+    /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
+    pub async fn export(&self, mut scan: Scan) -> Result<Export, Error> {
+        scan.reverse = false;
+        let body = self.open_export(&scan).await?;
+        let revision = body.snapshot_revision()?;
+        let state = ExportState {
+            client: self.clone(),
+            remaining: scan.at(revision),
+            body: Some(body),
+            buffer: LineBuffer::default(),
+            backoff: StreamBackoff::new(self.options.timeout),
         };
-        stream::once(start).try_flatten()
+        let rows = stream::try_unfold(state, |mut state| async move {
+            let next = state.next().await?;
+            Ok(next.map(|row| (row, state)))
+        });
+        Ok(Export {
+            revision,
+            rows: rows.boxed(),
+        })
+    }
+
+    async fn open_export(&self, scan: &Scan) -> Result<BodyStream, Error> {
+        let path = format!("/v1/export?{}{}", scan.span_query(), scan.snapshot_param());
+        let http = &self.streaming_http;
+        self.open_stream(http, Method::GET, &path, "application/x-ndjson")
+            .await
     }
 }
 
 /// State of a running export.
 struct ExportState {
-    body: BodyStream,
+    client: Client,
+    remaining: Scan,
+    body: Option<BodyStream>,
     buffer: LineBuffer,
-    /// Maximum time to wait for the next chunk.
-    idle_timeout: Duration,
+    backoff: StreamBackoff,
 }
 
 impl ExportState {
     async fn next(&mut self) -> Result<Option<ExportItem>, Error> {
         loop {
             if let Some(line) = self.buffer.next_line()? {
-                return parse_item(&line).map(Some);
+                let item = parse_item(&line)?;
+                self.remaining = self.remaining.resume_after(&item.key);
+                self.backoff.reset();
+                return Ok(Some(item));
             }
-            match self.body.chunk_or_end(self.idle_timeout).await? {
-                Some(chunk) => self.buffer.push(&chunk),
-                None if self.buffer.is_empty() => return Ok(None),
-                None => return Err(truncated("stream ended in the middle of a row")),
-            }
+            let body = match &mut self.body {
+                Some(body) => body,
+                None => self
+                    .body
+                    .insert(self.client.open_export(&self.remaining).await?),
+            };
+            let error = match body.chunk_or_end(self.client.options.timeout).await {
+                Ok(Some(chunk)) => {
+                    self.buffer.push(&chunk);
+                    continue;
+                }
+                Ok(None) if self.buffer.is_empty() => return Ok(None),
+                Ok(None) => truncated("stream ended in the middle of a row"),
+                Err(error) => error,
+            };
+            (self.body, self.buffer) = (None, LineBuffer::default());
+            self.backoff.wait(error).await?;
         }
     }
 }
 
 fn parse_item(line: &[u8]) -> Result<ExportItem, Error> {
-    let line: Value =
-        serde_json::from_slice(line).map_err(|error| Error::InvalidResponse(error.to_string()))?;
-    let missing = |name: &str| Error::InvalidResponse(format!("row has no {name}"));
+    let line: Value = encoding::json(line)?;
     Ok(ExportItem {
-        key: encoding::get_bytes(&line, "key")?.ok_or_else(|| missing("key"))?,
-        value: encoding::get_bytes(&line, "value")?.ok_or_else(|| missing("value"))?,
+        key: encoding::key(&line)?,
+        value: encoding::get_bytes(&line, "value")?.ok_or_else(|| encoding::missing("value"))?,
         expires_ms: line["expires_ms"].as_u64(),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::TryStreamExt;
+
     use super::*;
+    use crate::ReadAt;
     use crate::mock_router::{MockRouter, reply, truncated_reply};
 
-    const ROWS: &str = "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n\
-        {\"key_base64\":\"/w==\",\"value\":\"\"}\n";
+    const SNAPSHOT: &str = "Holdfast-Revision: 9\r\n";
+    const FIRST: &str = "{\"key\":\"a\",\"value\":\"1\",\"expires_ms\":1700}\n";
+    const SECOND: &str = "{\"key_base64\":\"Yf8=\",\"value\":\"\"}\n";
 
     async fn export(replies: Vec<String>) -> (Result<Vec<ExportItem>, Error>, Vec<String>) {
         let router = MockRouter::start(replies).await;
         let client = Client::new(&router.address).expect("create the client");
-        let rows = client.export(Scan::prefix("a/")).try_collect().await;
-        (rows, router.requests())
+        let scan = Scan::prefix("a").reverse().at(ReadAt::Time("T+1".into()));
+        let export = client.export(scan).await.expect("start the export");
+        assert_eq!(export.revision, 9);
+        (export.rows.try_collect().await, router.requests())
     }
 
     #[tokio::test]
-    async fn export_retries_then_returns_all_rows() {
-        let (rows, requests) = export(vec![reply(503, "", ""), reply(200, "", ROWS)]).await;
+    async fn export_resumes_at_its_revision_after_the_last_whole_row() {
         let row = |key: &'static [u8], value: &'static str, expires_ms| ExportItem {
             key: key.into(),
             value: value.into(),
             expires_ms,
         };
-        let expected = vec![row(b"a", "1", Some(1_700)), row(b"\xff", "", None)];
-        assert_eq!(rows.expect("export succeeds"), expected);
-        let path = "GET /v1/export?prefix=a%2F ";
-        assert!(
-            requests.iter().all(|requests| requests.starts_with(path)),
-            "{requests:?}"
-        );
+        // A broken connection, and a complete response whose last row is truncated.
+        for truncated in [
+            truncated_reply(200, SNAPSHOT, FIRST),
+            reply(200, SNAPSHOT, &[FIRST, SECOND.trim_end()].concat()),
+        ] {
+            let replies = vec![reply(503, "", ""), truncated, reply(200, SNAPSHOT, SECOND)];
+            let (rows, requests) = export(replies).await;
+            let expected = [row(b"a", "1", Some(1_700)), row(b"a\xff", "", None)];
+            assert_eq!(rows.expect("export succeeds"), expected);
+            assert!(requests[1].starts_with("GET /v1/export?prefix=a&at=T%2B1 "));
+            assert!(requests[2].starts_with("GET /v1/export?start=a%00&end=b&revision=9 "));
+        }
     }
 
     #[tokio::test]
-    async fn truncated_export_fails_without_retry() {
-        // A broken connection, and a complete response whose last row is truncated.
-        for truncated in [
-            truncated_reply(200, "", ROWS),
-            reply(200, "", &ROWS[..ROWS.len() - 1]),
-        ] {
-            let (rows, requests) = export(vec![truncated, reply(200, "", ROWS)]).await;
-            assert!(matches!(rows, Err(Error::Unavailable(_))), "{rows:?}");
-            assert_eq!(requests.len(), 1, "a retry would read a different snapshot");
-        }
+    async fn export_fails_if_its_revision_was_compacted() {
+        let replies = vec![truncated_reply(200, SNAPSHOT, FIRST), reply(410, "", "")];
+        let (rows, _) = export(replies).await;
+        assert!(rows.is_err_and(|error| error.is_compacted()));
     }
 }

@@ -63,15 +63,12 @@
 //! ```no_run
 //! # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
 //! use futures::TryStreamExt;
-//! use holdfast_client::{Scan, WatchEventKind};
+//! use holdfast_client::Scan;
 //!
-//! let mut events = client.watch(Scan::prefix("user/")).await?;
-//! while let Some(event) = events.try_next().await? {
-//!     match event.kind {
-//!         WatchEventKind::Put { value, .. } => println!("put {:?}: {value:?}", event.key),
-//!         WatchEventKind::Deleted | WatchEventKind::Expired => {
-//!             println!("removed {:?}", event.key)
-//!         }
+//! let mut watch = client.watch(Scan::prefix("user/")).await?;
+//! while let Some(response) = watch.try_next().await? {
+//!     for change in response.changes {
+//!         println!("{:?} at revision {}: {:?}", change.key, change.revision, change.kind);
 //!     }
 //! }
 //! # Ok(())
@@ -109,6 +106,7 @@ mod client;
 mod delete_range;
 mod error;
 mod export;
+mod history;
 mod idempotency;
 #[cfg(test)]
 mod mock_router;
@@ -122,10 +120,11 @@ mod write;
 
 pub use self::client::{Client, ClientOptions, Record};
 pub use self::error::{Error, Problem};
-pub use self::export::ExportItem;
+pub use self::export::{Export, ExportItem};
+pub use self::history::{Change, ChangeKind, ReadAt, Revisions};
 pub use self::operations::{Condition, Operation, OperationResult, Txn, TxnResponse};
-pub use self::scan::{Scan, ScanItem};
+pub use self::scan::{Count, Scan, ScanItem};
 pub use self::security::{TlsOptions, Token};
 pub use self::transact::Transaction;
-pub use self::watch::{WatchEvent, WatchEventKind, WatchStream};
+pub use self::watch::{Watch, WatchResponse, WatchStream};
 pub use self::write::{PutBuilder, PutResponse};

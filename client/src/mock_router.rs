@@ -2,9 +2,12 @@
 
 use std::sync::{Arc, Mutex};
 
+use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
+
+use crate::Record;
 
 /// A mock router that runs until it is dropped.
 pub(crate) struct MockRouter {
@@ -21,6 +24,33 @@ pub(crate) fn reply(status: u16, headers: &str, body: &str) -> String {
 /// Like [`reply`], but the connection closes before the body is complete.
 pub(crate) fn truncated_reply(status: u16, headers: &str, body: &str) -> String {
     http_response(status, headers, body, body.len() + 1)
+}
+
+/// Returns the third version of a key that was created at revision 2.
+pub(crate) fn record(revision: u64, value: &'static str) -> Record {
+    Record {
+        value: value.into(),
+        revision,
+        create_revision: 2,
+        version: 3,
+        expires_ms: None,
+    }
+}
+
+/// Returns the response headers for a [`record`].
+pub(crate) fn record_headers(revision: u64) -> String {
+    format!("ETag: \"{revision}\"\r\nHoldfast-Create-Revision: 2\r\nHoldfast-Version: 3\r\n")
+}
+
+/// Returns the scan item for a [`record`].
+pub(crate) fn item(key: &str, revision: u64, value: &str) -> Value {
+    json!({
+        "key": key,
+        "value": value,
+        "revision": revision.to_string(),
+        "create_revision": "2",
+        "version": 3,
+    })
 }
 
 fn http_response(status: u16, headers: &str, body: &str, length: usize) -> String {

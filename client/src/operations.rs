@@ -122,9 +122,8 @@ impl Operation {
 pub enum OperationResult {
     /// The record that was read, or `None` if the key does not exist.
     Read(Option<Record>),
-    /// The put was applied at this revision. In a transaction the revision may be `None`: see
-    /// [`TxnResponse::revision`].
-    Written(Option<u64>),
+    /// The put was applied at this revision.
+    Written(u64),
     /// The key was deleted or did not exist.
     Deleted,
     /// The operation was rejected and not applied. The exception is status 504 (`outcome_unknown`),
@@ -138,16 +137,9 @@ impl OperationResult {
     fn parse(operation: &Operation, result: &Value, maybe_applied: bool) -> Result<Self, Error> {
         let status = result["status"].as_u64().unwrap_or_default();
         match (&operation.kind, status) {
-            (OperationKind::Get, 200) => Ok(Self::Read(Some(Record {
-                value: encoding::get_bytes(result, "value")?
-                    .ok_or_else(|| Error::InvalidResponse("missing value".to_owned()))?,
-                revision: encoding::revision(result)?,
-                expires_ms: None,
-            }))),
+            (OperationKind::Get, 200) => Ok(Self::Read(Some(encoding::record(result)?))),
             (OperationKind::Get, 404) => Ok(Self::Read(None)),
-            (OperationKind::Put(_), 200..=299) => {
-                Ok(Self::Written(encoding::optional_revision(result)?))
-            }
+            (OperationKind::Put(_), 200..=299) => Ok(Self::Written(encoding::revision(result)?)),
             (OperationKind::Delete, 200..=299) => Ok(Self::Deleted),
             (kind, _) => {
                 let problem = serde_json::from_value::<Problem>(result["error"].clone());
@@ -184,8 +176,8 @@ fn to_outcome_unknown(rejection: Problem) -> Problem {
 }
 
 /// An atomic if/then/else transaction, like etcd's `Txn`. Its keys may be in any ranges. A
-/// transaction that spans several ranges is slower and blocks other requests for its keys while it
-/// runs.
+/// transaction that writes and spans several ranges is slower, and locks its keys while it runs. A
+/// read-only transaction reads a snapshot and takes no locks.
 ///
 /// ```no_run
 /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -262,12 +254,8 @@ impl Txn {
 pub struct TxnResponse {
     /// True if all conditions held.
     pub succeeded: bool,
-    /// Highest revision that the transaction wrote or read. Each written key has its own revision,
-    /// which equals this one if all keys are in one range.
-    ///
-    /// `None` if a cross-range transaction completed but its revision is unknown, because the
-    /// request was retried or one of the ranges was not reached in time.
-    pub revision: Option<u64>,
+    /// The revision of all the transaction's reads and writes.
+    pub revision: u64,
     /// One result per operation of the branch that ran.
     pub results: Vec<OperationResult>,
 }
@@ -281,7 +269,7 @@ impl TxnResponse {
         let branch = if succeeded { &txn.then } else { &txn.otherwise };
         Ok(Self {
             succeeded,
-            revision: encoding::optional_revision(response)?,
+            revision: encoding::revision(response)?,
             results: parse_results(branch, response, maybe_applied)?,
         })
     }
@@ -365,6 +353,7 @@ fn parse_results(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::mock_router::{item, record};
 
     #[test]
     fn operations_encode_to_api_json() {
@@ -396,14 +385,11 @@ mod tests {
             OperationResult::parse(operation, &result, false).expect("parse the result")
         };
         let (get, put) = (Operation::get("a"), Operation::put("a", "1"));
-        let record = Record {
-            value: "1".into(),
-            revision: 7,
-            expires_ms: None,
-        };
+        let mut found = item("a", 7, "1");
+        found["status"] = 200.into();
         assert_eq!(
-            parse(&get, json!({"status": 200, "value": "1", "revision": "7"})),
-            OperationResult::Read(Some(record))
+            parse(&get, found),
+            OperationResult::Read(Some(record(7, "1")))
         );
         assert_eq!(
             parse(&get, json!({"status": 404, "error": {}})),
@@ -411,7 +397,7 @@ mod tests {
         );
         assert_eq!(
             parse(&put, json!({"status": 201, "revision": "7"})),
-            OperationResult::Written(Some(7))
+            OperationResult::Written(7)
         );
         let error =
             json!({"status": 412, "code": "precondition_failed", "detail": "d", "request_id": "r"});
@@ -419,10 +405,6 @@ mod tests {
             parse(&put, json!({"status": 412, "revision": "9", "error": error})),
             OperationResult::Rejected(problem) if problem.current_revision == Some(9)
         ));
-        assert_eq!(
-            parse(&put, json!({"status": 200})),
-            OperationResult::Written(None)
-        );
         assert!(
             OperationResult::parse(&put, &json!({"status": 200, "revision": "x"}), false).is_err()
         );

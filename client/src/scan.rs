@@ -1,12 +1,14 @@
-//! Streaming scans. After a broken connection, a scan resumes after the last row it received.
+//! Streaming scans and counts. After a broken connection, a scan resumes at the same revision,
+//! after the last row it received.
 
 use bytes::Bytes;
 use futures::{Stream, stream};
 use reqwest::Method;
 use serde_json::Value;
 
-use crate::client::Client;
+use crate::client::{Client, Record};
 use crate::error::Error;
+use crate::history::ReadAt;
 use crate::transport::encoding;
 use crate::transport::encoding::url_encode;
 use crate::transport::lines::NdjsonStream;
@@ -21,9 +23,10 @@ pub struct Scan {
     prefix: Option<Bytes>,
     start: Option<Bytes>,
     end: Option<Bytes>,
-    reverse: bool,
+    pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
     limit: Option<u64>,
+    pub(crate) at: Option<ReadAt>,
 }
 
 /// A row returned by a scan.
@@ -31,12 +34,17 @@ pub struct Scan {
 pub struct ScanItem {
     /// The key.
     pub key: Bytes,
-    /// The value, or empty for a keys-only scan.
-    pub value: Bytes,
-    /// Revision of the last write to the key.
+    /// The record. Its value is empty in a keys-only scan.
+    pub record: Record,
+}
+
+/// Result of [`Client::count`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Count {
+    /// Number of keys.
+    pub keys: u64,
+    /// Revision of the snapshot that was counted.
     pub revision: u64,
-    /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
-    pub expires_ms: Option<u64>,
 }
 
 impl Scan {
@@ -60,6 +68,13 @@ impl Scan {
             end: Some(end.into()),
             ..Self::default()
         }
+    }
+
+    /// Scans, counts or exports as of a revision or time, instead of the current revision.
+    #[must_use]
+    pub fn at(mut self, at: impl Into<ReadAt>) -> Self {
+        self.at = Some(at.into());
+        self
     }
 
     /// Scans in descending key order.
@@ -116,6 +131,12 @@ impl Scan {
             .to_owned()
     }
 
+    /// Encodes the snapshot, if one is set, as a query parameter preceded by `&`.
+    pub(crate) fn snapshot_param(&self) -> String {
+        let at = self.at.as_ref();
+        at.map_or_else(String::new, |at| format!("&{}", at.to_query()))
+    }
+
     /// Encodes the key range and the options as query parameters, each preceded by `&`.
     fn query_params(&self) -> String {
         let flag = |name: &str, set: bool| {
@@ -127,6 +148,7 @@ impl Scan {
         };
         [
             self.span_params(),
+            self.snapshot_param(),
             flag("reverse", self.reverse),
             flag("keys_only", self.keys_only),
         ]
@@ -134,7 +156,7 @@ impl Scan {
     }
 
     /// Returns the part of the scan that remains after the key `last`.
-    fn resume_after(&self, last: &Bytes) -> Self {
+    pub(crate) fn resume_after(&self, last: &Bytes) -> Self {
         let mut remaining = self.clone();
         let next = || Bytes::from([&last[..], &[0]].concat());
         if let Some(prefix) = remaining.prefix.take() {
@@ -160,12 +182,12 @@ fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
 }
 
 impl Client {
-    /// Streams rows in key order. Rows are read only as fast as the stream is polled.
+    /// Streams one snapshot in key order. Rows are read only as fast as the stream is polled.
     ///
     /// The scan crosses range boundaries and survives range changes and broken connections. It
     /// fails after [`ClientOptions::timeout`](crate::ClientOptions::timeout) without progress, and
-    /// ends after the first error. Each page is linearizable, but the scan as a whole is not a
-    /// snapshot.
+    /// ends after the first error. If it outlasts the history retention, it fails with
+    /// [`Error::is_compacted`]. [`Client::export`] has no such limit.
     ///
     /// ```no_run
     /// # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
@@ -174,7 +196,7 @@ impl Client {
     ///
     /// let mut users = std::pin::pin!(client.scan(Scan::prefix("user/")));
     /// while let Some(user) = users.try_next().await? {
-    ///     println!("{:?} has {} bytes", user.key, user.value.len());
+    ///     println!("{:?} has {} bytes", user.key, user.record.value.len());
     /// }
     /// # Ok(())
     /// # }
@@ -192,6 +214,25 @@ impl Client {
             let next = state.next().await?;
             Ok(next.map(|item| (item, state)))
         })
+    }
+
+    /// Counts the keys that `scan` selects in one snapshot. The scan's limit is ignored.
+    ///
+    /// # Errors
+    /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
+    pub async fn count(&self, scan: Scan) -> Result<Count, Error> {
+        let (mut keys, mut query) = (0, scan.span_query() + &scan.snapshot_param());
+        loop {
+            let page = self.get_json(&format!("/v1/kv?count=true&{query}")).await?;
+            keys += page["count"]
+                .as_u64()
+                .ok_or_else(|| encoding::missing("count"))?;
+            let Some(cursor) = page["next_cursor"].as_str() else {
+                let revision = encoding::revision(&page)?;
+                return Ok(Count { keys, revision });
+            };
+            query = format!("cursor={cursor}");
+        }
     }
 }
 
@@ -213,6 +254,7 @@ impl ScanState {
                 Some(lines) => lines,
                 None => {
                     let opened = self.client.open_ndjson(Method::GET, &self.path()).await?;
+                    self.remaining.at = Some(opened.body.snapshot_revision()?.into());
                     self.lines.insert(opened)
                 }
             };
@@ -253,20 +295,13 @@ impl ScanState {
             self.lines = None;
             return Ok(None);
         }
-        let item = parse_item(line)?;
+        let item = ScanItem {
+            key: encoding::key(line)?,
+            record: encoding::record(line)?,
+        };
         self.remaining = self.remaining.resume_after(&item.key);
         Ok(Some(item))
     }
-}
-
-fn parse_item(line: &Value) -> Result<ScanItem, Error> {
-    Ok(ScanItem {
-        key: encoding::get_bytes(line, "key")?
-            .ok_or_else(|| Error::InvalidResponse("row has no key".to_owned()))?,
-        value: encoding::get_bytes(line, "value")?.unwrap_or_default(),
-        revision: encoding::revision(line)?,
-        expires_ms: line["expires_ms"].as_u64(),
-    })
 }
 
 #[cfg(test)]
@@ -274,18 +309,43 @@ mod tests {
     use futures::TryStreamExt;
 
     use super::*;
-    use crate::mock_router::{MockRouter, reply, truncated_reply};
+    use crate::mock_router::{MockRouter, item, reply, truncated_reply};
+
+    const SNAPSHOT: &str = "Holdfast-Revision: 9\r\n";
+
+    #[tokio::test]
+    async fn compaction_during_a_scan_is_reported() {
+        let rows = format!("{}\n{{\"error\":{{}}}}\n", item("a", 7, "1"));
+        let router = MockRouter::start(vec![reply(200, SNAPSHOT, &rows), reply(410, "", "")]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let result = client.scan(Scan::all()).try_collect::<Vec<_>>().await;
+        assert!(result.is_err_and(|error| error.is_compacted()));
+    }
+
+    #[tokio::test]
+    async fn count_adds_up_its_pages() {
+        let router = MockRouter::start(vec![
+            reply(200, "", r#"{"count":2,"revision":"9","next_cursor":"c"}"#),
+            reply(200, "", r#"{"count":3,"revision":"9","next_cursor":null}"#),
+        ])
+        .await;
+        let client = Client::new(&router.address).expect("create the client");
+        let count = client.count(Scan::all()).await.expect("count succeeds");
+        assert_eq!((count.keys, count.revision), (5, 9));
+        assert!(router.requests()[1].contains("count=true&cursor=c&"));
+    }
 
     #[tokio::test]
     async fn scan_survives_repeated_disconnects() {
-        let first = "{\"key\":\"a\",\"value\":\"1\",\"revision\":\"7\"}\n";
-        let last = "{\"key\":\"b\",\"value\":\"2\",\"revision\":\"8\",\"expires_ms\":1700}\n\
-            {\"next_cursor\":null}\n";
-        let mut replies = vec![truncated_reply(200, "", first)];
+        let first = format!("{}\n", item("a", 7, "1"));
+        let mut last = item("b", 8, "2");
+        last["expires_ms"] = 1_700.into();
+        let last = format!("{last}\n{{\"next_cursor\":null}}\n");
+        let mut replies = vec![truncated_reply(200, SNAPSHOT, &first)];
         // Disconnects without data, like a restarting router, then a 503, like a router that has no
         // range map yet.
-        replies.extend((0..4).map(|_| truncated_reply(200, "", "")));
-        replies.extend([reply(503, "", ""), reply(200, "", last)]);
+        replies.extend((0..4).map(|_| truncated_reply(200, SNAPSHOT, "")));
+        replies.extend([reply(503, "", ""), reply(200, SNAPSHOT, &last)]);
         let router = MockRouter::start(replies).await;
         let client = Client::new(&router.address).expect("create the client");
         let items: Vec<ScanItem> = client
@@ -296,14 +356,14 @@ mod tests {
         assert_eq!(
             items
                 .iter()
-                .map(|item| (&item.key[..], item.expires_ms))
+                .map(|item| (&item.key[..], item.record.expires_ms))
                 .collect::<Vec<_>>(),
             [(&b"a"[..], None), (&b"b"[..], Some(1_700))]
         );
         let requests = router.requests();
         let resumed = requests
             .last()
-            .is_some_and(|last| last.contains("&start=a%00 "));
+            .is_some_and(|last| last.contains("&start=a%00&revision=9 "));
         assert!(resumed, "scan resumes after the first key: {requests:?}");
     }
 

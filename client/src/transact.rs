@@ -6,10 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::client::{Client, Record};
 use crate::error::Error;
+use crate::history::Revisions;
 use crate::operations::{Condition, Operation, Txn};
 use crate::transport::retry;
 use crate::transport::retry::{AttemptOutcome, BackoffDecision};
@@ -46,12 +48,11 @@ impl Client {
     /// }
     /// ```
     ///
-    /// The final result of `body`, including an error of its own, is based on a consistent view of
-    /// the keys it read. If it returns an error, nothing is written. Reads are validated only after
-    /// `body` returns, so while it runs it may see inconsistent values. It must terminate
-    /// regardless, and must have no side effects that are unsafe to repeat.
+    /// All reads of an attempt see one snapshot, taken at the first read. If `body` returns an
+    /// error or buffers no write, nothing is committed and it cannot conflict. It must have no side
+    /// effects that are unsafe to repeat.
     ///
-    /// The total number of keys read and written is limited to 256, and the other limits of a
+    /// A transaction that writes is limited to 256 reads and writes, and the other limits of a
     /// [`Txn`] apply. A transaction is cheapest if all its keys are in one range.
     ///
     /// # Errors
@@ -70,12 +71,12 @@ impl Client {
         loop {
             let transaction = Transaction::new(self);
             let rw_set = transaction.rw_set.clone();
-            let result = body(transaction).await;
-            let Some(txn) = take_rw_set(&rw_set).into_txn(result.is_ok()) else {
-                return result;
+            let output = body(transaction).await?;
+            let Some(txn) = take_rw_set(&rw_set).into_txn() else {
+                return Ok(output);
             };
             if self.txn(&txn).await?.succeeded {
-                return result;
+                return Ok(output);
             }
             attempts += 1;
             let remaining = self.options.timeout.saturating_sub(started.elapsed());
@@ -109,6 +110,7 @@ fn retry_delay(attempts: u32, remaining: Duration) -> Option<Duration> {
 #[derive(Debug)]
 pub struct Transaction {
     client: Client,
+    snapshot: OnceCell<Revisions>,
     rw_set: Arc<Mutex<ReadWriteSet>>,
 }
 
@@ -116,6 +118,7 @@ impl Transaction {
     fn new(client: &Client) -> Self {
         Self {
             client: client.clone(),
+            snapshot: OnceCell::new(),
             rw_set: Arc::default(),
         }
     }
@@ -130,8 +133,12 @@ impl Transaction {
         if let Some(value) = self.with_rw_set(|rw_set| rw_set.cached(&key)) {
             return Ok(value);
         }
-        let result = self.client.get(&key).await;
-        self.with_rw_set(|rw_set| rw_set.record_read(key, result))
+        let revisions = self
+            .snapshot
+            .get_or_try_init(|| self.client.revision())
+            .await?;
+        let record = self.client.get_at(&key, revisions.current).await?;
+        Ok(self.with_rw_set(|rw_set| rw_set.record_read(key, record)))
     }
 
     /// Buffers a write of `value` to `key`.
@@ -172,7 +179,6 @@ struct ReadWriteSet {
     reads: BTreeMap<Bytes, Option<Record>>,
     /// Resulting value and last buffered operation for each key.
     writes: BTreeMap<Bytes, (Option<Bytes>, Operation)>,
-    read_failed: bool,
 }
 
 impl ReadWriteSet {
@@ -186,29 +192,19 @@ impl ReadWriteSet {
         }
     }
 
-    /// Records a read and returns its value. Of two concurrent reads of the same key, the first to
-    /// finish wins.
-    fn record_read(
-        &mut self,
-        key: Bytes,
-        result: Result<Option<Record>, Error>,
-    ) -> Result<Option<Bytes>, Error> {
-        self.read_failed |= result.is_err();
-        let record = self.reads.entry(key).or_insert(result?);
-        Ok(record.as_ref().map(|record| record.value.clone()))
+    /// Records a read and returns its value.
+    fn record_read(&mut self, key: Bytes, record: Option<Record>) -> Option<Bytes> {
+        let record = self.reads.entry(key).or_insert(record);
+        record.as_ref().map(|record| record.value.clone())
     }
 
     fn buffer_write(&mut self, key: Bytes, value: Option<Bytes>, operation: Operation) {
         self.writes.insert(key, (value, operation));
     }
 
-    /// Builds the transaction that validates the reads and, if `commit` is set, applies the writes.
-    /// Returns `None` if there is nothing to write or validate: a single read is consistent by
-    /// itself, and an error after a failed read needs no validation.
-    fn into_txn(self, commit: bool) -> Option<Txn> {
-        let writes = if commit { self.writes } else { BTreeMap::new() };
-        let skip_validation = self.reads.len() < 2 || (self.read_failed && !commit);
-        if writes.is_empty() && skip_validation {
+    /// Builds the transaction that validates the reads and applies the writes, if there are any.
+    fn into_txn(self) -> Option<Txn> {
+        if self.writes.is_empty() {
             return None;
         }
         let txn = self
@@ -220,7 +216,7 @@ impl ReadWriteSet {
                 });
                 txn.when(key, condition)
             });
-        let operations = writes.into_values().map(|(_, operation)| operation);
+        let operations = self.writes.into_values().map(|(_, operation)| operation);
         Some(operations.fold(txn, Txn::then))
     }
 }
@@ -228,10 +224,15 @@ impl ReadWriteSet {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_router::{MockRouter, reply};
+    use crate::mock_router::{MockRouter, record, record_headers, reply};
 
-    fn record(revision: u64, value: &str) -> String {
-        reply(200, &format!("ETag: \"{revision}\"\r\n"), value)
+    fn snapshot(revision: u64) -> String {
+        let body = format!(r#"{{"revision":"{revision}","compact_revision":"1"}}"#);
+        reply(200, "", &body)
+    }
+
+    fn found(revision: u64, value: &str) -> String {
+        reply(200, &record_headers(revision), value)
     }
 
     /// Builds the response to a transaction with this many operations.
@@ -240,7 +241,7 @@ mod tests {
         reply(
             200,
             "",
-            &format!("{{\"succeeded\":{succeeded},\"results\":[{results}]}}"),
+            &format!("{{\"succeeded\":{succeeded},\"revision\":\"9\",\"results\":[{results}]}}"),
         )
     }
 
@@ -253,9 +254,11 @@ mod tests {
     #[tokio::test]
     async fn conflict_reruns_the_closure() {
         let replies = vec![
-            record(7, "1"),
+            snapshot(7),
+            found(7, "1"),
             txn_reply(false, 0),
-            record(8, "5"),
+            snapshot(8),
+            found(8, "5"),
             txn_reply(true, 1),
         ];
         let router = MockRouter::start(replies).await;
@@ -274,8 +277,8 @@ mod tests {
             .await;
         assert_eq!(result.expect("request succeeds"), 6);
         let requests = router.requests();
-        assert_eq!(requests.len(), 4, "{requests:?}");
-        for (txn, revision, value) in [(&requests[1], "7", "2"), (&requests[3], "8", "6")] {
+        assert_eq!(requests.len(), 6, "{requests:?}");
+        for (txn, revision, value) in [(&requests[2], "7", "2"), (&requests[5], "8", "6")] {
             assert!(txn.starts_with("POST /v1/txn?"), "{txn}");
             assert!(
                 txn.contains(&format!(r#""revision_equals":"{revision}""#)),
@@ -286,74 +289,39 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn closure_error_is_validated_against_read_set() {
-        // Another client moves a coin from one key to the other between the two reads.
-        let replies = vec![
-            record(7, "1"),
-            record(8, "1"),
-            txn_reply(false, 0),
-            record(8, "0"),
-            record(8, "1"),
-            txn_reply(true, 0),
-        ];
-        let router = MockRouter::start(replies).await;
+    async fn reads_share_a_snapshot_and_an_error_commits_nothing() {
+        let router = MockRouter::start(vec![snapshot(9), found(7, "1"), found(8, "2")]).await;
         let client = Client::new(&router.address).expect("create the client");
         let rejected: Result<(), Error> = client
             .transact(async |txn| {
-                let coins = number(txn.get("a").await?) + number(txn.get("b").await?);
+                let (a, b) = futures::try_join!(txn.get("a"), txn.get("b"))?;
                 txn.put("a", "gone");
-                Err(Error::InvalidResponse(format!("{coins} coins")))
+                Err(Error::InvalidResponse((number(a) + number(b)).to_string()))
             })
             .await;
-        assert!(
-            matches!(&rejected, Err(Error::InvalidResponse(coins)) if coins == "1 coins"),
-            "{rejected:?}"
-        );
+        assert!(matches!(rejected, Err(Error::InvalidResponse(sum)) if sum == "3"));
         let requests = router.requests();
-        assert_eq!(requests.len(), 6, "{requests:?}");
-        assert!(
-            requests[5].contains(r#""then":[]"#),
-            "nothing is written: {}",
-            requests[5]
-        );
+        assert_eq!(requests.len(), 3, "{requests:?}");
+        assert!(requests[1..].iter().all(|get| get.contains("?revision=9&")));
     }
 
     #[tokio::test]
-    async fn single_or_failed_read_skips_validation() {
-        let router = MockRouter::start(vec![record(7, "1"), reply(403, "", "")]).await;
+    async fn read_only_closure_commits_nothing() {
+        let router = MockRouter::start(vec![snapshot(9), found(7, "1")]).await;
         let client = Client::new(&router.address).expect("create the client");
-        let read: Result<u64, Error> = client
-            .transact(async |txn| Ok(number(txn.get("k").await?)))
+        let sum: Result<u64, Error> = client
+            .transact(async |txn| Ok(number(txn.get("a").await?) + number(txn.get("b").await?)))
             .await;
-        assert_eq!(read.expect("value is present"), 1);
-        let rejected: Result<u64, Error> = client
-            .transact(async |txn| Ok(number(txn.get("k").await?)))
-            .await;
-        assert!(matches!(rejected, Err(Error::Rejected(_))), "{rejected:?}");
-        assert_eq!(router.requests().len(), 2);
+        assert_eq!(sum.expect("reads succeed"), 2);
+        assert_eq!(router.requests().len(), 3);
     }
 
     #[test]
     fn reads_become_conditions_and_last_write_wins() {
         let mut rw_set = ReadWriteSet::default();
-        let original = Record {
-            value: "1".into(),
-            revision: 7,
-            expires_ms: None,
-        };
-        let read = rw_set.record_read("a".into(), Ok(Some(original.clone())));
-        assert_eq!(read.expect("value is present").as_deref(), Some(&b"1"[..]));
-        let changed = Record {
-            revision: 8,
-            ..original
-        };
-        assert!(rw_set.record_read("a".into(), Ok(Some(changed))).is_ok());
-        assert_eq!(
-            rw_set
-                .record_read("b".into(), Ok(None))
-                .expect("request succeeds"),
-            None
-        );
+        let read = rw_set.record_read("a".into(), Some(record(7, "1")));
+        assert_eq!(read.as_deref(), Some(&b"1"[..]));
+        assert_eq!(rw_set.record_read("b".into(), None), None);
         rw_set.buffer_write("a".into(), Some("2".into()), Operation::put("a", "2"));
         rw_set.buffer_write("a".into(), None, Operation::delete("a"));
         assert_eq!(
@@ -366,7 +334,7 @@ mod tests {
             .when("a", Condition::Revision(7))
             .when("b", Condition::Absent)
             .then(Operation::delete("a"));
-        assert_eq!(rw_set.into_txn(true), Some(expected));
+        assert_eq!(rw_set.into_txn(), Some(expected));
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), Error> {
-        let path = key_path(key.as_ref());
+        let path = key_path("kv", key.as_ref());
         let (headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
         self.send(Method::DELETE, &path, headers, Bytes::new())
             .await?
@@ -69,7 +69,7 @@ impl Client {
         key: impl AsRef<[u8]>,
         revision: u64,
     ) -> Result<(), Error> {
-        let path = key_path(key.as_ref());
+        let path = key_path("kv", key.as_ref());
         let (mut headers, _key_guard) = self.idempotency_headers(&IdempotencyMode::Generated);
         insert_header(&mut headers, IF_MATCH, &format!("\"{revision}\""));
         self.send(Method::DELETE, &path, headers, Bytes::new())
@@ -176,7 +176,7 @@ impl PutBuilder<'_> {
         if let Some((header, value)) = condition {
             insert_header(&mut headers, header, &value);
         }
-        let mut path = key_path(&self.key);
+        let mut path = key_path("kv", &self.key);
         if let Some(seconds) = self.ttl {
             path = append_query(&path, &format!("ttl={seconds}"));
         }
@@ -203,11 +203,9 @@ impl PutBuilder<'_> {
         }
         let response = self.client.txn_with_key(&txn, &self.idempotency).await?;
         if response.succeeded {
-            // A single-key transaction involves one range, which always reports the revision.
-            let missing = || Error::InvalidResponse("missing revision".to_owned()).for_write();
             return Ok(PutResponse {
                 created: false,
-                revision: response.revision.ok_or_else(missing)?,
+                revision: response.revision,
             });
         }
         let reason = "key has a different value or does not exist";

@@ -40,7 +40,9 @@ fn write_request() -> WriteRequest {
 fn get_response() -> GetResponse {
     GetResponse {
         record: Some(Record {
-            revision: Revision::at_millis(1),
+            revision: Revision(1),
+            create_revision: Revision(1),
+            version: 1,
             expires_ms: 0,
             value: Bytes::from_static(VALUE),
         }),

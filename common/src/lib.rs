@@ -4,6 +4,7 @@
 //! * [`types`] holds IDs, keys, range descriptors, revisions and size limits. Performs no I/O.
 //! * [`proto`] defines the RPC messages, and [`rpc`] is the transport that carries them.
 //! * [`placement_client`] finds and follows the leader of the placement driver.
+//! * [`sequencer_client`] requests revisions from the sequencer.
 //! * [`security`] provides TLS, access control and cross-site request checks.
 //! * [`env`](mod@env) gives access to the clock, blocking threads and data directories.
 //! * [`telemetry`] sets up logging and Prometheus metrics.
@@ -21,6 +22,7 @@ pub mod placement_client;
 pub mod proto;
 pub mod rpc;
 pub mod security;
+pub mod sequencer_client;
 #[cfg(feature = "raft")]
 pub mod storage;
 pub mod telemetry;

@@ -259,6 +259,34 @@ test('an edit preserves large JSON numbers and the expiry time', async () => {
   await close();
 });
 
+test('the history of a key is paged, follows edits and ends at a compacted cursor', async () => {
+  const url = `${cluster.router}/v1/kv/versioned`;
+  const put = (body) => fetch(url, { method: 'PUT', body });
+  for (let i = 1; i <= 10; i++) await put(`old ${i}`);
+  await fetch(url, { method: 'DELETE' });
+  const created = JSON.parse((await put('<b>new</b>')).headers.get('etag'));
+  const { page, close, screenshot } = await open('/data?key=versioned', ['410']);
+  const changes = page.locator('[data-change]');
+  const loadOlder = async () => {
+    await page.getByRole('button', { name: 'Load older changes' }).click();
+    await page.getByText('No older changes are retained.').waitFor();
+  };
+  await loadOlder();
+  assert.equal(await changes.count(), 12);
+  assert.equal(await changes.first().locator('pre').innerText(), '<b>new</b>');
+  assert.match(await changes.nth(1).innerText(), /deleted/);
+  assert.deepEqual(await layoutDefects(page), []);
+  await screenshot('history');
+
+  await page.locator('textarea[name=value]').fill('edited');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await changes.first().getByText(`version 2 · created at revision ${created}`).waitFor();
+  await page.route(/history.*cursor=/, (route) => route.fulfill({ status: 410 }));
+  await loadOlder();
+  assert.equal(await changes.count(), 10);
+  await close();
+});
+
 test('a range with a binary start key links to its keys', async () => {
   assert.equal(
     (await fetch(`${cluster.router}/v1/kv/%80%01`, { method: 'PUT', body: 'x' })).status,

@@ -51,7 +51,7 @@ test('the write pipeline shows each stage of the last minute', async (t) => {
   await page.getByText('Write latency: p50 18.0 ms, p99 36.0 ms').waitFor();
   assert.deepEqual(
     await texts(page.locator('main li .num')),
-    [11, 12, 13, 14, 15, 16, 17].map((ms) => `${ms}.0 ms / ${2 * ms}.0 ms`),
+    [11, 19, 12, 13, 14, 15, 16, 17].map((ms) => `${ms}.0 ms / ${2 * ms}.0 ms`),
   );
   assert.deepEqual(await texts(page.locator('tbody tr').first()), [
     'store-1 111 18.0 ms 36.0 ms 22.0 ms 13.0 ms 26.0 ms 28.0 ms',

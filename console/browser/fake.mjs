@@ -94,6 +94,7 @@ function stats(seconds, firstMs) {
     'apply_wait',
     'apply',
     'write',
+    'sequencer',
   );
   return {
     seconds,
@@ -129,6 +130,14 @@ function initialState(count) {
     members: [
       { id: 1, name: 'placement-1', role: 'leader', reachable: true, rpc: 'a:1', http: 'a:2' },
     ],
+    sequencer: {
+      range_id: count + 1,
+      leader_store: 1,
+      replicas: [1, 2, 3].map((id) => ({ id, store_id: id, role: 'voter' })),
+      voters: 3,
+      target_voters: 3,
+      state: 'ok',
+    },
     counts: { stores: STORES, ranges: count, replicas: 3 * count, operators: 0 },
     stores: { up: STORES },
     ranges: { ok: count },

@@ -20,6 +20,7 @@ pub(crate) const HEAD: u8 = 3;
 pub(crate) const BATCH: u8 = 4;
 pub(crate) const TXN: u8 = 5;
 pub(crate) const CURSOR: u8 = 6;
+pub(crate) const HISTORY: u8 = 7;
 
 pub(crate) const QUERY: u8 = 0;
 pub(crate) const METRICS: u8 = 1;
@@ -28,7 +29,7 @@ pub(crate) const BODY: u8 = 2;
 
 pub(crate) fn target(data: &[u8]) {
     let mut input = Input::new(data);
-    let selector = input.byte() % 7;
+    let selector = input.byte() % 8;
     let rest = input.rest();
     match selector {
         PATH => with_utf8(rest, path),
@@ -41,6 +42,7 @@ pub(crate) fn target(data: &[u8]) {
             }
         }
         TXN => txn(rest),
+        HISTORY => with_utf8(rest, |query| drop(router::history(query))),
         _ => cursor(rest),
     }
 }

@@ -5,7 +5,8 @@ use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
 use holdfast_common::proto::raft::{self, AppendRequest, RaftRejection};
 use holdfast_common::proto::{
-    self, access, compaction, feed, hibernation, merge, recovery, rollback, router,
+    self, access, compaction, feed, hibernation, history, merge, recovery, rollback, router,
+    sequencer,
 };
 use holdfast_common::raft::network::fuzzing;
 use serde::Serialize;
@@ -18,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 52] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 56] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -119,18 +120,22 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 52] = [
         round_trip::<hibernation::SupportResponse>,
     ),
     ("feed", round_trip::<feed::FeedRequest>),
-    (
-        "feed-batch",
-        round_trip::<Result<feed::FeedBatch, feed::FeedError>>,
-    ),
-    ("feed-retain", round_trip::<feed::FeedRetainRequest>),
-    ("feed-catch-up", round_trip::<feed::FeedCatchUpRequest>),
+    ("feed-response", round_trip::<feed::FeedResponse>),
+    ("subscribe", round_trip::<feed::SubscribeRequest>),
+    ("feed-notice", round_trip::<feed::FeedNotice>),
     ("wal-position", round_trip::<raft::WalPositionReport>),
     ("restore-state", round_trip::<rollback::RestoreStateRequest>),
     ("router-heartbeat", round_trip::<router::RouterHeartbeat>),
     ("leave", round_trip::<router::LeaveRequest>),
     ("compaction", round_trip::<compaction::CompactionRequest>),
     ("store-stopping", round_trip::<placement::StoreStopping>),
+    ("history", round_trip::<history::HistoryRequest>),
+    (
+        "history-response",
+        round_trip::<Result<history::HistoryResponse, kv::Error>>,
+    ),
+    ("sequencer", round_trip::<sequencer::Request>),
+    ("sequencer-response", round_trip::<sequencer::Response>),
 ];
 
 pub(crate) fn target(data: &[u8]) {

@@ -5,10 +5,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::txn::TxnId;
+use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::revision::Revision;
 use holdfast_store::fsm::apply::{ApplyEffect, ApplyOutput, RowReader};
 use holdfast_store::fsm::command::Command;
 use holdfast_store::fsm::idempotency::IdempotencyTable;
@@ -94,7 +93,7 @@ fn read_rows_and_commands(input: &mut Input<'_>, applied: u64) -> (MemoryRows, V
             _ => {
                 let anchor = input.section();
                 let txn = TxnId {
-                    started_at: Revision(input.number()),
+                    started_at: TxnTimestamp(input.number()),
                     router: input.number(),
                 };
                 rows.insert(keys::decision(&anchor, txn), input.section());
@@ -150,8 +149,9 @@ impl FuzzedRange {
     /// Applies a command. Returns false if a record fails to decode, which stops a real store in
     /// the middle of the command.
     fn apply(&mut self, index: u64, command: &Command) -> bool {
+        let log_id = LogId::new_term_index(1, index);
         let Ok(ApplyOutput { rows, effects, .. }) =
-            apply::apply(&mut self.state, index, command, &self.rows)
+            apply::apply(&mut self.state, log_id, command, &self.rows)
         else {
             return false;
         };
@@ -171,8 +171,7 @@ impl FuzzedRange {
                 assert!(!state.descriptor.span.overlaps(&self.state.descriptor.span));
             }
         }
-        let position = Some(LogId::new_term_index(1, index));
-        let encoded = range_row::encode(&self.state, position, &self.membership);
+        let encoded = range_row::encode(&self.state, Some(log_id), &self.membership);
         let row = RangeRow::decode(encoded).expect("encoded value decodes");
         let restored = self.rows.restore_state(row).expect("encoded value decodes");
         assert_eq!(

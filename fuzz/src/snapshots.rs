@@ -33,8 +33,13 @@ fn check_round_trip(path: &Path, copy_path: &Path) {
         return;
     };
     let (_, rows) = SnapshotReader::open(path).expect("verified snapshot opens");
-    let mut writer = SnapshotWriter::create(copy_path, header.range, &header.row.encode())
-        .expect("temp file I/O");
+    let mut writer = SnapshotWriter::create(
+        copy_path,
+        header.range,
+        header.gc_revision,
+        &header.row.encode(),
+    )
+    .expect("temp file I/O");
     for row in rows {
         let (key, value) = row.expect("verified snapshot has readable rows");
         writer.append_row(&key, &value).expect("temp file I/O");

@@ -69,9 +69,8 @@ fn stored_record(bytes: &Bytes) {
     let Ok(record) = record::decode(bytes) else {
         return;
     };
-    let live = record::decode_live(bytes, || 1_000).expect("record decodes");
-    let has_expired = record.expires_ms != 0 && record.expires_ms <= 1_000;
-    assert_eq!(live, (!has_expired).then_some(record));
+    let (header, _) = record::Header::read(bytes).expect("record decodes");
+    assert_eq!(record::decode(&header.encode(&record.value)), Ok(record));
 }
 
 fn transactions(lock: Option<(Bytes, Bytes)>, decision: Option<(Bytes, Bytes)>) {

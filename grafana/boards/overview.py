@@ -4,6 +4,7 @@ from model import CLIENT_REQUESTS, Dashboard, Panel, quantile, rate
 
 from .process import PROCESS
 from .router import OPERATIONS
+from .sequencer import SEQUENCER
 
 OK, WARNING, CRITICAL = "green", "orange", "red"
 
@@ -62,18 +63,22 @@ HEALTH = [
         ((None, CRITICAL), (1, OK), (2, CRITICAL)),
     ),
     stat(
+        "Sequencer unavailable",
+        "1 if the sequencer has no leader or no quorum, so that all writes fail.",
+        'max(holdfast_placement_health_check_failing{#,check="sequencer_unavailable"})',
+        ((None, OK), (1, CRITICAL)),
+    ),
+    stat(
         "Processes up",
         "Processes that Prometheus can scrape.",
         "sum(up{#})",
         ((None, CRITICAL), (1, OK)),
-        width=6,
     ),
     stat(
         "Processes down",
         "Processes that Prometheus cannot scrape.",
         "count(up{#}) - sum(up{#})",
         ((None, OK), (1, CRITICAL)),
-        width=6,
     ),
     stat(
         "Builds",
@@ -164,5 +169,5 @@ OVERVIEW = Dashboard(
     "Holdfast: overview",
     "Cluster health, traffic and capacity.",
     ".+",
-    [("Health", HEALTH), ("Traffic and capacity", TRAFFIC), PROCESS],
+    [("Health", HEALTH), ("Traffic and capacity", TRAFFIC), SEQUENCER, PROCESS],
 )

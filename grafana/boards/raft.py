@@ -11,6 +11,7 @@ STAGES = [
 ]
 ALL_STAGES = [
     STAGES[0],
+    ("1 revision allocation", "holdfast_sequencer_batch_duration_seconds"),
     ("2 append", "holdfast_raft_log_append_seconds"),
     ("2 follower ack", "holdfast_raft_follower_ack_seconds"),
     *STAGES[1:],
@@ -29,7 +30,8 @@ PIPELINE = [
     Panel(
         "Stage latency p99",
         "The append stage covers the local log writes of leaders and followers. It and the "
-        "follower acknowledgment overlap the commit stage.",
+        "follower acknowledgment overlap the commit stage. The propose wait includes the revision "
+        "allocation.",
         "s",
         [(name, quantile(0.99, metric)) for name, metric in ALL_STAGES],
         width=12,

@@ -1,4 +1,4 @@
-"""Store dashboard: operations, disk, storage engine, ranges and watches."""
+"""Store dashboard: operations, disk, storage engine, ranges, history and watches."""
 
 from model import Dashboard, Panel, mean, quantile, rate
 
@@ -231,10 +231,36 @@ RANGES = [
     ),
 ]
 
+HISTORY = [
+    Panel(
+        "History size",
+        "Estimated size of the retained history, before compression. It levels off under a steady "
+        "write load.",
+        "bytes",
+        [("{{instance}}", "holdfast_history_bytes{@}")],
+    ),
+    Panel(
+        "History dropped early",
+        "Requests to shorten the history, and old values that were not kept. Both are 0 unless a "
+        "disk is almost full.",
+        "ops",
+        [
+            ("early compactions", rate("holdfast_history_early_compactions_total")),
+            ("discarded values", rate("holdfast_history_discarded_values_total")),
+        ],
+    ),
+    Panel(
+        "Expired keys",
+        "Keys deleted because their TTL ended.",
+        "ops",
+        [("{{instance}}", rate("holdfast_store_expired_records_total", "instance"))],
+    ),
+]
+
 WATCHES = [
     Panel(
         "Watch events sent",
-        "Change events sent to watchers.",
+        "Change events sent to routers.",
         "ops",
         [("{{instance}}", rate("holdfast_store_feed_changes_total", "instance"))],
     ),
@@ -245,23 +271,24 @@ WATCHES = [
         [("{{instance}}", "holdfast_store_feed_bytes{@}")],
     ),
     Panel(
-        "Compacted watches",
-        "Watches that must restart because events they had missed or not yet read were evicted.",
+        "Watch reads from disk",
+        "Reads of a range's history for watches that resumed or fell behind.",
         "ops",
-        [("{{instance}}", rate("holdfast_store_watch_compacted_total", "instance"))],
+        [("{{instance}}", rate("holdfast_store_feed_history_reads_total", "instance"))],
     ),
 ]
 
 STORE = Dashboard(
     "holdfast-store",
     "Holdfast: store",
-    "Operations, disk, storage engine, ranges and watches.",
+    "Operations, disk, storage engine, ranges, history and watches.",
     "store",
     [
         ("Operations", OPERATIONS),
         ("Disk", DISK),
         ("Engine", ENGINE),
         ("Ranges", RANGES),
+        ("History", HISTORY),
         ("Watches", WATCHES),
         PROCESS,
     ],

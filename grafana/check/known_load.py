@@ -68,6 +68,7 @@ def find_errors(cluster, prometheus):
     wait_for("the next scrape", 60, lambda: prometheus.request("query", query=scraped)["result"])
     sizes = send_load(cluster.router)
     roles = [member["role"] for member in cluster.members()]
+    sequencer = cluster.api("/v1/cluster")["sequencer"]
     total = lambda values: sum(values.values())
     # Dashboard, panel, a function of the panel's values, and its expected result.
     expectations = [
@@ -82,6 +83,9 @@ def find_errors(cluster, prometheus):
         ("overview", "Placement leaders", total, 1),
         ("overview", "Processes up", total, len(roles)),
         ("overview", "Processes down", total, 0),
+        ("overview", "Sequencer unavailable", total, 0),
+        ("overview", "Sequencer voters", dict, {"live": 3, "target": 3}),
+        ("overview", "Sequencer leader", total, sequencer["leader_store"]),
         ("overview", "Builds", total, 1),
         ("router", "Operations", dict, OPERATIONS),
         ("router", "Requests by operation", dict, BY_OPERATION),

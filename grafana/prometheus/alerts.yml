@@ -103,6 +103,16 @@ groups:
             These stores detected corrupt data on disk and were marked as lost. Their replicas are
             rebuilt on other stores.
           runbook_url: docs/operations/runbook.md#holdfaststorecorrupt
+      - alert: HoldfastSequencerUnavailable
+        expr: |
+          max by (job) (holdfast_placement_health_check_failing{check="sequencer_unavailable"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "The sequencer of {{ $labels.job }} is unavailable"
+          description: >-
+            It has no leader or no quorum. All writes, snapshot reads and new watches fail.
+          runbook_url: docs/operations/runbook.md#holdfastsequencerunavailable
       - alert: HoldfastRangesWithoutLeader
         expr: job_health:holdfast_placement_ranges:max{health="no_leader"} > 0
         for: 1m

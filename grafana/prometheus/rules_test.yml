@@ -297,6 +297,25 @@ tests:
           - {labels: '{job="holdfast-2",alertname="HoldfastNoRouter"}', value: 1}
       - {expr: 'ALERTS', eval_time: 195m, exp_samples: []}
 
+  - name: sequencer alert ignores an election and clears after an outage
+    interval: 15s
+    input_series:
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="sequencer_unavailable"}
+        values: '0 1 0 0 1x8 0x8'
+    alert_rule_test:
+      - {alertname: HoldfastSequencerUnavailable, eval_time: 45s}
+      - alertname: HoldfastSequencerUnavailable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: holdfast}
+            exp_annotations:
+              summary: "The sequencer of holdfast is unavailable"
+              description: >-
+                It has no leader or no quorum. All writes, snapshot reads and new watches fail.
+              runbook_url: docs/operations/runbook.md#holdfastsequencerunavailable
+      - {alertname: HoldfastSequencerUnavailable, eval_time: 4m}
+
   - name: state loss alert clears when the placement data directory is restored
     interval: 15s
     input_series:

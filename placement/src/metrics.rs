@@ -9,6 +9,7 @@ use bytes::Bytes;
 use holdfast_common::raft;
 use holdfast_common::telemetry::catalogue;
 use holdfast_common::telemetry::catalogue::{Label, Metric};
+use holdfast_common::types::ids::StoreId;
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 
@@ -23,6 +24,8 @@ const HEALTH: &str = "holdfast_placement_health";
 const CHECK_FAILING: &str = "holdfast_placement_health_check_failing";
 const STORES: &str = "holdfast_placement_stores";
 const RANGES: &str = "holdfast_placement_ranges";
+const SEQUENCER_VOTERS: &str = "holdfast_placement_sequencer_voters";
+const SEQUENCER_LEADER: &str = "holdfast_placement_sequencer_leader_store";
 const OPERATORS: &str = "holdfast_placement_operators_total";
 const OPERATOR_SECONDS: &str = "holdfast_placement_operator_duration_seconds";
 const PENDING: &str = "holdfast_placement_operators_pending";
@@ -84,6 +87,17 @@ pub const METRICS: &[Metric] = &[
         &[Label::one_of("health", &RangeHealth::NAMES)],
         "Number of ranges by health: healthy, over- or under-replicated, with a replica on a down \
          store, or leaderless. Each range counts in its worst state. Reported by the leader.",
+    ),
+    Metric::gauge(
+        SEQUENCER_VOTERS,
+        &[Label::one_of("kind", &["live", "target"])],
+        "Number of the sequencer's voters that are not down, and the number that the schedulers \
+         aim for. Reported by the leader.",
+    ),
+    Metric::gauge(
+        SEQUENCER_LEADER,
+        &[],
+        "ID of the store that leads the sequencer, or 0 if none is known. Reported by the leader.",
     ),
     Metric::counter(
         OPERATORS,
@@ -167,6 +181,7 @@ pub fn reset_leader_gauges() {
             gauge!(HOT_RANGES, "rank" => rank, "direction" => direction).set(0.0);
         }
     }
+    set_sequencer_gauges(0, 0, StoreId::NONE);
     reset_absent_stores(&BTreeSet::new());
 }
 
@@ -214,6 +229,18 @@ pub fn observe(view: &ClusterView<'_>) {
     }
     observe_stores(view);
     observe_hot_ranges(view);
+    if let Some(range) = view.state.map.system() {
+        let leader = view
+            .leader(range.id)
+            .map_or(StoreId::NONE, |leader| leader.store);
+        set_sequencer_gauges(view.live_voters(range), view.target_voters(range), leader);
+    }
+}
+
+fn set_sequencer_gauges(live: usize, target: usize, leader: StoreId) {
+    gauge!(SEQUENCER_VOTERS, "kind" => "live").set(live as f64);
+    gauge!(SEQUENCER_VOTERS, "kind" => "target").set(target as f64);
+    gauge!(SEQUENCER_LEADER).set(leader.0 as f64);
 }
 
 /// Stores that currently have series.

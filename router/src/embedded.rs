@@ -25,8 +25,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
 use futures::stream::{self, BoxStream};
+use futures::{Stream, TryFutureExt};
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::Mutation;
 pub use holdfast_common::proto::kv::{Condition, Consistency, Record, Row, WriteOutcome};
@@ -36,10 +36,12 @@ use holdfast_common::security::tls;
 pub use holdfast_common::security::tls::TlsFiles;
 pub use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_VALUE_BYTES};
+pub use holdfast_common::types::revision::Revision;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::DEFAULT_WRITE_BATCH_DELAY_MS;
 use crate::dispatch::retry::FailureCode;
+use crate::dispatch::revisions::ReadPoint;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
 use crate::kv::scan::{ScanOptions, Scanner};
@@ -162,17 +164,28 @@ impl Embedded {
         })
     }
 
+    /// Returns the current revision, for use with [`Consistency::Snapshot`].
+    ///
+    /// # Errors
+    /// [`Error::NotApplied`] if the sequencer did not respond in time.
+    pub async fn revision(&self) -> Result<Revision, Error> {
+        let deadline = clock::now() + self.timeout;
+        Ok(self.sender.revision_bounds(deadline).await?.current)
+    }
+
     /// Reads a key. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Error::NotApplied`] if no replica could serve the read in time.
+    /// [`Error::NotApplied`] if no replica could serve the read in time, or if the revision of a
+    /// snapshot read is compacted or in the future.
     pub async fn get(&self, key: Key, consistency: Consistency) -> Result<Option<Record>, Error> {
+        let deadline = clock::now() + self.timeout;
+        if let Consistency::Snapshot(revision) = consistency {
+            let point = ReadPoint::Revision(revision);
+            Box::pin(self.sender.resolve_snapshot(point, deadline)).await?;
+        }
         let mut get = GetOp::new(&self.sender, key, consistency);
-        let response = self
-            .sender
-            .send(&mut get, clock::now() + self.timeout)
-            .await?;
-        Ok(response.record)
+        Ok(self.sender.send(&mut get, deadline).await?.record)
     }
 
     /// Creates or replaces a key. If `ttl` is given, the key expires after that time (in whole
@@ -225,16 +238,22 @@ impl Embedded {
     /// Streams the first `limit` rows of `span` in key order, in pages of at most a few MiB that
     /// are fetched on demand.
     ///
-    /// Each page is linearizable, but the scan as a whole is not a snapshot. The stream ends after
-    /// the first error.
+    /// All pages are one snapshot, taken when the stream is first polled. The stream ends after the
+    /// first error, for example if it outlasts `history_retention_seconds`.
     pub fn scan(&self, span: Span, limit: usize) -> impl Stream<Item = Result<Vec<Row>, Error>> {
-        let scanner = Scanner::new(ScanOptions {
-            span: Some(span),
-            reverse: false,
-            keys_only: false,
-            read_consistency: ReadConsistency::LINEARIZABLE,
-            limit,
+        let pages = self.revision().map_ok(move |revision| {
+            self.pages(Scanner::new(ScanOptions {
+                span: Some(span),
+                reverse: false,
+                keys_only: false,
+                read_consistency: ReadConsistency::snapshot(revision),
+                limit,
+            }))
         });
+        pages.try_flatten_stream()
+    }
+
+    fn pages(&self, scanner: Scanner) -> impl Stream<Item = Result<Vec<Row>, Error>> {
         stream::try_unfold(scanner, async |mut scanner| {
             // An empty page means either the end of the scan or that a range failed after some
             // empty ones were skipped. In the second case the next call retries that range.

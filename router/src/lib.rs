@@ -6,9 +6,9 @@
 //!
 //! # Modules
 //! ```text
-//! client ─▶ http ─▶ kv │ txn │ watch │ export_snapshot ─▶ dispatch ─▶ store
-//!                                                            ↕
-//!                                     placement driver ─▶ routing
+//! client ─▶ http ─▶ kv │ txn │ watch ─▶ dispatch ─▶ store, sequencer
+//!                                          ↕
+//!                   placement driver ─▶ routing
 //! ```
 //! * `server` starts and stops the router and its threads. A connection, its requests and their
 //!   RPCs to stores stay on one thread.
@@ -17,12 +17,12 @@
 //!   the store responds.
 //! * [`embedded`] provides reads, writes and scans without `http`, for programs that route their
 //!   own requests.
-//! * `kv` implements point reads, point writes and scans.
+//! * `kv` implements point reads, point writes, scans and key history.
 //! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
-//! * `watch` streams changes from any number of ranges, with one task and one stream per range.
-//! * `export_snapshot` takes a consistent snapshot across all stores and reads it.
+//! * `watch` streams changes from any number of ranges in revision order.
 //! * `dispatch` runs the attempts of one operation. It holds the retry policy, write batching, and
-//!   the write sessions that ensure that a resent write is applied only once.
+//!   the write sessions that ensure that a resent write is applied only once. It also gets
+//!   snapshot revisions and history holds from the sequencer.
 //! * [`routing`] maps keys to ranges and stores. The placement driver's range map stream and the
 //!   stores' rejections keep it current.
 //! * `auth` checks requests against the access rules and limits the resources of each principal.
@@ -38,7 +38,6 @@ mod auth;
 mod config;
 mod dispatch;
 pub mod embedded;
-mod export_snapshot;
 mod http;
 mod kv;
 mod membership;

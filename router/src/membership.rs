@@ -13,6 +13,7 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
 use holdfast_common::proto::router::{HEARTBEAT_INTERVAL, RouterHeartbeat};
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, Lane};
 use holdfast_common::types::ids::StoreId;
@@ -20,7 +21,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::authorizer::Authorizer;
+use crate::dispatch::sender::RequestSender;
 use crate::routing::directory::RoutingTable;
+use crate::txn;
 
 /// Heartbeat interval while the router is not ready, so that health recovers soon after it is.
 const NOT_READY_INTERVAL: Duration = Duration::from_millis(100);
@@ -80,14 +83,14 @@ impl Membership {
     }
 
     /// Keeps the router registered at `address` until shutdown, and then deregisters it.
-    pub(crate) async fn run(&self, address: &str, client: &Client) {
+    pub(crate) async fn run(&self, address: &str, client: &Client, sender: &RequestSender) {
         let (incarnation, mut is_registered) = (clock::random_id(), false);
         let heartbeats = self.send_heartbeats(address, incarnation, &mut is_registered);
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => {}
             never = heartbeats => match never {},
-            never = self.probe_stores(client) => match never {},
+            never = self.probe_stores(client, sender) => match never {},
         }
         // A first heartbeat may still be in flight. If the placement driver was never reachable,
         // there is no point in waiting long for it.
@@ -150,7 +153,9 @@ impl Membership {
 
     /// Probes the stores periodically. Failed requests cannot serve this purpose, because a router
     /// that is not ready receives no requests and would never recover.
-    async fn probe_stores(&self, client: &Client) -> Infallible {
+    ///
+    /// The responses list locks on expired keys, which no request may ever touch.
+    async fn probe_stores(&self, client: &Client, sender: &RequestSender) -> Infallible {
         loop {
             clock::sleep(HEARTBEAT_INTERVAL).await;
             let stores = self.routing.stores_with_replicas();
@@ -163,6 +168,13 @@ impl Membership {
                 let result = client
                     .call(&address, Lane::Fast, method::STORE_PROBE, body, deadline)
                     .await;
+                let locks = result
+                    .as_ref()
+                    .ok()
+                    .and_then(|body| proto::decode::<Vec<LockInfo>>(body).ok());
+                for lock in locks.iter().flatten() {
+                    txn::on_lock_conflict(sender, lock);
+                }
                 if let Some(count) = self.failed_probes.lock().get_mut(&store) {
                     *count = result.map_or(count.saturating_add(1), |_| 0);
                 }

@@ -25,7 +25,7 @@ pub(crate) enum RequestOp {
     Delete,
     /// Deletes a range of keys.
     DeleteRange,
-    /// Reads a range of keys.
+    /// Reads a range of keys or a key's history.
     Scan,
     /// Executes independent operations.
     Batch,
@@ -33,7 +33,7 @@ pub(crate) enum RequestOp {
     Txn,
     /// Streams changes.
     Watch,
-    /// Health checks, metrics and unknown paths.
+    /// Health checks, metrics, `/v1/revision` and unknown paths.
     Other,
 }
 
@@ -44,7 +44,7 @@ pub(crate) enum OperationKind {
     Read,
     /// A put or delete of one key.
     Write,
-    /// A scan, count or export.
+    /// A scan, count, export or key history.
     Scan,
 }
 
@@ -202,9 +202,9 @@ pub const METRICS: &[Metric] = &[
     Metric::counter(
         "holdfast_router_requests_total",
         &[OP, Label::one_of("code", &CODES)],
-        "Requests by operation and response status. `op=\"other\"`: health checks, metrics and \
-         unknown paths. `code=\"499\"`: the client disconnected before the response. A stream that \
-         ends with an error is counted again with the status of that error.",
+        "Requests by operation and response status. `op=\"other\"`: health checks, metrics, \
+         `/v1/revision` and unknown paths. `code=\"499\"`: the client disconnected before the \
+         response. A stream that ends with an error is counted again with that error's status.",
     ),
     Metric::counter(
         "holdfast_router_operations_total",

@@ -16,7 +16,7 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 use holdfast_store::fsm::apply::{INITIAL_LOG_INDEX, SplitChild};
-use holdfast_store::fsm::command::{CommitMerge, Write, encode_writes};
+use holdfast_store::fsm::command::{BatchHeader, CommitMerge, Write, encode_writes};
 use holdfast_store::fsm::range_row;
 use holdfast_store::fsm::state::{RangeState, ReplicaIdentity};
 use holdfast_store::fsm::state_machine::{RangeHost, RangeStateMachine, initial_log_id};
@@ -189,6 +189,12 @@ impl EntryGenerator {
 
     fn entry_for_keys(&mut self, keys: impl IntoIterator<Item = u64>) -> Entry {
         self.index += 1;
+        let header = BatchHeader {
+            first_revision: Revision(self.sequence + 1),
+            term: 1,
+            bounds: 1,
+            time_ms: self.index,
+        };
         let writes: Vec<Write> = keys
             .into_iter()
             .map(|key| {
@@ -207,7 +213,7 @@ impl EntryGenerator {
                 }
             })
             .collect();
-        let command = encode_writes(Revision::at_millis(self.index), writes.iter());
+        let command = encode_writes(header, writes.iter());
         Entry {
             log_id: LogId::new_term_index(1, self.index),
             payload: Payload::Normal(types::Command(command)),

@@ -44,7 +44,47 @@ pub(crate) fn locks_are_ignored() -> bool {
     failpoint::fires("locks-ignored")
 }
 
-/// Planted bug: a watch silently skips events that were evicted from the change feed.
+/// Planted bug: a watch silently skips the changes that must be read from disk.
 pub(crate) fn feed_eviction_is_hidden() -> bool {
     failpoint::fires("forgetting-hidden")
+}
+
+/// Planted bug: a batch uses revisions that were allocated before it was sealed.
+pub(crate) fn revisions_are_prefetched() -> bool {
+    failpoint::fires("revisions-prefetched")
+}
+
+/// Planted bug: apply accepts a batch that was sealed in another term.
+pub(crate) fn sealed_term_is_unchecked() -> bool {
+    failpoint::fires("sealed-term-unchecked")
+}
+
+/// Planted bug: apply accepts a batch that was sealed under other bounds.
+pub(crate) fn sealed_bounds_are_unchecked() -> bool {
+    failpoint::fires("sealed-bounds-unchecked")
+}
+
+/// Planted bug: a transaction's secondary writes are proposed ahead of batches sealed earlier.
+pub(crate) fn secondaries_overtake() -> bool {
+    failpoint::fires("secondaries-overtake")
+}
+
+/// Planted bug: a snapshot read does not wait for batches that have no revisions yet.
+pub(crate) fn unallocated_batches_are_ignored() -> bool {
+    failpoint::fires("unallocated-ignored")
+}
+
+/// Planted bug: a snapshot read does not wait for locks that were taken before its revision.
+pub(crate) fn snapshots_pass_locks() -> bool {
+    failpoint::fires("snapshot-passes-locks")
+}
+
+/// Planted bug: a secondary write gets its own revision instead of its transaction's.
+pub(crate) fn secondaries_get_new_revisions() -> bool {
+    failpoint::fires("secondary-new-revision")
+}
+
+/// Planted bug: a linearizable read does not wait for sealed writes to its key.
+pub(crate) fn get_ignores_pending_writes() -> bool {
+    failpoint::fires("get-ignores-pending")
 }

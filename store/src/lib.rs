@@ -13,8 +13,8 @@
 //! 6. `replica`: one running replica, with the write and read paths around its Raft group.
 //! 7. `host`: the set of running replicas, from creation to destruction.
 //! 8. `admin`: splits, merges, membership changes and leadership transfers.
-//! 9. `feed`, `health` and `hibernate`: watch streams, disk health, and the hibernation and failure
-//!    detection loops.
+//! 9. `feed`, `health`, `hibernate` and `sequencer`: watch requests, disk health, the hibernation
+//!    and failure detection loops, and revision allocation.
 //! 10. `worker`: the store tick and other background jobs.
 //! 11. `placement`: registration with the placement driver, and heartbeats.
 //! 12. [`server`]: configuration, identity, the RPC and HTTP servers, and the startup and shutdown
@@ -38,6 +38,7 @@ pub mod lifecycle;
 pub mod metrics;
 mod placement;
 mod replica;
+mod sequencer;
 pub mod server;
 pub mod storage;
 #[cfg(test)]

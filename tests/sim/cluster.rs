@@ -1,6 +1,7 @@
 //! The simulated cluster: one or three placement members, four stores, two routers and one client
 //! machine.
 
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -41,6 +42,7 @@ impl SimCluster {
     /// Starts every process on an empty disk. The client machine runs `clients`.
     pub(crate) fn start(
         seed: u64,
+        world: Arc<SimWorld>,
         root_dir: &Path,
         placements: u8,
         clients: ProcessFuture,
@@ -61,7 +63,7 @@ impl SimCluster {
         add(MachineRole::Router, "r", ROUTERS, 30);
         add(MachineRole::Clients, "c", 1, 40);
         let mut cluster = Self {
-            world: SimWorld::new(seed),
+            world,
             machines,
             now: 0,
             unexpected_exits: Vec::new(),
@@ -99,6 +101,19 @@ impl SimCluster {
         (1..=placements)
             .map(|number| format!("http://127.0.0.{}:{PLACEMENT_HTTP}", 10 + number))
             .collect()
+    }
+
+    /// Returns the IP address of the store with this name.
+    pub(crate) fn store_ip(name: &str) -> Option<IpAddr> {
+        let number: u8 = name.strip_prefix('s')?.parse().ok()?;
+        Some([127, 0, 0, 20 + number].into())
+    }
+
+    /// Returns the index of the machine with this name.
+    pub(crate) fn find(&self, name: &str) -> Option<usize> {
+        self.machines
+            .iter()
+            .position(|machine| machine.name == name)
     }
 
     /// Returns the indexes of the machines with this role.
@@ -220,8 +235,13 @@ impl SimCluster {
             MachineRole::Router => {
                 let address = machine.address(ROUTER_HTTP);
                 process_future(async move {
-                    let config =
-                        serde_json::json!({"http": address, "placement": placement, "name": name});
+                    let config = serde_json::json!({
+                        "http": address,
+                        "placement": placement,
+                        "name": name,
+                        // Retries are deduplicated only if the window exceeds the clock skew.
+                        "limits": {"idempotency_window_ms": 1_500_000},
+                    });
                     let config =
                         serde_json::from_value(config).map_err(|error| error.to_string())?;
                     let run =

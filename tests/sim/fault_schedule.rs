@@ -54,6 +54,10 @@ const BOOTSTRAP_STEPS: [CrashPoint; 4] = [
 pub(crate) struct FaultOptions {
     /// Crash processes at this crash point, and afterwards at others too.
     pub(crate) crash_at: Option<CrashPoint>,
+    /// Run the directed schedules instead of random clients and faults.
+    pub(crate) directed: bool,
+    /// Retain history for only 10 seconds, and double the fault phase so that stores collect it.
+    pub(crate) collects_history: bool,
     /// Replace process kills with power loss.
     pub(crate) power_loss_only: bool,
     /// Erase one store's disks after all other faults have healed.
@@ -87,6 +91,10 @@ pub(crate) struct FaultSchedule {
     /// End times of the current partition and of the degraded link conditions; 0 if there is none.
     partition_until: u64,
     degraded_until: u64,
+    /// End time of the current delay of revision allocations.
+    delayed_until: u64,
+    /// The machine that was last reported to lead the sequencer.
+    pub(crate) sequencer: Option<usize>,
     pub(crate) log: Vec<String>,
     /// Number of injected faults by kind.
     pub(crate) counts: BTreeMap<&'static str, usize>,
@@ -103,13 +111,15 @@ impl FaultSchedule {
             snapshot: None,
             started_at: now,
             ends_at: now
-                + FAULT_PHASE_MS
+                + FAULT_PHASE_MS * (1 + u64::from(options.collects_history))
                 + options
                     .rollback
                     .map_or(0, |_| ROLLBACK_WINDOW_MS.end - ROLLBACK_WINDOW_MS.start),
             next_fault_at: now + 100,
             partition_until: 0,
             degraded_until: 0,
+            delayed_until: 0,
+            sequencer: None,
             log: Vec::new(),
             counts: BTreeMap::new(),
         }
@@ -136,6 +146,7 @@ impl FaultSchedule {
                 .set_link_conditions(LinkConditions::default());
             self.degraded_until = 0;
         }
+        self.delay_allocations(cluster);
         self.arm_crash_points(cluster);
         if now >= self.next_fault_at {
             self.next_fault_at = now + self.rng.random_range(50..1_200);
@@ -144,6 +155,21 @@ impl FaultSchedule {
             self.log.push(format!("{now} ms: {description}"));
         }
         Ok(true)
+    }
+
+    /// About twice a second, holds back the sequencer's responses to one store, usually briefly.
+    fn delay_allocations(&mut self, cluster: &SimCluster) {
+        if cluster.now < self.delayed_until {
+            return;
+        }
+        let mut permits = cluster.world.allocation_permits();
+        permits.clear();
+        if self.rng.random_ratio(1, 500)
+            && let Some(store) = cluster.with_role(MachineRole::Store).choose(&mut self.rng)
+        {
+            permits.insert(cluster.machines[*store].ip, 0);
+            self.delayed_until = cluster.now + (4 << self.rng.random_range(0..7));
+        }
     }
 
     /// Takes or restores the disk snapshot when that is due. Returns true while other faults must
@@ -204,6 +230,7 @@ impl FaultSchedule {
             .world
             .network()
             .set_link_conditions(LinkConditions::default());
+        cluster.world.allocation_permits().clear();
         for step in CrashPoint::ALL {
             cluster.world.crash_injector().arm(*step, None);
         }
@@ -235,6 +262,9 @@ impl FaultSchedule {
     }
 
     fn random_machine(&mut self, cluster: &SimCluster) -> usize {
+        if let Some(sequencer) = self.sequencer.filter(|_| self.rng.random_bool(0.15)) {
+            return sequencer;
+        }
         let role = match self.rng.random_range(0..10) {
             0..7 => MachineRole::Store,
             7..9 => MachineRole::Placement,

@@ -6,6 +6,7 @@
 //! and repeats one to check determinism; `just sim --seeds N` runs more.
 
 mod cluster;
+mod directed;
 mod fault_schedule;
 mod invariants;
 mod machine;
@@ -46,6 +47,9 @@ struct Args {
     /// point
     #[arg(long, value_name = "N", conflicts_with_all = ["seed", "planted", "crash_at"])]
     crash_points: Option<usize>,
+    /// Run the directed schedules instead of random clients and faults
+    #[arg(long)]
+    directed: bool,
     /// Replace process kills with power loss
     #[arg(long)]
     power_loss_only: bool,
@@ -95,6 +99,8 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     let root_dir = scratch_dir(seed)?;
     let options = FaultOptions {
         crash_at: args.crash_at,
+        directed: args.directed,
+        collects_history: seed.is_multiple_of(4),
         power_loss_only: args.power_loss_only,
         wipe_store: args.wipe_store,
         rollback: RollbackVictim::for_seed(seed).filter(|_| !args.wipe_store),
@@ -259,6 +265,7 @@ fn fault_flags(args: &Args) -> Vec<&'static str> {
         .flat_map(|step| ["--crash-at", step.name()]);
     crash_at
         .chain(args.power_loss_only.then_some("--power-loss-only"))
+        .chain(args.directed.then_some("--directed"))
         .chain(args.wipe_store.then_some("--wipe-store"))
         .collect()
 }

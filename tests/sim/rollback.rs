@@ -71,12 +71,16 @@ impl MachineSnapshot {
 
 /// Reports processes that gave up their data without a rollback. Either they lost synced writes or
 /// the detection is wrong, and the automatic rebuild would hide both.
+///
+/// Also reports a store that kept its rolled-back data. Raft usually repairs such a store, so
+/// clients would notice only under a rare sequence of further faults.
 pub(crate) fn violations(cluster: &SimCluster) -> impl Iterator<Item = String> {
-    let intact = cluster
-        .machines
-        .iter()
-        .filter(|machine| !machine.was_rolled_back);
-    intact
-        .filter(|machine| was_quarantined(machine.dir()))
-        .map(|machine| format!("{} quarantined its data without a rollback", machine.name))
+    cluster.machines.iter().filter_map(|machine| {
+        let problem = match (machine.was_rolled_back, was_quarantined(machine.dir())) {
+            (false, true) => "quarantined its data without a rollback",
+            (true, false) if machine.role == MachineRole::Store => "did not detect its rollback",
+            _ => return None,
+        };
+        Some(format!("{} {problem}", machine.name))
+    })
 }

@@ -6,15 +6,13 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::ensure;
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::crash_points::InjectedCrash;
-use holdfast_tests::history::watches::WatchHistory;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cluster::SimCluster;
 use crate::fault_schedule::{FaultOptions, FaultSchedule};
-use crate::invariants::{
-    atomicity, linearizability, liveness, replica_consistency, tiling, watch_delivery,
-};
+use crate::invariants::{liveness, replica_consistency, serializability, tiling};
 use crate::rollback::{self, RollbackVictim};
 use crate::scenario::{Scenario, SimPhase};
 
@@ -42,13 +40,14 @@ pub(crate) fn run_seed(
     options: FaultOptions,
 ) -> anyhow::Result<RunReport> {
     let panics = record_panics();
-    let scenario = Scenario::new();
+    let world = SimWorld::new(seed);
+    let scenario = Scenario::new(world.clone(), options);
     let placements = match options.rollback {
         Some(RollbackVictim::SolePlacementMember) => 1,
         _ => 3,
     };
     let clients = scenario.clients(seed, placements);
-    let mut cluster = SimCluster::start(seed, root_dir, placements, clients)?;
+    let mut cluster = SimCluster::start(seed, world, root_dir, placements, clients)?;
     options.arm_bootstrap_crash(&cluster);
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
@@ -61,21 +60,22 @@ pub(crate) fn run_seed(
         if scenario.phase() == SimPhase::Faults {
             let now = cluster.now;
             let schedule = schedule.get_or_insert_with(|| FaultSchedule::new(seed, now, options));
+            if let Some(name) = scenario.sequencer_leader.lock().take() {
+                schedule.sequencer = cluster.find(&name);
+            }
             if !schedule.tick(&mut cluster)? {
                 scenario.enter_phase(SimPhase::Healed);
             }
         }
     }
     let results = scenario.results.lock();
-    let mut violations = linearizability::violations(&results);
+    let mut violations = serializability::violations(&results);
     violations.extend(rollback::violations(&cluster));
     // A wiped store exits and stays down, so its ranges cannot regain all their replicas in time.
     if !options.wipe_store {
         violations.extend(liveness::violations(&results));
         violations.extend(tiling::violations(&results));
-        violations.extend(replica_consistency::violations(&cluster, &results));
-        violations.extend(watch_delivery::violations(&results));
-        violations.extend(atomicity::violations(&results));
+        violations.extend(replica_consistency::violations(&mut cluster, &results)?);
         violations.extend(cluster.unexpected_exits.iter().cloned());
     }
     violations.extend(
@@ -97,20 +97,15 @@ pub(crate) fn run_seed(
     );
     let is_requested = |crash: &&(u64, String, CrashPoint)| Some(crash.2) == options.crash_at;
     let crashes = cluster.injected_crashes.iter().filter(is_requested).count();
-    let watches = &results.recording.history.watches;
     let stats = format!(
-        "{:.1} s simulated, {} packets, {} faults {:?}, {} operations, {} scan pages, {} \
-         transfers, {} events in {} watches, admin operations {:?}, writable after {:.1} s, \
-         replicated after {:.1} s",
+        "{:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, admin operations \
+         {:?}, writable after {:.1} s, replicated after {:.1} s",
         cluster.now as f64 / 1_000.0,
         delivered,
         faults.len(),
         counts,
-        results.recording.history.events.len(),
-        results.recording.history.pages.len(),
-        results.bank.transfers(),
-        watches.iter().map(WatchHistory::event_count).sum::<usize>(),
-        watches.len(),
+        results.recording,
+        results.bank,
         results.changes,
         results.writable_after.as_secs_f64(),
         results.replicated_after.as_secs_f64(),

@@ -1,27 +1,35 @@
 //! The client side of a simulation run: the workload, random admin operations, and the recovery
 //! checks after the faults end.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use holdfast_tests::bank::{Bank, BankHistory};
+use holdfast_common::testing::simulation::SimWorld;
+use holdfast_tests::bank::Bank;
 use holdfast_tests::nemesis::admin_ops;
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::workload::{ClockMode, Recording, Workload};
 use holdfast_tests::{Admin, Range, liveness, replica_check};
 use parking_lot::Mutex;
+use serde_json::json;
 use tokio::sync::watch;
 
 use crate::cluster::SimCluster;
+use crate::directed;
+use crate::fault_schedule::FaultOptions;
 use crate::machine::ProcessFuture;
 
-/// Number of read/write clients. They form one group that shares keys.
+/// Number of read/write clients.
 const CLIENTS: usize = 8;
 
 /// Number of bank clients, which transfer money across ranges.
 const BANK_CLIENTS: usize = 4;
+
+/// Interval and timeout of the lookups of the sequencer's leader.
+const SEQUENCER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The phase of a simulation run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +47,10 @@ pub(crate) enum SimPhase {
 /// State shared between the client machine and the simulation loop.
 pub(crate) struct Scenario {
     phase: watch::Sender<SimPhase>,
+    world: Arc<SimWorld>,
+    options: FaultOptions,
+    /// The name of the store that leads the sequencer, if it was just looked up.
+    pub(crate) sequencer_leader: Mutex<Option<String>>,
     pub(crate) results: Mutex<ClientResults>,
 }
 
@@ -46,21 +58,24 @@ pub(crate) struct Scenario {
 #[derive(Default)]
 pub(crate) struct ClientResults {
     pub(crate) recording: Recording,
-    pub(crate) bank: BankHistory,
+    pub(crate) bank: Recording,
     pub(crate) changes: AdminOpCounts,
     pub(crate) writable_after: Duration,
     pub(crate) replicated_after: Duration,
     /// The final ranges, listed after all writes and operators have stopped.
     pub(crate) ranges: Vec<Range>,
     /// Store IDs and names.
-    pub(crate) stores: Vec<(u64, String)>,
+    pub(crate) stores: BTreeMap<u64, String>,
     pub(crate) errors: Vec<String>,
 }
 
 impl Scenario {
-    pub(crate) fn new() -> Arc<Self> {
+    pub(crate) fn new(world: Arc<SimWorld>, options: FaultOptions) -> Arc<Self> {
         Arc::new(Self {
             phase: watch::Sender::new(SimPhase::Bootstrap),
+            world,
+            options,
+            sequencer_leader: Mutex::default(),
             results: Mutex::default(),
         })
     }
@@ -95,62 +110,87 @@ impl Scenario {
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
+        if self.options.collects_history {
+            admin
+                .configure(json!({"history_retention_seconds": 10}))
+                .await?;
+        }
+        let clients = if self.options.directed { 0 } else { CLIENTS };
         let mut workload = Workload::start(
             SimCluster::router_urls(),
-            CLIENTS,
+            clients,
             seed,
             1,
             ClockMode::Skewed,
         );
         workload.start_watchers(seed);
+        let recovered = match self.options.directed {
+            true => directed::run(admin, self.world.clone(), workload.recorder()).await,
+            false => self.run_faults(&admins, &workload, seed).await,
+        };
+        let mut stopped = workload.stop().await?;
+        let compared = replica_check::verify_each_replica(admin, &mut stopped).await;
+        stopped.drain_watchers().await;
+        self.results.lock().recording = stopped.into_recording();
+        recovered?;
+        compared.context("failed to verify each replica")?;
+        self.record_final_state(admin).await
+    }
+
+    /// Runs the bank and admin operations during the faults, then waits for the cluster to recover.
+    async fn run_faults(
+        &self,
+        admins: &[Admin],
+        workload: &Workload,
+        seed: u64,
+    ) -> anyhow::Result<()> {
         let bank = Bank::open(SimCluster::router_urls(), BANK_CLIENTS, seed).await?;
         workload
             .wait_for_progress(50, Duration::from_secs(30))
             .await?;
         let stop = Arc::new(AtomicBool::new(false));
         let changes_task =
-            tokio::task::spawn_local(admin_ops::run(admins.clone(), seed, stop.clone()));
+            tokio::task::spawn_local(admin_ops::run(admins.to_vec(), seed, stop.clone()));
         self.enter_phase(SimPhase::Faults);
         let mut phases = self.phase.subscribe();
-        phases.wait_for(|phase| *phase >= SimPhase::Healed).await?;
+        tokio::select! {
+            biased;
+            _ = phases.wait_for(|phase| *phase >= SimPhase::Healed) => {}
+            () = self.track_sequencer(admins) => {}
+        }
         stop.store(true, Ordering::Relaxed);
         let writable = liveness::wait_writable(&SimCluster::router_urls()).await;
         let changes = changes_task.await?;
-        let replicated = liveness::wait_replicated(admin).await;
+        let replicated = liveness::wait_replicated(&admins[0]).await;
         let bank = bank.close().await;
-        let mut stopped = workload.stop().await?;
-        let compared = replica_check::verify_each_replica(admin, &mut stopped).await;
-        stopped.drain_watchers().await;
-        {
-            let mut results = self.results.lock();
-            results.recording = stopped.into_recording();
-            results.changes = changes;
-            results.writable_after = *writable.as_ref().unwrap_or(&Duration::ZERO);
-            results.replicated_after = *replicated.as_ref().unwrap_or(&Duration::ZERO);
+        let mut results = self.results.lock();
+        results.changes = changes;
+        results.writable_after = writable?;
+        results.replicated_after = replicated?;
+        results.bank = bank?;
+        Ok(())
+    }
+
+    /// Keeps reporting the sequencer's leader to the fault schedule.
+    async fn track_sequencer(&self, admins: &[Admin]) {
+        for admin in admins.iter().cycle() {
+            let lookup = async {
+                let leader = admin.system_range().await.ok()?.leader_store?;
+                admin.store_names().await.ok()?.remove(&leader)
+            };
+            let leader = tokio::time::timeout(SEQUENCER_POLL_INTERVAL, lookup).await;
+            *self.sequencer_leader.lock() = leader.ok().flatten();
+            tokio::time::sleep(SEQUENCER_POLL_INTERVAL).await;
         }
-        writable?;
-        replicated?;
-        self.results.lock().bank = bank?;
-        compared.context("failed to verify each replica")?;
-        self.record_final_state(admin).await
     }
 
     /// Stops rebalancing and records the final ranges and stores.
     async fn record_final_state(&self, admin: &Admin) -> anyhow::Result<()> {
         admin.disable_schedulers().await?;
         let ranges = admin.wait_settled(3, Duration::from_secs(30)).await?;
-        let stores = admin.get("/v1/stores").await?;
-        let stores = stores["items"].as_array().into_iter().flatten();
-        let id_and_name = |store: &serde_json::Value| {
-            Some((store["id"].as_u64()?, store["name"].as_str()?.to_owned()))
-        };
-        {
-            let mut results = self.results.lock();
-            results.ranges = ranges;
-            results.stores = stores.filter_map(id_and_name).collect();
-        }
-        // Applied writes are buffered in memory; wait for them to reach the disk.
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        let stores = admin.store_names().await?;
+        let mut results = self.results.lock();
+        (results.ranges, results.stores) = (ranges, stores);
         Ok(())
     }
 }

@@ -40,6 +40,13 @@ pub struct Replica {
 }
 
 impl Range {
+    /// Returns true if the range has a leader, exactly `voters` voters and no other replicas.
+    pub fn is_settled(&self, voters: usize) -> bool {
+        self.voters().len() == voters
+            && self.replicas.len() == voters
+            && self.leader_store.is_some()
+    }
+
     /// Returns the store IDs of the voters, sorted.
     pub fn voters(&self) -> Vec<u64> {
         let mut stores: Vec<u64> = self
@@ -103,6 +110,29 @@ impl Admin {
                 None => return Ok(ranges),
             }
         }
+    }
+
+    /// Returns the sequencer's range. Its `start` and `end` have no meaning.
+    pub async fn system_range(&self) -> anyhow::Result<Range> {
+        let sequencer = &self.cluster().await?["sequencer"];
+        Ok(Range {
+            id: sequencer["range_id"].as_u64().context("no sequencer")?,
+            start: String::new(),
+            end: String::new(),
+            replicas: serde_json::from_value(sequencer["replicas"].clone())?,
+            leader_store: sequencer["leader_store"].as_u64(),
+        })
+    }
+
+    /// Returns the names of all stores by ID.
+    pub async fn store_names(&self) -> anyhow::Result<BTreeMap<u64, String>> {
+        let stores = self.get("/v1/stores").await?;
+        let entry =
+            |store: &Value| Some((store["id"].as_u64()?, store["name"].as_str()?.to_owned()));
+        let items = stores["items"]
+            .as_array()
+            .context("response has no `items`")?;
+        Ok(items.iter().filter_map(entry).collect())
     }
 
     /// Returns the range that contains `key`. Retries, because during a split or merge the
@@ -260,7 +290,7 @@ impl Admin {
     }
 
     /// Waits until the ranges cover the key space and each has a leader, exactly `voters` voters
-    /// and no other replicas. Returns the ranges.
+    /// and no other replicas. The sequencer may have more voters. Returns the user ranges.
     pub async fn wait_settled(
         &self,
         voters: usize,
@@ -269,20 +299,19 @@ impl Admin {
         let deadline = Instant::now() + timeout;
         loop {
             if let Ok(ranges) = self.ranges().await {
-                let is_settled = |range: &Range| {
-                    range.voters().len() == voters
-                        && range.replicas.len() == voters
-                        && range.leader_store.is_some()
-                };
+                let sequencer = self.system_range().await;
+                let is_replicated =
+                    |range: &Range| range.is_settled(voters.max(range.replicas.len()));
                 if !ranges.is_empty()
-                    && ranges.iter().all(is_settled)
+                    && ranges.iter().all(|range| range.is_settled(voters))
                     && check_tiling(&ranges).is_ok()
+                    && sequencer.as_ref().is_ok_and(is_replicated)
                 {
                     return Ok(ranges);
                 }
                 ensure!(
                     Instant::now() < deadline,
-                    "ranges did not settle within {timeout:?}: {ranges:#?}"
+                    "ranges did not settle within {timeout:?}: {ranges:#?}, {sequencer:?}"
                 );
             }
             ensure!(

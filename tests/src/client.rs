@@ -16,11 +16,18 @@ pub struct HttpResponse {
     pub status: u16,
     /// The revision from the `ETag` header, if present.
     pub revision: Option<u64>,
+    /// Response headers.
+    pub headers: header::HeaderMap,
     /// Response body.
     pub body: Vec<u8>,
 }
 
 impl HttpResponse {
+    /// Returns the value of a numeric header.
+    pub fn number(&self, header: &str) -> Option<u64> {
+        self.headers.get(header)?.to_str().ok()?.parse().ok()
+    }
+
     /// Returns the error code, if the body is a problem document.
     pub fn code(&self) -> Option<String> {
         let problem: Value = serde_json::from_slice(&self.body).ok()?;
@@ -135,6 +142,7 @@ impl Client {
         Ok(HttpResponse {
             status: raw.status.as_u16(),
             revision,
+            headers: raw.headers,
             body: raw.body,
         })
     }

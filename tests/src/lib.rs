@@ -6,8 +6,8 @@
 //!
 //! For Jepsen-style tests, [`netns_cluster::NetnsCluster`] runs each member in its own network
 //! namespace. [`nemesis`] injects faults, [`workload::Workload`] records the clients' operations,
-//! and [`history`] checks them for linearizability. [`bank::Bank`] is the workload and checker for
-//! cross-range transactions.
+//! and [`history`] checks them for strict serializability. [`bank::Bank`] is a workload of
+//! cross-range transfers whose total must never change.
 #![forbid(unsafe_code)]
 
 mod admin;

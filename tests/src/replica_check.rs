@@ -15,7 +15,8 @@ use crate::{Admin, Range};
 /// Number of voters per range.
 const VOTERS: usize = 3;
 
-/// Runs a consistency check on every range, then reads all keys from each of its replicas.
+/// Runs a consistency check on every range, including the sequencer's, then reads all keys with
+/// each replica as the leader.
 ///
 /// # Errors
 /// Fails if replicas have diverged, or if a replica cannot be made leader or cannot be read.
@@ -27,9 +28,11 @@ pub async fn verify_each_replica(
     for range in admin.wait_settled(VOTERS, Duration::from_secs(60)).await? {
         check_consistency(admin, range.id).await?;
     }
+    let sequencer = admin.system_range().await?;
+    check_consistency(admin, sequencer.id).await?;
     for voter_index in 0..VOTERS {
         let ranges = admin.wait_settled(VOTERS, Duration::from_secs(60)).await?;
-        for range in &ranges {
+        for range in ranges.iter().chain([&admin.system_range().await?]) {
             make_leader(admin, range, range.voters()[voter_index]).await?;
         }
         workload.read_all().await?;
@@ -63,7 +66,8 @@ async fn check_consistency(admin: &Admin, range: u64) -> anyhow::Result<()> {
     })
 }
 
-async fn make_leader(admin: &Admin, range: &Range, store: u64) -> anyhow::Result<()> {
+/// Transfers a range's leadership to `store`, and retries for up to 30 seconds.
+pub async fn make_leader(admin: &Admin, range: &Range, store: u64) -> anyhow::Result<()> {
     let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
     let mut last_response = Value::Null;
     let result = admin

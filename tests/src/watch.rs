@@ -1,6 +1,7 @@
 //! Test client for `GET /v1/watch` (server-sent events).
 
 use anyhow::Context;
+use reqwest::header::HeaderMap;
 use reqwest::{Method, StatusCode};
 
 use crate::transport::StreamingResponse;
@@ -50,6 +51,7 @@ impl Client {
         Ok(Err(HttpResponse {
             status: response.status.as_u16(),
             revision: None,
+            headers: HeaderMap::new(),
             body,
         }))
     }
@@ -72,14 +74,14 @@ impl WatchStream {
         }
     }
 
-    /// Returns the next block that has an event.
+    /// Returns the next block that has an event other than `progress`.
     ///
     /// # Errors
     /// Fails if the stream ends or the connection breaks first.
     pub async fn next_event(&mut self) -> anyhow::Result<SseBlock> {
         loop {
             let block = self.next().await?.context("the watch ended")?;
-            if !block.event.is_empty() {
+            if !matches!(&*block.event, "" | "progress") {
                 return Ok(block);
             }
         }

@@ -76,7 +76,7 @@ const STORE_LAYERS: [&[&str]; 12] = [
     &["replica"],
     &["host"],
     &["admin"],
-    &["feed", "health", "hibernate"],
+    &["feed", "health", "hibernate", "sequencer"],
     &["worker"],
     &["placement"],
     &["server"],

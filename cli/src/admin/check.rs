@@ -27,7 +27,7 @@ pub(super) async fn run(args: CheckArgs) -> CliResult {
     let ids: Vec<Value> = match args.id {
         Some(id) => vec![json!(id)],
         None => {
-            let ranges = api.list("/v1/ranges").await?;
+            let ranges = api.list("/v1/ranges?system=true").await?;
             ranges
                 .into_iter()
                 .map(|mut range| range["id"].take())

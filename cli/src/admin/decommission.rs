@@ -47,6 +47,11 @@ fn print_plan(id: u64, plan: &Value) -> CliResult {
         cell(&plan["ranges"]),
         cell(&plan["leaders"])
     ))?;
+    if plan["sequencer_leader"] == true {
+        output::line(format!("store {id} also leads the sequencer"))?;
+    } else if plan["sequencer_replica"] == true {
+        output::line(format!("store {id} also has a replica of the sequencer"))?;
+    }
     for planned_move in plan["moves"].as_array().into_iter().flatten() {
         let size = output::bytes(planned_move["size_bytes"].as_u64().unwrap_or(0));
         output::line(format!(
@@ -112,10 +117,14 @@ pub(super) async fn run(args: &ChangeArgs, id: u64, action: &str) -> CliResult {
     print_store(args.admin.output, &store)
 }
 
-/// Fetches a store once the placement leader's view is settled. A newly elected leader does not
+/// Fetches a store once the placement leader has heard from all stores. A new leader does not
 /// know any range leaders yet, and would report every store as drained.
 async fn poll_store(api: &ApiClient, id: u64) -> CliResult<Value> {
-    while get_with_retry(api, "/v1/cluster").await?["settled"] != true {
+    let awaits_reports = |cluster: Value| {
+        let mut problems = cluster["problems"].as_array().into_iter().flatten();
+        problems.any(|problem| problem["check"] == "not_settled")
+    };
+    while awaits_reports(get_with_retry(api, "/v1/cluster").await?) {
         clock::sleep(POLL_INTERVAL).await;
     }
     get_with_retry(api, &format!("/v1/stores/{id}")).await

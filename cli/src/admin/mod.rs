@@ -38,6 +38,16 @@ fn key_cell(row: &Value, field: &str) -> String {
     }
 }
 
+/// Formats a range's replicas as store IDs, with the role of each that is not a voter.
+fn replicas_cell(replicas: &Value) -> String {
+    let replicas = replicas.as_array().into_iter().flatten();
+    let stores = replicas.map(|replica| match replica["role"].as_str() {
+        Some("voter") | None => cell(&replica["store_id"]),
+        Some(role) => format!("{} ({role})", cell(&replica["store_id"])),
+    });
+    stores.collect::<Vec<_>>().join(" ")
+}
+
 /// Formats labels as comma-separated `name=value` pairs.
 fn labels_cell(labels: &Value) -> String {
     let pairs = labels.as_object().map(|labels| {

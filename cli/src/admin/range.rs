@@ -10,7 +10,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::{Value, json};
 
 use super::wait::run_operator;
-use super::{cell, heat, key_cell};
+use super::{cell, heat, key_cell, replicas_cell};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::CliResult;
 use crate::output;
@@ -80,6 +80,9 @@ pub(crate) struct LsArgs {
     /// Show only the range that contains this key
     #[arg(long)]
     key: Option<OsString>,
+    /// Also list the system range (the sequencer)
+    #[arg(long, conflicts_with = "key")]
+    system: bool,
     #[command(flatten)]
     admin: AdminArgs,
 }
@@ -153,6 +156,7 @@ async fn list(args: LsArgs) -> CliResult {
             "/v1/ranges?key={}",
             percent_encode(key.as_bytes(), NON_ALPHANUMERIC)
         ),
+        None if args.system => "/v1/ranges?system=true".to_owned(),
         None => "/v1/ranges".to_owned(),
     };
     print(&args.admin, &api.list(&path).await?)
@@ -178,20 +182,13 @@ fn print(admin: &AdminArgs, ranges: &Vec<Value>) -> CliResult {
 }
 
 fn row(range: &Value) -> Vec<String> {
-    let stores = range["replicas"].as_array().map(|replicas| {
-        let format_replica = |replica: &Value| match replica["role"].as_str() {
-            Some("voter") | None => cell(&replica["store_id"]),
-            Some(role) => format!("{} ({role})", cell(&replica["store_id"])),
-        };
-        replicas
-            .iter()
-            .map(format_replica)
-            .collect::<Vec<_>>()
-            .join(" ")
-    });
     vec![
         cell(&range["id"]),
-        key_cell(range, "start"),
+        if range["system"] == true {
+            "(sequencer)".to_owned()
+        } else {
+            key_cell(range, "start")
+        },
         key_cell(range, "end"),
         format!(
             "{}.{}",
@@ -199,7 +196,7 @@ fn row(range: &Value) -> Vec<String> {
             cell(&range["epoch"]["membership"])
         ),
         cell(&range["leader_store"]),
-        stores.unwrap_or_default(),
+        replicas_cell(&range["replicas"]),
         range["size_bytes"]
             .as_u64()
             .map(output::bytes)

@@ -97,12 +97,16 @@ fn print_report(response: &Value) -> CliResult {
 }
 
 fn format_item(item: &Value) -> String {
-    let range = format!(
-        "range {} [{}, {})",
-        cell(&item["range_id"]),
-        key_cell(item, "start"),
-        key_cell(item, "end")
-    );
+    let range = if item["system"] == true {
+        format!("range {} (sequencer)", cell(&item["range_id"]))
+    } else {
+        format!(
+            "range {} [{}, {})",
+            cell(&item["range_id"]),
+            key_cell(item, "start"),
+            key_cell(item, "end")
+        )
+    };
     if item["verdict"] == "recreate_empty" {
         return format!(
             "{range}: recreate empty on store {}",

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::cell;
+use super::{cell, replicas_cell};
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -42,11 +42,12 @@ fn rows(cluster: &Value) -> Vec<Vec<String>> {
         match value {
             // Already printed above the table.
             Value::Array(_) if name == "reasons" || name == "problems" => {}
-            Value::Object(counts) => rows.extend(
-                counts
-                    .iter()
-                    .map(|(kind, count)| vec![format!("{name}.{kind}"), cell(count)]),
-            ),
+            Value::Object(fields) => rows.extend(fields.iter().map(|(field, value)| match value {
+                Value::Array(_) if field == "replicas" => {
+                    vec![format!("{name}.stores"), replicas_cell(value)]
+                }
+                _ => vec![format!("{name}.{field}"), cell(value)],
+            })),
             Value::Array(items) => rows.push(vec![name.clone(), items.len().to_string()]),
             value => rows.push(vec![name.clone(), cell(value)]),
         }

@@ -31,6 +31,7 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
         ("Raft logs", report.logs.to_string()),
         ("log entries", report.entries.to_string()),
         ("records", report.records.to_string()),
+        ("changes in history", report.changes.to_string()),
         ("idempotency keys", report.idempotency_keys.to_string()),
         ("cached write outcomes", report.outcomes.to_string()),
         ("locked keys", report.locks.to_string()),

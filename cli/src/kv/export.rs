@@ -1,23 +1,22 @@
-//! `holdfast kv export`: writes rows to an NDJSON or TSV file.
+//! `holdfast kv export`: writes a snapshot to an NDJSON or TSV file.
 
 use std::fs::{File, Permissions};
 use std::io::{self, BufWriter, Stdout, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use holdfast_client::{Client, Error};
+use futures::TryStreamExt;
+use holdfast_client::Export;
 use tempfile::NamedTempFile;
 
 use super::framing::{self, Digest};
 use super::rows::{self, FileFormat, RawRow, is_gzip};
 use super::selection::SelectionArgs;
 use crate::args::ConnectionArgs;
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::exit::{CliError, CliResult};
 use crate::output;
 
 #[derive(Debug, Args)]
@@ -27,10 +26,6 @@ pub(crate) struct ExportArgs {
     /// File format [default: from the file extension, or ndjson if there is none]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// Export a consistent snapshot; pauses writes for a few milliseconds and cannot resume if
-    /// interrupted
-    #[arg(long, conflicts_with = "reverse")]
-    one_moment: bool,
     #[command(flatten)]
     selection: SelectionArgs,
     #[command(flatten)]
@@ -50,7 +45,6 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
     })?;
     let progress =
         indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style()?);
-    let mut rows = entries(&client, &args);
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
     let partial = file.map(create_partial).transpose();
     let partial =
@@ -59,13 +53,19 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         None => ExportWriter::Stdout(BufWriter::new(std::io::stdout())),
         Some(partial) => ExportWriter::create(partial.path(), is_gzip(&args.file))?,
     };
-    out.write(format!("{}\n", framing::header(format)).as_bytes())?;
+    let Export { revision, mut rows } = client.export(args.selection.to_scan()).await?;
+    out.write(format!("{}\n", framing::header(format, revision)).as_bytes())?;
     let mut digest = Digest::default();
     let (mut line, mut expiring) = (Vec::new(), 0u64);
     while let Some(entry) = rows.try_next().await? {
         line.clear();
         expiring += u64::from(entry.expires_ms.is_some());
-        rows::format(format, entry, &mut line);
+        let row = RawRow {
+            key: entry.key.into(),
+            value: entry.value.into(),
+            expires_ms: entry.expires_ms,
+        };
+        rows::format(format, row, &mut line);
         digest.add(&line);
         out.write(&line)?;
         progress.inc(1);
@@ -78,7 +78,10 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
     }
     progress.finish_and_clear();
-    output::note(format!("exported {} rows", progress.position()));
+    output::note(format!(
+        "exported {} rows at revision {revision}",
+        progress.position()
+    ));
     if format == FileFormat::Tsv && expiring > 0 {
         output::note(format!(
             "warning: {expiring} rows have a TTL, which TSV does not preserve; use NDJSON to keep \
@@ -86,36 +89,6 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         ));
     }
     Ok(())
-}
-
-/// Streams the selected rows in order.
-fn entries(client: &Client, args: &ExportArgs) -> BoxStream<'static, CliResult<RawRow>> {
-    let entry = |key: Bytes, value: Bytes, expires_ms| RawRow {
-        key: key.into(),
-        value: value.into(),
-        expires_ms,
-    };
-    let scan = args.selection.to_scan();
-    if args.one_moment {
-        let rows = client.export(scan);
-        let rows = rows.map_ok(move |row| entry(row.key, row.value, row.expires_ms));
-        return rows.map_err(snapshot_export_error).boxed();
-    }
-    let rows = client.scan(scan);
-    let rows = rows.map_ok(move |row| entry(row.key, row.value, row.expires_ms));
-    rows.map_err(CliError::from).boxed()
-}
-
-/// Converts an error from a snapshot export, which, unlike a scan, cannot be resumed.
-fn snapshot_export_error(error: Error) -> CliError {
-    let error = CliError::from(error);
-    match error.kind() {
-        ExitKind::Unavailable => {
-            let hint = "a snapshot export cannot be resumed: rerun the command to start over";
-            CliError::new(ExitKind::Unavailable, format!("{error}; {hint}"))
-        }
-        _ => error,
-    }
 }
 
 /// Destination of an export.
@@ -178,28 +151,7 @@ fn create_partial(file: &Path) -> io::Result<NamedTempFile> {
 mod tests {
     use std::io::Read;
 
-    use clap::Parser;
-
     use super::*;
-
-    #[test]
-    fn snapshot_export_conflicts_with_reverse() {
-        #[derive(Parser)]
-        struct TestCli {
-            #[command(flatten)]
-            _export: ExportArgs,
-        }
-        let parses = |argv: &[&str]| TestCli::try_parse_from(argv).is_ok();
-        assert!(parses(&["export", "--one-moment", "--prefix", "a", "rows"]));
-        assert!(!parses(&["export", "--one-moment", "--reverse", "rows"]));
-    }
-
-    #[test]
-    fn interrupted_snapshot_export_suggests_rerun() {
-        let error = snapshot_export_error(Error::Unavailable("connection closed".to_owned()));
-        assert_eq!(error.kind(), ExitKind::Unavailable);
-        assert!(error.to_string().contains("rerun the command"), "{error}");
-    }
 
     #[test]
     fn failed_final_flush_is_an_error() {

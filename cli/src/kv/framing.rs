@@ -9,9 +9,22 @@ use flate2::Crc;
 use super::rows::FileFormat;
 
 /// Returns the first line of an export, without its newline.
-pub(super) fn header(format: FileFormat) -> &'static str {
+pub(super) fn header(format: FileFormat, revision: u64) -> String {
+    let prefix = header_prefix(format);
     match format {
-        FileFormat::Ndjson => r#"{"holdfast_export":"begin"}"#,
+        FileFormat::Ndjson => format!(r#"{prefix},"revision":"{revision}"}}"#),
+        FileFormat::Tsv => format!("{prefix} revision={revision}"),
+    }
+}
+
+/// Returns true if the line is a header, with or without a revision.
+pub(super) fn is_header(format: FileFormat, line: &[u8]) -> bool {
+    line.starts_with(header_prefix(format).as_bytes()) && !line.contains(&b'\t')
+}
+
+fn header_prefix(format: FileFormat) -> &'static str {
+    match format {
+        FileFormat::Ndjson => r#"{"holdfast_export":"begin""#,
         FileFormat::Tsv => "# holdfast export begin",
     }
 }
@@ -86,7 +99,8 @@ impl Verifier {
 
     /// Checks a line, given with its line ending if it has one. Returns its text if it is a row.
     pub(super) fn check<'a>(&mut self, line: &'a [u8]) -> Result<Option<&'a [u8]>, Error> {
-        let (text, header) = (strip_line_ending(line), header(self.format).as_bytes());
+        let text = strip_line_ending(line);
+        let header = header_prefix(self.format).as_bytes();
         if text.is_empty() {
             return Ok(None);
         }
@@ -95,7 +109,7 @@ impl Verifier {
         if !line.ends_with(b"\n") && (self.digest.is_some() || header.starts_with(text)) {
             return Err(Error::Truncated);
         }
-        if text == header {
+        if is_header(self.format, text) {
             return match self.digest.replace(Digest::default()) {
                 Some(_) => Err(Error::Truncated),
                 None => Ok(None),
@@ -145,9 +159,13 @@ mod tests {
     fn export(format: FileFormat, rows: &[&str]) -> String {
         let mut digest = Digest::default();
         rows.iter().for_each(|row| digest.add(row.as_bytes()));
-        [&[header(format)], rows, &[&digest.trailer(format), ""]]
-            .concat()
-            .join("\n")
+        [
+            &[header(format, 7).as_str()],
+            rows,
+            &[&digest.trailer(format), ""],
+        ]
+        .concat()
+        .join("\n")
     }
 
     /// Returns the rows that an import from a pipe would write, and its result.
@@ -179,9 +197,12 @@ mod tests {
         for (text, error) in [
             (text.replace("first", "other"), Error::Mismatch),
             (text.replace("a\tfirst\n", ""), Error::Mismatch),
-            (text.replace(header(FileFormat::Tsv), ""), Error::NoHeader),
             (
-                format!("{}\n{text}", header(FileFormat::Tsv)),
+                text.replace(&header(FileFormat::Tsv, 7), ""),
+                Error::NoHeader,
+            ),
+            (
+                format!("{}\n{text}", header(FileFormat::Tsv, 7)),
                 Error::Truncated,
             ),
         ] {
@@ -194,6 +215,7 @@ mod tests {
         let format = FileFormat::Tsv;
         for text in [
             ROWS.join("\r\n"),
+            export(format, &ROWS).replace(" revision=7", ""),
             export(format, &[]) + &export(format, &ROWS),
         ] {
             assert_eq!(verify(format, &text), (ROWS.to_vec(), Ok(())));

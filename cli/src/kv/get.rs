@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
 
 use super::arg_bytes;
-use super::rows::JsonRow;
+use super::rows::record_json;
+use super::selection::SnapshotArgs;
 use crate::args::DataArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -17,8 +17,10 @@ pub(crate) struct GetArgs {
     /// Key to read
     key: OsString,
     /// Read from any replica; the value may be stale
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["revision", "at"])]
     stale: bool,
+    #[command(flatten)]
+    snapshot: SnapshotArgs,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -30,16 +32,14 @@ const MAX_STALENESS: Duration = Duration::MAX;
 pub(crate) async fn run(args: GetArgs) -> CliResult {
     let client = args.data.conn.client()?;
     let key = arg_bytes(&args.key);
-    let record = match args.stale {
-        true => client.get_stale(key, MAX_STALENESS).await?,
-        false => client.get(key).await?,
+    let record = match args.snapshot.read_at() {
+        Some(at) => client.get_at(key, at).await?,
+        None if args.stale => client.get_stale(key, MAX_STALENESS).await?,
+        None => client.get(key).await?,
     };
     let record = record.ok_or_else(|| CliError::new(ExitKind::NotFound, "key not found"))?;
     if args.data.output == OutputFormat::Json {
-        let row = JsonRow::new(key.to_vec(), record.value.to_vec()).with_expiry(record.expires_ms);
-        let mut row = serde_json::to_value(row).map_err(anyhow::Error::from)?;
-        row["revision"] = json!(record.revision.to_string());
-        return output::json(&row);
+        return output::json(&record_json(key, &record, false));
     }
     output::value(&record.value)
 }

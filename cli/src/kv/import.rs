@@ -13,7 +13,7 @@ use holdfast_client::Client;
 use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use super::framing::{Verifier, header};
+use super::framing::{Verifier, is_header};
 use super::rows::{self, FileFormat, RawRow, is_gzip};
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -192,7 +192,7 @@ impl RowParser {
                 _ => &self.text,
             };
             // A pipe has no file extension, but an export's header gives its format.
-            if number == 1 && line.starts_with(header(FileFormat::Tsv).as_bytes()) {
+            if number == 1 && is_header(FileFormat::Tsv, line) {
                 self.format = FileFormat::Tsv;
                 self.verifier = Verifier::new(self.format);
             }

@@ -4,6 +4,7 @@ mod delete;
 mod export;
 mod framing;
 mod get;
+mod history;
 mod import;
 mod put;
 mod rows;
@@ -16,6 +17,7 @@ use std::os::unix::ffi::OsStrExt;
 
 use clap::Subcommand;
 
+use crate::args::DataArgs;
 use crate::exit::CliResult;
 
 #[derive(Debug, Subcommand)]
@@ -28,11 +30,17 @@ pub(crate) enum KvCommand {
     Delete(delete::DeleteArgs),
     /// List keys and values in key order
     Scan(scan::ScanArgs),
+    /// Count keys
+    Count(scan::CountArgs),
+    /// List the retained changes to a key, newest first
+    History(history::HistoryArgs),
+    /// Print the current revision; JSON output adds the compact revision
+    Revision(DataArgs),
     /// Stream changes to keys until interrupted
     Watch(watch::WatchArgs),
     /// Import rows from an NDJSON or TSV file
     Import(import::ImportArgs),
-    /// Export rows to an NDJSON or TSV file
+    /// Export a snapshot to an NDJSON or TSV file
     Export(export::ExportArgs),
 }
 
@@ -43,6 +51,9 @@ pub(crate) async fn run(command: KvCommand) -> CliResult {
         KvCommand::Put(args) => put::run(args).await,
         KvCommand::Delete(args) => delete::run(args).await,
         KvCommand::Scan(args) => scan::run(args).await,
+        KvCommand::Count(args) => scan::count(args).await,
+        KvCommand::History(args) => history::run(args).await,
+        KvCommand::Revision(args) => history::revision(args).await,
         KvCommand::Watch(args) => watch::run(args).await,
         KvCommand::Import(args) => import::run(args).await,
         KvCommand::Export(args) => export::run(args).await,

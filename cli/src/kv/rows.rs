@@ -8,8 +8,10 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use holdfast_client::{Change, ChangeKind, Record};
 use holdfast_common::text::escape;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 /// File format for import and export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -119,6 +121,38 @@ impl JsonRow {
             expires_ms: self.expires_ms,
         })
     }
+}
+
+/// Encodes a record as a scan item of the API.
+pub(super) fn record_json(key: &[u8], record: &Record, keys_only: bool) -> Value {
+    let row = match keys_only {
+        true => JsonRow::key(key.to_vec()),
+        false => JsonRow::new(key.to_vec(), record.value.to_vec()),
+    };
+    let mut item = json!(row.with_expiry(record.expires_ms));
+    item["revision"] = record.revision.to_string().into();
+    item["create_revision"] = record.create_revision.to_string().into();
+    item["version"] = record.version.into();
+    item
+}
+
+/// Returns the API's name for the kind of a change.
+pub(super) fn change_name(change: &Change) -> &'static str {
+    match change.kind {
+        ChangeKind::Put(_) => "put",
+        ChangeKind::Deleted => "delete",
+        ChangeKind::Expired => "expire",
+    }
+}
+
+/// Encodes a change as the API does, without its kind and previous record.
+pub(super) fn change_json(change: &Change, keys_only: bool) -> Value {
+    if let ChangeKind::Put(record) = &change.kind {
+        return record_json(&change.key, record, keys_only);
+    }
+    let mut item = json!(JsonRow::key(change.key.to_vec()));
+    item["revision"] = change.revision.to_string().into();
+    item
 }
 
 /// Parses one line, given without its newline.

@@ -1,13 +1,14 @@
-//! `holdfast kv scan`: lists keys and values.
+//! `holdfast kv scan` and `holdfast kv count`: read a key range from one snapshot.
 
 use std::pin::pin;
 
 use clap::Args;
 use futures::TryStreamExt;
-use holdfast_client::ScanItem;
+use holdfast_client::{Count, ScanItem};
 use holdfast_common::text::escape;
+use serde_json::json;
 
-use super::rows::JsonRow;
+use super::rows::record_json;
 use super::selection::SelectionArgs;
 use crate::args::DataArgs;
 use crate::exit::CliResult;
@@ -17,6 +18,9 @@ use crate::output::{self, OutputFormat};
 pub(crate) struct ScanArgs {
     #[command(flatten)]
     selection: SelectionArgs,
+    /// Scan in descending key order
+    #[arg(long)]
+    reverse: bool,
     /// Print only keys
     #[arg(long)]
     keys_only: bool,
@@ -27,10 +31,21 @@ pub(crate) struct ScanArgs {
     data: DataArgs,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct CountArgs {
+    #[command(flatten)]
+    selection: SelectionArgs,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
 /// Prints rows as they arrive, one per line, as `key TAB value` or as the API's JSON.
 pub(crate) async fn run(args: ScanArgs) -> CliResult {
     // Request one extra row to detect truncation.
     let mut scan = args.selection.to_scan().limit(args.limit.saturating_add(1));
+    if args.reverse {
+        scan = scan.reverse();
+    }
     if args.keys_only {
         scan = scan.keys_only();
     }
@@ -46,24 +61,25 @@ pub(crate) async fn run(args: ScanArgs) -> CliResult {
         }
         printed += 1;
         match args.data.output {
-            OutputFormat::Json => output::json_line(&to_json(&row, args.keys_only)?)?,
+            OutputFormat::Json => {
+                output::json_line(&record_json(&row.key, &row.record, args.keys_only))?
+            }
             OutputFormat::Table => output::line(to_text(&row, args.keys_only))?,
         }
     }
     Ok(())
 }
 
-/// Encodes a row as the API does.
-fn to_json(row: &ScanItem, keys_only: bool) -> CliResult<serde_json::Value> {
-    let key = row.key.to_vec();
-    let encoded = match keys_only {
-        true => JsonRow::key(key),
-        false => JsonRow::new(key, row.value.to_vec()),
-    };
-    let encoded = encoded.with_expiry(row.expires_ms);
-    let mut encoded = serde_json::to_value(encoded).map_err(anyhow::Error::from)?;
-    encoded["revision"] = row.revision.to_string().into();
-    Ok(encoded)
+/// Prints the number of selected keys.
+pub(crate) async fn count(args: CountArgs) -> CliResult {
+    let client = args.data.conn.client()?;
+    let Count { keys, revision } = client.count(args.selection.to_scan()).await?;
+    match args.data.output {
+        OutputFormat::Json => {
+            output::json(&json!({"count": keys, "revision": revision.to_string()}))
+        }
+        OutputFormat::Table => output::line(keys),
+    }
 }
 
 /// Formats a row as TSV that `kv import` can read. Control characters are escaped.
@@ -71,7 +87,7 @@ fn to_text(row: &ScanItem, keys_only: bool) -> String {
     let key = escape::field(&row.key);
     match keys_only {
         true => key,
-        false => format!("{key}\t{}", escape::field(&row.value)),
+        false => format!("{key}\t{}", escape::field(&row.record.value)),
     }
 }
 
@@ -84,9 +100,13 @@ mod tests {
     fn text_output_escapes_only_control_characters() {
         let row = |key: &'static str, value: &'static str| ScanItem {
             key: key.into(),
-            value: value.into(),
-            revision: 7,
-            expires_ms: None,
+            record: holdfast_client::Record {
+                value: value.into(),
+                revision: 7,
+                create_revision: 7,
+                version: 1,
+                expires_ms: None,
+            },
         };
         assert_eq!(to_text(&row("it's ü", ""), true), "it's ü");
         let forged = row("k", "v\nk2\tfake\u{1b}[2J");
@@ -95,7 +115,7 @@ mod tests {
         let parsed = rows::parse(FileFormat::Tsv, line.as_bytes()).unwrap();
         assert_eq!(
             (&parsed.key[..], &parsed.value[..]),
-            (&forged.key[..], &forged.value[..])
+            (&forged.key[..], &forged.record.value[..])
         );
     }
 }

@@ -1,10 +1,10 @@
-//! Arguments that select a key range.
+//! Arguments that select a key range and a snapshot.
 
 use std::ffi::OsString;
 
 use bytes::Bytes;
 use clap::Args;
-use holdfast_client::Scan;
+use holdfast_client::{ReadAt, Scan};
 
 use super::arg_bytes;
 
@@ -22,14 +22,32 @@ pub(crate) struct KeySpanArgs {
     pub(crate) end: Option<OsString>,
 }
 
-/// A key range and a scan direction.
+/// A revision or time to read at.
+#[derive(Debug, Args)]
+pub(crate) struct SnapshotArgs {
+    /// Read as of this revision; exits with code 4 if it was compacted
+    #[arg(long, conflicts_with = "at")]
+    revision: Option<u64>,
+    /// Read as of this RFC 3339 time, such as 2026-05-04T12:00:00Z
+    #[arg(long, value_name = "TIME")]
+    at: Option<String>,
+}
+
+/// A key range in a snapshot.
 #[derive(Debug, Args)]
 pub(crate) struct SelectionArgs {
     #[command(flatten)]
     span: KeySpanArgs,
-    /// Scan in descending key order
-    #[arg(long)]
-    reverse: bool,
+    #[command(flatten)]
+    snapshot: SnapshotArgs,
+}
+
+impl SnapshotArgs {
+    /// Returns the snapshot, or `None` for the current state.
+    pub(crate) fn read_at(&self) -> Option<ReadAt> {
+        let time = self.at.clone().map(ReadAt::Time);
+        self.revision.map(ReadAt::Revision).or(time)
+    }
 }
 
 impl KeySpanArgs {
@@ -49,6 +67,9 @@ impl SelectionArgs {
     /// Converts the arguments to a scan.
     pub(crate) fn to_scan(&self) -> Scan {
         let scan = self.span.to_scan();
-        if self.reverse { scan.reverse() } else { scan }
+        match self.snapshot.read_at() {
+            Some(at) => scan.at(at),
+            None => scan,
+        }
     }
 }

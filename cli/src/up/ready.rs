@@ -81,20 +81,19 @@ impl ReadinessProbe {
         .await;
     }
 
-    /// Waits until a linearizable read through the router at `http` succeeds, which implies that
-    /// writes would too. A 401 or 403 also counts: the router has received the access rules from
-    /// the placement driver, and nothing more can be checked without credentials.
+    /// Waits until the router at `http` serves a linearizable read and reaches the sequencer, which
+    /// implies that writes would succeed. A 401 or 403 also counts: the router has received the
+    /// access rules, and nothing more can be checked without credentials.
     pub(super) async fn wait_serving(&self, http: &str) {
-        self.poll_until(|| async {
-            let response = self
-                .client
-                .get(format!("{http}/v1/kv/holdfast-up"))
-                .send()
-                .await;
-            response
-                .is_ok_and(|response| matches!(response.status().as_u16(), 200 | 401 | 403 | 404))
-        })
-        .await;
+        for path in ["/v1/kv/holdfast-up", "/v1/revision"] {
+            self.poll_until(|| async {
+                let response = self.client.get(format!("{http}{path}")).send().await;
+                response.is_ok_and(|response| {
+                    matches!(response.status().as_u16(), 200 | 401 | 403 | 404)
+                })
+            })
+            .await;
+        }
     }
 
     /// Waits until every range is fully replicated, all placement members are voters and all
@@ -126,6 +125,7 @@ impl ReadinessProbe {
             let routers = cluster["routers"].as_array().into_iter().flatten();
             let routers = routers.filter(|router| router["state"] == "up").count();
             is_fully_replicated(&cluster)
+                && cluster["settled"] == true
                 && voters == expected_voters
                 && routers >= expected_routers
         })

@@ -6,12 +6,15 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use reqwest::Response;
+use reqwest::header::HeaderMap;
 
+use super::encoding;
 use super::routers::RouterSet;
 use crate::error::Error;
 
 /// A response body that is being received.
 pub(crate) struct BodyStream {
+    headers: HeaderMap,
     body: BoxStream<'static, reqwest::Result<Bytes>>,
     routers: RouterSet,
     /// Index of the router that is sending the body.
@@ -20,12 +23,18 @@ pub(crate) struct BodyStream {
 
 impl BodyStream {
     /// Wraps the response from the router at `router_index`.
-    pub(crate) fn new(response: Response, routers: &RouterSet, router_index: usize) -> Self {
+    pub(crate) fn new(mut response: Response, routers: &RouterSet, router_index: usize) -> Self {
         Self {
+            headers: std::mem::take(response.headers_mut()),
             body: response.bytes_stream().boxed(),
             routers: routers.clone(),
             router_index,
         }
+    }
+
+    /// Returns the revision of the snapshot that a scan or export reads.
+    pub(crate) fn snapshot_revision(&self) -> Result<u64, Error> {
+        encoding::header_number(&self.headers, "holdfast-revision")
     }
 
     /// Returns the next chunk of a body whose content marks its own end.
@@ -75,6 +84,7 @@ mod tests {
         let routers = RouterSet::new(vec!["a".to_owned(), "b".to_owned()]);
         let (router_index, _) = routers.current();
         let mut body_stream = BodyStream {
+            headers: HeaderMap::new(),
             body: stream::pending().boxed(),
             routers: routers.clone(),
             router_index,

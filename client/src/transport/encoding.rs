@@ -5,9 +5,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use reqwest::header::HeaderMap;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use crate::Error;
+use crate::{Error, Record};
 
 /// All characters except those that RFC 3986 defines as unreserved.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
@@ -23,10 +25,10 @@ pub(crate) fn url_encode(bytes: &[u8]) -> String {
 
 /// Returns the request path for a key. URL libraries normalize `.` and `..` path segments even if
 /// they are escaped, so these two keys are sent in the query.
-pub(crate) fn key_path(key: &[u8]) -> String {
+pub(crate) fn key_path(resource: &str, key: &[u8]) -> String {
     match key {
-        b"." | b".." => format!("/v1/kv/?key={}", url_encode(key)),
-        _ => format!("/v1/kv/{}", url_encode(key)),
+        b"." | b".." => format!("/v1/{resource}/?key={}", url_encode(key)),
+        _ => format!("/v1/{resource}/{}", url_encode(key)),
     }
 }
 
@@ -61,20 +63,51 @@ pub(crate) fn get_bytes(object: &Value, name: &str) -> Result<Option<Bytes>, Err
         .map_err(|error| Error::InvalidResponse(format!("{name}_base64: {error}")))
 }
 
-/// Parses a required `revision` field.
-pub(crate) fn revision(object: &Value) -> Result<u64, Error> {
-    optional_revision(object)?.ok_or_else(|| Error::InvalidResponse("missing revision".to_owned()))
+/// Decodes the required `key` field.
+pub(crate) fn key(object: &Value) -> Result<Bytes, Error> {
+    get_bytes(object, "key")?.ok_or_else(|| missing("key"))
 }
 
-/// Parses an optional `revision` field.
-pub(crate) fn optional_revision(object: &Value) -> Result<Option<u64>, Error> {
-    let Some(revision) = object.get("revision") else {
-        return Ok(None);
-    };
-    let parsed = revision.as_str().and_then(|revision| revision.parse().ok());
-    parsed
-        .map(Some)
-        .ok_or_else(|| Error::InvalidResponse(format!("invalid revision {revision}")))
+/// Parses the required `revision` field.
+pub(crate) fn revision(object: &Value) -> Result<u64, Error> {
+    decimal(object, "revision")
+}
+
+/// Parses a required field that holds a decimal string.
+pub(crate) fn decimal(object: &Value, name: &str) -> Result<u64, Error> {
+    let number = object[name].as_str().and_then(|text| text.parse().ok());
+    number.ok_or_else(|| missing(name))
+}
+
+/// Parses the fields of a record. A keys-only response has no value.
+pub(crate) fn record(object: &Value) -> Result<Record, Error> {
+    Ok(Record {
+        value: get_bytes(object, "value")?.unwrap_or_default(),
+        revision: revision(object)?,
+        create_revision: decimal(object, "create_revision")?,
+        version: object["version"]
+            .as_u64()
+            .ok_or_else(|| missing("version"))?,
+        expires_ms: object["expires_ms"].as_u64(),
+    })
+}
+
+/// Parses a required header that holds a number.
+pub(crate) fn header_number(headers: &HeaderMap, name: &str) -> Result<u64, Error> {
+    let number = headers
+        .get(name)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    number.ok_or_else(|| missing(name))
+}
+
+/// Parses a JSON document.
+pub(crate) fn json<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(text).map_err(|error| Error::InvalidResponse(error.to_string()))
+}
+
+/// Builds the error for a required field or header.
+pub(crate) fn missing(name: &str) -> Error {
+    Error::InvalidResponse(format!("missing or invalid `{name}`"))
 }
 
 #[cfg(test)]

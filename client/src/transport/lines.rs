@@ -10,12 +10,13 @@ use super::body_stream::{BodyStream, truncated};
 use crate::client::Client;
 use crate::error::Error;
 
-/// Maximum line length. An 8 MiB value takes 48 MiB if every byte is escaped.
-pub(crate) const MAX_LINE_BYTES: usize = 64 << 20;
+/// Maximum line length. A watch event has up to two 8 MiB values, each of which takes 48 MiB if
+/// every byte is escaped.
+pub(crate) const MAX_LINE_BYTES: usize = 100 << 20;
 
 /// An NDJSON response that is being received.
 pub(crate) struct NdjsonStream {
-    body: BodyStream,
+    pub(crate) body: BodyStream,
     buffer: LineBuffer,
     /// Maximum time to wait for the next chunk.
     idle_timeout: Duration,

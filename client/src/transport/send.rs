@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::header::{ACCEPT, ETAG, HeaderMap, HeaderName, RETRY_AFTER};
+use reqwest::header::{ACCEPT, ETAG, HeaderMap, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use tokio::time::Instant;
 
 use super::body_stream::BodyStream;
-use super::retry;
 use super::retry::{AttemptOutcome, BackoffDecision};
-use crate::client::Client;
+use super::{encoding, retry};
+use crate::client::{Client, Record};
 use crate::error::{Error, Problem};
 
 /// Maximum duration of one attempt.
@@ -28,8 +28,6 @@ const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(100);
 /// hyper's error for a response that is not HTTP. A TLS-only router rejects a plaintext request
 /// this way, without processing it.
 const NOT_HTTP_ERROR: &str = "invalid HTTP version parsed";
-
-const EXPIRES_MS: HeaderName = HeaderName::from_static("holdfast-expires-ms");
 
 /// A successful response with its complete body.
 #[derive(Debug)]
@@ -63,13 +61,26 @@ impl BufferedResponse {
         Err(Error::InvalidResponse(reason).for_write())
     }
 
-    /// Returns the record's expiry time, if it has a TTL.
-    pub(crate) fn expires_ms(&self) -> Option<u64> {
-        self.headers.get(EXPIRES_MS)?.to_str().ok()?.parse().ok()
+    /// Converts the response to a read of one key.
+    pub(crate) fn into_record(self) -> Result<Record, Error> {
+        let number = |name| encoding::header_number(&self.headers, name);
+        Ok(Record {
+            revision: self.revision()?,
+            create_revision: number("holdfast-create-revision")?,
+            version: number("holdfast-version")?,
+            expires_ms: number("holdfast-expires-ms").ok(),
+            value: self.body,
+        })
     }
 }
 
 impl Client {
+    /// Sends a GET with retries and parses its JSON response.
+    pub(crate) async fn get_json(&self, path: &str) -> Result<serde_json::Value, Error> {
+        let response = self.send(Method::GET, path, HeaderMap::new(), Bytes::new());
+        encoding::json(&response.await?.body)
+    }
+
     /// Sends a request with retries and returns the response if it is successful.
     pub(crate) async fn send(
         &self,
@@ -388,7 +399,7 @@ fn root_cause(error: &reqwest::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mock_router::{MockRouter, reply, truncated_reply};
+    use crate::mock_router::{MockRouter, record_headers, reply, truncated_reply};
     use crate::{ClientOptions, Condition, Operation, PutResponse, Txn};
 
     /// An address with no listener. No other test can be assigned this port.
@@ -548,7 +559,7 @@ mod tests {
 
     #[tokio::test]
     async fn dot_segment_keys_are_sent_in_the_query() {
-        let router = MockRouter::start(vec![reply(204, "ETag: \"7\"\r\n", "")]).await;
+        let router = MockRouter::start(vec![reply(204, &record_headers(7), "")]).await;
         let client = Client::new(&router.address).expect("create the client");
         client.get("..").await.expect("request succeeds");
         client
@@ -613,7 +624,7 @@ mod tests {
 
     #[tokio::test]
     async fn truncated_response_is_retried() {
-        let etag = "ETag: \"7\"\r\n";
+        let etag = &record_headers(7);
         let router = MockRouter::start(vec![
             truncated_reply(200, etag, "val"),
             reply(200, etag, "value"),
@@ -673,7 +684,7 @@ mod tests {
 
     #[tokio::test]
     async fn unreachable_timeout_ends_after_first_contact() {
-        let router = MockRouter::start(vec![reply(200, "ETag: \"7\"\r\n", "v")]).await;
+        let router = MockRouter::start(vec![reply(200, &record_headers(7), "v")]).await;
         let options = ClientOptions {
             unreachable_timeout: Duration::ZERO,
             ..ClientOptions::default()

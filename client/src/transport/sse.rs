@@ -11,7 +11,7 @@ pub(crate) struct SseMessage {
     pub(crate) name: String,
     /// Event data, or `None` if the message has only an ID.
     pub(crate) data: Option<Vec<u8>>,
-    /// Cursor from which a router can resume the stream after this event.
+    /// The revision that this event completes, if any.
     pub(crate) id: Option<String>,
 }
 

@@ -1,108 +1,248 @@
-//! Change feed messages (`docs/internals/watches.md`). A range's leader streams changes to a
-//! router. Followers retain changes too, so that a new leader can resume the feed.
+//! Change feed messages (`docs/internals/watches.md`).
+//!
+//! A router [reads](FeedRequest) the changes between two revisions from the ranges' leaders. It
+//! also [subscribes](SubscribeRequest) to the span, so that the stores notify it of new changes and
+//! serve its reads from memory. The result of a read never depends on a subscription.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::kv::{self, TargetRange};
+use super::history::{Change, ChangeKind};
+use super::kv::{self, Record, TargetRange};
 use super::txn::LockInfo;
-use crate::types::ids::RangeId;
-use crate::types::key::{Key, Span};
+use crate::types::key::Span;
 use crate::types::revision::Revision;
 
-/// Maximum number of ranges in a [`FeedRetainRequest`].
-pub const MAX_RETAIN_RANGES: usize = 4_096;
+/// Maximum number of ranges in a [`FeedRequest`].
+pub const MAX_FEED_RANGES: usize = 256;
 
-/// Maximum number of transactions in [`FeedBatch::locks`].
-pub const MAX_FEED_LOCKS: usize = 16;
+/// Upper bound on [`FeedRequest::max_bytes`].
+pub const MAX_FEED_PAGE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Approximate maximum interval between two batches of a feed. A batch without changes is a
-/// keepalive, and shows that the sender is still the leader.
-pub const KEEPALIVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+/// A page omits the values of a change that is larger than this many bytes.
+pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 
-/// Opens a change feed on a range's leader. The stream of `Result<FeedBatch, FeedError>` starts
-/// immediately, lasts while the replica is the leader and owns the whole span, and ends with an
-/// error.
+/// Identifies a subscription. Chosen at random by the router.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SubscriptionId(pub u64);
+
+/// Subscribes to the changes that a store applies as a leader. The subscription lasts as long as
+/// the response stream of [`FeedNotice`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FeedRequest {
-    /// The range expected to own the span.
-    pub target: TargetRange,
-    /// The keys to watch. Must lie within the range.
+pub struct SubscribeRequest {
+    /// Replaces an earlier subscription with the same ID.
+    pub id: SubscriptionId,
+    /// The watched keys, in any number of ranges.
     pub span: Span,
-    /// The subscriber already has every change up to and including this revision. `None` starts the
-    /// feed at the current position.
-    pub after: Option<Revision>,
-    /// If true, values are omitted.
-    pub keys_only: bool,
 }
 
-/// One item of a change feed.
+/// A hint that the subscriber should read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FeedNotice {
+    /// A key changed at this revision.
+    Changed(Revision),
+    /// Keys may have changed without a notice, because the subscription is new or a leader changed.
+    Refresh,
+}
+
+/// The parts of a change that a watcher needs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Projection {
+    /// If true, all values are empty.
+    pub keys_only: bool,
+    /// If true, changes include the previous record.
+    pub previous: bool,
+}
+
+/// Reads one page of changes from ranges that one store leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FeedBatch {
-    /// The changes in log order, so revisions never decrease. Changes with the same revision belong
-    /// to one transaction and are always in the same batch.
-    pub changes: Vec<Change>,
-    /// Every change in the span up to and including this revision has been sent. Never decreases
-    /// from one batch to the next.
+pub struct FeedRequest {
+    /// At most [`MAX_FEED_RANGES`] ranges, each with the keys to read from it.
+    pub ranges: Vec<(TargetRange, Span)>,
+    /// The page starts after this revision.
+    pub after: Revision,
+    /// The revision to resolve. It must be above `after` and already allocated.
     pub through: Revision,
-    /// In a keepalive, the transactions that block keys of the span and already did so at
-    /// `through`. Lists each transaction once, and only the oldest [`MAX_FEED_LOCKS`]. Their
-    /// pending changes are sent when they finish.
+    /// The parts of each change to return.
+    pub projection: Projection,
+    /// Size limit of the page. See [`FeedPage::merge`].
+    pub max_bytes: u32,
+    /// The subscription whose buffer may serve the read. It discards its changes up to `after`.
+    pub subscription: Option<SubscriptionId>,
+}
+
+/// The response to a [`FeedRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeedResponse {
+    /// The changes of all ranges that did not fail.
+    pub page: FeedPage,
+    /// The ranges that failed, by their index in the request.
+    pub failures: Vec<(usize, kv::Error)>,
+    /// Locks that hold up the failed ranges, so that the router can resolve them in parallel.
     pub locks: Vec<LockInfo>,
 }
 
-/// A change to one key.
+/// A change in a [`FeedPage`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
-    /// The key.
-    pub key: Key,
-    /// The revision of the change, greater than that of every earlier change to the key.
-    pub revision: Revision,
-    /// The kind of change, with the new value for a put.
-    pub kind: ChangeKind,
+pub struct FeedChange {
+    /// The change.
+    pub change: Change,
+    /// If not zero, the values are empty and this is their size. The router reads them separately.
+    pub omitted_bytes: usize,
 }
 
-/// The kind of a [`Change`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ChangeKind {
-    /// The record was created or replaced.
-    Put {
-        /// The value, or empty for a keys-only feed.
-        value: Bytes,
-        /// As in [`kv::Record`].
-        expires_ms: u64,
-    },
-    /// The record was deleted.
-    Deleted,
-    /// The record was removed because its TTL had expired.
-    Expired,
+impl FeedChange {
+    /// Applies `projection`, and omits the values if they exceed [`MAX_INLINE_BYTES`].
+    pub fn new(mut change: Change, projection: Projection) -> Self {
+        change.previous = change.previous.filter(|_| projection.previous);
+        let mut projected = Self {
+            change,
+            omitted_bytes: 0,
+        };
+        if projection.keys_only {
+            projected.take_values();
+        } else if projected.change.size() > MAX_INLINE_BYTES {
+            projected.omitted_bytes = projected.take_values();
+        }
+        projected
+    }
+
+    /// Empties the values and returns their size in bytes.
+    fn take_values(&mut self) -> usize {
+        let records = self.change.records_mut();
+        records
+            .map(|record| std::mem::take(&mut record.value).len())
+            .sum()
+    }
 }
 
-/// The reason why a feed failed to start or has ended.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum FeedError {
-    /// An error that any request to a range can return.
-    #[error(transparent)]
-    Range(#[from] kv::Error),
-    /// Some changes after [`FeedRequest::after`] are not retained.
-    #[error("changes after the requested revision are no longer retained")]
-    Compacted,
+impl Change {
+    /// Returns the approximate size in memory, in bytes.
+    pub fn size(&self) -> usize {
+        let value = match &self.kind {
+            ChangeKind::Put(record) => record.value.len(),
+            ChangeKind::Deleted | ChangeKind::Expired => 0,
+        };
+        let previous = self
+            .previous
+            .as_ref()
+            .map_or(0, |record| record.value.len());
+        size_of::<Self>() + self.key.as_bytes().len() + value + previous
+    }
+
+    /// Returns the new record and the previous one, where present.
+    pub fn records_mut(&mut self) -> impl Iterator<Item = &mut Record> {
+        let new = match &mut self.kind {
+            ChangeKind::Put(record) => Some(record),
+            ChangeKind::Deleted | ChangeKind::Expired => None,
+        };
+        new.into_iter().chain(&mut self.previous)
+    }
+
+    /// Copies the key and the small values, so that they do not pin a much larger buffer.
+    #[must_use]
+    pub fn detached(mut self) -> Self {
+        self.key = self.key.copied();
+        for record in self.records_mut() {
+            if record.value.len() <= MAX_INLINE_BYTES {
+                record.value = Bytes::copy_from_slice(&record.value);
+            }
+        }
+        self
+    }
 }
 
-/// Sent by a range's leader to fetch changes that a follower has retained and the leader has not.
-/// The response is one [`FeedBatch`].
+/// All changes to some keys, from a start revision through a resolved revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FeedCatchUpRequest {
-    /// The span and start revision. [`FeedRequest::after`] must be set.
-    pub request: FeedRequest,
-    /// The leader's applied index. The follower waits briefly until it has applied this entry too.
-    pub applied: u64,
+pub struct FeedPage {
+    /// The changes, ordered by revision and then by key.
+    pub changes: Vec<FeedChange>,
+    /// The last revision that the page covers.
+    pub through: Revision,
 }
 
-/// Sent by the store that leads these ranges to make a follower's store retain their changes too.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FeedRetainRequest {
-    /// At most [`MAX_RETAIN_RANGES`] ranges, each with how long to retain changes, in milliseconds
-    /// from now.
-    pub ranges: Vec<(RangeId, u32)>,
+impl FeedPage {
+    /// Returns a page without changes.
+    pub fn empty(through: Revision) -> Self {
+        let changes = Vec::new();
+        Self { changes, through }
+    }
+
+    /// Adds a page with the same start and other keys. The result ends where the shorter page does,
+    /// or before the first revision that does not fit in `max_bytes`. The first revision always
+    /// stays, but without the values that do not fit.
+    pub fn merge(&mut self, other: Self, max_bytes: usize) {
+        self.through = self.through.min(other.through);
+        self.changes.extend(other.changes);
+        self.changes.sort_by(
+            |FeedChange { change: a, .. }, FeedChange { change: b, .. }| {
+                (a.revision, &a.key).cmp(&(b.revision, &b.key))
+            },
+        );
+        let first = self.changes.first().map(|item| item.change.revision);
+        let mut bytes = 0;
+        for item in &mut self.changes {
+            bytes += item.change.size();
+            if bytes <= max_bytes {
+                continue;
+            }
+            if Some(item.change.revision) != first {
+                self.through = self.through.min(item.change.revision.previous());
+                break;
+            }
+            item.omitted_bytes = item.take_values().max(item.omitted_bytes);
+        }
+        self.changes
+            .retain(|item| item.change.revision <= self.through);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::key::Key;
+
+    /// Returns a page of puts with values of 10,000 bytes.
+    fn page(changes: &[(u64, &'static str)], through: u64) -> FeedPage {
+        let put = |&(revision, key): &(u64, &'static str)| {
+            let revision = Revision(revision);
+            let record = Record {
+                revision,
+                create_revision: revision,
+                version: 1,
+                expires_ms: 0,
+                value: vec![0; 10_000].into(),
+            };
+            let change = Change {
+                key: Key::new(key).unwrap(),
+                revision,
+                kind: ChangeKind::Put(record),
+                previous: None,
+            };
+            FeedChange::new(change, Projection::default())
+        };
+        FeedPage {
+            changes: changes.iter().map(put).collect(),
+            through: Revision(through),
+        }
+    }
+
+    #[test]
+    fn merged_page_is_ordered_and_ends_with_the_shorter_one() {
+        let mut merged = page(&[(2, "x"), (8, "x")], 9);
+        merged.merge(page(&[(2, "a"), (5, "a")], 6), usize::MAX);
+        assert_eq!(merged, page(&[(2, "a"), (2, "x"), (5, "a")], 6));
+    }
+
+    #[test]
+    fn size_limit_never_divides_a_revision() {
+        let mut merged = page(&[(2, "a"), (5, "a")], 9);
+        merged.merge(page(&[(5, "x")], 9), 25_000);
+        assert_eq!(merged, page(&[(2, "a")], 4));
+
+        merged.merge(page(&[(2, "m"), (2, "n"), (3, "m")], 9), 25_000);
+        let omitted = merged.changes.iter().map(|item| item.omitted_bytes);
+        assert_eq!(Vec::from_iter(omitted), [0, 0, 10_000]);
+        assert_eq!(merged.through, Revision(2));
+    }
 }

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::txn::{LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep};
+use super::txn::{
+    LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
+};
 use crate::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
 use crate::types::key::{Key, Span};
 use crate::types::range::Descriptor;
@@ -23,8 +25,11 @@ pub struct TargetRange {
 /// The consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
-    /// The read observes every write acknowledged before it started.
+    /// The read observes every write acknowledged before it started. Only for point reads.
     Linearizable,
+    /// The read observes exactly the writes up to this revision. The sender must have learned from
+    /// the sequencer that the revision is not in the future.
+    Snapshot(Revision),
     /// The read observes whatever the replica has applied. Any replica can serve it.
     Stale,
 }
@@ -45,6 +50,10 @@ pub struct GetRequest {
 pub struct Record {
     /// The revision of the write that stored it.
     pub revision: Revision,
+    /// The revision of the write that created the key, after it was last absent.
+    pub create_revision: Revision,
+    /// Number of puts since the key was last absent, including this one.
+    pub version: u64,
     /// Expiry time in milliseconds since the Unix epoch, or 0 if it never expires.
     pub expires_ms: u64,
     /// The value.
@@ -54,7 +63,7 @@ pub struct Record {
 /// The response to a [`GetRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetResponse {
-    /// The record, or `None` if it is absent or expired.
+    /// The record, or `None` if it is absent.
     pub record: Option<Record>,
     /// Upper bound, in milliseconds, on the time since the replica was last known to be up to date.
     /// 0 for a linearizable read.
@@ -75,8 +84,9 @@ pub enum Condition {
     /// The key's record has this value.
     Value(Bytes),
     /// The key is locked by this transaction. The write releases the lock, whatever its mutation
-    /// is.
-    Locked(TxnId),
+    /// is. A put or delete takes effect at the given revision, that of the transaction's commit.
+    /// [`TxnStep::Unlock`] ignores the revision.
+    Locked(TxnId, Revision),
     /// Only for [`Mutation::Txn`], as the 2PC commit point: the transaction has not been aborted,
     /// and its keys in other ranges are locked. The range stores the actions for those keys until
     /// they have been applied.
@@ -95,6 +105,8 @@ pub enum Mutation {
     },
     /// Removes the record.
     Delete,
+    /// Removes the record if its expiry time has passed. The range's leader proposes it.
+    Expire,
     /// Changes several keys atomically. [`WriteRequest::key`] is one of them. With
     /// [`Condition::None`] all keys are in one range, and with [`Condition::Prepared`] they may
     /// span ranges. No other [`WriteRequest::condition`] is allowed.
@@ -179,7 +191,7 @@ pub struct IdempotencyKey {
     /// scoped to the write's key: the same bytes on another key identify a different write. The
     /// router prefixes it with its owner ([`crate::security::fair_share::PrincipalId::scope`]).
     pub bytes: Bytes,
-    /// Deduplication window in milliseconds, measured by the range's revisions. At least 1.
+    /// Deduplication window in milliseconds, by the range leader's clock. At least 1.
     pub window_ms: u64,
     /// For an idempotency key of the form `prefix/number`, the client's promise not to resend any
     /// write with that prefix and a number below this value. The range may discard those entries,
@@ -304,11 +316,11 @@ pub enum WriteOutcome {
 pub struct CommittedTxn {
     /// True if all conditions held and the `then` branch ran.
     pub conditions_met: bool,
-    /// The revision of all its writes. If it wrote nothing, an upper bound on the revisions of the
-    /// records it saw.
+    /// The revision of all its reads and writes, in all ranges.
     pub revision: Revision,
-    /// The results of the branch's [`ActionKind::Get`] actions, in order.
-    pub reads: Vec<Option<Record>>,
+    /// The results of the branch's [`ActionKind::Get`] actions, in order. `None` in the response to
+    /// a duplicate, because the range does not store them. The router then reads at `revision`.
+    pub reads: Option<Vec<Option<Record>>>,
 }
 
 /// Reads one page of rows in key order.
@@ -316,7 +328,7 @@ pub struct CommittedTxn {
 pub struct ScanRequest {
     /// The range expected to own the span.
     pub target: TargetRange,
-    /// The consistency level.
+    /// A snapshot or a stale read.
     pub consistency: Consistency,
     /// The keys to read. Must lie within the range.
     pub span: Span,
@@ -363,8 +375,8 @@ pub struct LeaderHint {
     pub address: Option<String>,
 }
 
-/// An error from a store. Except for [`Error::OutcomeUnknown`] and [`Error::ReadsLost`], the
-/// request was not applied and never will be.
+/// An error from a store. Except for [`Error::OutcomeUnknown`], the request was not applied and
+/// never will be.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Error {
     /// The store's replica is not the leader.
@@ -413,14 +425,9 @@ pub enum Error {
     /// The transaction's keys are not all in one range.
     #[error("transaction keys span multiple ranges")]
     CrossRange,
-    /// The transaction's read results exceed the maximum response size.
-    #[error("transaction reads exceed the maximum response size")]
+    /// The values that the transaction reads or replaces exceed a size limit.
+    #[error("the values that the transaction reads or replaces are too large")]
     ResponseTooLarge,
-    /// An earlier attempt committed the transaction, but the records it read have changed since or
-    /// cannot be verified as unchanged. Besides [`Error::OutcomeUnknown`], this is the only error
-    /// after which writes may have been applied.
-    #[error("transaction committed, but its read results are no longer available")]
-    ReadsLost,
     /// The key is locked by an unfinished transaction.
     #[error("key is locked by an unfinished transaction")]
     Locked(Box<LockInfo>),
@@ -429,7 +436,15 @@ pub enum Error {
     /// `floor`.
     #[error("transaction aborted to unblock other requests")]
     TxnAborted {
-        /// No transaction that started at or before this revision can commit any more.
-        floor: Revision,
+        /// No transaction that started at or before this time can commit any more.
+        floor: TxnTimestamp,
     },
+    /// The store no longer has the history that the read needs.
+    #[error("the revision is compacted: the oldest readable revision is {0}")]
+    Compacted(Revision),
+    /// The write must go in a later entry, because these keys are past their expiry time or because
+    /// the entry's rows are too large. Apply returns this to the leader, which proposes the keys'
+    /// deletion and then the write again.
+    #[error("the write was deferred to a later log entry")]
+    Deferred(Vec<Key>),
 }

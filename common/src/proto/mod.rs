@@ -9,9 +9,9 @@ pub mod access;
 pub mod compaction;
 pub mod consistency_check;
 pub mod disk;
-pub mod export_snapshot;
 pub mod feed;
 pub mod hibernation;
+pub mod history;
 pub mod kv;
 pub mod merge;
 pub mod placement;
@@ -19,6 +19,7 @@ pub mod raft;
 pub mod recovery;
 pub mod rollback;
 pub mod router;
+pub mod sequencer;
 pub mod txn;
 
 use bytes::Bytes;
@@ -45,21 +46,13 @@ pub mod method {
     pub const KV_EXPLAIN_GET: u16 = 0x0105;
     /// [`super::kv::ExplainWriteRequest`] → `Result<ExplainWriteResponse, kv::Error>`.
     pub const KV_EXPLAIN_WRITE: u16 = 0x0106;
-    /// [`super::feed::FeedRequest`] → a stream of `Result<FeedBatch, FeedError>`.
+    /// [`super::feed::FeedRequest`] → [`super::feed::FeedResponse`].
     pub const KV_FEED: u16 = 0x0107;
-    /// [`super::export_snapshot::PauseWritesRequest`] → `Result<PauseWritesResponse,
-    /// ExportSnapshotError>`.
-    pub const EXPORT_PAUSE_WRITES: u16 = 0x0109;
-    /// [`super::export_snapshot::TakeSnapshotRequest`] → `Result<(), ExportSnapshotError>`.
-    pub const EXPORT_TAKE_SNAPSHOT: u16 = 0x010a;
-    /// [`super::export_snapshot::ReleaseSnapshotRequest`] → `()`.
-    pub const EXPORT_RELEASE: u16 = 0x010b;
-    /// [`super::export_snapshot::ExportScanRequest`] → `Result<ExportPage, ExportSnapshotError>`.
-    pub const EXPORT_SCAN: u16 = 0x010c;
-    /// [`super::export_snapshot::ExportTxnStatusRequest`] → `Result<Option<SecondaryActions>,
-    /// ExportSnapshotError>`.
-    pub const EXPORT_TXN_STATUS: u16 = 0x010d;
-    /// Last data method number. 0x010e and 0x010f are reserved.
+    /// [`super::feed::SubscribeRequest`] → a stream of [`super::feed::FeedNotice`].
+    pub const KV_SUBSCRIBE: u16 = 0x0108;
+    /// [`super::history::HistoryRequest`] → `Result<HistoryResponse, kv::Error>`.
+    pub const KV_HISTORY: u16 = 0x010e;
+    /// Last data method number.
     pub const KV_LAST: u16 = 0x010f;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
@@ -152,21 +145,23 @@ pub mod method {
     /// [`super::hibernation::SupportRequest`] → [`super::hibernation::SupportResponse`], between
     /// stores.
     pub const STORE_SUPPORT: u16 = 0x040b;
-    /// [`super::feed::FeedRetainRequest`] → `()`, between stores.
-    pub const STORE_FEED_RETAIN: u16 = 0x040c;
-    /// [`super::feed::FeedCatchUpRequest`] → `Result<FeedBatch, FeedError>`, between stores.
-    pub const STORE_FEED_CATCH_UP: u16 = 0x040d;
     /// `bool` → `()`, between stores. True if the caller's disk is almost full.
     pub const STORE_DISK_ALMOST_FULL: u16 = 0x040e;
     /// `bool` → `()`, between stores. True if the caller's disk is slow.
     pub const STORE_DISK_SLOW: u16 = 0x0410;
     /// `bool` → `()`, between stores. True if the caller is about to stop.
     pub const STORE_STOPPING: u16 = 0x0411;
-    /// `()` → `()`, from a router that checks if it can reach the store.
+    /// `()` → `Vec<LockInfo>`, from a router that checks if it can reach the store. The response
+    /// lists locks that keep records from expiring.
     pub const STORE_PROBE: u16 = 0x0430;
     /// [`super::compaction::CompactionRequest`] → [`super::compaction::CompactionStatus`], from the
     /// placement driver to a store.
     pub const STORE_COMPACT: u16 = 0x0440;
+
+    /// [`super::sequencer::Request`] → [`super::sequencer::Response`], from a router or a store.
+    pub const SEQUENCER: u16 = 0x0501;
+    /// Like [`SEQUENCER`], for requests that advance the current revision. Only from a store.
+    pub const SEQUENCER_ADVANCE: u16 = 0x0502;
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -178,6 +173,8 @@ pub mod method {
 /// | store | map, access rules, registration, reports | Raft, store-to-store methods, point reads |
 /// | router | map, members, access rules, heartbeats, health, leave | reads, writes, probes |
 /// | admin tool | nothing | nothing |
+///
+/// Routers and stores may also call the sequencer, but only stores may allocate revisions.
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(
@@ -189,8 +186,6 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_SUPPORT
             | method::STORE_CHECKSUM
             | method::STORE_CHECK_REPORT
-            | method::STORE_FEED_RETAIN
-            | method::STORE_FEED_CATCH_UP
             | method::STORE_DISK_ALMOST_FULL
             | method::STORE_DISK_SLOW
             | method::STORE_STOPPING
@@ -230,6 +225,8 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (Role::Store, Role::Store, 0x04) => between_stores,
         (Role::Store, Role::Placement, 0x04) => !between_stores,
         (Role::Store, Role::Router, 0x01) => true,
+        (Role::Store, Role::Store, 0x05) => true,
+        (Role::Store, Role::Router, 0x05) => method == method::SEQUENCER,
         _ => false,
     }
 }

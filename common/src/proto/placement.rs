@@ -250,6 +250,8 @@ pub struct ReplicaReport {
 pub struct LeaderStats {
     /// Approximate bytes of keys and values.
     pub size_bytes: u64,
+    /// Approximate bytes of MVCC history. It does not count toward splits and merges.
+    pub history_bytes: u64,
     /// Approximate number of rows.
     pub keys: u64,
     /// Recent reads per second.
@@ -270,6 +272,11 @@ pub struct LeaderStats {
 }
 
 impl LeaderStats {
+    /// Returns the approximate bytes that a new replica receives and stores.
+    pub fn replica_bytes(&self) -> u64 {
+        self.size_bytes.saturating_add(self.history_bytes)
+    }
+
     /// Returns the range's request and byte rates.
     pub fn load(&self) -> Load {
         Load {
@@ -344,6 +351,8 @@ pub struct StoreHeartbeatResponse {
     pub sample_threshold: u64,
     /// Rate limit for all replica data that the store sends to move replicas, in bytes per second.
     pub move_bytes_per_second: u64,
+    /// Time for which the sequencer keeps past revisions readable, in seconds. 0 means no change.
+    pub history_retention_seconds: u64,
     /// The allocated IDs, for the store to retain.
     pub ids: IdWatermarks,
     /// A backup for the store to retain, if its own is out of date.
@@ -389,6 +398,13 @@ pub enum Step {
     /// Creates the cluster's first range, covering the whole key space, with this single replica. A
     /// store executes it only if it has no replica and no tombstone of the range.
     CreateFirst {
+        /// The range.
+        range: RangeId,
+        /// The replica.
+        replica: ReplicaId,
+    },
+    /// Like `CreateFirst`, for the system range (the sequencer).
+    CreateSystem {
         /// The range.
         range: RangeId,
         /// The replica.
@@ -474,6 +490,7 @@ impl Step {
     pub fn range(&self) -> RangeId {
         match self {
             Self::CreateFirst { range, .. }
+            | Self::CreateSystem { range, .. }
             | Self::CreateReplica { range, .. }
             | Self::AddLearner { range, .. }
             | Self::ChangeVoters { range, .. }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
 use crate::types::key::Span;
 use crate::types::range::{Descriptor, Epoch};
+use crate::types::revision::Revision;
 
 /// Maximum number of ranges in one [`RecoveryStatusRequest`].
 pub const MAX_STATUS_RANGES: usize = 1_000;
@@ -41,6 +42,8 @@ pub struct RecoveryStatusRequest {
 pub struct RecoveryStatusResponse {
     /// One item for each requested range that has a replica on the store.
     pub replicas: Vec<SurvivingReplica>,
+    /// The highest revision that any replica on the store has applied.
+    pub last_revision: Revision,
 }
 
 /// The Raft state of a surviving replica.

@@ -11,11 +11,18 @@ use super::kv::{Action, ActionKind, Condition, Record, Txn};
 use crate::types::key::Key;
 use crate::types::revision::Revision;
 
+/// The start time of a transaction attempt by its router's clock, in microseconds since the Unix
+/// epoch. It is only compared with abort floors, and has no relation to revisions.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct TxnTimestamp(pub u64);
+
 /// Identifies one attempt of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxnId {
     /// Start time by the router's clock, greater than that of every earlier attempt on that router.
-    pub started_at: Revision,
+    pub started_at: TxnTimestamp,
     /// Random ID of the router process.
     pub router: u64,
 }
@@ -60,6 +67,8 @@ pub struct LockKeys {
     pub reads: Vec<Key>,
     /// Keys that either branch may write, without duplicates.
     pub writes: Vec<Key>,
+    /// If true, the leader queues the request behind conflicting locks. Otherwise it rejects it.
+    pub wait: bool,
 }
 
 impl LockKeys {
@@ -82,6 +91,8 @@ pub struct LockKeysResponse {
 /// The actions that a committed transaction still has to apply to its secondary keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecondaryActions {
+    /// The transaction's revision, at which the actions are applied.
+    pub revision: Revision,
     /// One action for each locked key. See [`Txn::secondary_actions`].
     pub actions: Vec<Action>,
 }

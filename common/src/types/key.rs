@@ -121,11 +121,14 @@ impl fmt::Display for Printable<'_> {
 pub const MAX_BOUND_BYTES: usize = MAX_KEY_BYTES + 1;
 
 /// A half-open interval `[start, end)` of the key space. An empty `start` or `end` is unbounded.
+///
+/// The [system span](Self::system) lies in a separate key space.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "UncheckedSpan")]
 pub struct Span {
     start: Bytes,
     end: Bytes,
+    is_system: bool,
 }
 
 /// A deserialized span before validation. Validation is required because iterating over inverted
@@ -134,13 +137,16 @@ pub struct Span {
 struct UncheckedSpan {
     start: Bytes,
     end: Bytes,
+    is_system: bool,
 }
 
 impl TryFrom<UncheckedSpan> for Span {
     type Error = Error;
 
-    fn try_from(UncheckedSpan { start, end }: UncheckedSpan) -> Result<Self, Error> {
+    fn try_from(span: UncheckedSpan) -> Result<Self, Error> {
+        let (start, end) = (span.start, span.end);
         match start.len().max(end.len()) {
+            _ if span.is_system => Ok(Self::system()),
             0..=MAX_BOUND_BYTES => Self::new(start, end),
             longest => Err(Error::BoundTooLong(longest)),
         }
@@ -154,22 +160,53 @@ impl Span {
         if !end.is_empty() && start >= end {
             return Err(Error::EmptySpan);
         }
-        Ok(Self { start, end })
+        Ok(Self::user(start, end))
     }
 
     /// Returns the span of the whole key space.
     pub fn everything() -> Self {
+        Self::user(Bytes::new(), Bytes::new())
+    }
+
+    fn user(start: Bytes, end: Bytes) -> Self {
+        Self {
+            start,
+            end,
+            is_system: false,
+        }
+    }
+
+    /// Returns the span of the sequencer's range. It contains no key, and it neither overlaps nor
+    /// adjoins a user span. Its bounds enclose no key, but may equal those of a user span, so code
+    /// that compares or sorts bounds must check [`is_system`](Self::is_system).
+    pub fn system() -> Self {
         Self {
             start: Bytes::new(),
-            end: Bytes::new(),
+            end: Bytes::from_static(&[0]),
+            is_system: true,
         }
+    }
+
+    /// Returns true for the [system span](Self::system).
+    pub fn is_system(&self) -> bool {
+        self.is_system
+    }
+
+    /// Returns true if a user span that starts at `start` is this span's right neighbor.
+    pub fn ends_at(&self, start: &[u8]) -> bool {
+        !self.is_system && !self.end.is_empty() && self.end == start
     }
 
     /// Returns the span of all keys that start with `prefix`. An empty prefix matches every key.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start = prefix.into();
         let end = prefix_end(&start);
-        Self { start, end }
+        Self::user(start, end)
+    }
+
+    /// Returns the span that contains only `key`.
+    pub fn single(key: &Key) -> Self {
+        Self::user(key.0.clone(), [&key.0[..], &[0]].concat().into())
     }
 
     /// Returns the inclusive start; empty means the beginning of the key space.
@@ -184,16 +221,21 @@ impl Span {
 
     /// Returns true if `key` is in the span.
     pub fn contains(&self, key: &[u8]) -> bool {
-        key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
+        !self.is_system && key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])
     }
 
     /// Returns true if `other` is entirely within this span.
     pub fn covers(&self, other: &Span) -> bool {
-        self.start <= other.start && end_at_or_before(&other.end, &self.end)
+        self.is_system == other.is_system
+            && self.start <= other.start
+            && end_at_or_before(&other.end, &self.end)
     }
 
     /// Returns the intersection of the two spans, or `None` if they are disjoint.
     pub fn intersection(&self, other: &Span) -> Option<Span> {
+        if self.is_system || other.is_system {
+            return (self == other).then(Self::system);
+        }
         let start = (&self.start).max(&other.start).clone();
         let end = if end_at_or_before(&self.end, &other.end) {
             &self.end
@@ -216,24 +258,15 @@ impl Span {
             return None;
         }
         Some((
-            Span {
-                start: self.start.clone(),
-                end: at.clone(),
-            },
-            Span {
-                start: at.clone(),
-                end: self.end.clone(),
-            },
+            Span::user(self.start.clone(), at.clone()),
+            Span::user(at.clone(), self.end.clone()),
         ))
     }
 
     /// Joins two adjacent spans. Returns `None` unless `right` starts where this span ends.
     pub fn join(&self, right: &Span) -> Option<Span> {
-        let adjacent = !self.end.is_empty() && self.end == right.start;
-        adjacent.then(|| Span {
-            start: self.start.clone(),
-            end: right.end.clone(),
-        })
+        let adjacent = self.ends_at(&right.start);
+        adjacent.then(|| Span::user(self.start.clone(), right.end.clone()))
     }
 }
 
@@ -245,6 +278,9 @@ impl fmt::Debug for Span {
 
 impl fmt::Display for Span {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_system {
+            return f.write_str("system");
+        }
         let end: &dyn fmt::Display = if self.end.is_empty() {
             &"∞"
         } else {
@@ -304,8 +340,11 @@ mod tests {
     #[test]
     fn deserialization_validates_bounds() {
         let decode = |start: &[u8], end: &[u8]| {
-            let encoded =
-                postcard::to_stdvec(&(Bytes::copy_from_slice(start), Bytes::copy_from_slice(end)));
+            let encoded = postcard::to_stdvec(&(
+                Bytes::copy_from_slice(start),
+                Bytes::copy_from_slice(end),
+                false,
+            ));
             postcard::from_bytes::<Span>(&encoded.unwrap()).ok()
         };
         assert_eq!(decode(b"a", b"b"), Some(span("a", "b")));
@@ -331,5 +370,22 @@ mod tests {
         assert_eq!((left, right), (span("a", "c"), span("c", "m")));
         assert!(span("a", "m").split_at(&Key::new("a").unwrap()).is_none());
         assert!(span("a", "m").split_at(&Key::new("m").unwrap()).is_none());
+    }
+
+    #[test]
+    fn system_span_is_separate_from_user_spans() {
+        let (system, least) = (Span::system(), Key::new(vec![0]).unwrap());
+        let (left, right) = Span::everything().split_at(&least).unwrap();
+        for user in [Span::everything(), left, right] {
+            for (a, b) in [(&system, &user), (&user, &system)] {
+                assert!(!a.overlaps(b) && !a.covers(b) && a.join(b).is_none());
+            }
+        }
+        assert!(system.overlaps(&system) && system.covers(&system));
+        assert!(!system.contains(b"") && system.split_at(&least).is_none());
+        assert_eq!(
+            crate::proto::decode(&crate::proto::encode(&system)),
+            Ok(system)
+        );
     }
 }

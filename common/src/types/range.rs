@@ -41,6 +41,14 @@ impl Epoch {
         self.membership >> GENERATION_BITS
     }
 
+    /// Returns the lowest epoch of a [generation](Self::generation).
+    pub fn of_generation(generation: u64) -> Self {
+        Self {
+            bounds: generation.saturating_mul(MAX_UNSEEN_BOUNDS_CHANGES),
+            membership: generation.saturating_mul(1 << GENERATION_BITS),
+        }
+    }
+
     /// Returns the epoch of a range rebuilt from a survivor. Both counters exceed any value that
     /// the lost replicas can have reached, even through changes that were never observed.
     #[must_use]

@@ -1,5 +1,6 @@
 <script lang="ts">
   import { onMount, untrack } from 'svelte';
+  import KeyHistory from './KeyHistory.svelte';
   import { feedback } from '../lib/feedback.svelte';
   import { bytes as formatBytes, duration, plural } from '../lib/format';
   import { compareBytes, formatKey } from '../lib/keys';
@@ -287,5 +288,10 @@
         </button>
       {/if}
     </div>
+  {/if}
+  {#if !isNew && !isLoading}
+    {#key revision}
+      <KeyHistory {key} />
+    {/key}
   {/if}
 </div>

@@ -9,6 +9,7 @@ const cluster = (overrides: Partial<Cluster> = {}): Cluster => ({
   members: [],
   routers: [],
   problems: [],
+  sequencer: null,
   counts: { stores: 3, ranges: 1, replicas: 3, operators: 0 },
   stores: { up: 3 },
   ranges: { ok: 1 },

@@ -48,6 +48,8 @@ export const DISCONNECTED: HealthSummary = {
 /** Title and page of the placement driver's health checks. */
 const CHECKS: Record<string, [string, string]> = {
   no_range_map: ['The range map is incomplete', '/stores'],
+  sequencer_unavailable: ['The sequencer is unavailable', '/stores'],
+  sequencer_under_replicated: ['The sequencer is under-replicated', '/stores'],
   ranges_unavailable: ['Ranges are unavailable', '/stores'],
   puts_rejected: ['Puts are rejected', '/stores'],
   no_router: ['Clients cannot reach the cluster', '/settings'],
@@ -71,10 +73,11 @@ export function assessHealth(
   // A longer silence means a missed heartbeat. With a higher threshold, a killed store would take
   // more than three seconds to be reported.
   const maxHeartbeatAgeMs = heartbeatMs * 2.2;
+  const awaitsReports = cluster.problems.some(({ check }) => check === 'not_settled');
   const findings = [
     ...divergenceFindings(cluster),
     // A new placement leader does not know the range leaders yet.
-    ...(cluster.settled ? rangeFindings(cluster, ranges, operators) : []),
+    ...(awaitsReports ? [] : rangeFindings(cluster, ranges, operators)),
     ...storeFindings(stores, maxHeartbeatAgeMs),
     ...trafficFindings(sample),
   ];

@@ -8,6 +8,8 @@ const SEPARATOR = 0x2f;
 const PAGE_SIZE = 100;
 /** Maximum scan requests per listing. Each subdirectory can take a request of its own. */
 const MAX_PAGES = 40;
+/** Changes per history request. */
+const HISTORY_PAGE_SIZE = 10;
 /** Larger values are not displayed. */
 export const MAX_DISPLAY_BYTES = 256 * 1024;
 
@@ -165,3 +167,26 @@ export function deleteRecord(key: Uint8Array, revision: string): Promise<WriteRe
 
 export const isNotFound = (error: unknown): boolean =>
   error instanceof ApiError && error.problem.status === 404;
+
+export interface Change {
+  type: 'put' | 'delete' | 'expire';
+  revision: string;
+  // Only a put has the remaining fields.
+  create_revision?: string;
+  version?: number;
+  value?: string;
+  value_base64?: string;
+}
+
+export interface HistoryPage {
+  items: Change[];
+  next_cursor: string | null;
+}
+
+/** Returns a page of a key's changes, newest first. A compacted cursor ends the history. */
+export async function getHistory(key: Uint8Array, cursor: string | null): Promise<HistoryPage> {
+  const query = `key=${percentEncode(key)}&limit=${HISTORY_PAGE_SIZE}`;
+  const url = `/router/v1/history/?${query}`;
+  const response = await (cursor ? request(`${url}&cursor=${cursor}`, {}, [410]) : request(url));
+  return response.ok ? ((await response.json()) as HistoryPage) : { items: [], next_cursor: null };
+}

@@ -22,6 +22,7 @@ export interface Cluster {
   leader: string;
   members: Member[];
   routers: { address: string; state: 'up' | 'not_ready' | 'unknown' | 'down' }[];
+  sequencer: Sequencer | null;
   counts: { stores: number; ranges: number; replicas: number; operators: number };
   stores: Partial<Record<StoreState, number>>;
   ranges: Partial<Record<RangeState, number>>;
@@ -30,6 +31,16 @@ export interface Cluster {
   divergent_ranges: Divergence[];
   replication_factor: number;
   settled: boolean;
+}
+
+/** The system range that allocates revisions. */
+export interface Sequencer {
+  range_id: number;
+  leader_store: number | null;
+  replicas: Pick<Replica, 'id' | 'store_id' | 'role'>[];
+  voters: number;
+  target_voters: number;
+  state: RangeState;
 }
 
 /** A range whose replicas failed a consistency check. */

@@ -1,6 +1,7 @@
 <script lang="ts">
   import ProgressBar from '../components/ProgressBar.svelte';
   import Chart from '../components/Chart.svelte';
+  import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
@@ -190,6 +191,8 @@
     onSelect={(range) => route.navigate(`/ranges/${range.id}`)}
   />
 </section>
+
+<SequencerPanel />
 
 <div class="grid gap-4 min-[1000px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]">
   <section class="panel overflow-x-auto">

@@ -3,6 +3,7 @@
   import Page from '../components/Page.svelte';
   import RangeDetail from '../components/RangeDetail.svelte';
   import VirtualList from '../components/VirtualList.svelte';
+  import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
@@ -55,6 +56,9 @@
 </script>
 
 <Page title="Ranges" {description}>
+  {#if Number(route.itemId) === live.cluster?.sequencer?.range_id}
+    <SequencerPanel />
+  {/if}
   <section class="panel mb-4 p-4">
     <div class="flex flex-wrap items-center gap-2 pb-3">
       <form class="flex min-w-0 flex-1 basis-72 items-center gap-2" onsubmit={onSearch}>

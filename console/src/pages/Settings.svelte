@@ -22,6 +22,7 @@
     split_bytes_per_second: 'Read and write throughput above which a range is split.',
     split_load_after_ms: 'Time that a range must exceed a load threshold before it is split.',
     move_bytes_per_second: 'Per-store rate limit for sending the data of moving replicas.',
+    history_retention_seconds: 'Time for which past revisions can be read and watched.',
     leader_preference: 'Comma-separated store labels for leaders, most preferred first.',
     heartbeat_interval_ms: 'Interval between store heartbeats.',
     store_suspect_after_ms:
@@ -50,12 +51,13 @@
 
   function labelOf(path: string[]): string {
     return path
-      .map((part) => LABELS[part] ?? humanize(part.replace(/_(ms|bytes)$/, '')))
+      .map((part) => LABELS[part] ?? humanize(part.replace(/_(ms|seconds|bytes)$/, '')))
       .join(', ');
   }
 
   function unitOf(name: string): string {
     if (name.endsWith('_bytes_per_second')) return 'B/s';
+    if (name.endsWith('_seconds')) return 's';
     return name.endsWith('_ms') ? 'ms' : name.endsWith('_bytes') ? 'bytes' : '';
   }
 
@@ -87,6 +89,7 @@
   function formatSetting(name: string, value: unknown): string {
     if (typeof value !== 'number') return '';
     if (name.endsWith('_ms')) return duration(value);
+    if (name.endsWith('_seconds')) return duration(value * 1_000);
     if (name.endsWith('_bytes_per_second')) return `${bytes(value)}/s`;
     return name.endsWith('_bytes') ? bytes(value) : '';
   }

@@ -11,12 +11,17 @@
     {
       name: 'propose_wait',
       title: 'Propose wait',
-      description: 'Queued in the range behind the previous batch.',
+      description: 'Queued in the range until proposed. Includes stage 2.',
+    },
+    {
+      name: 'sequencer',
+      title: 'Revision allocation',
+      description: 'A batched round trip to the sequencer.',
     },
     {
       name: 'log_append',
       title: 'Log append',
-      description: 'Until durable in the local Raft log. Includes stage 3.',
+      description: 'Until durable in the local Raft log. Includes stage 4.',
     },
     {
       name: 'fsync',
@@ -31,7 +36,7 @@
     {
       name: 'log_commit',
       title: 'Commit',
-      description: 'From proposal until a quorum has it. Spans stages 2 to 4.',
+      description: 'From proposal until a quorum has it. Spans stages 3 to 5.',
     },
     {
       name: 'apply_wait',

@@ -15,7 +15,7 @@ use holdfast_common::proto::raft::{
     self, AppendRequest, AppendResponse, Entry, GroupHeartbeat, LogId, Membership, Payload,
     RaftRejection, Route, SnapshotHeader, Vote,
 };
-use holdfast_common::proto::{feed, hibernation, merge, recovery};
+use holdfast_common::proto::{hibernation, merge, recovery};
 use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Epoch, Replica, Role};
@@ -186,6 +186,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
     };
     let leader_stats = LeaderStats {
         size_bytes: 1 << 20,
+        history_bytes: 0,
         keys: 1_000,
         reads_per_second: 12.5,
         writes_per_second: 0.25,
@@ -375,6 +376,7 @@ fn steps() -> Vec<Seed> {
         steps,
         sample_threshold: 1_000,
         move_bytes_per_second: 64 << 20,
+        history_retention_seconds: 600,
         ids: Default::default(),
         config: None,
     };
@@ -439,6 +441,7 @@ fn stores() -> Vec<Seed> {
     };
     let recovery_status = recovery::RecoveryStatusResponse {
         replicas: vec![survivor],
+        ..Default::default()
     };
     vec![
         message("commit-merge", "", &commit_merge),
@@ -455,12 +458,5 @@ fn stores() -> Vec<Seed> {
         message("ping-response", "", &ping_response),
         message("support", "", &support_request),
         message("support-response", "", &support_response),
-        message(
-            "feed-retain",
-            "",
-            &feed::FeedRetainRequest {
-                ranges: vec![(RangeId(5), 600_000)],
-            },
-        ),
     ]
 }

@@ -1,18 +1,22 @@
-//! Seeds for key-value and change feed messages.
+//! Seeds for key-value, history, sequencer and change feed messages.
 
 use std::fmt::Debug;
 
 use bytes::Bytes;
 use holdfast_common::proto::feed::{
-    Change, ChangeKind, FeedBatch, FeedCatchUpRequest, FeedError, FeedRequest,
+    FeedChange, FeedNotice, FeedPage, FeedRequest, FeedResponse, Projection, SubscribeRequest,
+    SubscriptionId,
 };
+use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{
     self, Action, ActionKind, CommittedTxn, Condition, Consistency, GetRequest, GetResponse,
     IdempotencyKey, IdempotentWriteRequest, LeaderHint, Mutation, ReadPath, Record, Row,
     ScanRequest, ScanResponse, TargetRange, Txn, WriteOutcome, WriteRequest,
 };
+use holdfast_common::proto::sequencer::{self, Hold, Rejection, RevisionBounds};
 use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::proto::{self};
+use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
@@ -112,7 +116,9 @@ pub(super) fn write(condition: Condition, mutation: Mutation) -> WriteRequest {
 
 pub(super) fn record() -> Record {
     Record {
-        revision: Revision::at_millis(1_790_000_000_000),
+        revision: Revision(7),
+        create_revision: Revision(5),
+        version: 2,
         expires_ms: 1_790_000_060_000,
         value: Bytes::from_static(b"value"),
     }
@@ -123,6 +129,8 @@ pub(super) fn seeds() -> Vec<Seed> {
     seeds.extend(writes());
     seeds.extend(errors());
     seeds.extend(feeds());
+    seeds.extend(history());
+    seeds.extend(sequencer_calls());
     seeds
 }
 
@@ -189,7 +197,7 @@ fn writes() -> Vec<Seed> {
     let committed = WriteOutcome::Committed(Box::new(CommittedTxn {
         conditions_met: true,
         revision: Revision(8),
-        reads: vec![None, Some(record())],
+        reads: Some(vec![None, Some(record())]),
     }));
     let explained = kv::ExplainWriteResponse {
         outcome: WriteOutcome::Created(Revision(8)),
@@ -214,51 +222,92 @@ fn writes() -> Vec<Seed> {
 }
 
 fn feeds() -> Vec<Seed> {
-    let feed = FeedRequest {
-        target: TARGET,
-        span: Span::new("a", "n").expect("valid span"),
-        after: Some(Revision(7)),
-        keys_only: true,
+    let (id, span) = (SubscriptionId(3), Span::prefix("a"));
+    let request = FeedRequest {
+        ranges: vec![(TARGET, span.clone())],
+        after: Revision(7),
+        through: Revision(10),
+        projection: Projection::default(),
+        max_bytes: 4_096,
+        subscription: Some(id),
     };
-    let change = |name, revision, kind| Change {
-        key: key(name),
-        revision: Revision(revision),
-        kind,
-    };
-    let put = ChangeKind::Put {
-        value: Bytes::from_static(b"value"),
-        expires_ms: 0,
+    let change = Change {
+        key: key("a"),
+        revision: Revision(8),
+        kind: ChangeKind::Expired,
+        previous: None,
     };
     let lock = LockInfo {
         key: key("e"),
         txn: TxnId {
-            started_at: Revision(9),
+            started_at: proto::txn::TxnTimestamp(9),
             router: 77,
         },
         anchor: key("a"),
     };
-    let batch = FeedBatch {
-        changes: vec![
-            change("b", 8, put),
-            change("c", 9, ChangeKind::Deleted),
-            change("d", 9, ChangeKind::Expired),
-        ],
-        through: Revision(10),
+    let response = FeedResponse {
+        page: FeedPage {
+            changes: vec![FeedChange::new(change, request.projection)],
+            through: request.through,
+        },
+        failures: vec![(1, kv::Error::Compacted(Revision(9)))],
         locks: vec![lock],
     };
-    let catch_up = FeedCatchUpRequest {
-        request: feed.clone(),
-        applied: 12,
+    vec![
+        message("feed", "", &request),
+        message("feed-response", "", &response),
+        message("subscribe", "", &SubscribeRequest { id, span }),
+        message("feed-notice", "", &FeedNotice::Changed(Revision(8))),
+    ]
+}
+
+fn history() -> Vec<Seed> {
+    let get = GetRequest {
+        target: TARGET,
+        consistency: Consistency::Snapshot(Revision(9)),
+        key: key("b"),
+    };
+    let request = HistoryRequest {
+        target: TARGET,
+        key: key("b"),
+        through: Revision(9),
+        compact: Revision(2),
+        limit: 1,
+        max_bytes: 1 << 20,
+    };
+    let page = HistoryResponse {
+        changes: vec![Change {
+            key: key("b"),
+            revision: Revision(7),
+            kind: ChangeKind::Put(record()),
+            previous: None,
+        }],
+        resume: Some(Revision(6)),
     };
     vec![
-        message("feed", "", &feed),
-        message("feed-catch-up", "", &catch_up),
-        message("feed-batch", "", &Ok::<_, FeedError>(batch)),
-        message(
-            "feed-batch",
-            "-compacted",
-            &Err::<FeedBatch, _>(FeedError::Compacted),
-        ),
+        message("get", "-snapshot", &get),
+        message("history", "", &request),
+        message("history-response", "", &Ok::<_, kv::Error>(page)),
+    ]
+}
+
+fn sequencer_calls() -> Vec<Seed> {
+    let (current, compact) = (Revision(9), Revision(2));
+    let hold = Hold {
+        id: 3,
+        owner: PrincipalId::Tenant(4),
+        revision: compact,
+        ttl_ms: 75_000,
+    };
+    let not_leader = Rejection::NotLeader(Some("10.0.0.2:7420".to_owned()));
+    let response =
+        |variant, response: sequencer::Response| message("sequencer-response", variant, &response);
+    vec![
+        message("sequencer", "", &sequencer::Request::Allocate(16)),
+        message("sequencer", "-hold", &sequencer::Request::Hold(hold)),
+        response("", Ok(RevisionBounds { current, compact })),
+        response("-not-leader", Err(not_leader)),
+        response("-future", Err(sequencer::Error::Future(current).into())),
     ]
 }
 
@@ -288,6 +337,7 @@ fn errors() -> Vec<Seed> {
                 retry_after_ms: 100,
             },
         ),
+        ("overdue", kv::Error::Deferred(vec![key("b")])),
         ("invalid", kv::Error::Invalid("why".to_owned())),
     ];
     let seeds = errors.map(|(name, error)| {

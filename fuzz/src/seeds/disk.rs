@@ -17,7 +17,7 @@ use holdfast_placement::fsm::settings::Settings;
 use holdfast_placement::fsm::snapshot::StateSnapshot;
 use holdfast_placement::fsm::state::{ClusterState, MemberRecord, StoreIntent};
 use holdfast_placement::operator::{OperatorIntent, OperatorKind};
-use holdfast_store::fsm::command::{Command, CommitMerge, Split, Write};
+use holdfast_store::fsm::command::{BatchHeader, Command, CommitMerge, Split, Write};
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::fsm::sessions::{SessionMeta, SessionTable, WriteId};
 use holdfast_store::fsm::state::MergeState;
@@ -30,7 +30,8 @@ use super::data::{descriptor, idempotency_key, key, txn};
 use crate::input::InputBuilder;
 use crate::{log, placement, range, snapshots, store, wal};
 
-pub(super) const NOW: Revision = Revision(1_790_000_000_000 << 20);
+pub(super) const NOW: Revision = Revision(1_000_000);
+const NOW_MS: u64 = 1_790_000_000_000;
 
 pub(super) fn seeds() -> Vec<Seed> {
     let mut seeds = log();
@@ -77,7 +78,7 @@ fn log() -> Vec<Seed> {
         entry("blank", Payload::Blank),
         entry(
             "command",
-            Payload::Normal(types::Command(writes().encode())),
+            Payload::Normal(types::Command(writes(4).encode())),
         ),
         entry("membership", Payload::Membership(membership())),
         Seed::new("log", "vote", InputBuilder::new(log::VOTE).rest(&vote)),
@@ -156,19 +157,29 @@ fn put() -> Mutation {
     }
 }
 
-fn writes() -> Command {
+pub(super) fn batch_header(bounds: u64) -> BatchHeader {
+    BatchHeader {
+        first_revision: NOW.next(),
+        term: 1,
+        bounds,
+        time_ms: NOW_MS,
+    }
+}
+
+fn writes(bounds: u64) -> Command {
     let idempotent = Write {
         idempotency_key: Some(idempotency_key()),
         ..write(2, Condition::None, put())
     };
     let transaction = Mutation::Txn(Box::new(txn()));
     Command::Writes {
-        timestamp: NOW,
+        header: batch_header(bounds),
         writes: vec![
             write(1, Condition::Absent, put()),
             idempotent,
             write(3, Condition::Revision(NOW), Mutation::Delete),
             write(4, Condition::None, transaction),
+            Write::expire(key("b")),
         ],
     }
 }
@@ -197,6 +208,7 @@ fn commit_merge() -> Command {
 
 pub(super) fn range_row() -> RangeRow {
     RangeRow {
+        sequencer: None,
         replica: ReplicaId(11),
         applied: Some(LogId::new_term_index(3, 900)),
         membership: StoredMembership::new(Some(LogId::new_term_index(2, 70)), membership()),
@@ -209,7 +221,7 @@ pub(super) fn range_row() -> RangeRow {
             session: SessionId(9),
             floor: 1,
             first_index: 600,
-            last_used_ms: NOW.millis(),
+            last_used_ms: NOW_MS,
         }],
         merge: MergeState::Normal,
         txn_watermarks: Default::default(),
@@ -220,7 +232,9 @@ fn record() -> Bytes {
     let mut record = BytesMut::new();
     let header = Header {
         revision: NOW,
-        expires_ms: NOW.millis() + 60_000,
+        create_revision: Revision(7),
+        version: 2,
+        expires_ms: NOW_MS + 60_000,
     };
     header.put(&mut record);
     record.put_slice(b"value");
@@ -237,7 +251,7 @@ fn outcomes() -> Bytes {
             finished_below: 1,
         };
         let outcome = WriteOutcome::Created(NOW);
-        sessions.admit(name, 700, NOW.millis(), &mut Vec::new());
+        sessions.admit(name, 700, NOW_MS, &mut Vec::new());
         sessions.record(name, 700, outcome, &mut Vec::new());
     }
     sessions.row(700).expect("entry has outcomes")
@@ -248,8 +262,8 @@ fn idempotency_row() -> Bytes {
     let mut row = BytesMut::new();
     row.put_u8(2);
     row.put_u128_le(99);
-    row.put_u64_le(NOW.millis());
-    row.put_u64_le(NOW.millis() + 60_000);
+    row.put_u64_le(NOW_MS);
+    row.put_u64_le(NOW_MS + 60_000);
     row.put_u8(1);
     row.put_u64_le(NOW.0);
     row.put_u64_le(5);
@@ -275,12 +289,12 @@ fn store_rows() -> Vec<Seed> {
         intent.extend(b"\x01\0a\x01\0n");
     }
     let identity = concat!(
-        r#"{"format":2,"name":"s1","directory":123,"#,
+        r#"{"format":3,"name":"s1","directory":123,"#,
         r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
     )
     .as_bytes();
     vec![
-        seed("writes", store::COMMAND, &writes().encode()),
+        seed("writes", store::COMMAND, &writes(4).encode()),
         seed("split", store::COMMAND, &split().encode()),
         seed("commit-merge", store::COMMAND, &commit_merge().encode()),
         seed(
@@ -326,11 +340,11 @@ fn ranges() -> Vec<Seed> {
     let command = |builder: InputBuilder, command: Command| {
         builder.byte(range::COMMAND).section(&command.encode())
     };
-    let busy = [writes(), writes(), split(), writes()];
+    let busy = [writes(4), writes(4), split(), writes(5)];
     let merging = [
-        writes(),
+        writes(4),
         Command::Freeze { bounds: 4 },
-        writes(),
+        writes(4),
         Command::Unfreeze { bounds: 5 },
         Command::Freeze { bounds: 6 },
         Command::Yield { bounds: 7 },
@@ -338,7 +352,7 @@ fn ranges() -> Vec<Seed> {
     ];
     let empty = InputBuilder::default().section(&range_row().encode());
     vec![
-        Seed::new("range", "writes", command(empty, writes()).rest(b"")),
+        Seed::new("range", "writes", command(empty, writes(4)).rest(b"")),
         Seed::new(
             "range",
             "split",

@@ -4,6 +4,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::{
     LockInfo, LockKeys, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep,
+    TxnTimestamp,
 };
 use holdfast_common::types::ids::SessionId;
 use holdfast_store::fsm::command::{Command, Write};
@@ -18,7 +19,7 @@ use crate::input::InputBuilder;
 use crate::{range, store};
 
 const TXN: TxnId = TxnId {
-    started_at: NOW,
+    started_at: TxnTimestamp(1_790_000_000_000_000),
     router: 77,
 };
 
@@ -36,6 +37,7 @@ fn lock_keys() -> Mutation {
         conditions: vec![(key("b"), Condition::Absent)],
         reads: vec![key("b")],
         writes: vec![key("b"), key("e")],
+        wait: true,
     })))
 }
 
@@ -51,12 +53,13 @@ fn prepared() -> Condition {
 fn messages() -> Vec<Seed> {
     let commit = data::write(prepared(), Mutation::Txn(Box::new(txn())));
     let lock = data::write(Condition::None, lock_keys());
-    let keep = data::write(Condition::Locked(TXN), Mutation::Step(TxnStep::Unlock));
+    let keep = data::write(Condition::Locked(TXN, NOW), Mutation::Step(TxnStep::Unlock));
     let locked = WriteOutcome::Locked(Box::new(LockKeysResponse {
         conditions_met: true,
         reads: vec![Some(data::record())],
     }));
     let decided = WriteOutcome::Decided(Some(Box::new(SecondaryActions {
+        revision: NOW,
         actions: txn().then,
     })));
     let lock_conflict = kv::Error::Locked(Box::new(LockInfo {
@@ -64,7 +67,9 @@ fn messages() -> Vec<Seed> {
         txn: TXN,
         anchor: key("a"),
     }));
-    let aborted = kv::Error::TxnAborted { floor: NOW };
+    let aborted = kv::Error::TxnAborted {
+        floor: TXN.started_at,
+    };
     vec![
         message("write", "-commit", &commit),
         message("write", "-lock", &lock),
@@ -86,17 +91,17 @@ fn messages() -> Vec<Seed> {
 
 /// Locks two keys and releases one. Then commits a transaction that has a key in another range,
 /// queries its status and forgets it.
-fn writes() -> Command {
+fn writes(bounds: u64) -> Command {
     let step = |mutation| Write {
         session: SessionId::NONE,
         ..disk::write(0, Condition::None, mutation)
     };
     let keep = Mutation::Step(TxnStep::Unlock);
     Command::Writes {
-        timestamp: NOW,
+        header: disk::batch_header(bounds),
         writes: vec![
             step(lock_keys()),
-            disk::write(5, Condition::Locked(TXN), keep),
+            disk::write(5, Condition::Locked(TXN, NOW), keep),
             disk::write(6, prepared(), Mutation::Txn(Box::new(txn()))),
             step(Mutation::Step(TxnStep::Decide(TXN))),
             step(Mutation::Step(TxnStep::Forget(TXN))),
@@ -110,6 +115,7 @@ fn lock() -> Bytes {
     row.put_u8(1);
     row.put_u64_le(TXN.started_at.0);
     row.put_u64_le(TXN.router);
+    row.put_u64_le(NOW.0);
     row.put_u8(1);
     row.put_slice(b"\x01\0a");
     row.freeze()
@@ -130,8 +136,8 @@ fn rows() -> Vec<Seed> {
     let seed =
         |name, builder: InputBuilder, bytes: &[u8]| Seed::new("store", name, builder.rest(bytes));
     let watermarks = TxnWatermarks {
-        abort_floor: NOW,
-        max_committed: NOW.next(),
+        abort_floor: TXN.started_at,
+        max_committed: TxnTimestamp(TXN.started_at.0 + 1),
     };
     let row_with_watermarks = RangeRow {
         txn_watermarks: watermarks,
@@ -143,7 +149,7 @@ fn rows() -> Vec<Seed> {
         seed(
             "steps",
             InputBuilder::new(store::COMMAND),
-            &writes().encode(),
+            &writes(4).encode(),
         ),
         seed(
             "range-row-marked",
@@ -177,7 +183,7 @@ fn range_seed() -> Seed {
     let command = |builder: InputBuilder, command: Command| {
         builder.byte(range::COMMAND).section(&command.encode())
     };
-    let log = [writes(), split(), writes()];
+    let log = [writes(4), split(), writes(5)];
     Seed::new(
         "range",
         "transactions",

@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_common::proto::placement::{HotKey, LeaderStats as ProtoLeaderStats, LoadSplit};
+use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Role};
 use serde_json::{Map, Value, json};
 
@@ -19,8 +20,7 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Value {
     let mut json = Map::new();
     let span = view.state.map.effective_span(range);
     json.insert("id".to_owned(), json!(range.id));
-    put_key(&mut json, "start", span.start());
-    put_key(&mut json, "end", span.end());
+    put_span(&mut json, &span);
     let replicas = range.replicas.iter().map(|replica| {
         let progress = view.progress(range.id, replica.id);
         json!({
@@ -54,6 +54,21 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Value {
     Value::Object(json)
 }
 
+/// Renders the summary of the system range in the cluster status.
+pub(super) fn sequencer(range: &Descriptor, view: &ClusterView<'_>) -> Value {
+    let replicas = range.replicas.iter().map(
+        |replica| json!({"id": replica.id, "store_id": replica.store, "role": role(replica.role)}),
+    );
+    json!({
+        "range_id": range.id,
+        "leader_store": view.leader(range.id).map(|leader| leader.store),
+        "replicas": replicas.collect::<Vec<_>>(),
+        "voters": range.voters().count(),
+        "target_voters": view.target_voters(range),
+        "state": view.range_health(range).name(),
+    })
+}
+
 /// Renders the key that receives at least half of a range's requests.
 fn hot_key(hot: &HotKey) -> Value {
     let mut json = Map::from_iter([("percent".to_owned(), json!(hot.percent))]);
@@ -77,6 +92,17 @@ fn role(role: Role) -> &'static str {
     }
 }
 
+/// Inserts `start` and `end`. For the system range they are null, and `system` is true.
+pub(super) fn put_span(json: &mut Map<String, Value>, span: &Span) {
+    if span.is_system() {
+        json.insert("system".to_owned(), true.into());
+        json.extend(["start", "end"].map(|name| (name.to_owned(), Value::Null)));
+    } else {
+        put_key(json, "start", span.start());
+        put_key(json, "end", span.end());
+    }
+}
+
 /// Inserts a key as text, plus a `_base64` field if it is not valid UTF-8.
 pub(super) fn put_key(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     json.insert(name.to_owned(), String::from_utf8_lossy(bytes).into());
@@ -93,6 +119,8 @@ pub(super) fn store(
     view: &ClusterView<'_>,
 ) -> Value {
     let report = view.reports.store(store.id);
+    let replicas = report.iter().flat_map(|report| report.replicas.values());
+    let user_replicas = replicas.filter(|replica| !view.state.map.is_system(replica.descriptor.id));
     json!({
         "id": store.id,
         "name": store.name,
@@ -105,7 +133,7 @@ pub(super) fn store(
             "used": report.capacity.used,
             "available": report.capacity.available,
         })),
-        "ranges": report.map_or(0, |report| report.replicas.len()),
+        "ranges": user_replicas.count(),
         "leaders": leaders,
         "operators": view.move_count(store.id),
         "last_heartbeat_age_ms": report.map(|_| view.heartbeat_age(store.id)),
@@ -124,8 +152,8 @@ fn drain_progress(
         StoreIntent::Draining | StoreIntent::Decommissioning => {
             let remaining = plan_evacuation(store, store.intent, view);
             json!({
-                "leaders_left": remaining.leaders,
-                "ranges_left": remaining.ranges,
+                "leaders_left": remaining.leaders_left(),
+                "ranges_left": remaining.replicas_left(),
                 "bytes_left": remaining.bytes,
                 "bytes_per_second": estimate.map_or(0.0, |estimate| estimate.bytes_per_second),
                 "seconds_left": estimate.and_then(|estimate| estimate.seconds_left),

@@ -303,7 +303,9 @@ impl From<PlanError> for Problem {
         let detail = error.to_string();
         match error {
             PlanError::NoSuchRange(_) | PlanError::NoSuchStore(_) => Self::not_found(detail),
-            PlanError::RangeBusy(..) | PlanError::Conflict(_) => Self::conflict(detail),
+            PlanError::RangeBusy(..) | PlanError::SystemRange(_) | PlanError::Conflict(_) => {
+                Self::conflict(detail)
+            }
             PlanError::TooManyOperators(_) => Self {
                 code: ProblemCode::TooManyOperators,
                 detail,

@@ -44,6 +44,11 @@ type Check = fn(&ClusterView<'_>) -> Option<String>;
 const CHECKS: &[(&str, HealthStatus, Check)] = &[
     ("no_range_map", HealthStatus::Critical, no_range_map),
     (
+        "sequencer_unavailable",
+        HealthStatus::Critical,
+        sequencer_unavailable,
+    ),
+    (
         "ranges_unavailable",
         HealthStatus::Critical,
         ranges_unavailable,
@@ -58,6 +63,11 @@ const CHECKS: &[(&str, HealthStatus, Check)] = &[
     ("not_settled", HealthStatus::Degraded, not_settled),
     ("unknown_spans", HealthStatus::Degraded, unknown_spans),
     ("under_replicated", HealthStatus::Degraded, under_replicated),
+    (
+        "sequencer_under_replicated",
+        HealthStatus::Degraded,
+        sequencer_under_replicated,
+    ),
     ("replicas_lagging", HealthStatus::Degraded, replicas_lagging),
     ("disk_full", HealthStatus::Degraded, disk_full),
     ("disk_slow", HealthStatus::Degraded, disk_slow),
@@ -142,18 +152,43 @@ fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
     Some(reason.to_owned())
 }
 
+fn is_unavailable(range: &Descriptor, knows_leaders: bool, view: &ClusterView<'_>) -> bool {
+    let timeout = view.state.settings.store_suspect_after_ms;
+    (knows_leaders && view.is_unavailable(range))
+        || view.lacks_quorum(range.id, |voter| {
+            view.is_unresponsive(voter.store) || view.unreachable_for(range.id, voter.id) >= timeout
+        })
+}
+
+fn sequencer_unavailable(view: &ClusterView<'_>) -> Option<String> {
+    let Some(range) = view.state.map.system() else {
+        // `no_range_map` covers a cluster without any range.
+        let reason = "no store has reported the sequencer, which all writes need";
+        return (!view.state.map.is_empty()).then(|| reason.to_owned());
+    };
+    is_unavailable(range, view.has_all_reports(), view).then(|| {
+        format!(
+            "all writes fail: the sequencer (range {}) has no leader or no quorum",
+            range.id
+        )
+    })
+}
+
+fn sequencer_under_replicated(view: &ClusterView<'_>) -> Option<String> {
+    let range = view.state.map.system()?;
+    // `under_replicated` covers a shortage of stores.
+    let required = view.required_voters(range).min(view.target_voters(range));
+    let live = view.live_voters(range);
+    (live < required).then(|| format!("the sequencer has {live} of {required} required voters"))
+}
+
 fn ranges_unavailable(view: &ClusterView<'_>) -> Option<String> {
     // A new placement leader does not know the range leaders until all stores have reported.
     let knows_leaders = view.has_all_reports();
-    let timeout = view.state.settings.store_suspect_after_ms;
-    let is_unavailable = |range: &&Descriptor| {
-        (knows_leaders && view.is_unavailable(range))
-            || view.lacks_quorum(range.id, |voter| {
-                view.is_unresponsive(voter.store)
-                    || view.unreachable_for(range.id, voter.id) >= timeout
-            })
-    };
-    let count = view.state.map.iter().filter(is_unavailable).count();
+    let ranges = view.state.map.iter();
+    let count = ranges
+        .filter(|range| is_unavailable(range, knows_leaders, view))
+        .count();
     (count > 0).then(|| format!("unavailable ranges (no leader or no quorum): {count}"))
 }
 
@@ -195,7 +230,7 @@ fn replicas_lagging(view: &ClusterView<'_>) -> Option<String> {
     let led = view
         .state
         .map
-        .iter()
+        .iter_with_system()
         .filter(|range| view.leader(range.id).is_some());
     for voter in led.flat_map(Descriptor::voters) {
         if view.reports.lag.is_lagging(voter.id)
@@ -310,6 +345,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::lag::LagTracker;
+    use crate::operator::bootstrap::SYSTEM_RANGE;
     use crate::tests::mock_cluster::{MockCluster, ROUTER};
 
     fn health_of(cluster: &MockCluster) -> (&'static str, Vec<String>) {
@@ -319,8 +355,7 @@ mod tests {
 
     #[test]
     fn healthy_cluster_has_no_reasons() {
-        let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        cluster.replicate(&[2, 3]);
+        let cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
         assert_eq!(health_of(&cluster), ("ok", Vec::new()));
     }
 
@@ -331,8 +366,7 @@ mod tests {
 
     /// Returns a cluster that was healthy until `fault` happened, six seconds ago.
     fn after(fault: impl FnOnce(&mut MockCluster)) -> MockCluster {
-        let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        cluster.replicate(&[2, 3]);
+        let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
         fault(&mut cluster);
         for _ in 0..6 {
             cluster.heartbeats();
@@ -345,10 +379,17 @@ mod tests {
     fn stuck_or_missing_replica_is_degraded() {
         let stuck = after(|cluster| cluster.stores.range_mut(RangeId(1)).lag = 1);
         let missing = after(|cluster| cluster.stores.running.get_mut(&StoreId(2)).unwrap().clear());
-        for cluster in [stuck, missing] {
+        for (cluster, count) in [(stuck, 1), (missing, 2)] {
             assert_eq!(failed_checks(&cluster), ["replicas_lagging"]);
-            assert!(health_of(&cluster).1[0].contains("1 on store 2"));
+            assert!(health_of(&cluster).1[0].contains(&format!("{count} on store 2")));
         }
+    }
+
+    #[test]
+    fn sequencer_without_a_leader_is_critical() {
+        let cluster = after(|cluster| cluster.stores.range_mut(SYSTEM_RANGE).leader = None);
+        assert_eq!(failed_checks(&cluster), ["sequencer_unavailable"]);
+        assert_eq!(health_of(&cluster).0, "critical");
     }
 
     #[test]
@@ -362,7 +403,11 @@ mod tests {
         let cluster = after(|cluster| cluster.stores.running.clear());
         assert_eq!(
             failed_checks(&cluster),
-            ["ranges_unavailable", "store_not_up"]
+            [
+                "sequencer_unavailable",
+                "ranges_unavailable",
+                "store_not_up"
+            ]
         );
     }
 
@@ -391,8 +436,7 @@ mod tests {
     #[test]
     fn leader_change_is_critical_only_without_a_successor() {
         for (is_full, initial_health) in [(false, "ok"), (true, "critical")] {
-            let mut cluster = MockCluster::new(&["a", "b", "c"]);
-            cluster.replicate(&[2, 3]);
+            let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
             let store = StoreId(1);
             let last = cluster.reports.store(store).unwrap();
             let mut step_down =
@@ -413,7 +457,7 @@ mod tests {
 
     #[test]
     fn single_store_is_under_replicated() {
-        let mut cluster = MockCluster::new(&["a"]);
+        let mut cluster = MockCluster::with_sequencer(&["a"]);
         let (health, reasons) = health_of(&cluster);
         assert_eq!((health, reasons.len()), ("degraded", 1), "{reasons:?}");
         assert!(reasons[0].contains("only 1 can be placed"), "{reasons:?}");
@@ -427,8 +471,7 @@ mod tests {
 
     #[test]
     fn full_store_is_critical_only_if_it_has_leaders() {
-        let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        cluster.replicate(&[2, 3]);
+        let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
         cluster.stores.usable_bytes.insert(StoreId(2), 0);
         cluster.heartbeats();
         let follower = "disk is full on store 2 (store-2)".to_owned();
@@ -442,8 +485,7 @@ mod tests {
 
     #[test]
     fn slow_disk_is_reported_until_the_report_expires() {
-        let mut cluster = MockCluster::new(&["a", "b", "c"]);
-        cluster.replicate(&[2, 3]);
+        let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
         let report = SlowDiskReport {
             store: StoreId(2),
             is_slow: true,

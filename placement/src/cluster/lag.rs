@@ -35,7 +35,7 @@ impl LagTracker {
     pub(crate) fn observe(view: &ClusterView<'_>) -> Self {
         let previous = &view.reports.lag;
         let mut voters = HashMap::new();
-        for range in view.state.map.iter() {
+        for range in view.state.map.iter_with_system() {
             let leader = view.leader(range.id).map(|leader| leader.replica);
             for voter in range.voters().filter(|voter| Some(voter.id) != leader) {
                 // A hibernated leader does not notice that a replica has disappeared.

@@ -6,5 +6,6 @@ pub(crate) mod lag;
 pub(crate) mod range_load;
 pub mod reports;
 pub(crate) mod routers;
+mod sequencer;
 pub(crate) mod unknown_stores;
 pub mod view;

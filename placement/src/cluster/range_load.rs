@@ -145,6 +145,7 @@ mod tests {
             term: 1,
             leader_stats: Some(LeaderStats {
                 size_bytes: 0,
+                history_bytes: 0,
                 keys: 0,
                 reads_per_second: reads,
                 writes_per_second: 0.0,

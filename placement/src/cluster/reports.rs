@@ -83,6 +83,8 @@ pub struct RangeLeader {
     pub generation: u64,
     /// Raft term of the leader.
     pub term: u64,
+    /// True if the range is the system range.
+    pub is_system: bool,
 }
 
 impl RangeLeader {
@@ -166,6 +168,7 @@ impl StoreReports {
                     replica: report.replica,
                     generation: report.descriptor.epoch.generation(),
                     term: report.term,
+                    is_system: report.descriptor.span.is_system(),
                 });
             }
         }
@@ -443,10 +446,10 @@ impl StoreReports {
         latest
     }
 
-    /// Returns the number of leaders on each store.
+    /// Returns the number of user range leaders on each store.
     pub fn leader_counts(&self) -> BTreeMap<StoreId, usize> {
         let mut counts = BTreeMap::new();
-        for leader in self.leaders.values() {
+        for leader in self.leaders.values().filter(|leader| !leader.is_system) {
             *counts.entry(leader.store).or_default() += 1;
         }
         counts
@@ -472,6 +475,7 @@ mod tests {
         };
         let stats = LeaderStats {
             size_bytes: 0,
+            history_bytes: 0,
             keys: 0,
             reads_per_second: 0.0,
             writes_per_second: 0.0,

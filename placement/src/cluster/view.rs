@@ -13,6 +13,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::reports::{RangeLeader, StoreReports};
+use super::sequencer;
 use crate::fsm::state::{ClusterState, StoreIntent, StoreRecord};
 use crate::operator::Operator;
 
@@ -226,6 +227,17 @@ impl<'a> ClusterView<'a> {
             || self.unreachable_for(range, voter.id) >= self.state.settings.store_down_after_ms
     }
 
+    /// Returns true if a replica is due for replacement: its store is marked lost, or it has been
+    /// down or unreachable for `store_replace_after_ms`.
+    pub fn is_replica_lost(&self, range: RangeId, replica: &Replica) -> bool {
+        let replace_after = self.state.settings.store_replace_after_ms;
+        let record = self.state.stores.get(&replica.store);
+        let is_down = self.store_health(replica.store) == StoreHealth::Down;
+        record.is_some_and(|store| store.intent == StoreIntent::Lost)
+            || (is_down && self.heartbeat_age(replica.store) >= replace_after)
+            || self.unreachable_for(range, replica.id) >= replace_after
+    }
+
     /// Returns true if an operator is running on a range.
     pub fn has_operator(&self, range: RangeId) -> bool {
         let running = || {
@@ -238,15 +250,17 @@ impl<'a> ClusterView<'a> {
         self.busy.get_or_init(running).contains(&range)
     }
 
-    /// Returns the ranges that have no running operator and are not in a joint configuration.
-    pub fn idle_ranges(&self) -> impl Iterator<Item = &'a Descriptor> {
-        self.state
-            .map
-            .iter()
-            .filter(|range| !self.has_operator(range.id) && !range.is_joint())
+    /// Returns true if a range has no running operator and is not in a joint configuration.
+    pub fn is_idle(&self, range: &Descriptor) -> bool {
+        !self.has_operator(range.id) && !range.is_joint()
     }
 
-    /// Returns the number of replicas that a store will have once the running operators finish.
+    /// Returns the [idle](Self::is_idle) user ranges.
+    pub fn idle_ranges(&self) -> impl Iterator<Item = &'a Descriptor> {
+        self.state.map.iter().filter(|range| self.is_idle(range))
+    }
+
+    /// Returns the number of user replicas on a store once the running operators finish.
     pub fn replica_count(&self, store: StoreId) -> usize {
         let counts = self.replica_counts.get_or_init(|| {
             let ranges = self.state.map.iter();
@@ -254,6 +268,7 @@ impl<'a> ClusterView<'a> {
             let unchanged = unchanged.flat_map(|range| range.replicas.iter().copied());
             let changed = self.state.operators.running().flat_map(|operator| {
                 let ranges = operator.ranges().filter_map(|id| self.state.map.get(id));
+                let ranges = ranges.filter(|range| !range.span.is_system());
                 ranges.flat_map(|range| operator.resulting_descriptor(range).replicas)
             });
             count_by_store(unchanged.chain(changed).map(|replica| replica.store))
@@ -296,7 +311,7 @@ impl<'a> ClusterView<'a> {
         let size = self
             .reports
             .leader_stats(range)
-            .map_or(0, |stats| stats.size_bytes);
+            .map_or(0, |stats| stats.replica_bytes());
         let reserve = report.capacity.total / FREE_SPACE_DIVISOR;
         report.capacity.total == 0
             || report.capacity.available > reserve.saturating_add(size.saturating_mul(2))
@@ -316,15 +331,45 @@ impl<'a> ClusterView<'a> {
             .is_some_and(|reported_at| self.now.saturating_sub(reported_at) < SLOW_DISK_TTL_MS)
     }
 
-    /// Returns the health of a range, relative to the configured replication factor.
+    /// Returns the number of live voters below which a range is under-replicated.
+    pub fn required_voters(&self, range: &Descriptor) -> usize {
+        if range.span.is_system() {
+            sequencer::required_voters(self.state.replication_factor())
+        } else {
+            self.state.replication_factor()
+        }
+    }
+
+    /// Returns the number of voters that schedulers aim for with the current stores.
+    pub fn target_voters(&self, range: &Descriptor) -> usize {
+        let user_voters = self.state.target_voters();
+        if range.span.is_system() {
+            sequencer::required_voters(user_voters).max(sequencer::preferred_voters(range, self))
+        } else {
+            user_voters
+        }
+    }
+
+    /// Returns the number of voters above which one is removed. A shortage of stores does not
+    /// justify dropping required voters.
+    pub fn max_voters(&self, range: &Descriptor) -> usize {
+        let required = self.required_voters(range);
+        if range.span.is_system() {
+            required.max(sequencer::preferred_voters(range, self))
+        } else {
+            required
+        }
+    }
+
+    /// Returns the health of a range, relative to [`max_voters`](Self::max_voters).
     pub fn range_health(&self, range: &Descriptor) -> RangeHealth {
-        self.health_for(range, self.state.replication_factor())
+        self.health_for(range, self.max_voters(range))
     }
 
     /// Returns true if a range is healthy and has as many voters as the current stores allow, so
     /// that its replicas may be rebalanced.
     pub fn is_fully_replicated(&self, range: &Descriptor) -> bool {
-        self.health_for(range, self.state.target_voters()) == RangeHealth::Ok
+        self.health_for(range, self.target_voters(range)) == RangeHealth::Ok
     }
 
     /// Returns true if a range cannot serve reads or writes: it has no quorum, or has been
@@ -390,10 +435,15 @@ impl<'a> ClusterView<'a> {
         }
     }
 
-    /// Returns true if a range has fewer live voters than the configured replication factor.
-    pub fn is_under_replicated(&self, range: &Descriptor) -> bool {
+    /// Returns the number of a range's voters that are not down.
+    pub fn live_voters(&self, range: &Descriptor) -> usize {
         let (count, down) = self.count_voters(range);
-        count - down < self.state.replication_factor()
+        count - down
+    }
+
+    /// Returns true if a range has fewer live voters than the replication factor requires.
+    pub fn is_under_replicated(&self, range: &Descriptor) -> bool {
+        self.live_voters(range) < self.required_voters(range)
     }
 }
 

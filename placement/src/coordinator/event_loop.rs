@@ -372,15 +372,15 @@ fn on_operator_ended(
     leader.wake();
 }
 
-/// Assigns creation of the first range to another store if the original store has left the cluster.
-async fn reassign_first_range(member: &Member, leader: &LeaderState) -> Result<(), Error> {
+/// Assigns creation of an initial range to another store if the original has left the cluster.
+async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result<(), Error> {
     let Some(intent) = member.with_view(leader, bootstrap::reassign) else {
         return Ok(());
     };
     let (reason, now_ms) = (intent.reason.clone(), clock::wall_ms());
     let command = Command::StartOperator { intent, now_ms };
     if let PlacementResult::Started(Ok(operator)) = member.group.propose(&command).await? {
-        tracing::warn!(%operator, reason, "reassigned creation of the first range to another \
+        tracing::warn!(%operator, reason, "reassigned creation of an initial range to another \
             store");
     }
     Ok(())
@@ -389,7 +389,7 @@ async fn reassign_first_range(member: &Member, leader: &LeaderState) -> Result<(
 /// Runs the replica checker and the schedulers, and starts the proposed operators. Returns the
 /// delay until the next run.
 async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Error> {
-    reassign_first_range(member, leader).await?;
+    reassign_initial_range(member, leader).await?;
     let started = clock::now();
     let proposals = member.with_view(leader, |view| {
         let mut scheduling = leader.scheduling();

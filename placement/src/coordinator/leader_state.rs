@@ -219,6 +219,11 @@ impl LeaderState {
             steps,
             sample_threshold: self.sample_above.load(Ordering::Relaxed),
             move_bytes_per_second: settings.move_bytes_per_second,
+            history_retention_seconds: if state.awaits_settings() {
+                0
+            } else {
+                settings.history_retention_seconds
+            },
             ids: state.next_ids.watermarks(),
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
         };

@@ -64,7 +64,7 @@ impl ReplicaChecker {
                 )
             }));
         }
-        for range in view.state.map.iter() {
+        for range in view.state.map.iter_with_system() {
             anomalies.extend(create_missing_replicas(range, view));
             anomalies.extend(leave_joint(range, view));
         }
@@ -162,14 +162,18 @@ fn was_merged_away(report: &ReplicaReport, store: &StoreReport, view: &ClusterVi
         return true;
     }
     let (start, version) = (source.span.start(), source.epoch.bounds);
-    let owner = view.state.map.find(start);
+    let owner = view
+        .state
+        .map
+        .find(start)
+        .filter(|_| !source.span.is_system());
     let mut others = store.replicas.values();
     let Some(owner) = owner.filter(|owner| owner.epoch.bounds > version) else {
         return false;
     };
     !others.any(|other| {
         let left = &other.descriptor;
-        !start.is_empty() && left.span.end() == start && left.epoch.bounds < owner.epoch.bounds
+        left.span.ends_at(start) && left.epoch.bounds < owner.epoch.bounds
     })
 }
 

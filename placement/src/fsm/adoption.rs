@@ -12,7 +12,8 @@
 //! - *Member IDs.* If an old member's directory reappears, that member may still try to reach the
 //!   old group, but no new member has one of its IDs.
 //! - *Settings.* All schedulers are disabled until an administrator restores the settings.
-//!   Otherwise the default replication factor could replace a larger one and remove replicas.
+//!   Otherwise the default replication factor could replace a larger one and remove replicas. The
+//!   sequencer likewise keeps its history retention until then.
 //! - *Access rules.* Routers keep their cached rules until the first credential is created
 //!   ([`AccessControl::starting_after`]).
 
@@ -61,16 +62,25 @@ impl ClusterState {
         self.next_ids.store >= MIN_ADOPTED_ID
     }
 
+    /// Returns true from an adoption until an administrator enables a scheduler.
+    pub(crate) fn awaits_settings(&self) -> bool {
+        self.is_adopted() && self.settings.schedulers == Schedulers::OFF
+    }
+
     /// Returns true if the map of an adopted cluster still has holes and no scheduler has been
     /// enabled to proceed regardless.
     pub(crate) fn is_adoption_in_progress(&self) -> bool {
-        let schedulers_off = self.is_adopted() && self.settings.schedulers == Schedulers::OFF;
-        schedulers_off && !self.map.holes().is_empty()
+        self.awaits_settings() && !self.map.holes().is_empty()
     }
 
     /// Returns true if stores and ranges may exist that this state has no record of.
     pub(crate) fn has_lost_history(&self) -> bool {
         self.is_adopted() || self.was_rolled_back
+    }
+
+    /// Returns true if the record of the system range was lost and no store has reported it since.
+    pub(crate) fn is_system_range_missing(&self) -> bool {
+        self.has_lost_history() && self.map.system().is_none()
     }
 
     /// Returns true if the ID may belong to a store from before an adoption or a rollback that has

@@ -437,7 +437,7 @@ impl ClusterState {
             self.stores.insert(id, registered);
             changes.stores.push(id);
         }
-        self.create_first_range(id, now_ms, changes);
+        self.create_initial_ranges(id, now_ms, changes);
         Ok(RegisterResponse { cluster, store: id })
     }
 
@@ -522,17 +522,20 @@ impl ClusterState {
         }
     }
 
-    /// Starts an operator that creates the first range on the first store to register. See
-    /// [`bootstrap`] for when it is reassigned to another store.
-    fn create_first_range(&mut self, on: StoreId, now_ms: u64, changes: &mut StateChanges) {
+    /// Starts the operators that create the first user range and the system range on the first
+    /// store to register. See [`bootstrap`] for when they are reassigned to another store.
+    fn create_initial_ranges(&mut self, on: StoreId, now_ms: u64, changes: &mut StateChanges) {
         if self.next_ids.range_or_replica > 1 {
             return;
         }
-        let range = RangeId(self.next_ids.allocate());
-        let intent = bootstrap::intent(range, on, "first store registered".to_owned());
         changes.scheduling = true;
-        // Cannot fail: no other operator exists yet.
-        let _ = self.start_operator(&intent, now_ms);
+        for range in [bootstrap::FIRST_RANGE, bootstrap::SYSTEM_RANGE] {
+            // The range's replica gets the next ID.
+            self.next_ids.range_or_replica = range.0 + 1;
+            let intent = bootstrap::intent(range, on, "first store registered".to_owned());
+            // Cannot fail: the range has no other operator.
+            let _ = self.start_operator(&intent, now_ms);
+        }
     }
 
     fn allocate_ids(&mut self, count: u32) -> Result<IdBlock, Error> {
@@ -847,7 +850,7 @@ mod tests {
     }
 
     #[test]
-    fn first_range_is_planned_once() {
+    fn initial_ranges_are_planned_once() {
         let mut cluster = MockCluster::new(&[]);
         try_register(&mut cluster, register(1, "a")).unwrap();
         try_register(&mut cluster, register(2, "a")).unwrap();
@@ -858,7 +861,7 @@ mod tests {
             .running()
             .map(|operator| &operator.intent.kind)
             .collect();
-        assert_eq!(kinds, [&OperatorKind::CreateFirst { on: StoreId(1) }]);
+        assert_eq!(kinds, [&OperatorKind::CreateFirst { on: StoreId(1) }; 2]);
     }
 
     #[test]

@@ -191,7 +191,7 @@ impl WatchHub {
     /// those keys may be correct, and all of them are if the placement driver has lost its state.
     pub fn full_map(&self, state: &ClusterState, reports: &StoreReports) -> Vec<MapEvent> {
         let version = self.ring.lock().version;
-        let ranges: Vec<RangeId> = state.map.iter().map(|range| range.id).collect();
+        let ranges: Vec<RangeId> = state.map.iter_with_system().map(|range| range.id).collect();
         let stores: Vec<StoreId> = state.present_stores().map(|store| store.id).collect();
         let partial = MapVersion {
             number: 0,

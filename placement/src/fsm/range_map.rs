@@ -18,6 +18,9 @@
 //! left has not shrunk). A key in a hole has no owner. A key in an overlap belongs to the range
 //! that starts last, which is the newer one because a split never moves a range's start key.
 //!
+//! The system range (the sequencer) owns no user key, so the map keeps it apart. Lookups by key,
+//! [`RangeMap::iter`] and the counts cover only user ranges.
+//!
 //! [`Epoch::bounds`]: holdfast_common::types::range::Epoch::bounds
 //! [`Epoch::membership`]: holdfast_common::types::range::Epoch::membership
 
@@ -39,6 +42,7 @@ use serde::{Deserialize, Serialize};
 pub struct RangeMap {
     ranges: BTreeMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,
+    system: Option<Descriptor>,
 }
 
 /// Effect of merging one descriptor into the map.
@@ -69,6 +73,10 @@ impl RangeMap {
             return update;
         }
         update.changed = true;
+        if reported.span.is_system() {
+            self.system = Some(reported.clone());
+            return update;
+        }
         let merged = match self.ranges.get(&reported.id) {
             Some(current) => self.merge_descriptors(current, reported),
             None => reported.clone(),
@@ -93,7 +101,11 @@ impl RangeMap {
             // An uninitialized replica, waiting for its first snapshot, has no valid descriptor.
             return false;
         }
-        match self.ranges.get(&reported.id) {
+        let is_system = reported.span.is_system();
+        match self.get(reported.id) {
+            Some(current) if current.span.is_system() != is_system => false,
+            Some(current) if is_system => reported.epoch.membership > current.epoch.membership,
+            None if is_system => self.system.is_none(),
             Some(current) => {
                 reported.epoch.membership > current.epoch.membership
                     || self.has_newer_bounds(current, reported)
@@ -102,9 +114,25 @@ impl RangeMap {
         }
     }
 
-    /// Returns the range with this ID.
+    /// Returns the user range or the system range with this ID.
     pub fn get(&self, id: RangeId) -> Option<&Descriptor> {
-        self.ranges.get(&id)
+        let system = self.system().filter(|system| system.id == id);
+        system.or_else(|| self.ranges.get(&id))
+    }
+
+    /// Returns the system range, once a store has reported it.
+    pub fn system(&self) -> Option<&Descriptor> {
+        self.system.as_ref()
+    }
+
+    /// Returns true if this is the ID of the system range.
+    pub fn is_system(&self, id: RangeId) -> bool {
+        self.system().is_some_and(|system| system.id == id)
+    }
+
+    /// Iterates over the system range, and then the user ranges in key order.
+    pub fn iter_with_system(&self) -> impl Iterator<Item = &Descriptor> {
+        self.system.iter().chain(self.iter())
     }
 
     /// Returns the range that contains `key`, or `None` if the key is in a hole.
@@ -116,7 +144,7 @@ impl RangeMap {
             .filter(|range| range.span.contains(key))
     }
 
-    /// Iterates over all ranges in key order.
+    /// Iterates over the user ranges in key order.
     pub fn iter(&self) -> impl Iterator<Item = &Descriptor> {
         self.by_start.values().filter_map(|id| self.ranges.get(id))
     }
@@ -129,17 +157,18 @@ impl RangeMap {
             .filter_map(|(_, id)| self.ranges.get(id))
     }
 
-    /// Returns true if any range has a replica on `store`.
+    /// Returns true if a user range or the system range has a replica on `store`.
     pub fn has_replica_on(&self, store: StoreId) -> bool {
-        self.iter().any(|range| range.replica_on(store).is_some())
+        self.iter_with_system()
+            .any(|range| range.replica_on(store).is_some())
     }
 
-    /// Returns the number of known ranges.
+    /// Returns the number of known user ranges.
     pub fn len(&self) -> usize {
         self.ranges.len()
     }
 
-    /// Returns true if no range is known yet.
+    /// Returns true if no user range is known yet.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }

@@ -1,12 +1,13 @@
 //! Live cluster settings: replicated, read with `GET /v1/config` and changed with
 //! `PATCH /v1/config`. Performs no I/O.
 
+use holdfast_common::proto::sequencer::{DEFAULT_RETENTION_SECONDS, MIN_RETENTION_SECONDS};
 use holdfast_common::text::units::Unit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// Settings that can be changed while the cluster runs. Durations are in milliseconds and sizes in
-/// bytes.
+/// Settings that can be changed while the cluster runs. Sizes are in bytes, and the name of a
+/// duration gives its unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -43,6 +44,8 @@ pub struct Settings {
     /// Per-store rate limit for sending data of moving replicas, in bytes per second: 64 KiB to 1
     /// TiB.
     pub move_bytes_per_second: u64,
+    /// Time for which past revisions stay available to reads and watches, 10 s to 30 days.
+    pub history_retention_seconds: u64,
     /// Store labels such as `zone=a`, most preferred first. A range's leader is placed on a store
     /// with the first label that matches any of its voters.
     pub leader_preference: Vec<String>,
@@ -101,6 +104,7 @@ impl Default for Settings {
             split_bytes_per_second: 64 << 20,
             split_load_after_ms: 10_000,
             move_bytes_per_second: 64 << 20,
+            history_retention_seconds: DEFAULT_RETENTION_SECONDS,
             leader_preference: Vec::new(),
             schedulers: Schedulers {
                 repair: true,
@@ -254,6 +258,12 @@ impl Settings {
             (64 << 10..=1 << 40).contains(&self.move_bytes_per_second),
             "move_bytes_per_second",
             "64 KiB to 1 TiB",
+        )?;
+        check(
+            (MIN_RETENTION_SECONDS..=MAX_DURATION_MS / 1_000)
+                .contains(&self.history_retention_seconds),
+            "history_retention_seconds",
+            "10 seconds to 30 days",
         )?;
         let is_label = |label: &String| {
             label

@@ -130,6 +130,11 @@ pub enum StoreIntent {
 }
 
 impl StoreRecord {
+    /// Returns the store's failure domain, if it has a `zone` label.
+    pub fn zone(&self) -> Option<&String> {
+        self.labels.get("zone")
+    }
+
     /// Returns true if the store is removed as soon as it has no replicas.
     pub fn is_leaving(&self) -> bool {
         matches!(
@@ -270,7 +275,7 @@ impl ClusterState {
         for id in self.stores.keys() {
             check(id.0 < self.next_ids.store, format!("store {id}"))?;
         }
-        for range in self.map.iter() {
+        for range in self.map.iter_with_system() {
             check(
                 range.id.0 < self.next_ids.range_or_replica,
                 format!("range {}", range.id),

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 /// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
 /// misread any file that the previous format wrote.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 const IDENTITY_FILE: &str = "IDENTITY";
 const TEMPORARY_FILE: &str = "IDENTITY.new";
@@ -53,7 +53,8 @@ pub enum Error {
     /// The directory has a format version that this build does not support.
     #[error(
         "{path} has data format version {found}, but this build supports only version {FORMAT}: \
-         run the build that wrote the directory, or start with an empty directory",
+         run the build that wrote the directory, or use it for `holdfast kv export` and load the \
+         result into a new cluster with `holdfast kv import`",
         path = path.display()
     )]
     UnsupportedFormat {

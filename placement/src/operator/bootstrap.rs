@@ -1,12 +1,13 @@
-//! Planning of the cluster's first range, which one store creates from scratch. Performs no I/O.
+//! Planning of the initial ranges, which one store creates from scratch: the first user range and
+//! the system range. Performs no I/O.
 //!
-//! Two stores must never both create it: clients would write to one and later be routed to the
+//! Two stores must never both create one: clients would write to one and later be routed to the
 //! other. The lack of a report does not prove that a store has not created the range, because both
 //! the command and the report can be delayed or lost. Another store is therefore chosen only after
 //! the first has left the cluster permanently, however long it is unresponsive. A range that the
 //! first store created unnoticed, or creates later, is harmless:
 //!
-//! - *It is never published.* Clients learn of ranges only from the range map. For the first range,
+//! - *It is never published.* Clients learn of ranges only from the map. For an initial range,
 //!   the map accepts only the requested replica, and only while its store is a cluster member
 //!   ([`is_expected`]). So no client has written to any other.
 //! - *It is never the newer one.* The next store creates the range in a later generation, like a
@@ -18,6 +19,9 @@
 //!
 //! The choice of store takes effect when a command is applied to the replicated state. Successive
 //! placement leaders and duplicate commands therefore cannot choose two stores.
+//!
+//! After an adoption or a rollback, the system range may exist without any record of it. Only
+//! unsafe recovery assigns it to a store then.
 
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -29,6 +33,13 @@ use super::{Operator, OperatorIntent, OperatorKind, OperatorStep, PlanError};
 use crate::cluster::view::ClusterView;
 use crate::fsm::state::{ClusterState, StoreRecord};
 
+/// ID of the first user range.
+pub const FIRST_RANGE: RangeId = RangeId(1);
+
+/// ID of the system range. It is fixed, so that a recreated system range is a later generation of
+/// the old one even if the placement driver has lost its state.
+pub const SYSTEM_RANGE: RangeId = RangeId(3);
+
 /// The operator's source, as shown in the operator list.
 const SOURCE: &str = "bootstrap";
 
@@ -39,7 +50,7 @@ struct BootstrapTarget {
     epoch: Epoch,
 }
 
-/// Returns the intent to create the first range on store `on`.
+/// Returns the intent to create an initial range on store `on`.
 pub fn intent(range: RangeId, on: StoreId, reason: String) -> OperatorIntent {
     OperatorIntent {
         range,
@@ -49,13 +60,11 @@ pub fn intent(range: RangeId, on: StoreId, reason: String) -> OperatorIntent {
     }
 }
 
-/// Returns the intent to create the first range on another store, if the chosen store left the
+/// Returns the intent to create an initial range on another store, if the chosen store left the
 /// cluster without reporting it.
 pub fn reassign(view: &ClusterView<'_>) -> Option<OperatorIntent> {
-    if !view.state.map.is_empty() {
-        return None;
-    }
-    let mut running = view.state.operators.running();
+    let running = view.state.operators.running();
+    let mut running = running.filter(|operator| may_create(view.state, operator.range()));
     let (range, departed) = running.find_map(|operator| {
         let target =
             bootstrap_target(operator).filter(|target| !is_member(view.state, target.store))?;
@@ -63,15 +72,20 @@ pub fn reassign(view: &ClusterView<'_>) -> Option<OperatorIntent> {
     })?;
     let descriptor = Descriptor::unknown(range);
     let on = view.candidates(&descriptor).next()?.id;
-    let reason = format!("store {departed} left the cluster without reporting the first range");
+    let reason = format!("store {departed} left the cluster without reporting range {range}");
     Some(intent(range, on, reason))
 }
 
-/// Returns true if the range map may accept a reported range. An empty map accepts only the
-/// requested first range. This does not apply after an adoption or a rollback, when stores have
+/// Returns true if the range map may accept a reported range. It accepts an initial range only from
+/// the requested replica. This does not apply after an adoption or a rollback, when stores have
 /// ranges that the placement driver has no record of.
 pub fn is_expected(state: &ClusterState, reported: &Descriptor) -> bool {
-    if !state.map.is_empty() || state.has_lost_history() {
+    let exists = if reported.span.is_system() {
+        state.map.system().is_some()
+    } else {
+        !state.map.is_empty()
+    };
+    if exists || state.has_lost_history() {
         return true;
     }
     let target = state
@@ -83,7 +97,7 @@ pub fn is_expected(state: &ClusterState, reported: &Descriptor) -> bool {
     })
 }
 
-/// Plans the first range. Supersedes a running operator only if that operator's store has left the
+/// Plans an initial range. Supersedes a running operator only if that operator's store has left the
 /// cluster.
 pub(super) fn plan(
     state: &ClusterState,
@@ -91,10 +105,10 @@ pub(super) fn plan(
     on: StoreId,
     ids: &mut dyn IdAllocator,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    if !state.map.is_empty() {
-        return Err(PlanError::Conflict(
-            "the first range already exists".to_owned(),
-        ));
+    if !may_create(state, range) {
+        return Err(PlanError::Conflict(format!(
+            "range {range} may already exist"
+        )));
     }
     if !is_member(state, on) {
         return Err(PlanError::NoSuchStore(on));
@@ -117,12 +131,25 @@ pub(super) fn plan(
         to: replica.id,
         log_end: LogEnd::default(),
         epoch: previous_target.epoch.after_unsafe_recovery(),
-        span: Span::everything(),
+        span: if range == SYSTEM_RANGE {
+            Span::system()
+        } else {
+            Span::everything()
+        },
     };
     Ok(vec![OperatorStep::Recover {
         store: on,
         request: Box::new(request),
     }])
+}
+
+/// Returns true if an initial range has never been in use.
+fn may_create(state: &ClusterState, range: RangeId) -> bool {
+    if range == SYSTEM_RANGE {
+        state.map.system().is_none() && !state.has_lost_history()
+    } else {
+        state.map.is_empty()
+    }
 }
 
 fn bootstrap_target(operator: &Operator) -> Option<BootstrapTarget> {
@@ -228,6 +255,10 @@ mod tests {
         let intent = reassign(&cluster.view()).expect("reassign to another store");
         assert_eq!((intent.range, &intent.kind), (RANGE, &create_on(2)));
         let operator = cluster.start(1, intent.kind).expect("start the operator");
+        let intent = reassign(&cluster.view()).expect("reassign the system range too");
+        cluster
+            .start(SYSTEM_RANGE.0, intent.kind)
+            .expect("start the operator");
         assert_eq!(
             reassign(&cluster.view()),
             None,
@@ -249,6 +280,19 @@ mod tests {
         assert!(range.replicas.len() == 1 && range.replica_on(StoreId(2)).is_some());
         let result = cluster.start(1, create_on(3));
         assert!(matches!(result, Err(PlanError::Conflict(_))), "{result:?}");
+        let system = cluster.state.map.system().expect("the system range exists");
+        assert!(system.replica_on(StoreId(2)).is_some() && system.epoch.generation() == 1);
+        assert!(cluster.start(SYSTEM_RANGE.0, create_on(3)).is_err());
+    }
+
+    #[test]
+    fn system_range_is_not_reassigned_after_a_rollback() {
+        let mut cluster = bootstrapping_cluster(2);
+        cluster.apply(late_report());
+        cluster.state.was_rolled_back = true;
+        mark_lost(&mut cluster, 1);
+        assert_eq!(reassign(&cluster.view()), None);
+        assert!(cluster.start(SYSTEM_RANGE.0, create_on(2)).is_err());
     }
 
     #[test]

@@ -75,7 +75,7 @@ impl OperatorIntent {
 /// The kind of change that an operator makes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperatorKind {
-    /// Creates the first range of the cluster.
+    /// Creates the first user range or the system range.
     CreateFirst {
         /// The store that creates it.
         on: StoreId,

@@ -29,6 +29,9 @@ pub enum PlanError {
     /// The limit on running operators is reached.
     #[error("operator limit reached: {0} operators are running")]
     TooManyOperators(usize),
+    /// The change does not apply to the system range.
+    #[error("range {0} is the system range (the sequencer), which cannot be split or merged")]
+    SystemRange(RangeId),
     /// The state of the range or store does not allow the change.
     #[error("{0}")]
     Conflict(String),
@@ -55,6 +58,13 @@ pub fn plan(
     }
     if let OperatorKind::CreateFirst { on } = kind {
         return bootstrap::plan(state, range, *on, ids);
+    }
+    if matches!(
+        kind,
+        OperatorKind::Split { .. } | OperatorKind::Merge { .. }
+    ) && state.map.is_system(range)
+    {
+        return Err(PlanError::SystemRange(range));
     }
     if let Some(busy) = state.operators.on_range(range) {
         return Err(PlanError::RangeBusy(range, busy.id));

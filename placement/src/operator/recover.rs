@@ -6,9 +6,10 @@
 //! later generation.
 
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
+use holdfast_common::proto::sequencer::MAX_GENERATION;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
-use holdfast_common::types::range::{Epoch, Replica, Role};
+use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use serde::{Deserialize, Serialize};
 
 use super::plan::IdAllocator;
@@ -40,7 +41,22 @@ pub(super) fn plan(
     recovery: &RecoverySpec,
     ids: &mut dyn IdAllocator,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    let descriptor = state.map.get(range).ok_or(PlanError::NoSuchRange(range))?;
+    let unknown = Descriptor::unknown(range);
+    let descriptor = match state.map.get(range) {
+        Some(descriptor) => descriptor,
+        None if recovery.span.is_system() && state.is_system_range_missing() => &unknown,
+        None => return Err(PlanError::NoSuchRange(range)),
+    };
+    let mut holders = descriptor.replicas.iter().map(|replica| replica.store);
+    if recovery.span.is_system()
+        && !descriptor.replicas.is_empty()
+        && !holders.any(|store| recovery.lost_stores.contains(&store))
+    {
+        // It was reported or recovered after the request was assessed.
+        return Err(PlanError::Conflict(
+            "the sequencer has no replica on a lost store".to_owned(),
+        ));
+    }
     if recovery.survivor.id.is_some() && descriptor.replica(recovery.survivor.id).is_none() {
         return Err(PlanError::Conflict(format!(
             "replica {} is no longer a member of range {range}",
@@ -55,6 +71,11 @@ pub(super) fn plan(
             return Err(PlanError::RangeBusy(range, previous.id));
         }
         max_epoch = max_epoch.max(epoch);
+    }
+    if recovery.span.is_system() && max_epoch.generation() >= MAX_GENERATION {
+        return Err(PlanError::Conflict(
+            "the sequencer has no revisions left for another recovery".to_owned(),
+        ));
     }
     let to = Replica {
         id: ReplicaId(ids.allocate()),

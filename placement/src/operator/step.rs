@@ -10,6 +10,7 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 use serde::{Deserialize, Serialize};
 
+use super::bootstrap::SYSTEM_RANGE;
 use crate::cluster::view::{ClusterView, Millis, StoreHealth};
 
 /// Maximum lag, in log entries, at which a learner is promoted. It catches up on the rest during
@@ -23,7 +24,7 @@ const SPLIT_REPORT_TIMEOUT_MS: Millis = 15_000;
 /// One step of an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperatorStep {
-    /// Creates the first range of the cluster.
+    /// Creates the first user range or the system range.
     CreateFirst {
         /// The range's only replica.
         replica: Replica,
@@ -131,7 +132,7 @@ impl OperatorStep {
         let size = view
             .reports
             .leader_stats(range)
-            .map_or(0, |stats| stats.size_bytes);
+            .map_or(0, |stats| stats.replica_bytes());
         let bytes = size.saturating_mul(settings.max_operators_per_store.into());
         Duration::from_secs(bytes / settings.move_bytes_per_second.max(1))
     }
@@ -224,6 +225,13 @@ impl OperatorStep {
     pub fn next_command(&self, range: RangeId, view: &ClusterView<'_>) -> Option<(StoreId, Step)> {
         let to_leader = |step| view.leader(range).map(|leader| (leader.store, step));
         match self {
+            Self::CreateFirst { replica } if range == SYSTEM_RANGE => Some((
+                replica.store,
+                Step::CreateSystem {
+                    range,
+                    replica: replica.id,
+                },
+            )),
             Self::CreateFirst { replica } => Some((
                 replica.store,
                 Step::CreateFirst {
@@ -328,6 +336,12 @@ impl OperatorStep {
                 if view.store_health(replica.store) == StoreHealth::Down =>
             {
                 Some(format!("store {} is down", replica.store))
+            }
+            // Repairs of user ranges may be waiting for this operator.
+            Self::CatchUp { replica }
+                if view.state.map.is_system(range) && view.is_voter_down(range, replica) =>
+            {
+                Some(format!("the leader cannot reach store {}", replica.store))
             }
             // A full store rejects every snapshot that the leader builds.
             Self::CreateReplica { replica }

@@ -114,7 +114,7 @@ fn check_can_lose(
     let needed: Vec<RangeId> = view
         .state
         .map
-        .iter()
+        .iter_with_system()
         .filter(|range| is_needed_for_quorum(range, request.store, unresponsive, view))
         .map(|range| range.id)
         .collect();

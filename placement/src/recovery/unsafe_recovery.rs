@@ -10,13 +10,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::proto::placement::ReplicaReport;
 use holdfast_common::proto::recovery::{LogEnd, SurvivingReplica};
+use holdfast_common::proto::sequencer::generation_of;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+use holdfast_common::types::revision::Revision;
 
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::operator::RecoverySpec;
+use crate::operator::bootstrap::SYSTEM_RANGE;
 use crate::operator::recover::chosen_survivor;
+
+/// Generations that a sequencer skips if its last one is unknown. Stores have no trace of a
+/// generation in which they applied no write.
+const SKIPPED_GENERATIONS: u64 = 16;
 
 /// Reports of the surviving replicas, by store.
 pub type SurvivorReports = BTreeMap<StoreId, Vec<SurvivingReplica>>;
@@ -58,8 +65,12 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
     }
     for store in lost {
         // A store that was lost before adoption never registered, and appears only in range
-        // descriptors.
-        if !view.state.stores.contains_key(store) && !view.state.map.has_replica_on(*store) {
+        // descriptors. That of the system range may be lost too.
+        let state = view.state;
+        let is_known = state.stores.contains_key(store)
+            || state.map.has_replica_on(*store)
+            || (state.is_system_range_missing() && state.is_adoptable_store(*store));
+        if !is_known {
             return Err(format!("store {store} not found"));
         }
         match view.store_health(*store) {
@@ -88,11 +99,12 @@ pub fn affected_ranges(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Vec<
         let (voters, surviving) = count_voters(range, lost);
         surviving < voters && (2 * surviving <= voters || view.leader(range.id).is_none())
     };
-    view.state
-        .map
-        .iter()
+    let missing = view.state.is_system_range_missing().then_some(SYSTEM_RANGE);
+    let ranges = view.state.map.iter().chain(view.state.map.system());
+    ranges
         .filter(is_affected)
         .map(|range| range.id)
+        .chain(missing)
         .collect()
 }
 
@@ -109,10 +121,96 @@ pub fn assess(
     reports: &SurvivorReports,
     view: &ClusterView<'_>,
 ) -> Vec<RangeAssessment> {
-    let mapped = ranges.iter().filter_map(|id| view.state.map.get(*id));
-    mapped
-        .map(|range| assess_range(range, lost, reports, view))
-        .collect()
+    let assess = |id: &RangeId| match view.state.map.get(*id) {
+        Some(range) => Some(assess_range(range, lost, reports, view)),
+        None => (*id == SYSTEM_RANGE).then(|| RangeAssessment {
+            range: *id,
+            span: Span::system(),
+            survivors: Vec::new(),
+            lag_entries: None,
+            decision: decide_missing_sequencer(lost, reports, view),
+        }),
+    };
+    ranges.iter().filter_map(assess).collect()
+}
+
+/// Decides on a system range that is not in the map. Any store may still have a replica of it.
+fn decide_missing_sequencer(
+    lost: &BTreeSet<StoreId>,
+    reports: &SurvivorReports,
+    view: &ClusterView<'_>,
+) -> RecoveryDecision {
+    if let Some(in_progress) = check_in_progress(&Descriptor::unknown(SYSTEM_RANGE), lost, view) {
+        return in_progress;
+    }
+    let replicas = view.state.map.iter().flat_map(|range| &range.replicas);
+    let registered = view.state.live_stores().map(|store| store.id);
+    let mut stores = registered.chain(replicas.map(|replica| replica.store));
+    let may_have_replica = |store: &StoreId| {
+        let has_replica = |survivors: &Vec<SurvivingReplica>| {
+            survivors
+                .iter()
+                .any(|survivor| survivor.descriptor.span.is_system())
+        };
+        !lost.contains(store) && reports.get(store).is_none_or(has_replica)
+    };
+    stores
+        .find(may_have_replica)
+        .map_or(RecoveryDecision::NoSurvivor, |store| {
+            RecoveryDecision::Blocked(format!(
+                "store {store} may have a replica: wait for its heartbeat, or declare it lost too"
+            ))
+        })
+}
+
+/// Completes the plan for the system range, given the highest revision on the surviving stores.
+///
+/// The range holds no user data, so it is recreated without `create_empty` if the map shows that
+/// no replica survives. Its generation determines its revisions, and must exceed every generation
+/// in use even if the map is out of date.
+///
+/// A store needs the sequencer to recover a user range, so those are blocked if it stays down.
+pub fn plan_sequencer(
+    assessments: &mut [RangeAssessment],
+    last_revision: Revision,
+    lost: &BTreeSet<StoreId>,
+    view: &ClusterView<'_>,
+) {
+    let Some(assessment) = assessments
+        .iter_mut()
+        .find(|assessment| assessment.span.is_system())
+    else {
+        return;
+    };
+    let mut generation = generation_of(last_revision);
+    if view.state.is_system_range_missing() {
+        generation += SKIPPED_GENERATIONS;
+    } else {
+        plan_empty_ranges(std::slice::from_mut(assessment), lost, view);
+    }
+    if let RecoveryDecision::Recover(recovery) = &mut assessment.decision {
+        recovery.max_epoch = recovery.max_epoch.max(Epoch::of_generation(generation));
+    }
+    let is_recovering = view
+        .state
+        .operators
+        .on_range(SYSTEM_RANGE)
+        .and_then(chosen_survivor)
+        .is_some();
+    if is_recovering
+        || matches!(
+            assessment.decision,
+            RecoveryDecision::Recover(_) | RecoveryDecision::HasQuorum(_)
+        )
+    {
+        return;
+    }
+    for other in assessments {
+        if let RecoveryDecision::Recover(_) = other.decision {
+            let reason = format!("the sequencer (range {SYSTEM_RANGE}) must be recovered first");
+            other.decision = RecoveryDecision::Blocked(reason);
+        }
+    }
 }
 
 /// Plans to recreate the ranges without survivors as empty ranges, except those whose keys are
@@ -138,9 +236,8 @@ pub fn plan_empty_ranges(
             .iter()
             .any(|span| span.overlaps(&assessment.span))
     }) {
-        let Some(range) = view.state.map.get(assessment.range) else {
-            continue;
-        };
+        let unknown = Descriptor::unknown(assessment.range);
+        let range = view.state.map.get(assessment.range).unwrap_or(&unknown);
         let load =
             |store: StoreId| view.replica_count(store) + assigned.get(&store).copied().unwrap_or(0);
         let stores = view.candidates(range).map(|store| store.id);
@@ -295,7 +392,7 @@ fn blocked_by_unsplit_parent(
             .state
             .map
             .get(descriptor.id)
-            .filter(|parent| parent.id != range.id);
+            .filter(|parent| parent.id != range.id && !range.span.is_system());
         let is_member = parent.is_some_and(|parent| parent.replica(report.replica).is_some());
         let is_older =
             !descriptor.replicas.is_empty() && descriptor.epoch.bounds < range.epoch.bounds;
@@ -367,6 +464,9 @@ fn recovered_span(
     lost: &BTreeSet<StoreId>,
     view: &ClusterView<'_>,
 ) -> Option<(Span, u64)> {
+    if range.span.is_system() {
+        return Some((Span::system(), 0));
+    }
     let survivor_span = &survivor.descriptor.span;
     // Replicas on one store never overlap. A store whose replica still covers the child's keys has
     // not applied the split, and so has no replica of the child.
@@ -434,6 +534,7 @@ fn last_reported_lag(
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::proto::sequencer::initial_revision;
     use holdfast_common::types::key::Key;
 
     use super::*;
@@ -495,6 +596,65 @@ mod tests {
     ) -> RecoveryDecision {
         let assessments = assess(&[RangeId(1)], &store_ids(lost), reports, &cluster.view());
         assessments.into_iter().next().unwrap().decision
+    }
+
+    /// Recovers the system range, and returns its new generation and its store.
+    fn recover_sequencer(cluster: &mut MockCluster, assessment: &RangeAssessment) -> (u64, u64) {
+        let RecoveryDecision::Recover(recovery) = &assessment.decision else {
+            panic!("{assessment:?}");
+        };
+        let kind = OperatorKind::Recover(recovery.clone());
+        cluster.start(SYSTEM_RANGE.0, kind.clone()).unwrap();
+        cluster.run();
+        assert!(cluster.start(SYSTEM_RANGE.0, kind).is_err(), "a duplicate");
+        let range = cluster.state.map.system().unwrap();
+        (range.epoch.generation(), range.replicas[0].store.0)
+    }
+
+    #[test]
+    fn sequencer_is_recovered_with_or_without_a_survivor() {
+        for (lost, store) in [(&[1, 2][..], 3), (&[1, 2, 3], 4)] {
+            let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "a"]);
+            take_down(&mut cluster, lost);
+            let (lost, view) = (store_ids(lost), cluster.view());
+            let descriptor = view.state.map.system().unwrap().clone();
+            let survivor = SurvivingReplica {
+                replica: descriptor.replica_on(StoreId(3)).unwrap().id,
+                descriptor,
+                ..survivor(&cluster, 3, 1, 9)
+            };
+            let reports = survivor_reports(&[(3, Some(survivor)), (4, None)]);
+            let mut plan = assess(&affected_ranges(&lost, &view), &lost, &reports, &view);
+            plan_sequencer(&mut plan, Revision(9), &lost, &view);
+            assert_eq!(recover_sequencer(&mut cluster, &plan[1]), (1, store));
+        }
+    }
+
+    #[test]
+    fn missing_sequencer_is_recreated_only_on_request_and_in_an_unused_generation() {
+        let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "a"]);
+        take_down(&mut cluster, &[1, 2, 3]);
+        (cluster.state.map, cluster.state.was_rolled_back) = (Default::default(), true);
+        let plan = |lost: &[u64], create_empty: bool| {
+            let (lost, view) = (store_ids(lost), cluster.view());
+            let reports = survivor_reports(&[(4, None)]);
+            let mut plan = assess(&affected_ranges(&lost, &view), &lost, &reports, &view);
+            if create_empty {
+                plan_empty_ranges(&mut plan, &lost, &view);
+            }
+            plan_sequencer(&mut plan, initial_revision(100), &lost, &view);
+            plan.remove(0)
+        };
+        assert!(matches!(
+            plan(&[1, 2], true).decision,
+            RecoveryDecision::Blocked(_)
+        ));
+        assert_eq!(
+            plan(&[1, 2, 3], false).decision,
+            RecoveryDecision::NoSurvivor
+        );
+        let assessment = plan(&[1, 2, 3], true);
+        assert_eq!(recover_sequencer(&mut cluster, &assessment), (117, 4));
     }
 
     #[test]

@@ -28,7 +28,7 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
 use super::capacity::{ProjectedSpace, range_size};
-use super::selector::{count_zone_peers, is_schedulable, is_zone_skewed, sort_scores, zone};
+use super::selector::{count_zone_peers, is_schedulable, is_zone_skewed, sort_scores};
 use super::store_load::{StoreLoads, range_load};
 use super::{Proposal, Scheduler, StoreScore};
 use crate::cluster::view::ClusterView;
@@ -107,7 +107,7 @@ impl<'a> BalancePlan<'a> {
             .keys()
             .filter(|store| space.has_ample_space(**store, 0));
         let zones: BTreeSet<&String> = targets
-            .filter_map(|store| view.state.stores.get(store).and_then(zone))
+            .filter_map(|store| view.state.stores.get(store)?.zone())
             .collect();
         let mut movable: BTreeMap<StoreId, Vec<(u64, &Descriptor)>> = BTreeMap::new();
         let mut skewed = Vec::new();
@@ -245,7 +245,7 @@ impl<'a> BalancePlan<'a> {
                 return None;
             }
             // A store without a zone label could be in any zone.
-            zone(self.view.state.stores.get(&to)?)?;
+            self.view.state.stores.get(&to)?.zone()?;
             let (at_source, at_target) = self.zone_peer_counts(skewed.range, from, to)?;
             let gain = at_source.checked_sub(at_target).filter(|gain| *gain > 0)?;
             let is_follower = !self.is_leader(from, skewed.range);
@@ -280,7 +280,12 @@ impl<'a> BalancePlan<'a> {
                 {
                     continue;
                 }
-                let zone = self.view.state.stores.get(to).and_then(zone);
+                let zone = self
+                    .view
+                    .state
+                    .stores
+                    .get(to)
+                    .and_then(|store| store.zone());
                 let ranges = eligible
                     .entry(zone)
                     .or_insert_with(|| self.eligible_ranges(*from, *to));
@@ -412,7 +417,10 @@ fn source_stores(
 }
 
 fn range_weight(range: &Descriptor, view: &ClusterView<'_>) -> u64 {
-    range_size(range.id, view) + view.state.settings.split_bytes / BASE_WEIGHT_DIVISOR
+    // History is left out: it follows the write rate, and would move replicas back and forth.
+    let stats = view.reports.leader_stats(range.id);
+    stats.map_or(0, |stats| stats.size_bytes)
+        + view.state.settings.split_bytes / BASE_WEIGHT_DIVISOR
 }
 
 /// Returns a ratio for display, where the loss of precision does not matter.

@@ -9,6 +9,9 @@
 //! headroom ([`StoreLoads`]): load balance takes priority over count balance. A store with a full
 //! disk is never a target, because it would reject the range's puts. The counts include running
 //! operators, so a pass never repeats the previous one.
+//!
+//! The sequencer's leader is not counted. It moves only to follow `leader_preference`, because a
+//! transfer delays all writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,6 +66,11 @@ impl Scheduler for BalanceLeaders {
             }
         }
         let (mut proposals, mut chosen) = (Vec::new(), BTreeSet::new());
+        if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
+            && let Some((from, to)) = preferred_transfer(range, &counts, view)
+        {
+            proposals.push(preference_proposal(range, from, to));
+        }
         let mut store_loads = StoreLoads::new(view);
         for range in led_ranges.values().flatten() {
             if proposals.len() < MAX_TRANSFERS_PER_PASS

@@ -131,10 +131,10 @@ impl ProjectedSpace {
     }
 }
 
-/// Returns the approximate size of a range, in bytes.
+/// Returns the approximate size of a range with its history, in bytes.
 pub(super) fn range_size(range: RangeId, view: &ClusterView<'_>) -> u64 {
     let stats = view.reports.leader_stats(range);
-    stats.map_or(0, |stats| stats.size_bytes)
+    stats.map_or(0, |stats| stats.replica_bytes())
 }
 
 #[cfg(test)]

@@ -103,7 +103,7 @@ impl DrainProgress {
 
 fn remaining_work(store: &StoreRecord, view: &ClusterView<'_>) -> RemainingWork {
     let mut remaining = RemainingWork::default();
-    for range in view.state.map.iter() {
+    for range in view.state.map.iter_with_system() {
         let is_leader = || {
             view.leader(range.id)
                 .is_some_and(|leader| leader.store == store.id)

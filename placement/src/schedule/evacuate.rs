@@ -46,7 +46,10 @@ impl Scheduler for EvacuateStores {
         }
         // Skip ranges without a quorum, for the same reason as `repair`.
         let idle = view
-            .idle_ranges()
+            .state
+            .map
+            .iter_with_system()
+            .filter(|range| view.is_idle(range))
             .filter(|range| view.range_health(range) != RangeHealth::NoLeader);
         let mut assignments = Assignments {
             leaders: projected_leader_counts(view),
@@ -93,9 +96,9 @@ fn move_replica(
     let voters = range.voters().count();
     let reason = format!("store {} is being decommissioned", store.id);
     // A surplus voter can simply be removed, unless other voters are down; `repair` removes those
-    // first. Only the replication factor defines a surplus, not the number of remaining stores:
-    // another store may have been lost since decommissioning started.
-    if voters > usize::from(view.state.settings.replication_factor) {
+    // first. A required voter is never a surplus, however few stores remain: another store
+    // may have been lost since decommissioning started.
+    if voters > view.max_voters(range) {
         return can_remove_voter(range, replica.id, view).then(|| Proposal {
             range: range.id,
             change: Some(OperatorKind::RemoveReplica {

@@ -18,18 +18,34 @@ const MAX_LISTED_PROBLEMS: usize = 8;
 /// What remains on a draining or decommissioning store, and where it would go.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EvacuationPlan {
-    /// Number of leaders on the store.
+    /// Number of user range leaders on the store.
     pub leaders: usize,
-    /// Number of replicas on the store.
+    /// Number of user replicas on the store.
     pub ranges: usize,
     /// Approximate size of those replicas, in bytes.
     pub bytes: u64,
-    /// The target of each replica. Empty for a drain.
+    /// True if the store has a replica of the system range.
+    pub has_sequencer_replica: bool,
+    /// True if that replica is the leader.
+    pub has_sequencer_leader: bool,
+    /// The target of each user replica. Empty for a drain.
     pub moves: Vec<PlannedMove>,
     /// Number of replicas that would share a zone with another replica of their range.
     pub shared_zones: usize,
     /// Reasons why the store cannot be evacuated. Empty if it can.
     pub problems: Vec<String>,
+}
+
+impl EvacuationPlan {
+    /// Returns the number of leaders on the store, including the sequencer's.
+    pub fn leaders_left(&self) -> usize {
+        self.leaders + usize::from(self.has_sequencer_leader)
+    }
+
+    /// Returns the number of replicas on the store, including the sequencer's.
+    pub fn replicas_left(&self) -> usize {
+        self.ranges + usize::from(self.has_sequencer_replica)
+    }
 }
 
 /// The planned move of one replica.
@@ -59,7 +75,7 @@ pub fn plan_evacuation(
     if intent == StoreIntent::Decommissioning {
         planner.check_remaining_stores(store);
     }
-    for range in view.state.map.iter() {
+    for range in view.state.map.iter_with_system() {
         if let Some(replica) = range.replica_on(store.id).copied() {
             planner.count_replica(range, replica, intent);
         }
@@ -114,7 +130,7 @@ impl EvacuationPlanner<'_> {
                 && matches!(other.intent, StoreIntent::Active | StoreIntent::Draining)
         };
         let others = state.stores.values().filter(stays).count();
-        let replication_factor = self.replication_factor();
+        let replication_factor = state.replication_factor();
         if others < replication_factor && !state.map.is_empty() {
             self.add_problem(format!(
                 "only {others} stores would remain, but replication_factor is \
@@ -123,21 +139,22 @@ impl EvacuationPlanner<'_> {
         }
     }
 
-    fn replication_factor(&self) -> usize {
-        usize::from(self.view.state.settings.replication_factor)
-    }
-
     fn range_size(&self, range: RangeId) -> u64 {
         let stats = self.view.reports.leader_stats(range);
-        stats.map_or(0, |stats| stats.size_bytes)
+        stats.map_or(0, |stats| stats.replica_bytes())
     }
 
     fn count_replica(&mut self, range: &Descriptor, replica: Replica, intent: StoreIntent) {
         let leader = self.view.leader(range.id);
         let is_leader = leader.is_some_and(|leader| leader.store == replica.store);
-        self.plan.ranges += 1;
-        self.plan.bytes += self.range_size(range.id);
-        self.plan.leaders += usize::from(is_leader);
+        if range.span.is_system() {
+            self.plan.has_sequencer_replica = true;
+            self.plan.has_sequencer_leader = is_leader;
+        } else {
+            self.plan.ranges += 1;
+            self.plan.bytes += self.range_size(range.id);
+            self.plan.leaders += usize::from(is_leader);
+        }
         // A voter that is lagging or briefly unreachable is not a problem: the drain waits for it.
         let may_lead = |other: &Replica| {
             other.store != replica.store && is_schedulable(other.store, self.view)
@@ -153,7 +170,7 @@ impl EvacuationPlanner<'_> {
     /// Finds a target store for a replica, unless its range has a surplus voter and the replica can
     /// simply be removed.
     fn place_replica(&mut self, range: &Descriptor, replica: Replica) {
-        if range.voters().count() > self.replication_factor() {
+        if range.voters().count() > self.view.required_voters(range) {
             return;
         }
         let bytes = self.range_size(range.id);
@@ -162,6 +179,9 @@ impl EvacuationPlanner<'_> {
         let Some(to) = scores.iter().find(fits).map(|best| best.store) else {
             return self.add_problem(format!("range {}: no eligible target store", range.id));
         };
+        if range.span.is_system() {
+            return;
+        }
         *self.assigned.entry(to).or_default() += 1;
         *self.assigned_bytes.entry(to).or_default() += bytes;
         let destination = self.view.state.stores.get(&to);

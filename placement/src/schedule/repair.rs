@@ -1,5 +1,8 @@
 //! The `repair` scheduler: keeps every range at the replication factor by adding missing voters,
 //! replacing lost ones and removing surplus ones.
+//!
+//! The system range comes first, because every write depends on it. No balancing scheduler moves
+//! its replicas, so this one also keeps them spread over zones.
 
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
@@ -10,6 +13,10 @@ use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
 use crate::fsm::settings::Settings;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
+use crate::operator::bootstrap::SYSTEM_RANGE;
+
+/// The smallest number of voters that tolerates a failure.
+const FAULT_TOLERANT_VOTERS: usize = 3;
 
 /// The `repair` scheduler.
 #[derive(Clone, Copy, Debug)]
@@ -35,15 +42,83 @@ impl Scheduler for RepairReplicas {
                 needed_repair(range, view).map(|(priority, action)| (priority, range, action))
             })
             .collect();
+        if waits_for_sequencer(view) {
+            let deferred = RepairPriority::UnderReplicated(FAULT_TOLERANT_VOTERS - 1);
+            unhealthy.retain(|(priority, ..)| *priority != deferred);
+        }
         unhealthy.sort_by_key(|(priority, range, _)| (*priority, range.id));
         // The iterator is lazy, so targets are selected only until there are enough proposals.
         let proposals = unhealthy
             .into_iter()
             .filter_map(|(_, range, action)| propose_repair(range, action, view));
+        let proposals = repair_sequencer(view).into_iter().chain(proposals);
         limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
             proposal.is_actionable(view)
         })
     }
+}
+
+/// Returns true if the system range is being created or changed, or is about to be repaired.
+pub(crate) fn is_sequencer_changing(view: &ClusterView<'_>) -> bool {
+    let Some(range) = view.state.map.system() else {
+        let running = view.state.operators.on_range(SYSTEM_RANGE);
+        return running.is_some_and(|operator| {
+            matches!(operator.intent.kind, OperatorKind::CreateFirst { .. })
+        });
+    };
+    let is_due = view.state.settings.schedulers.repair
+        && repair_sequencer(view).is_some_and(|proposal| proposal.is_actionable(view));
+    is_due || (view.has_operator(range.id) && !view.is_unavailable(range))
+}
+
+/// Returns true if user ranges wait for their third voter, so that they do not appear to tolerate a
+/// failure that would stop all writes. They never wait for a sequencer that cannot be repaired.
+fn waits_for_sequencer(view: &ClusterView<'_>) -> bool {
+    let system = view.state.map.system();
+    system.is_none_or(|range| view.live_voters(range) < FAULT_TOLERANT_VOTERS)
+        && is_sequencer_changing(view)
+}
+
+fn repair_sequencer(view: &ClusterView<'_>) -> Option<Proposal> {
+    let range = view.state.map.system()?;
+    if !view.is_idle(range) || view.range_health(range) == RangeHealth::NoLeader {
+        return None;
+    }
+    match needed_repair(range, view) {
+        Some((_, action)) => propose_repair(range, action, view),
+        None => spread_over_zones(range, view),
+    }
+}
+
+/// Proposes to move a follower out of a zone whose failure would cost the range its quorum.
+fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
+    let leader = view.leader(range.id)?.replica;
+    let zone_peers = |store: StoreId, leaving: Replica| {
+        let store = view.state.stores.get(&store);
+        store.map_or(0, |store| {
+            count_zone_peers(range, Some(leaving), store, view)
+        })
+    };
+    let followers = range.voters().filter(|voter| voter.id != leader);
+    let voter = *followers.max_by_key(|voter| {
+        (
+            zone_peers(voter.store, **voter),
+            view.store_health(voter.store),
+        )
+    })?;
+    let (from, peers) = (voter.store, zone_peers(voter.store, voter));
+    let scores = rank_targets(range, Some(voter), view);
+    let to = scores.first()?.store;
+    let is_needed = 2 * (peers + 1) >= range.voters().count();
+    (is_needed && zone_peers(to, voter) < peers).then(|| {
+        let reason = format!("a failure of the zone of store {from} would leave no quorum");
+        proposal(
+            range,
+            OperatorKind::MoveReplica { from, to },
+            reason,
+            scores,
+        )
+    })
 }
 
 /// Priority of a repair; the lowest comes first.
@@ -74,12 +149,14 @@ fn needed_repair(
     view: &ClusterView<'_>,
 ) -> Option<(RepairPriority, RepairAction)> {
     let voters = voters(range);
-    let target = view.state.target_voters();
+    let target = view.target_voters(range);
     let live = voters
         .iter()
         .filter(|voter| !view.is_voter_down(range.id, voter));
     let under_replicated = RepairPriority::UnderReplicated(live.count());
-    let lost = voters.iter().find(|voter| is_lost(range, voter, view));
+    let lost = voters
+        .iter()
+        .find(|voter| view.is_replica_lost(range.id, voter));
     let learner = range
         .replicas
         .iter()
@@ -97,7 +174,7 @@ fn needed_repair(
     if voters.len() < target {
         return Some((under_replicated, RepairAction::AddVoter));
     }
-    if voters.len() > max_voters(view) {
+    if voters.len() > view.max_voters(range) {
         return Some((RepairPriority::Surplus, RepairAction::RemoveVoter));
     }
     lost.map(|lost| (under_replicated, RepairAction::ReplaceVoter(*lost)))
@@ -129,29 +206,13 @@ fn voters(range: &Descriptor) -> Vec<Replica> {
     voters.copied().collect()
 }
 
-/// Returns the number of voters above which one is removed. It ignores the number of stores,
-/// because a shortage of stores does not justify dropping replicas.
-fn max_voters(view: &ClusterView<'_>) -> usize {
-    usize::from(view.state.settings.replication_factor)
-}
-
-/// Returns true if a voter's store is marked lost, or the voter has been down or unreachable for
-/// `store_replace_after_ms`.
-fn is_lost(range: &Descriptor, voter: &Replica, view: &ClusterView<'_>) -> bool {
-    let replace_after = view.state.settings.store_replace_after_ms;
-    let is_down = view.store_health(voter.store) == StoreHealth::Down;
-    let is_store_gone = is_down
-        && (is_store_lost(voter.store, view) || view.heartbeat_age(voter.store) >= replace_after);
-    is_store_gone || view.unreachable_for(range.id, voter.id) >= replace_after
-}
-
 fn is_store_lost(store: StoreId, view: &ClusterView<'_>) -> bool {
     let record = view.state.stores.get(&store);
     record.is_some_and(|store| store.intent == StoreIntent::Lost)
 }
 
 fn add_voter(range: &Descriptor, view: &ClusterView<'_>) -> Proposal {
-    let (count, target) = (voters(range).len(), view.state.target_voters());
+    let (count, target) = (voters(range).len(), view.target_voters(range));
     let reason = format!("under-replicated: {count} of {target} voters");
     let scores = rank_targets(range, None, view);
     match choose_target(&scores, view) {
@@ -207,7 +268,7 @@ fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreI
 /// live voter is removed only if enough live voters remain and a majority of the rest are on stores
 /// that are up.
 fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
-    let (voters, limit) = (voters(range), max_voters(view));
+    let (voters, limit) = (voters(range), view.max_voters(range));
     let leader = view.leader(range.id)?.replica;
     let is_down = |voter: &Replica| view.is_voter_down(range.id, voter);
     let live = voters.iter().filter(|voter| !is_down(voter)).count();
@@ -233,7 +294,7 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
         )
     })?;
     let reason = format!(
-        "over-replicated: {} voters, replication_factor is {limit}",
+        "over-replicated: {} voters instead of {limit}",
         voters.len()
     );
     let change = OperatorKind::RemoveReplica { replica: victim.id };

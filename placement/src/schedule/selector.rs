@@ -10,9 +10,6 @@ use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
 
-/// The store label that names the failure domain.
-const ZONE_LABEL: &str = "zone";
-
 /// Cost of another replica in the same zone. It exceeds any store's replica count, so zone spread
 /// takes priority.
 const SAME_ZONE_COST: f64 = 1e6;
@@ -96,7 +93,7 @@ pub(super) fn count_zone_peers(
     store: &StoreRecord,
     view: &ClusterView<'_>,
 ) -> usize {
-    let Some(zone) = zone(store) else { return 0 };
+    let Some(zone) = store.zone() else { return 0 };
     let remaining = range
         .replicas
         .iter()
@@ -104,14 +101,9 @@ pub(super) fn count_zone_peers(
     remaining
         .filter(|replica| {
             let other = view.state.stores.get(&replica.store);
-            replica.store != store.id && other.and_then(self::zone) == Some(zone)
+            replica.store != store.id && other.and_then(StoreRecord::zone) == Some(zone)
         })
         .count()
-}
-
-/// Returns a store's zone, if it has a zone label.
-pub(super) fn zone(store: &StoreRecord) -> Option<&String> {
-    store.labels.get(ZONE_LABEL)
 }
 
 /// Returns true if some zone has at least two more replicas of the range than one of `zones`, where
@@ -125,7 +117,7 @@ pub(super) fn is_zone_skewed(
         .replicas
         .iter()
         .filter_map(|replica| view.state.stores.get(&replica.store));
-    let replica_zones: Vec<&String> = stores.filter_map(zone).collect();
+    let replica_zones: Vec<&String> = stores.filter_map(StoreRecord::zone).collect();
     let count = |zone: &String| replica_zones.iter().filter(|other| **other == zone).count();
     let max_count = replica_zones.iter().map(|zone| count(zone)).max();
     let min_count = zones.iter().map(|zone| count(zone)).min();

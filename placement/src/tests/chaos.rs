@@ -96,8 +96,7 @@ struct ChaosTest {
 
 impl ChaosTest {
     fn new() -> Self {
-        let mut cluster = MockCluster::new(&["a", "b", "c", "a", "b", "c"]);
-        cluster.replicate(&[2, 3]);
+        let mut cluster = MockCluster::with_sequencer(&["a", "b", "c", "a", "b", "c"]);
         cluster.state.settings.store_replace_after_ms = 60_000;
         let (leader_since, max_voters) = (cluster.now, BTreeMap::new());
         Self {
@@ -162,12 +161,12 @@ impl ChaosTest {
     }
 
     fn submit(&mut self, range: &Index, request: &AdminRequest) {
-        let ranges: Vec<_> = self.cluster.state.map.iter().cloned().collect();
+        let ranges: Vec<_> = self.cluster.state.map.iter_with_system().cloned().collect();
         let range = &ranges[range.index(ranges.len())];
         let replicas = &range.replicas;
         let kind = match request {
             // Limit the number of ranges to keep the test fast.
-            AdminRequest::Split(_) if ranges.len() >= 4 => return,
+            AdminRequest::Split(_) if ranges.len() >= 5 => return,
             AdminRequest::Split(at) => OperatorKind::Split {
                 at: Some(Key::new(vec![*at]).unwrap()),
             },
@@ -335,7 +334,12 @@ impl ChaosTest {
                 .replicas
                 .iter()
                 .all(|replica| replica.role == Role::Voter && stores.is_live(replica));
-            if !is_healthy || mock_range.descriptor.replicas.len() != VOTERS {
+            let voters = if mock_range.descriptor.span.is_system() {
+                5
+            } else {
+                VOTERS
+            };
+            if !is_healthy || mock_range.descriptor.replicas.len() != voters {
                 return Some(format!(
                     "range {id}: {mock_range:?}, stores {:?}",
                     stores.running
@@ -393,7 +397,7 @@ proptest! {
             .cluster
             .state
             .map
-            .iter()
+            .iter_with_system()
             .map(|range| (range.id, range.clone()))
             .collect();
         prop_assert_eq!(mapped, now);

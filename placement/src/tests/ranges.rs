@@ -26,7 +26,8 @@ pub(super) async fn start_cluster(
     })
     .await;
     wait_until("all operators to finish", async || {
-        placement.get(0, "/v1/cluster").await["counts"]["operators"] == 0
+        let cluster = placement.get(0, "/v1/cluster").await;
+        cluster["counts"]["operators"] == 0 && cluster["settled"] == true
     })
     .await;
     (placement, mock_stores, running)
@@ -85,7 +86,7 @@ async fn first_range_is_created_and_replicated_as_stores_join() {
         .as_array()
         .unwrap()
         .iter()
-        .filter(|decision| decision["verdict"] == "taken")
+        .filter(|decision| decision["verdict"] == "taken" && decision["range_id"] == 1)
         .count();
     assert_eq!(taken_count, 2, "{decisions}");
 }
@@ -104,7 +105,7 @@ async fn first_range_is_reassigned_if_its_store_is_removed() {
     let (status, body) = placement.post(0, path, json!({})).await;
     assert_eq!(status, StatusCode::ACCEPTED, "{body}");
     wait_until("the first range", async || {
-        voters_of(&placement, 1).await == [2]
+        voters_of(&placement, 1).await == [2] && voters_of(&placement, 3).await == [2]
     })
     .await;
 }
@@ -280,8 +281,9 @@ async fn operator_survives_failover_and_can_be_cancelled() {
             && mock_stores
                 .running
                 .values()
-                .map(BTreeMap::len)
-                .sum::<usize>()
+                .flat_map(BTreeMap::values)
+                .filter(|range| **range == RangeId(1))
+                .count()
                 == 3
     })
     .await;
@@ -352,14 +354,17 @@ async fn map_watch_continues_across_failover() {
         .expect("the change is streamed in time");
     };
     follow_until(&|map| {
-        map.values()
-            .any(|route| route.leader.is_some() && route.descriptor.replicas.len() == 3)
+        map.values().any(|route| {
+            route.leader.is_some()
+                && route.descriptor.span.is_system()
+                && route.descriptor.replicas.len() == 3
+        })
     })
     .await;
     placement
         .post(0, "/v1/ranges/split?wait=true", json!({"key": "m"}))
         .await;
-    follow_until(&|map| map.len() == 2 && map.values().all(|route| route.leader.is_some())).await;
+    follow_until(&|map| map.len() == 3 && map.values().all(|route| route.leader.is_some())).await;
     let leader = placement.leader().await;
     placement.kill(leader).await;
     let other = placement.leader().await;
@@ -371,7 +376,7 @@ async fn map_watch_continues_across_failover() {
             == StatusCode::OK
     })
     .await;
-    follow_until(&|map| map.len() == 3 && map.values().all(|route| route.leader.is_some())).await;
+    follow_until(&|map| map.len() == 4 && map.values().all(|route| route.leader.is_some())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -468,6 +473,7 @@ async fn bad_requests_get_distinct_error_codes() {
         bodies.map(|(path, body, status, code)| (Method::POST, path, Some(body), status, code));
     let patches = [
         json!({"replication_factor": 9}),
+        json!({"history_retention_seconds": 9}),
         json!({"nonsense": 9}),
         json!([]),
     ];
@@ -514,7 +520,7 @@ async fn oversized_range_is_split() {
     mock_stores.lock().range_mut(RangeId(1)).size_bytes = 200 << 20;
     wait_until("a second range", async || {
         // In the mock cluster both halves keep the full size, so reset it to stop further splits.
-        if mock_stores.lock().ranges.len() > 1 {
+        if mock_stores.lock().ranges.len() > 2 {
             mock_stores
                 .lock()
                 .ranges
@@ -524,4 +530,38 @@ async fn oversized_range_is_split() {
         placement.get(0, "/v1/cluster").await["counts"]["ranges"].as_u64() > Some(1)
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn system_range_is_listed_on_request_and_moves_but_never_splits() {
+    let (placement, _mock_stores, _stores) = start_cluster(1, 4).await;
+    let cluster = placement.get(0, "/v1/cluster").await;
+    assert_eq!(cluster["counts"]["ranges"], 1);
+    assert_eq!(cluster["sequencer"]["range_id"], 3);
+    assert_eq!(cluster["sequencer"]["state"], "ok");
+    assert_eq!(placement.get(0, "/v1/stores/1").await["leaders"], 1);
+    assert!(placement.get(0, "/v1/ranges").await["items"][1].is_null());
+    let path = "/v1/ranges?system=true&limit=1";
+    let page = placement.get(0, path).await;
+    let cursor = page["next_cursor"].as_str().unwrap();
+    let page = placement.get(0, &format!("{path}&cursor={cursor}")).await;
+    assert!(page["items"][0]["system"] == true && page["next_cursor"].is_null());
+
+    for path in ["/v1/ranges/split", "/v1/ranges/3/merge"] {
+        let (status, problem) = placement.post(0, path, json!({"range_id": 3})).await;
+        assert_eq!(status, StatusCode::CONFLICT);
+        assert!(problem.to_string().contains("system range"), "{problem}");
+    }
+    let voters = voters_of(&placement, 3).await;
+    let to = (1..=4).find(|store| !voters.contains(store)).unwrap();
+    for (action, body) in [
+        ("move", json!({"from_store": 1, "to_store": to})),
+        ("transfer-leader", json!({"to_store": to})),
+    ] {
+        let path = format!("/v1/ranges/3/{action}?wait=true");
+        assert_eq!(placement.post(0, &path, body).await.1["state"], "done");
+    }
+    let path = format!("/v1/stores/{to}/drain?wait=true");
+    assert_eq!(placement.post(0, &path, json!({})).await.0, StatusCode::OK);
+    assert_ne!(leader_of(&placement, 3).await, to);
 }

@@ -16,6 +16,7 @@
 use std::time::Duration;
 
 use holdfast_common::proto::kv;
+use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::rpc;
 use holdfast_common::rpc::ErrorCode;
 use holdfast_common::types::revision::Revision;
@@ -44,9 +45,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(4);
 /// Maximum backoff, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(128);
 
-/// Maximum backoff of background requests. Many of them may keep retrying for as long as a range
-/// has no leader.
-const MAX_BACKGROUND_BACKOFF: Duration = Duration::from_secs(1);
+/// Time allowed for a store's rejection to reach the router before the deadline.
+const REJECTION_MARGIN: Duration = Duration::from_millis(20);
 
 /// Reason why one attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -104,7 +104,7 @@ pub(crate) enum AttemptFailure {
     #[error("the range's disks are almost full")]
     DiskFull,
     /// The range temporarily cannot serve requests. Not applied.
-    #[error("the range is not ready")]
+    #[error("the range is not ready, or cannot get revisions from the sequencer")]
     NotReady,
     /// The write was proposed, but its outcome is unknown.
     #[error("the leader could not determine the outcome of the write")]
@@ -119,20 +119,30 @@ pub(crate) enum AttemptFailure {
     #[error("the transaction's keys span several ranges")]
     CrossRange,
     /// The transaction's reads are too large. Not applied.
-    #[error("the transaction's reads exceed the maximum response size")]
+    #[error("the values that the transaction reads or replaces are too large: use fewer keys")]
     ResponseTooLarge,
-    /// An earlier attempt committed the transaction, and its read results are lost.
-    #[error("the transaction committed, but the values it read have since changed")]
-    ReadsLost,
+    /// An earlier attempt committed the transaction at this revision, and the router could not
+    /// repeat its reads.
+    #[error("the transaction committed at revision {0}, but its reads could not be repeated")]
+    RereadFailed(Revision),
     /// The store does not support the request or a part of it. Not applied.
     #[error(
         "a store of the range does not support this request: check that it runs a compatible \
          version"
     )]
     Unsupported,
-    /// The range no longer retains the requested changes.
-    #[error("the requested changes are no longer retained")]
-    Compacted,
+    /// The requested revision is below this compact revision.
+    #[error("the requested revision is compacted: the oldest readable revision is {0}")]
+    Compacted(Revision),
+    /// The requested revision is above this current revision.
+    #[error("the requested revision is in the future: the current revision is {0}")]
+    FutureRevision(Revision),
+    /// The sequencer has no leader or is unreachable.
+    #[error("the sequencer is unavailable: check `holdfast status`")]
+    SequencerUnavailable,
+    /// The sequencer has no room for another hold of this principal.
+    #[error("too many running or recently interrupted exports; retry in a minute")]
+    TooManyHolds,
     /// The key is locked by an unfinished transaction. Not applied.
     #[error("the key is locked by an unfinished transaction")]
     Locked,
@@ -140,7 +150,7 @@ pub(crate) enum AttemptFailure {
     #[error("transaction aborted to unblock other requests")]
     TxnAborted {
         /// Only transactions that start after this timestamp can commit.
-        floor: Revision,
+        floor: TxnTimestamp,
     },
 }
 
@@ -186,7 +196,7 @@ impl AttemptFailure {
                 | Self::ConnectionLost
                 | Self::InvalidResponse
                 | Self::OutcomeUnknown
-                | Self::ReadsLost
+                | Self::RereadFailed(_)
         )
     }
 }
@@ -201,14 +211,14 @@ impl From<&kv::Error> for AttemptFailure {
                 retry_after_ms: *retry_after_ms,
             },
             kv::Error::DiskFull => Self::DiskFull,
-            kv::Error::NotReady(_) => Self::NotReady,
+            kv::Error::NotReady(_) | kv::Error::Deferred(_) => Self::NotReady,
             kv::Error::OutcomeUnknown => Self::OutcomeUnknown,
             kv::Error::SequenceRetired => Self::SequenceRetired,
             kv::Error::Invalid(_) => Self::InvalidRequest,
             kv::Error::IdempotencyKeyReused => Self::IdempotencyKeyReused,
             kv::Error::CrossRange => Self::CrossRange,
             kv::Error::ResponseTooLarge => Self::ResponseTooLarge,
-            kv::Error::ReadsLost => Self::ReadsLost,
+            kv::Error::Compacted(compact) => Self::Compacted(*compact),
             kv::Error::Locked(_) => Self::Locked,
             kv::Error::TxnAborted { floor } => Self::TxnAborted { floor: *floor },
         }
@@ -259,15 +269,17 @@ pub(crate) struct RetryContext {
     pub busy_attempts: u32,
     /// Time left until the client's deadline.
     pub time_left: Duration,
+    /// Duration of the failed attempt.
+    pub attempt_time: Duration,
+    /// For a write, the longest time that a range took to reject it as not ready. `None` for a
+    /// read.
+    pub write_rejection_time: Option<Duration>,
     /// True if any attempt, including the failed one, may have been applied. Always false for
     /// reads.
     pub may_be_applied: bool,
     /// True if the next attempt has a destination not yet tried in this round: a new leader, a new
     /// range or another replica.
     pub has_new_destination: bool,
-    /// True if no client is waiting for a response. A busy range is then retried until the
-    /// deadline.
-    pub is_background: bool,
 }
 
 /// What to do after a failed attempt.
@@ -318,8 +330,10 @@ pub(crate) enum FailureCode {
     ResponseTooLarge,
     /// Not applied: the stores do not support the request yet.
     Unsupported,
-    /// The requested changes are no longer retained.
+    /// The requested revision is no longer retained.
     Compacted,
+    /// The requested revision has not been allocated yet.
+    FutureRevision,
 }
 
 /// Decides what follows a failed attempt.
@@ -330,21 +344,25 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         attempts_since_backoff,
         busy_attempts,
         time_left,
+        attempt_time,
+        write_rejection_time,
         may_be_applied,
         has_new_destination,
-        is_background,
     } = context;
-    let max_backoff = if is_background {
-        MAX_BACKGROUND_BACKOFF
-    } else {
-        MAX_BACKOFF
-    };
-    let delay = exponential_backoff(attempts).min(max_backoff);
+    let delay = restart_backoff(attempts);
     let reroute_delay = if has_new_destination && attempts_since_backoff <= MAX_IMMEDIATE_RETRIES {
         Duration::ZERO
     } else {
         delay
     };
+    // A request waits for locks and revisions at the leader, and is then resent at once. Only a
+    // rejection that came without a wait is followed by a backoff.
+    let remaining_delay = delay.saturating_sub(attempt_time);
+    // A write attempt that runs into the deadline has an unknown outcome. It is better to fail as
+    // "not applied" while that is certain. The delay counts twice because of its jitter.
+    let would_become_ambiguous = write_rejection_time.is_some_and(|time| {
+        !may_be_applied && time_left <= 2 * remaining_delay + time * 5 / 4 + REJECTION_MARGIN
+    });
     let retry = |backoff, action| {
         retry_within(time_left, backoff, action)
             .unwrap_or(RetryDecision::Fail(final_code(failure, context)))
@@ -354,17 +372,24 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         | F::IdempotencyKeyReused
         | F::CrossRange
         | F::ResponseTooLarge
-        | F::ReadsLost
-        | F::Compacted => RetryDecision::Fail(final_code(failure, context)),
+        | F::RereadFailed(_)
+        | F::Compacted(_)
+        | F::FutureRevision(_)
+        | F::TooManyHolds => RetryDecision::Fail(final_code(failure, context)),
         F::TxnAborted { .. } | F::RouterOverloaded => {
             RetryDecision::Fail(final_code(failure, context))
         }
         F::NoRoute => retry(Duration::ZERO, RetryAction::WaitForRoute),
-        F::NoAddress | F::NotReady | F::OutcomeUnknown => retry(delay, RetryAction::Reroute),
+        F::NoAddress | F::SequencerUnavailable | F::OutcomeUnknown => {
+            retry(delay, RetryAction::Reroute)
+        }
+        F::NotReady | F::Locked if would_become_ambiguous => {
+            RetryDecision::Fail(final_code(failure, context))
+        }
         // A lock wait can be long. Keeping the old sequence number would force the range to retain
         // the outcome of every later write in the session.
-        F::Locked if !may_be_applied => retry(delay, RetryAction::NewSequence),
-        F::Locked => retry(delay, RetryAction::Reroute),
+        F::Locked if !may_be_applied => retry(remaining_delay, RetryAction::NewSequence),
+        F::Locked | F::NotReady => retry(remaining_delay, RetryAction::Reroute),
         F::NotLeader | F::StaleEpoch | F::NoSuchRange => retry(reroute_delay, RetryAction::Reroute),
         F::Unreachable | F::SendTimeout | F::ResponseTimeout | F::ConnectionLost => {
             retry(reroute_delay, RetryAction::Reroute)
@@ -374,7 +399,7 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         }
         F::SequenceRetired => retry(Duration::ZERO, RetryAction::NewSequence),
         F::Busy { .. } | F::StoreQueueFull
-            if !may_be_applied && !is_background && busy_attempts >= MAX_BUSY_ATTEMPTS =>
+            if !may_be_applied && busy_attempts >= MAX_BUSY_ATTEMPTS =>
         {
             RetryDecision::Fail(final_code(failure, context))
         }
@@ -415,6 +440,7 @@ fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
     match failure {
         AttemptFailure::Busy { .. }
         | AttemptFailure::StoreQueueFull
+        | AttemptFailure::TooManyHolds
         | AttemptFailure::RouterOverloaded => FailureCode::Overloaded,
         AttemptFailure::DiskFull => FailureCode::DiskFull,
         AttemptFailure::InvalidRequest | AttemptFailure::InvalidResponse => FailureCode::Internal,
@@ -422,7 +448,8 @@ fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
         AttemptFailure::CrossRange => FailureCode::CrossRange,
         AttemptFailure::ResponseTooLarge => FailureCode::ResponseTooLarge,
         AttemptFailure::Unsupported => FailureCode::Unsupported,
-        AttemptFailure::Compacted => FailureCode::Compacted,
+        AttemptFailure::Compacted(_) => FailureCode::Compacted,
+        AttemptFailure::FutureRevision(_) => FailureCode::FutureRevision,
         _ => FailureCode::Unavailable,
     }
 }
@@ -430,19 +457,17 @@ fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
 /// Returns the backoff, before jitter, for restarting an operation that has failed `failures`
 /// times.
 pub(crate) fn restart_backoff(failures: u32) -> Duration {
-    exponential_backoff(failures).min(MAX_BACKOFF)
-}
-
-fn exponential_backoff(attempts: u32) -> Duration {
-    let doublings = attempts.saturating_sub(1).min(16);
-    INITIAL_BACKOFF * (1 << doublings)
+    let doublings = failures.saturating_sub(1).min(16);
+    (INITIAL_BACKOFF * (1 << doublings)).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const TXN_ABORTED: AttemptFailure = AttemptFailure::TxnAborted { floor: Revision(7) };
+    const TXN_ABORTED: AttemptFailure = AttemptFailure::TxnAborted {
+        floor: TxnTimestamp(7),
+    };
 
     const FAILURES: [AttemptFailure; 20] = [
         AttemptFailure::NoRoute,
@@ -485,9 +510,10 @@ mod tests {
             attempts_since_backoff: attempts,
             busy_attempts: attempts,
             time_left: ms(10_000),
+            attempt_time: ms(0),
+            write_rejection_time: None,
             may_be_applied: false,
             has_new_destination: false,
-            is_background: false,
         }
     }
 
@@ -826,6 +852,40 @@ mod tests {
     }
 
     #[test]
+    fn request_that_waited_at_the_leader_is_resent_at_once() {
+        let waited = RetryContext {
+            attempt_time: ms(500),
+            ..context_after(9)
+        };
+        assert_eq!(
+            decide(AttemptFailure::Locked, waited),
+            retry(0, RetryAction::NewSequence)
+        );
+        assert_eq!(
+            decide(AttemptFailure::NotReady, waited),
+            retry(0, RetryAction::Reroute)
+        );
+    }
+
+    #[test]
+    fn write_is_not_resent_if_its_rejection_would_miss_the_deadline() {
+        for (time_left, may_be_applied, expected) in [
+            (700, false, retry(0, RetryAction::Reroute)),
+            (500, false, RetryDecision::Fail(FailureCode::Unavailable)),
+            (500, true, retry(0, RetryAction::Reroute)),
+        ] {
+            let context = RetryContext {
+                time_left: ms(time_left),
+                attempt_time: ms(500),
+                write_rejection_time: Some(ms(500)),
+                may_be_applied,
+                ..context_after(9)
+            };
+            assert_eq!(decide(AttemptFailure::NotReady, context), expected);
+        }
+    }
+
+    #[test]
     fn retry_after_is_honored_within_deadline() {
         let busy = AttemptFailure::Busy {
             retry_after_ms: 700,
@@ -865,29 +925,17 @@ mod tests {
         }
     }
 
-    /// Background requests such as watches keep retrying a busy or leaderless range, with
-    /// increasing backoff.
     #[test]
-    fn background_requests_keep_retrying() {
-        let background = |attempts| RetryContext {
-            is_background: true,
-            ..context_after(attempts)
-        };
-        for failure in [
-            AttemptFailure::Busy { retry_after_ms: 20 },
-            AttemptFailure::StoreQueueFull,
-            AttemptFailure::NotLeader,
-            AttemptFailure::ConnectionLost,
-        ] {
-            let decision = decide(failure, background(1_000));
-            assert_eq!(decision, retry(1_000, RetryAction::Reroute), "{failure:?}");
-        }
+    fn permanent_failures_keep_their_code() {
         for (failure, code) in [
-            (AttemptFailure::Compacted, FailureCode::Compacted),
+            (
+                AttemptFailure::Compacted(Revision(7)),
+                FailureCode::Compacted,
+            ),
             (AttemptFailure::Unsupported, FailureCode::Unsupported),
             (AttemptFailure::InvalidResponse, FailureCode::Internal),
         ] {
-            assert_eq!(decide(failure, background(3)), RetryDecision::Fail(code));
+            assert_eq!(decide(failure, context_after(3)), RetryDecision::Fail(code));
         }
     }
 

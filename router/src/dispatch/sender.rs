@@ -14,18 +14,21 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv;
-use holdfast_common::rpc::{Lane, ResponseStream};
+use holdfast_common::rpc::Lane;
+use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use holdfast_common::{proto, rpc};
 use serde::de::DeserializeOwned;
 
 use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext, RetryDecision};
+use super::revisions::KnownRevisions;
 use super::sessions::SessionPool;
 use super::write_batching::WriteBatcher;
 use crate::metrics::{CacheLookup, RouterMetrics};
 use crate::routing::directory::{
-    Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreClient,
+    Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreConnections,
 };
 use crate::routing::range_cache::CachedRoute;
 use crate::txn::{self, TxnManager};
@@ -84,6 +87,12 @@ pub(crate) trait Operation {
         let _ = response;
         true
     }
+
+    /// Returns a revision that `response` proves to be allocated.
+    fn allocated_revision(response: &Self::Response) -> Option<Revision> {
+        let _ = response;
+        None
+    }
 }
 
 /// Result of one attempt, for tracing.
@@ -116,6 +125,19 @@ impl RequestError {
             last_target: None,
         }
     }
+
+    /// Creates the error for a revision below `compact`.
+    pub(crate) const fn compacted(compact: Revision) -> Self {
+        Self::new(FailureCode::Compacted, AttemptFailure::Compacted(compact))
+    }
+
+    /// Creates the error for a revision above `current`.
+    pub(crate) const fn future_revision(current: Revision) -> Self {
+        Self::new(
+            FailureCode::FutureRevision,
+            AttemptFailure::FutureRevision(current),
+        )
+    }
 }
 
 impl fmt::Display for RequestError {
@@ -139,6 +161,9 @@ pub(crate) struct RequestSender {
     routing: Arc<RoutingTable>,
     /// Index of the worker whose connections are used.
     worker: usize,
+    /// This worker's sequencer client.
+    pub(super) sequencer: SequencerClient,
+    pub(super) known_revisions: Arc<KnownRevisions>,
     sessions: Arc<SessionPool>,
     txn_manager: Arc<TxnManager>,
     batcher: Arc<WriteBatcher>,
@@ -159,6 +184,8 @@ impl RequestSender {
         write_batch_max_delay: Duration,
     ) -> Self {
         Self {
+            sequencer: routing.sequencer_client(0),
+            known_revisions: Arc::default(),
             routing,
             worker: 0,
             sessions: Arc::new(SessionPool::new()),
@@ -176,6 +203,7 @@ impl RequestSender {
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
         Self {
             worker,
+            sequencer: self.routing.sequencer_client(worker),
             batcher: self.batcher.for_another_worker(),
             ..self.clone_handle()
         }
@@ -186,6 +214,8 @@ impl RequestSender {
         Self {
             routing: self.routing.clone(),
             worker: self.worker,
+            sequencer: self.sequencer.clone(),
+            known_revisions: self.known_revisions.clone(),
             sessions: self.sessions.clone(),
             txn_manager: self.txn_manager.clone(),
             batcher: self.batcher.clone(),
@@ -193,6 +223,16 @@ impl RequestSender {
             attempt_timeout: self.attempt_timeout,
             next_replica: AtomicUsize::new(0),
         }
+    }
+
+    /// Returns the routing table.
+    pub(crate) fn routing(&self) -> &RoutingTable {
+        &self.routing
+    }
+
+    /// Returns this worker's connection to a store.
+    pub(crate) fn peer<'a>(&self, store: &'a StoreConnections, lane: Lane) -> &'a rpc::Peer {
+        store.peer(self.worker, lane)
     }
 
     /// Returns the write sessions.
@@ -220,15 +260,10 @@ impl RequestSender {
         self.routing.split_by_range(span, reverse, max_parts)
     }
 
-    /// See [`RoutingTable::store_clients`].
-    pub(crate) fn store_clients(&self) -> Vec<StoreClient> {
-        self.routing.store_clients(self.worker)
-    }
-
     /// Returns the replica selector for a read with the given consistency.
     pub(crate) fn selector_for(&self, consistency: kv::Consistency) -> ReplicaSelector {
         match consistency {
-            kv::Consistency::Linearizable => ReplicaSelector::Leader,
+            kv::Consistency::Linearizable | kv::Consistency::Snapshot(_) => ReplicaSelector::Leader,
             kv::Consistency::Stale => {
                 ReplicaSelector::Any(self.next_replica.fetch_add(1, Ordering::Relaxed))
             }
@@ -250,7 +285,7 @@ impl RequestSender {
             let started = O::TRACED.then(clock::now);
             let result = match &destination {
                 Ok(destination) => {
-                    self.attempt(operation, destination, &retry_state, deadline)
+                    self.attempt(operation, destination, &mut retry_state, deadline)
                         .await
                 }
                 Err(error) => Err((*error).into()),
@@ -268,6 +303,9 @@ impl RequestSender {
                         (&destination, operation.selector())
                     {
                         self.routing.confirm_leader(destination);
+                    }
+                    if let Some(revision) = O::allocated_revision(&response) {
+                        self.known_revisions.observe_allocated(revision);
                     }
                     return Ok(response);
                 }
@@ -290,7 +328,7 @@ impl RequestSender {
     ///
     /// # Errors
     /// The range has no route, or no untried store with a known address.
-    pub(crate) fn select_destination<O: Operation>(
+    fn select_destination<O: Operation>(
         &self,
         operation: &O,
         retry_state: &RetryState,
@@ -312,7 +350,7 @@ impl RequestSender {
         &self,
         operation: &mut O,
         destination: &Destination,
-        retry_state: &RetryState,
+        retry_state: &mut RetryState,
         deadline: Instant,
     ) -> Result<O::Response, AttemptFailure> {
         // A large write gains little from batching and would delay the next batch.
@@ -322,7 +360,8 @@ impl RequestSender {
         };
         let request = operation.encode_request(&destination.route);
         let now = clock::now();
-        let deadline = self.attempt_deadline(retry_state, now, deadline);
+        retry_state.sent_at = Some(now);
+        let deadline = deadline.min(now + self.attempt_timeout(retry_state));
         let result = destination
             .connections
             .peer(self.worker, operation.lane())
@@ -344,32 +383,9 @@ impl RequestSender {
         }
     }
 
-    /// Returns the deadline for an attempt that starts at `now`.
-    fn attempt_deadline(
-        &self,
-        retry_state: &RetryState,
-        now: Instant,
-        deadline: Instant,
-    ) -> Instant {
-        let timeout = self.attempt_timeout * (1 << retry_state.timeouts.min(8));
-        deadline.min(now + timeout)
-    }
-
-    /// Opens the response stream for `operation`. Also returns the deadline for its first item.
-    pub(crate) async fn open_stream<O: Operation>(
-        &self,
-        operation: &mut O,
-        destination: &Destination,
-        retry_state: &RetryState,
-        deadline: Instant,
-    ) -> Result<(ResponseStream, Instant), AttemptFailure> {
-        let request = operation.encode_request(&destination.route);
-        let deadline = self.attempt_deadline(retry_state, clock::now(), deadline);
-        let peer = destination.connections.peer(self.worker, operation.lane());
-        match peer.stream(operation.method(), request, deadline).await {
-            Ok(items) => Ok((items, deadline)),
-            Err(error) => Err(transport_failure(destination, &error)),
-        }
+    /// Returns the timeout of the current attempt.
+    fn attempt_timeout(&self, retry_state: &RetryState) -> Duration {
+        self.attempt_timeout * (1 << retry_state.timeouts.min(8))
     }
 
     /// Handles a store's rejection: logs it, updates the routing table and records any lock
@@ -409,7 +425,7 @@ impl RequestSender {
     ///
     /// # Errors
     /// The request must not be retried.
-    pub(crate) fn on_failure<O: Operation>(
+    fn on_failure<O: Operation>(
         &self,
         operation: &O,
         destination: Option<&Destination>,
@@ -426,6 +442,19 @@ impl RequestSender {
             AttemptFailure::Busy { .. } | AttemptFailure::StoreQueueFull
         ));
         retry_state.may_be_applied |= O::IS_WRITE && failure.may_have_applied();
+        let attempt_time = retry_state
+            .sent_at
+            .take()
+            .map_or(Duration::ZERO, |at| at.elapsed());
+        // A request loses its place in a lock queue when its attempt ends. If the queue is that
+        // long, the next attempt needs more time to reach the front.
+        if failure == AttemptFailure::Locked && attempt_time > self.attempt_timeout(retry_state) / 2
+        {
+            retry_state.timeouts += 1;
+        }
+        if failure == AttemptFailure::NotReady {
+            retry_state.not_ready_time = retry_state.not_ready_time.max(attempt_time);
+        }
         let request_error = |code| RequestError {
             last_target: destination
                 .map(|destination| (destination.route.descriptor.id, destination.store)),
@@ -443,9 +472,10 @@ impl RequestSender {
             attempts_since_backoff: retry_state.attempts_since_backoff,
             busy_attempts: retry_state.busy_attempts,
             time_left,
+            attempt_time,
+            write_rejection_time: O::IS_WRITE.then_some(retry_state.not_ready_time),
             may_be_applied: retry_state.may_be_applied,
             has_new_destination,
-            is_background: retry_state.is_background,
         };
         match retry::decide(failure, context) {
             RetryDecision::Fail(code) => Err(request_error(code)),
@@ -511,7 +541,7 @@ impl RequestSender {
     }
 
     /// Performs `action` and the backoff. Returns when the next attempt of `operation` may start.
-    pub(crate) async fn prepare_retry<O: Operation>(
+    async fn prepare_retry<O: Operation>(
         &self,
         operation: &mut O,
         backoff: Duration,
@@ -546,29 +576,21 @@ impl RequestSender {
 
 /// Retry history of one request.
 #[derive(Debug, Default)]
-pub(crate) struct RetryState {
+struct RetryState {
     attempts: u32,
     /// Number of attempts since the last backoff.
     attempts_since_backoff: u32,
-    /// Number of attempts that timed out waiting for a response.
+    /// Number of attempts that timed out waiting for a response or in a lock queue.
     timeouts: u32,
     /// Number of attempts rejected because of overload.
     busy_attempts: u32,
+    /// Start of the current attempt.
+    sent_at: Option<Instant>,
+    /// Duration of the slowest attempt that was rejected as not ready.
+    not_ready_time: Duration,
     may_be_applied: bool,
     /// Stores that have failed in this round.
     tried: Vec<StoreId>,
-    is_background: bool,
-}
-
-impl RetryState {
-    /// Returns the initial state of a background request, which keeps retrying because no client
-    /// waits for it.
-    pub(crate) fn background() -> Self {
-        Self {
-            is_background: true,
-            ..Self::default()
-        }
-    }
 }
 
 /// Logs and classifies a transport error of a request or a response stream.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::Error as CallError;
-use holdfast_common::proto::kv::{Condition, Mutation, Record, Row, WriteOutcome};
+use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::method;
 use holdfast_common::proto::router::{HealthResponse, LeaveRequest, LeaveResponse};
 use holdfast_common::types::key::Key;
@@ -26,7 +26,8 @@ use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::kv;
 use super::v1::listing::ListingFormat;
-use super::v1::scan::ScanResponder;
+use super::v1::scan::{self, ScanResponder};
+use crate::dispatch::revisions::ReadPoint;
 use crate::kv::point::ReadConsistency;
 use crate::kv::scan::ScanOptions;
 use crate::metrics::RequestOp;
@@ -153,7 +154,10 @@ async fn get_pair(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Respons
         DEFAULT_DEADLINE,
     )
     .await?;
-    let body = kv::value_body(ctx, pair_json(key, record))?;
+    let body = kv::value_body(
+        ctx,
+        pair_json(&key, &record.value, record.revision, record.expires_ms),
+    )?;
     Ok(response_with_type(body, "application/json"))
 }
 
@@ -193,8 +197,7 @@ async fn delete(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem>
     execute_delete(ctx, kv::key_from_bytes(key.into())?).await
 }
 
-/// Streams all pairs at the pace of the client, never holding them all in memory. Reads are
-/// linearizable per range.
+/// Streams a snapshot of all pairs at the pace of the client, never holding them all in memory.
 async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     Query::parse(ctx.head.uri.query(), &[])?;
     let options = ScanOptions {
@@ -204,6 +207,7 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         read_consistency: ReadConsistency::LINEARIZABLE,
         limit: usize::MAX,
     };
+    let options = scan::authorize_at(ctx, options, ReadPoint::Latest, DEFAULT_DEADLINE).await?;
     ScanResponder::begin(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE)?
         .respond_streamed()
         .await
@@ -325,12 +329,7 @@ async fn execute_put(
         // An unconditional put has no other outcome; the sender enforces this.
         _ => Revision::ZERO,
     };
-    let record = Record {
-        revision,
-        expires_ms: 0,
-        value,
-    };
-    let body = kv::write_result_body(ctx, pair_json(key, record));
+    let body = kv::write_result_body(ctx, pair_json(&key, &value, revision, 0));
     Ok(response_with_type(body, "application/json"))
 }
 
@@ -367,10 +366,15 @@ async fn read_json_body<T: DeserializeOwned>(
     })
 }
 
-fn pair_json(key: Key, record: Record) -> Bytes {
-    let mut out = Vec::new();
-    json::write_row(&mut out, &Row { key, record }, false);
-    out.push(b'\n');
+fn pair_json(key: &Key, value: &[u8], revision: Revision, expires_ms: u64) -> Bytes {
+    let mut out = vec![b'{'];
+    json::write_member(&mut out, "key", key.as_bytes());
+    out.push(b',');
+    json::write_member(&mut out, "value", value);
+    out.push(b',');
+    json::write_revision(&mut out, "revision", revision);
+    json::write_expiry(&mut out, expires_ms);
+    out.extend_from_slice(b"}\n");
     out.into()
 }
 

@@ -14,6 +14,7 @@ use super::codec::request_id::RequestIdGenerator;
 use super::codec::{etag, idempotency};
 use super::problem::Problem;
 use super::v1::batch::BatchRequest;
+use super::v1::history::HistoryQuery;
 use super::v1::operations::ValidatedOp;
 use super::v1::{kv, operations, scan, txn};
 use crate::kv::scan_cursor::ScanCursor;
@@ -53,7 +54,9 @@ pub struct ParsedHeaders {
 /// The key is invalid.
 pub fn path(path: &str) -> Result<Option<Bytes>, RejectedRequest> {
     match Resource::from_path(path) {
-        Resource::Key(key_offset) | Resource::Explain(key_offset) => {
+        Resource::Key(key_offset)
+        | Resource::Explain(key_offset)
+        | Resource::History(key_offset) => {
             Ok(Some(kv::key_from_path(&path[key_offset..])?.into_bytes()))
         }
         other => {
@@ -69,6 +72,14 @@ pub fn path(path: &str) -> Result<Option<Bytes>, RejectedRequest> {
 /// The query is invalid.
 pub fn scan(query: &str) -> Result<Option<Span>, RejectedRequest> {
     Ok(scan::parse_query(query)?)
+}
+
+/// Parses the query of a key history request.
+///
+/// # Errors
+/// The query is invalid.
+pub fn history(query: &str) -> Result<(), RejectedRequest> {
+    Ok(HistoryQuery::parse(Some(query)).map(drop)?)
 }
 
 /// Parses the query of a single-key write and returns its TTL in seconds.
@@ -131,9 +142,14 @@ pub fn cursor(text: &[u8]) -> Option<(Span, bool, String)> {
     Some((cursor.remaining, cursor.reverse, text))
 }
 
-/// Encodes a scan cursor.
+/// Encodes the cursor of a snapshot scan.
 pub fn encode_cursor(remaining: Span, reverse: bool) -> String {
-    ScanCursor { remaining, reverse }.encode()
+    ScanCursor {
+        remaining,
+        reverse,
+        revision: Some(Revision(7)),
+    }
+    .encode()
 }
 
 fn json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {

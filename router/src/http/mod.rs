@@ -23,7 +23,6 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::IdempotencyKey;
-use holdfast_common::rpc::server::MAX_STREAMS;
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::security::csrf;
@@ -52,6 +51,7 @@ use crate::metrics::{
 };
 use crate::routing::directory::RoutingTable;
 use crate::txn::MAX_IN_FLIGHT_TXNS;
+use crate::watch::Feeds;
 
 /// Maximum size in bytes of a request line plus headers; larger ones get a 431. A percent-encoded
 /// key can take 3 x 4 KiB, a scan's bounds twice that, and its cursor as much again.
@@ -75,7 +75,7 @@ pub(crate) struct RequestLimits {
     pub scans: usize,
     /// Maximum number of concurrent watches.
     pub watches: usize,
-    /// Interval of watch keepalives, both from the router to clients and from stores to the router.
+    /// Interval of watch keepalives.
     pub keepalive_interval: Duration,
     /// Maximum number of connections.
     pub connections: usize,
@@ -104,9 +104,7 @@ pub(crate) struct HttpService {
     foreground_load: Arc<ForegroundLoad>,
     exports: Budget,
     watches: Budget,
-    /// Limits the change feed streams that watches open to stores, since all of them may share one
-    /// connection.
-    feeds: Budget,
+    feeds: Feeds,
     keepalive_interval: Duration,
     idempotency_window_ms: u64,
     shutdown: CancellationToken,
@@ -159,6 +157,7 @@ impl HttpService {
         membership: Arc<Membership>,
     ) -> Self {
         Self {
+            feeds: Feeds::new(sender.clone_handle()),
             sender,
             routing,
             metrics,
@@ -174,7 +173,6 @@ impl HttpService {
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(v1::export::MAX_CONCURRENT),
             watches: Budget::new(limits.watches),
-            feeds: Budget::new(MAX_STREAMS),
             keepalive_interval: limits.keepalive_interval,
             idempotency_window_ms: limits.idempotency_window_ms,
             shutdown: membership.shutdown.clone(),
@@ -184,8 +182,10 @@ impl HttpService {
 
     /// Returns the service for worker number `worker`. Limits are shared across all workers.
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
+        let sender = self.sender.for_worker(worker);
         Self {
-            sender: self.sender.for_worker(worker),
+            feeds: Feeds::new(sender.clone_handle()),
+            sender,
             routing: self.routing.clone(),
             metrics: self.metrics.clone(),
             render_metrics: self.render_metrics.clone(),
@@ -200,7 +200,6 @@ impl HttpService {
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),
-            feeds: self.feeds.clone(),
             keepalive_interval: self.keepalive_interval,
             idempotency_window_ms: self.idempotency_window_ms,
             shutdown: self.shutdown.clone(),
@@ -291,6 +290,8 @@ impl RequestContext<'_> {
         match resource {
             Resource::Key(key_offset) => v1::kv::handle(self, key_offset).await,
             Resource::Explain(key_offset) => Box::pin(v1::explain::handle(self, key_offset)).await,
+            Resource::History(key_offset) => Box::pin(v1::history::handle(self, key_offset)).await,
+            Resource::Revision => Box::pin(v1::revision::handle(self)).await,
             Resource::Keys => Box::pin(v1::scan::handle(self)).await,
             Resource::Export => Box::pin(v1::export::handle(self)).await,
             Resource::Batch => Box::pin(v1::batch::handle(self)).await,
@@ -362,6 +363,17 @@ impl RequestContext<'_> {
     /// Returns the principal's share of the memory for bodies.
     fn memory(&self) -> Budget {
         self.share(&self.service.budget)
+    }
+
+    /// Reserves one of the principal's slots for concurrent scans.
+    fn reserve_scan(&self) -> Result<Reservation, Problem> {
+        self.share(&self.service.scans).reserve(1).ok_or_else(|| {
+            self.service
+                .metrics
+                .record_rejection(RejectionReason::Scans);
+            let detail = "too many concurrent scans (limits.max_scans); retry later";
+            Problem::new(ProblemCode::Overloaded, detail)
+        })
     }
 
     /// Charges in-flight work to a tenant. Other principals are not charged, because a lower layer

@@ -13,7 +13,7 @@ use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
-use utoipa::{Modify, OpenApi, ToSchema};
+use utoipa::{IntoParams, Modify, OpenApi, ToSchema};
 
 use super::RequestContext;
 use super::compat::{KeyBody, KeyValueBody, LeaveBody, ValueBody};
@@ -49,6 +49,10 @@ struct Item {
     value_base64: Option<String>,
     /// Revision of the record, as a decimal string.
     revision: String,
+    /// Revision at which the key was created, as a decimal string.
+    create_revision: String,
+    /// Number of puts since the key was created, starting at 1.
+    version: u64,
     /// Expiry time in milliseconds since the Unix epoch. Absent if the record has no TTL.
     expires_ms: Option<u64>,
 }
@@ -58,9 +62,72 @@ struct Item {
 struct Listing {
     items: Option<Vec<Item>>,
     count: Option<u64>,
+    /// Revision of the snapshot, or null for a stale read.
+    #[schema(required)]
+    revision: Option<String>,
     /// Cursor for the next page, or null after the last page.
     #[schema(required)]
     next_cursor: Option<String>,
+}
+
+/// A key-value pair of the compatibility routes.
+#[derive(ToSchema)]
+struct Pair {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+    revision: String,
+    expires_ms: Option<u64>,
+}
+
+/// The range of readable revisions, as decimal strings.
+#[derive(ToSchema)]
+struct Revisions {
+    /// The current revision.
+    revision: String,
+    /// The oldest readable revision.
+    compact_revision: String,
+}
+
+/// A change to a key. A put has all the fields of an item.
+#[derive(ToSchema)]
+struct HistoryItem {
+    /// `put`, `delete` or `expire`.
+    r#type: String,
+    key: Option<String>,
+    key_base64: Option<String>,
+    revision: String,
+    value: Option<String>,
+    value_base64: Option<String>,
+    create_revision: Option<String>,
+    version: Option<u64>,
+    expires_ms: Option<u64>,
+}
+
+/// One page of a key's history, newest first.
+#[derive(ToSchema)]
+struct History {
+    items: Vec<HistoryItem>,
+    /// Cursor for the next page, or null after the last page.
+    #[schema(required)]
+    next_cursor: Option<String>,
+    /// Revision of the snapshot.
+    revision: String,
+    /// The oldest readable revision.
+    compact_revision: String,
+}
+
+/// Query parameters that select a snapshot.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+struct SnapshotParameters {
+    /// Read as of this revision; cannot be combined with at or a stale read
+    #[param(minimum = 1)]
+    revision: Option<u64>,
+    /// Read as of this RFC 3339 time
+    #[param(format = DateTime)]
+    at: Option<String>,
 }
 
 /// Result of a range delete.
@@ -77,6 +144,9 @@ struct Deleted {
 struct OperationResult {
     status: u16,
     revision: Option<String>,
+    create_revision: Option<String>,
+    version: Option<u64>,
+    expires_ms: Option<u64>,
     value: Option<String>,
     value_base64: Option<String>,
     #[schema(value_type = Option<ProblemDocument>)]
@@ -93,9 +163,8 @@ struct BatchResponse {
 struct TxnResponse {
     /// True if all conditions held.
     succeeded: bool,
-    /// Highest revision that the transaction wrote or observed. Absent unless all of them are
-    /// known.
-    revision: Option<String>,
+    /// Revision of all reads and writes of the transaction.
+    revision: String,
     /// One result per operation of the executed branch.
     results: Vec<OperationResult>,
 }
@@ -111,6 +180,7 @@ struct Status {
     tag = "Single key",
     summary = "Read a value",
     params(
+        SnapshotParameters,
         (
             "key" = Option<String>,
             Query,
@@ -140,6 +210,12 @@ struct Status {
             status = 200,
             description = "The value",
             body = Vec<u8>,
+            headers(
+                ("ETag" = String, description = "Revision of the record"),
+                ("holdfast-create-revision" = u64, description = "Revision that created the key"),
+                ("holdfast-version" = u64, description = "Number of puts since then"),
+                ("holdfast-revision" = u64, description = "Snapshot, if revision or at is given"),
+            ),
             content_type = "application/octet-stream",
         ),
         (status = 304, description = "The record's revision matches If-None-Match"),
@@ -149,6 +225,7 @@ fn get_key() {}
 
 #[utoipa::path(head, path = "/v1/kv/{key}", tag = "Single key", summary = "Read a key's metadata \
     without its value", params(
+    SnapshotParameters,
     ("key" = Option<String>, Query, description = "The key, if the path does not contain it. Use \
         this for . and .., which HTTP libraries remove from paths"),
     ("consistency" = Option<String>, Query, description = "linearizable (default) or stale"),
@@ -232,7 +309,8 @@ fn put_key() {}
         key are applied at most once"),
     ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
         PREFIX/NUMBER: the client will not retry any number below this one"),
-), responses((status = 204, description = "The key was deleted or did not exist")))]
+), responses((status = 204, description = "The key was deleted or did not exist. If it was \
+    deleted, holdfast-revision contains the revision of the delete")))]
 fn delete_key() {}
 
 #[utoipa::path(
@@ -253,8 +331,39 @@ fn delete_key() {}
 )]
 fn explain() {}
 
+#[utoipa::path(
+    get,
+    path = "/v1/history/{key}",
+    tag = "Single key",
+    summary = "List the retained versions of a key",
+    params(
+        SnapshotParameters,
+        ("key" = Option<String>, Query, description = "The key, if the path does not contain it"),
+        (
+            "limit" = Option<u64>,
+            Query,
+            minimum = 1,
+            maximum = 1_000_000,
+            description = "Maximum number of versions",
+        ),
+        ("cursor" = Option<String>, Query, description = "The next_cursor of the previous page"),
+    ),
+    responses((status = 200, description = "One page of versions, newest first", body = History)),
+)]
+fn history() {}
+
+#[utoipa::path(
+    get,
+    path = "/v1/revision",
+    tag = "Key ranges",
+    summary = "Get the current and compact revisions",
+    responses((status = 200, description = "The readable revisions", body = Revisions)),
+)]
+fn revision() {}
+
 #[utoipa::path(get, path = "/v1/kv", tag = "Key ranges", summary = "List or count keys in \
     order", params(
+    SnapshotParameters,
     ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
         end"),
     ("start" = Option<String>, Query, description = "Start key (inclusive)"),
@@ -269,7 +378,7 @@ fn explain() {}
     ("max_staleness" = Option<u64>, Query, maximum = 86_400_000, description = "Maximum staleness \
         of a stale read, in milliseconds"),
 ), responses((status = 200, description = "One page of items. With Accept: application/x-ndjson, a \
-    stream of items whose last line is {\"next_cursor\"} or {\"error\"}",
+    stream of items whose last line is {\"next_cursor\",\"revision\"} or {\"error\"}",
     content((Listing = "application/json"), (String = "application/x-ndjson")))))]
 fn list() {}
 
@@ -289,12 +398,14 @@ fn delete_many() {}
 
 #[utoipa::path(get, path = "/v1/export", tag = "Key ranges", summary = "Export a consistent \
     snapshot", params(
+    SnapshotParameters,
     ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
         end"),
     ("start" = Option<String>, Query, description = "Start key (inclusive)"),
     ("end" = Option<String>, Query, description = "End key (exclusive)"),
 ), responses((status = 200, description = "One item per line, in key order and without revisions. \
-    If the export fails midway, the connection is aborted",
+    If the export fails midway, the connection is aborted. To resume, pass the holdfast-revision \
+    header as revision, and set start",
     body = String, content_type = "application/x-ndjson")))]
 fn export() {}
 
@@ -347,17 +458,21 @@ fn txn() {}
 
 #[utoipa::path(get, path = "/v1/watch", tag = "Key ranges", summary = "Watch keys for \
     changes", params(
+    ("key" = Option<String>, Query, description = "A single key; cannot be combined with prefix, \
+        start or end"),
     ("prefix" = Option<String>, Query, description = "Key prefix; cannot be combined with start or \
         end"),
     ("start" = Option<String>, Query, description = "Start key (inclusive)"),
     ("end" = Option<String>, Query, description = "End key (exclusive)"),
     ("keys_only" = Option<bool>, Query, description = "Omit the values"),
-    ("after" = Option<String>, Query, description = "Resume after this event ID"),
-    ("Last-Event-ID" = Option<String>, Header, description = "Same as after; sent by browsers when \
-        they reconnect"),
-), responses((status = 200, description = "An unbounded stream of put, delete and expire events, \
-    each with an item as its data. If the watch cannot continue, a final end event carries a \
-    Problem",
+    ("prev" = Option<bool>, Query, description = "Add the key's previous item, or null, as prev"),
+    ("from_revision" = Option<u64>, Query, minimum = 1, description = "First revision to deliver, \
+        from the compact revision to the current revision plus one, which is the default"),
+    ("Last-Event-ID" = Option<String>, Header, description = "Resume after this revision; takes \
+        precedence over from_revision"),
+), responses((status = 200, description = "An unbounded stream of put, delete, expire and \
+    progress events in revision order. The last event of each revision has that revision as its \
+    ID. If the watch cannot continue, a final end event carries a Problem",
     body = String, content_type = "text/event-stream", example = json!(sse::EXAMPLE))))]
 fn watch() {}
 
@@ -401,7 +516,7 @@ fn document() {}
     get,
     path = "/kv/{key}",
     tag = "Compatibility",
-    responses((status = 200, description = "The key-value pair", body = Item)),
+    responses((status = 200, description = "The key-value pair", body = Pair)),
 )]
 fn compat_get() {}
 
@@ -410,7 +525,7 @@ fn compat_get() {}
     path = "/kv/{key}",
     tag = "Compatibility",
     request_body = ValueBody,
-    responses((status = 200, description = "The key-value pair", body = Item)),
+    responses((status = 200, description = "The key-value pair", body = Pair)),
 )]
 fn compat_put() {}
 
@@ -442,7 +557,7 @@ fn compat_all() {}
     path = "/set",
     tag = "Compatibility",
     request_body = KeyValueBody,
-    responses((status = 200, description = "The key-value pair", body = Item)),
+    responses((status = 200, description = "The key-value pair", body = Pair)),
 )]
 fn compat_set() {}
 
@@ -500,7 +615,7 @@ fn compat_leave() {}
         504 means that a write may or may not have been applied."),
     paths(
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
-        txn, health, ready, metrics, document,
+        txn, history, revision, health, ready, metrics, document,
         compat_get, compat_put, compat_delete_key, compat_all, compat_set,
         compat_read, compat_delete, compat_status, compat_join,
         compat_leave
@@ -668,6 +783,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::InvalidBody | ProblemCode::RequestTimeout | ProblemCode::ValueTooLarge => {
             has_body
         }
+        ProblemCode::NotFound if path == "/v1/history/{key}" => false,
         ProblemCode::NotFound => {
             matches!(*method, Method::GET | Method::HEAD) && (has_key_in_path || path == "/get")
         }
@@ -678,7 +794,13 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::NotImplemented => {
             (path == "/v1/kv" && is_write) || matches!(path, "/v1/export" | "/v1/watch" | "/v1/txn")
         }
-        ProblemCode::Compacted => path == "/v1/watch",
+        ProblemCode::Compacted | ProblemCode::FutureRevision => {
+            !is_write
+                && matches!(
+                    path,
+                    "/v1/kv/{key}" | "/v1/history/{key}" | "/v1/kv" | "/v1/export" | "/v1/watch"
+                )
+        }
         ProblemCode::OutcomeUnknown | ProblemCode::DiskFull => is_write && !is_batch,
         ProblemCode::IdempotencyKeyReused => is_write && path != "/v1/kv" && !is_batch,
         ProblemCode::ResponseTooLarge => path == "/v1/txn",

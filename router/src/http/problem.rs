@@ -64,13 +64,15 @@ pub(crate) enum ProblemCode {
     Forbidden,
     /// Not applied: the principal has exceeded its quota.
     LimitExceeded,
-    /// The changes after the watch's resume position are no longer retained.
+    /// The requested revision is below the compact revision.
     Compacted,
+    /// The requested revision is above the current revision.
+    FutureRevision,
 }
 
 impl ProblemCode {
     /// All codes.
-    pub(crate) const ALL: [Self; 23] = [
+    pub(crate) const ALL: [Self; 24] = [
         Self::InvalidKey,
         Self::InvalidParameter,
         Self::InvalidHeader,
@@ -94,6 +96,7 @@ impl ProblemCode {
         Self::Forbidden,
         Self::LimitExceeded,
         Self::Compacted,
+        Self::FutureRevision,
     ];
 
     /// Returns the HTTP status, wire name, title and retryable flag. This is their only definition.
@@ -131,6 +134,7 @@ impl ProblemCode {
             Self::Unauthenticated => (401, "unauthenticated", "Authentication required", false),
             Self::Forbidden => (403, "forbidden", "Permission denied", false),
             Self::LimitExceeded => (429, "limit_exceeded", "Credential limit exceeded", true),
+            Self::FutureRevision => (400, "future_revision", "Revision is in the future", false),
             Self::Compacted => (
                 410,
                 "compacted",
@@ -177,6 +181,7 @@ impl From<retry::FailureCode> for ProblemCode {
             retry::FailureCode::ResponseTooLarge => Self::ResponseTooLarge,
             retry::FailureCode::Unsupported => Self::NotImplemented,
             retry::FailureCode::Compacted => Self::Compacted,
+            retry::FailureCode::FutureRevision => Self::FutureRevision,
         }
     }
 }

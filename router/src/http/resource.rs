@@ -6,7 +6,7 @@ use http::{Method, Response, StatusCode};
 use super::compat;
 use super::problem::Problem;
 use super::transport::body::Body;
-use super::v1::{explain, export, kv, scan, watch};
+use super::v1::{explain, export, history, kv, revision, scan, watch};
 use crate::metrics::RequestOp;
 
 /// The resource that a path addresses.
@@ -15,6 +15,10 @@ pub(super) enum Resource {
     Key(usize),
     /// Explanation of a read. Holds the offset of the key in the path.
     Explain(usize),
+    /// Retained versions of a key. Holds the offset of the key in the path.
+    History(usize),
+    /// The current and compact revisions.
+    Revision,
     /// The key collection: scan, count and range delete.
     Keys,
     /// Export of a consistent snapshot.
@@ -34,6 +38,7 @@ pub(super) enum Resource {
 
 const KEY_PREFIX: &str = "/v1/kv/";
 const EXPLAIN_PREFIX: &str = "/v1/explain/";
+const HISTORY_PREFIX: &str = "/v1/history/";
 
 impl Resource {
     /// Returns the resource for a raw path.
@@ -41,6 +46,7 @@ impl Resource {
         match path {
             "/v1/kv" => Self::Keys,
             "/v1/export" => Self::Export,
+            "/v1/revision" => Self::Revision,
             "/v1/batch" => Self::Batch,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
@@ -50,6 +56,7 @@ impl Resource {
             "/openapi.json" => Self::OpenApi,
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
+            path if path.starts_with(HISTORY_PREFIX) => Self::History(HISTORY_PREFIX.len()),
             path => compat::CompatRoute::from_path(path).map_or(Self::Unknown, Self::Compat),
         }
     }
@@ -59,6 +66,8 @@ impl Resource {
         Some(match self {
             Self::Key(_) => kv::ALLOW,
             Self::Explain(_) => explain::ALLOW,
+            Self::History(_) => history::ALLOW,
+            Self::Revision => revision::ALLOW,
             Self::Keys => scan::ALLOW,
             Self::Export => export::ALLOW,
             Self::Batch | Self::Txn => "POST",
@@ -80,14 +89,17 @@ impl Resource {
             },
             Self::Explain(_) => RequestOp::Get,
             Self::Keys if method == Method::DELETE => RequestOp::DeleteRange,
-            Self::Keys | Self::Export => RequestOp::Scan,
+            Self::Keys | Self::Export | Self::History(_) => RequestOp::Scan,
             Self::Batch => RequestOp::Batch,
             Self::Txn => RequestOp::Txn,
             Self::Watch => RequestOp::Watch,
             Self::Compat(route) => route.op(method),
-            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi | Self::Unknown => {
-                RequestOp::Other
-            }
+            Self::Revision
+            | Self::Health
+            | Self::Ready
+            | Self::Metrics
+            | Self::OpenApi
+            | Self::Unknown => RequestOp::Other,
         }
     }
 

@@ -1,6 +1,7 @@
-//! Point reads, point writes and scans.
+//! Point reads, point writes, scans and key history.
 
 pub(crate) mod explain;
+pub(crate) mod history;
 pub(crate) mod point;
 pub(crate) mod scan;
 pub(crate) mod scan_cursor;

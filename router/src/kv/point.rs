@@ -11,6 +11,7 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 
 use crate::dispatch::sender::{Operation, RequestSender};
 use crate::dispatch::sessions::{SequenceGuard, SessionPool};
@@ -37,6 +38,22 @@ impl ReadConsistency {
         consistency: Consistency::Linearizable,
         max_staleness_ms: None,
     };
+
+    /// Observes exactly the writes up to a validated revision.
+    pub(crate) const fn snapshot(revision: Revision) -> Self {
+        Self {
+            consistency: Consistency::Snapshot(revision),
+            max_staleness_ms: None,
+        }
+    }
+
+    /// Returns the revision of a snapshot read.
+    pub(crate) fn revision(self) -> Option<Revision> {
+        match self.consistency {
+            Consistency::Snapshot(revision) => Some(revision),
+            Consistency::Linearizable | Consistency::Stale => None,
+        }
+    }
 
     /// Returns true if `staleness_ms` exceeds the bound.
     pub(crate) fn is_exceeded_by(self, staleness_ms: u64) -> bool {
@@ -99,6 +116,10 @@ impl Operation for GetOp {
     fn encode_request(&mut self, route: &CachedRoute) -> Bytes {
         self.request.target = route.target();
         proto::encode(&self.request)
+    }
+
+    fn allocated_revision(response: &GetResponse) -> Option<Revision> {
+        response.record.as_ref().map(|record| record.revision)
     }
 }
 
@@ -165,7 +186,7 @@ impl<'a> WriteOp<'a> {
     fn value_len(&self) -> usize {
         let mutation = match &self.mutation {
             Mutation::Put { value, .. } => value.len(),
-            Mutation::Delete | Mutation::Step(_) => 0,
+            Mutation::Expire | Mutation::Delete | Mutation::Step(_) => 0,
             Mutation::Txn(txn) => txn_len(txn),
         };
         condition_len(&self.condition) + mutation
@@ -234,14 +255,23 @@ impl Operation for WriteOp<'_> {
                 Mutation::Txn(txn) => {
                     let anchor_actions =
                         txn.local_actions(&self.condition, committed.conditions_met);
-                    anchor_actions
-                        .filter(|action| !action.kind.is_write())
-                        .count()
-                        == committed.reads.len()
+                    let gets = anchor_actions.filter(|action| !action.kind.is_write());
+                    let reads = committed.reads.as_ref();
+                    reads.is_none_or(|reads| reads.len() == gets.count())
                 }
-                Mutation::Put { .. } | Mutation::Delete | Mutation::Step(_) => false,
+                _ => false,
             },
             WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => false,
+        }
+    }
+
+    fn allocated_revision(outcome: &WriteOutcome) -> Option<Revision> {
+        match outcome {
+            WriteOutcome::Created(revision)
+            | WriteOutcome::Replaced(revision)
+            | WriteOutcome::Deleted(revision) => Some(*revision),
+            WriteOutcome::Committed(committed) => Some(committed.revision),
+            _ => None,
         }
     }
 }
@@ -263,7 +293,7 @@ fn condition_len(condition: &Condition) -> usize {
         | Condition::Absent
         | Condition::Exists
         | Condition::Revision(_)
-        | Condition::Locked(_) => 0,
+        | Condition::Locked(..) => 0,
     }
 }
 

@@ -2,8 +2,8 @@
 //!
 //! A [`Scanner`] tracks the remaining span and requests one page at a time from the next range in
 //! scan order. It tracks keys, not ranges, so if a range splits, merges or moves between two pages,
-//! the next page is simply routed to the new owner. Each page is linearizable, but the scan as a
-//! whole is not a snapshot.
+//! the next page is simply routed to the new owner. The pages of a snapshot scan are all read at
+//! the same revision.
 //!
 //! To skip empty ranges, a scan probes several of them concurrently, because each costs a round
 //! trip and may have to wake from hibernation.
@@ -16,9 +16,11 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
+use holdfast_common::types::revision::Revision;
 
 use super::point::ReadConsistency;
 use super::scan_cursor::ScanCursor;
+use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::routing::directory::{ReplicaSelector, RouteKey, remaining_span};
 use crate::routing::range_cache::CachedRoute;
@@ -35,7 +37,8 @@ pub(crate) struct ScanOptions {
     pub reverse: bool,
     /// Omit values.
     pub keys_only: bool,
-    /// Consistency requirements for each page.
+    /// Consistency requirements for each page. A linearizable scan reads each page at the
+    /// revision that is current then, so it is no snapshot and can outlast the retention time.
     pub read_consistency: ReadConsistency,
     /// Maximum total number of rows.
     pub limit: usize,
@@ -96,7 +99,7 @@ impl Scanner {
                     made_progress |= self.remaining.as_ref() != Some(&remaining)
                 }
                 Ok(rows) => return Ok(rows),
-                Err(_) if made_progress => break,
+                Err(error) if made_progress && error.code != FailureCode::Compacted => break,
                 Err(error) => return Err(error),
             }
         }
@@ -113,10 +116,13 @@ impl Scanner {
     ) -> Result<Vec<Row>, RequestError> {
         let read_consistency = self.options.read_consistency;
         let mut page = self.page_op(sender, remaining, read_consistency.consistency, max_bytes);
-        let mut response = sender.send(&mut page, deadline).await?;
-        if read_consistency.is_exceeded_by(response.staleness_ms) {
-            page = self.page_op(sender, remaining, Consistency::Linearizable, max_bytes);
-            response = sender.send(&mut page, deadline).await?;
+        let mut response = page.send(sender, deadline).await?;
+        // The leader's own state is usually fresh enough, and reading it needs no sequencer.
+        for consistency in [Consistency::Stale, Consistency::Linearizable] {
+            if read_consistency.is_exceeded_by(response.staleness_ms) {
+                (page.consistency, page.selector) = (consistency, ReplicaSelector::Leader);
+                response = page.send(sender, deadline).await?;
+            }
         }
         self.staleness_ms = self.staleness_ms.max(response.staleness_ms);
         self.remaining = page.remaining_after(&response);
@@ -146,11 +152,16 @@ impl Scanner {
         }
     }
 
-    /// Returns the maximum staleness of the pages read so far, in milliseconds, or `None` for a
-    /// linearizable scan.
+    /// Returns the maximum staleness of the pages read so far, in milliseconds, or `None` unless
+    /// the scan is stale.
     pub(crate) fn staleness_ms(&self) -> Option<u64> {
         (self.options.read_consistency.consistency == Consistency::Stale)
             .then_some(self.staleness_ms)
+    }
+
+    /// Returns the revision of a snapshot scan.
+    pub(crate) fn revision(&self) -> Option<Revision> {
+        self.options.read_consistency.revision()
     }
 
     /// Returns a cursor to resume from, or `None` if the whole span was read.
@@ -158,6 +169,7 @@ impl Scanner {
         self.remaining.as_ref().map(|remaining| ScanCursor {
             remaining: remaining.clone(),
             reverse: self.options.reverse,
+            revision: self.revision(),
         })
     }
 
@@ -188,7 +200,7 @@ impl Scanner {
                 )
             };
             async move {
-                let response = sender.send(&mut probe, deadline).await?;
+                let response = probe.send(sender, deadline).await?;
                 let is_empty =
                     response.rows.is_empty() && probe.remaining_after(&response).is_none();
                 Ok((is_empty, response.staleness_ms))
@@ -231,6 +243,26 @@ struct ScanPageOp {
 }
 
 impl ScanPageOp {
+    /// Sends the request. A linearizable page is a snapshot at the current revision.
+    async fn send(
+        &mut self,
+        sender: &RequestSender,
+        deadline: Instant,
+    ) -> Result<ScanResponse, RequestError> {
+        if self.consistency != Consistency::Linearizable {
+            return sender.send(self, deadline).await;
+        }
+        loop {
+            let revision = sender.revision_bounds(deadline).await?.current;
+            self.consistency = Consistency::Snapshot(revision);
+            match sender.send(self, deadline).await {
+                // The page waited for longer than the history is retained.
+                Err(error) if error.code == FailureCode::Compacted => {}
+                result => return result,
+            }
+        }
+    }
+
     /// Returns the span that remains to be read after `response`.
     fn remaining_after(&self, response: &ScanResponse) -> Option<Span> {
         let (start, end) = (self.remaining.start(), self.remaining.end());
@@ -336,7 +368,6 @@ impl Operation for ScanPageOp {
 mod tests {
     use holdfast_common::proto::kv::Record;
     use holdfast_common::types::key::Key;
-    use holdfast_common::types::revision::Revision;
 
     use super::*;
 
@@ -362,6 +393,8 @@ mod tests {
     fn response(keys: &[&'static str], resume: Option<&'static str>) -> ScanResponse {
         let record = Record {
             revision: Revision(1),
+            create_revision: Revision(1),
+            version: 1,
             expires_ms: 0,
             value: Bytes::new(),
         };

@@ -1,19 +1,21 @@
-//! Scan cursors: opaque, self-contained resume positions that never expire.
+//! Scan cursors: opaque, self-contained resume positions.
 //!
-//! A cursor is the base64url encoding of a version byte followed by the postcard-encoded direction
-//! and remaining span. It refers to keys, not to ranges or routers, so it survives splits, merges,
-//! moves and restarts.
+//! A cursor is the base64url encoding of a version byte followed by the postcard-encoded direction,
+//! remaining span and snapshot revision. It refers to keys, not to ranges or routers, so it
+//! survives splits, merges, moves and restarts. A client can forge one, so its span is authorized
+//! and its revision validated like those in a query.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
+use holdfast_common::types::revision::Revision;
 
 /// Format version that this build writes and reads.
 const VERSION: u8 = 1;
 
 /// Maximum length of an encoded cursor.
-const MAX_TEXT_BYTES: usize = (2 * MAX_BOUND_BYTES + 16).div_ceil(3) * 4;
+const MAX_TEXT_BYTES: usize = (2 * MAX_BOUND_BYTES + 32).div_ceil(3) * 4;
 
 /// Resume position of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub(crate) struct ScanCursor {
     pub remaining: Span,
     /// True for a reverse scan.
     pub reverse: bool,
+    /// The snapshot, or `None` for a stale scan or a range delete.
+    pub revision: Option<Revision>,
 }
 
 /// The text is not a cursor that this build can decode.
@@ -32,8 +36,13 @@ pub(crate) struct InvalidScanCursor;
 impl ScanCursor {
     /// Encodes the cursor for the client.
     pub(crate) fn encode(&self) -> String {
-        let fields = (self.reverse, self.remaining.start(), self.remaining.end());
-        // Serializing bytes and a flag cannot fail.
+        let fields = (
+            self.reverse,
+            self.remaining.start(),
+            self.remaining.end(),
+            self.revision,
+        );
+        // Serializing bytes and numbers cannot fail.
         let encoded = postcard::to_extend(&fields, vec![VERSION]).unwrap_or_default();
         URL_SAFE_NO_PAD.encode(encoded)
     }
@@ -49,13 +58,17 @@ impl ScanCursor {
         let Some((&VERSION, fields)) = bytes.split_first() else {
             return Err(InvalidScanCursor);
         };
-        let ((reverse, start, end), trailing): ((bool, Bytes, Bytes), _) =
+        let ((reverse, start, end, revision), trailing): ((bool, Bytes, Bytes, _), _) =
             postcard::take_from_bytes(fields).map_err(|_| InvalidScanCursor)?;
         if !trailing.is_empty() || start.len() > MAX_BOUND_BYTES || end.len() > MAX_BOUND_BYTES {
             return Err(InvalidScanCursor);
         }
         let remaining = Span::new(start, end).map_err(|_| InvalidScanCursor)?;
-        Ok(Self { remaining, reverse })
+        Ok(Self {
+            remaining,
+            reverse,
+            revision,
+        })
     }
 }
 
@@ -67,9 +80,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn cursor_round_trips(start: Vec<u8>, end: Vec<u8>, reverse: bool) {
+        fn cursor_round_trips(start: Vec<u8>, end: Vec<u8>, reverse: bool, at: Option<u64>) {
             if let Ok(remaining) = Span::new(start, end) {
-                let cursor = ScanCursor { remaining, reverse };
+                let cursor = ScanCursor { remaining, reverse, revision: at.map(Revision) };
                 prop_assert_eq!(ScanCursor::decode(cursor.encode().as_bytes()), Ok(cursor));
             }
         }
@@ -87,6 +100,7 @@ mod tests {
         let cursor = ScanCursor {
             remaining,
             reverse: true,
+            revision: Some(Revision::MAX),
         };
         assert_eq!(ScanCursor::decode(cursor.encode().as_bytes()), Ok(cursor));
     }
@@ -96,6 +110,7 @@ mod tests {
         let text = ScanCursor {
             remaining: Span::everything(),
             reverse: false,
+            revision: None,
         }
         .encode();
         assert!(ScanCursor::decode(text.as_bytes()).is_ok());

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use holdfast_common::proto::kv;
 use holdfast_common::proto::placement::{MapEvent, RangeRoute, StoreRoute};
 use holdfast_common::rpc::{Client, Lane, Peer};
+use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{IdHash, RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Role;
@@ -84,22 +85,6 @@ impl StoreConnections {
     }
 }
 
-/// A store that has replicas, with one worker's connections to it.
-#[derive(Clone, Debug)]
-pub(crate) struct StoreClient {
-    /// Store ID.
-    pub id: StoreId,
-    connections: Arc<StoreConnections>,
-    worker: usize,
-}
-
-impl StoreClient {
-    /// Returns the connection for `lane`.
-    pub(crate) fn peer(&self, lane: Lane) -> &Peer {
-        self.connections.peer(self.worker, lane)
-    }
-}
-
 /// Summary of the router's view of the cluster.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct RoutingOverview {
@@ -135,6 +120,8 @@ pub(crate) struct RoutingTable {
 #[derive(Default)]
 struct RoutingState {
     ranges: RangeCache,
+    /// Route of the system range, which owns no key.
+    sequencer: Option<RangeRoute>,
     stores: HashMap<StoreId, Arc<StoreConnections>, IdHash>,
 }
 
@@ -147,6 +134,13 @@ impl RoutingTable {
             changed: watch::Sender::new(()),
             metrics,
         }
+    }
+
+    /// Creates a sequencer client that uses the given worker's connections.
+    pub(crate) fn sequencer_client(self: &Arc<Self>, worker: usize) -> SequencerClient {
+        let table = self.clone();
+        let addresses = move || table.state.read().sequencer_addresses();
+        SequencerClient::new(self.clients[worker].clone(), addresses)
     }
 
     /// Returns true if at least one route is known.
@@ -205,24 +199,26 @@ impl RoutingTable {
         parts
     }
 
-    /// Returns the given worker's clients for all stores that have replicas, ordered by ID. Omits
-    /// stores with no known address.
-    pub(crate) fn store_clients(&self, worker: usize) -> Vec<StoreClient> {
-        let state = self.state.read();
-        let replicas = state
-            .ranges
-            .routes()
-            .flat_map(|route| &route.descriptor.replicas);
-        let stores: BTreeSet<StoreId> = replicas.map(|replica| replica.store).collect();
-        let store_client = |id: StoreId| {
-            let connections = state.stores.get(&id)?.clone();
-            Some(StoreClient {
-                id,
-                connections,
-                worker,
-            })
-        };
-        stores.into_iter().filter_map(store_client).collect()
+    /// Returns the stores that have a replica of any range in `span`, by address.
+    pub(crate) fn stores_in(&self, span: &Span) -> BTreeMap<String, Arc<StoreConnections>> {
+        let parts = self.split_by_range(span, false, usize::MAX);
+        let (state, mut ids) = (self.state.read(), BTreeSet::new());
+        for route in parts
+            .iter()
+            .filter_map(|part| state.ranges.lookup(part.start()))
+        {
+            ids.extend(
+                route
+                    .descriptor
+                    .replicas
+                    .iter()
+                    .map(|replica| replica.store),
+            );
+        }
+        let stores = ids.iter().filter_map(|id| state.stores.get(id));
+        stores
+            .map(|store| (store.address.clone(), store.clone()))
+            .collect()
     }
 
     /// Returns a summary of the table for status output.
@@ -286,8 +282,12 @@ impl RoutingTable {
         for StoreRoute { id, rpc_address } in event.stores {
             self.set_address(&mut state, id, &rpc_address);
         }
-        for RangeRoute { descriptor, leader } in event.ranges {
-            state.ranges.insert(descriptor, leader);
+        for route in event.ranges {
+            if route.descriptor.span.is_system() {
+                state.sequencer = Some(route);
+            } else {
+                state.ranges.insert(route.descriptor, route.leader);
+            }
         }
         self.notify_change(&state);
     }
@@ -391,6 +391,22 @@ impl RoutingTable {
 }
 
 impl RoutingState {
+    /// Returns the addresses of all stores: the sequencer's leader, its other replicas, and then
+    /// the rest, which can provide a leader hint if the route is stale.
+    fn sequencer_addresses(&self) -> Vec<Arc<str>> {
+        let rank = |store: StoreId| match &self.sequencer {
+            Some(route) if route.leader == Some(store) => 0,
+            Some(route) if route.descriptor.replica_on(store).is_some() => 1,
+            _ => 2,
+        };
+        let mut stores: Vec<_> = self.stores.iter().collect();
+        stores.sort_unstable_by_key(|(store, _)| (rank(**store), **store));
+        stores
+            .iter()
+            .map(|(_, store)| store.address.as_str().into())
+            .collect()
+    }
+
     fn route(&self, route_key: RouteKey<'_>) -> Option<&Arc<CachedRoute>> {
         match route_key {
             RouteKey::At(key) => self.ranges.lookup(key),

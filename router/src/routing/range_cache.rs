@@ -109,8 +109,11 @@ impl RangeCache {
     /// Inserts a descriptor and, if known, its leader. Returns true if the cache changed.
     ///
     /// If `leader` is `None`, the range keeps its cached leader, and a range created by a split is
-    /// assumed to have its parent's leader.
+    /// assumed to have its parent's leader. The system range is ignored.
     pub fn insert(&mut self, descriptor: Descriptor, leader: Option<StoreId>) -> bool {
+        if descriptor.span.is_system() {
+            return false;
+        }
         let descriptor = Arc::new(descriptor);
         let leader = leader.filter(|store| descriptor.replica_on(*store).is_some());
         let mut changed = false;

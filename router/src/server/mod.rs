@@ -13,7 +13,6 @@ use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::AccessUpdate;
-use holdfast_common::proto::feed::KEEPALIVE_INTERVAL;
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc::Client;
 use holdfast_common::rpc::tcp::TcpListener;
@@ -29,6 +28,7 @@ use crate::config::{self, Config, Limits};
 use crate::dispatch::sender::RequestSender;
 use crate::http::transport::listener;
 use crate::http::transport::listener::ConnConfig;
+use crate::http::v1::watch::KEEPALIVE_INTERVAL;
 use crate::http::{BodyReadLimits, ConnTimeouts, HttpService, RequestLimits};
 use crate::membership::{self, Membership};
 use crate::metrics::{RenderMetrics, RouterMetrics};
@@ -176,7 +176,7 @@ impl Router {
             Duration::from_millis(limits.attempt_timeout_ms),
             Duration::from_millis(limits.write_batch_max_delay_ms),
         );
-        let shutdown_sender = sender.clone_handle();
+        let background_sender = sender.clone_handle();
         let membership = Arc::new(Membership::new(
             self.placement,
             self.routing.clone(),
@@ -202,12 +202,12 @@ impl Router {
             clock::now() + grace
         };
         let serving = listener::serve(self.listener, workers, conn_config(limits), shutdown);
-        let registered = membership.run(&self.registered_address, &self.client);
+        let registered = membership.run(&self.registered_address, &self.client, &background_sender);
         let ((), (), grace_deadline) = tokio::join!(serving, registered, grace_deadline);
         // Transactions may still hold locks after their clients have disconnected or received a
         // response, and those locks would block other requests.
         let drained =
-            clock::timeout_at(grace_deadline, shutdown_sender.txn_manager().wait_idle()).await;
+            clock::timeout_at(grace_deadline, background_sender.txn_manager().wait_idle()).await;
         if drained.is_err() {
             tracing::warn!(
                 "grace period ended with unfinished transactions; their locks will be resolved on \

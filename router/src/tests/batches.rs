@@ -154,6 +154,17 @@ async fn retried_batch_preserves_per_key_order() {
 }
 
 #[tokio::test]
+async fn batch_starts_no_write_near_its_deadline() {
+    let (cluster, _router, mut client) = start().await;
+    cluster.fail_next(std::iter::repeat_n(Fault::Ignore, 100));
+    let delete = |key: u32| json!({"delete": {"key": key.to_string()}});
+    let body = json!({"ops": Vec::from_iter((0..100).map(delete))});
+    let response = post(&mut client, "/v1/batch?timeout_ms=50", &[], &body).await;
+    assert_eq!(statuses(&response)[99], 503);
+    assert!(response.text().contains("ran out of time"));
+}
+
+#[tokio::test]
 async fn oversized_or_invalid_batch_is_rejected_entirely() {
     let (cluster, _router, mut client) = start().await;
     assert_eq!(
@@ -228,7 +239,10 @@ async fn transaction_executes_exactly_one_branch() {
     assert_eq!(else_result.json()["succeeded"], false);
     assert_eq!(
         else_result.json()["results"],
-        json!([{"status": 200, "value": "me", "revision": revision}])
+        json!([{
+            "status": 200, "value": "me",
+            "revision": revision, "create_revision": revision, "version": 1,
+        }])
     );
 }
 

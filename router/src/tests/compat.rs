@@ -61,7 +61,7 @@ async fn all_pairs_are_streamed() {
     let (cluster, _router, mut client) = start().await;
     assert_eq!(
         client.get("/kv").await.json(),
-        json!({"items": [], "next_cursor": null})
+        json!({"items": [], "next_cursor": null, "revision": "0"})
     );
     for number in 0..2_500 {
         cluster.put(format!("k{number:04}").as_bytes(), b"v");

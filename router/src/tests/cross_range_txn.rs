@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{self, Action, ActionKind};
-use holdfast_common::proto::txn::{LockInfo, TxnId};
+use holdfast_common::proto::txn::{LockInfo, SecondaryActions, TxnId, TxnTimestamp};
 use holdfast_common::types::key::Key;
-use holdfast_common::types::revision::Revision;
 use serde_json::{Value, json};
 
 use super::batches::{post, statuses};
@@ -17,7 +16,7 @@ use super::*;
 
 /// Another router's transaction, which owns the abandoned locks.
 const FOREIGN_TXN: TxnId = TxnId {
-    started_at: Revision(7),
+    started_at: TxnTimestamp(7),
     router: 99,
 };
 
@@ -117,6 +116,7 @@ pub(super) async fn assert_committed_once(cluster: &MockCluster) {
     let state = cluster.state.lock();
     let values = ["a", "z"].map(|key| state.rows[key.as_bytes()].value.clone());
     assert_eq!(values, ["1", "2"]);
+    assert_eq!(state.history[0].revision, state.history[1].revision);
     assert_eq!(state.applied, 2, "one write in each range");
 }
 
@@ -129,18 +129,18 @@ async fn two_ranges_are_written_and_read_atomically() {
     let written = written.json();
     assert_eq!(
         (&written["succeeded"], &written["revision"]),
-        (&json!(true), &json!("2"))
+        (&json!(true), &json!("1"))
     );
     let read = post(&mut client, "/v1/txn", &[], &two_range_txn())
         .await
         .json();
-    let read_result =
-        |value: &str, revision: &str| json!({"status": 200, "value": value, "revision": revision});
+    let read_result = |value: &str| {
+        json!({
+            "status": 200, "value": value, "revision": "1", "create_revision": "1", "version": 1,
+        })
+    };
     assert_eq!(read["succeeded"], false);
-    assert_eq!(
-        read["results"],
-        json!([read_result("2", "2"), read_result("1", "1")])
-    );
+    assert_eq!(read["results"], json!([read_result("2"), read_result("1")]));
     assert_eq!(written["results"][0]["revision"], "1");
 }
 
@@ -225,7 +225,7 @@ async fn lock_wait_ends_when_client_disconnects() {
 }
 
 #[tokio::test]
-async fn locked_reads_count_against_memory_budget() {
+async fn reads_count_against_memory_budget() {
     let limits = Limits {
         max_value_bytes: 100_000,
         max_body_bytes_in_flight: 150_000,
@@ -234,17 +234,21 @@ async fn locked_reads_count_against_memory_budget() {
     let (cluster, _router, mut client) = start_split_at(&["m"], limits).await;
     cluster.put(b"y", &[b'x'; 100_000]);
     cluster.put(b"z", &[b'x'; 200_000]);
-    let read = |key: &str| json!({"then": [{"get": {"key": "a"}}, {"get": {"key": key}}]});
-    let rejected = post(&mut client, "/v1/txn", &[], &read("z")).await;
-    assert_eq!(
-        (rejected.status, rejected.problem_code().as_str()),
-        (429, "overloaded")
-    );
-    wait_until(&cluster, |state| state.transactions.locks.is_empty()).await;
-    for _ in 0..2 {
-        // The reservation was released, or the response would not fit the budget.
-        let response = post(&mut client, "/v1/txn", &[], &read("y")).await;
-        assert_eq!(statuses(&response), [404, 200]);
+    // Without a write the reads are a snapshot, and with one they take locks.
+    for otherwise in [json!([]), json!([{"delete": {"key": "a"}}])] {
+        let get = |key: &str| json!({"get": {"key": key}});
+        let read = |key: &str| json!({"then": [get("a"), get(key)], "else": otherwise});
+        let rejected = post(&mut client, "/v1/txn", &[], &read("z")).await;
+        assert_eq!(
+            (rejected.status, rejected.problem_code().as_str()),
+            (429, "overloaded")
+        );
+        wait_until(&cluster, |state| state.transactions.locks.is_empty()).await;
+        for _ in 0..2 {
+            // The reservation was released, or the response would not fit the budget.
+            let response = post(&mut client, "/v1/txn", &[], &read("y")).await;
+            assert_eq!(statuses(&response), [404, 200]);
+        }
     }
 }
 
@@ -285,7 +289,7 @@ async fn client_does_not_wait_for_read_lock_release() {
     let floor = cluster.state.lock().transactions.floor;
     assert_eq!(
         floor,
-        Revision::ZERO,
+        TxnTimestamp(0),
         "the lock was released without lock resolution"
     );
 }
@@ -293,7 +297,7 @@ async fn client_does_not_wait_for_read_lock_release() {
 #[tokio::test]
 async fn aborted_txn_restarts_with_later_timestamp() {
     let (cluster, _router, mut client) = start_split().await;
-    let far_ahead = Revision::at_millis(clock::wall_ms() + 3_600_000);
+    let far_ahead = TxnTimestamp(1_000 * (clock::wall_ms() + 3_600_000));
     cluster.state.lock().transactions.floor = far_ahead;
     write_both(&mut client, &[]).await;
     assert_committed_once(&cluster).await;
@@ -311,7 +315,7 @@ async fn aborted_txn_restarts_with_later_timestamp() {
 }
 
 /// Leaves `keys` locked by a crashed router's transaction.
-fn abandon_locks(cluster: &MockCluster, keys: &[impl AsRef<str>], has_committed: bool) {
+pub(super) fn abandon_locks(cluster: &MockCluster, keys: &[impl AsRef<str>], has_committed: bool) {
     let key = |name: &str| Key::new(name.to_owned()).expect("valid key");
     let mut state = cluster.state.lock();
     let mut pending = Vec::new();
@@ -324,6 +328,10 @@ fn abandon_locks(cluster: &MockCluster, keys: &[impl AsRef<str>], has_committed:
         pending.push(Action { key, kind: act });
     }
     if has_committed {
+        let pending = SecondaryActions {
+            revision: state.allocate(),
+            actions: pending,
+        };
         state.transactions.pending.insert(FOREIGN_TXN, pending);
     }
 }
@@ -332,9 +340,14 @@ fn abandon_locks(cluster: &MockCluster, keys: &[impl AsRef<str>], has_committed:
 async fn abandoned_committed_txn_is_finished() {
     let (cluster, _router, mut client) = start_split().await;
     abandon_locks(&cluster, &["z"], true);
-    assert_eq!(client.get("/v1/kv/z").await.text(), "theirs");
+    cluster.put(b"later", b"");
+    let read = client.get("/v1/kv/z").await;
+    assert_eq!(
+        (read.text(), read.header("etag")),
+        ("theirs", Some("\"1\""))
+    );
     wait_until(&cluster, |state| state.transactions.pending.is_empty()).await;
-    assert_eq!(cluster.state.lock().transactions.floor, Revision::ZERO);
+    assert_eq!(cluster.state.lock().transactions.floor, TxnTimestamp(0));
 }
 
 #[tokio::test]
@@ -374,6 +387,7 @@ async fn anchor_split_during_commit_adds_lock() {
     let keys = ["a", "f", "z"].map(|key| json!({"put": {"key": key, "value": key}}));
     let response = post(&mut client, "/v1/txn", &[], &json!({"then": keys})).await;
     assert_eq!(statuses(&response), [200, 200, 200]);
+    wait_until(&cluster, |state| state.transactions.locks.is_empty()).await;
     let state = cluster.state.lock();
     let lockers = &state.transactions.lockers;
     assert!(
@@ -409,7 +423,8 @@ async fn replay_returns_branch_and_changes_nothing() {
         &two_range_txn(),
     )
     .await;
-    let expected = json!({"succeeded": true, "results": [{"status": 200}, {"status": 200}]});
+    let put = json!({"status": 200, "revision": "1"});
+    let expected = json!({"succeeded": true, "revision": "1", "results": [put, put]});
     assert_eq!(replay.json(), expected);
     let other = json!({"then": [{"delete": {"key": "a"}}, {"delete": {"key": "z"}}]});
     let other = post(&mut client, "/v1/txn", &idempotency_header, &other).await;
@@ -437,5 +452,55 @@ async fn replay_needs_only_anchor_range() {
         )
         .await;
         assert_eq!(statuses(&response), [200, 200]);
+    }
+}
+
+#[tokio::test]
+async fn read_only_txn_is_a_snapshot_without_locks() {
+    let (cluster, _router, mut client) = start_split_at(&["m"], Limits::default()).await;
+    cluster.put(b"a", b"old");
+    cluster.put(b"z", b"old");
+    let (gate, before) = (CancellationToken::new(), cluster.state.lock().requests);
+    cluster.state.lock().gate = Some(gate.clone());
+    let body = json!({
+        "if": [{"key": "a", "value_equals": "old"}, {"key": "a", "exists": true}],
+        "then": [{"get": {"key": "z"}}],
+        "else": [{"get": {"key": "n"}}],
+    });
+    let overwrite = async {
+        wait_until(&cluster, |state| state.requests > before).await;
+        cluster.put(b"a", b"new");
+        cluster.put(b"z", b"new");
+        gate.cancel();
+    };
+    let (first, ()) = tokio::join!(post(&mut client, "/v1/txn", &[], &body), overwrite);
+    assert_eq!(first.json()["revision"], "2");
+    assert_eq!(first.json()["results"][0]["value"], "old");
+    let expected = json!({"succeeded": false, "revision": "4", "results": [{"status": 404}]});
+    assert_eq!(
+        post(&mut client, "/v1/txn", &[], &body).await.json(),
+        expected
+    );
+    assert!(cluster.state.lock().writes.is_empty());
+}
+
+#[tokio::test]
+async fn duplicate_repeats_its_reads_at_the_original_revision() {
+    for key in ["b", "z"] {
+        let (cluster, _router, mut client) = start_split().await;
+        cluster.put(key.as_bytes(), b"old");
+        let body = json!({"then": [{"put": {"key": "a", "value": "1"}}, {"get": {"key": key}}]});
+        let headers = ["idempotency-key: t"];
+        let first = post(&mut client, "/v1/txn", &headers, &body).await;
+        assert_eq!(first.json()["results"][1]["value"], "old");
+        let later = cluster.put(key.as_bytes(), b"new");
+        let duplicate = post(&mut client, "/v1/txn", &headers, &body).await;
+        assert_eq!(duplicate.json(), first.json());
+
+        cluster.state.lock().sequencer.compact.0 = later;
+        let too_late = post(&mut client, "/v1/txn", &headers, &body).await;
+        assert_eq!(too_late.problem_code(), "outcome_unknown");
+        assert!(too_late.text().contains("committed at revision 2"));
+        assert_eq!(cluster.state.lock().applied, 1);
     }
 }

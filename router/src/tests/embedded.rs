@@ -104,3 +104,17 @@ async fn scan_crosses_ranges_up_to_limit() {
     assert_eq!(keys(scan(4).await.expect("rows")), b"abmn");
     assert_eq!(keys(scan(100).await.expect("rows")), b"abmnz");
 }
+
+#[tokio::test]
+async fn snapshot_read_validates_its_revision() {
+    let cluster = MockCluster::start().await;
+    cluster.put(b"a", b"old");
+    let router = join(&cluster).await;
+    let revision = router.revision().await.expect("current revision");
+    let read = |revision| router.get(key("a"), Consistency::Snapshot(revision));
+    let future = read(revision.next()).await.expect_err("not allocated");
+    assert!(future.to_string().contains("in the future"), "{future}");
+    cluster.put(b"a", b"new");
+    let record = read(revision).await.expect("response");
+    assert_eq!(record.expect("record exists").value, "old");
+}

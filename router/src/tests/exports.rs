@@ -2,17 +2,16 @@
 
 use std::io::Read;
 
-use bytes::Bytes;
 use flate2::read::GzDecoder;
-use holdfast_common::proto::kv::{Action, ActionKind};
-use holdfast_common::proto::txn::TxnId;
-use holdfast_common::types::key::Key;
+use holdfast_common::proto::kv;
 use holdfast_common::types::revision::Revision;
 use http::Request;
 
-use super::cross_range_txn::{start_split_at, wait_until};
+use super::cross_range_txn::{abandon_locks, start_split_at, wait_until};
+use super::mock_cluster::Fault;
 use super::slow_readers::{connect_with_window, send_http2};
 use super::*;
+use crate::http::v1::export::MAX_CONCURRENT;
 
 /// Two keys per range.
 const KEYS: [&str; 6] = ["a", "b", "m", "n", "y", "z"];
@@ -38,9 +37,9 @@ fn initial_export() -> String {
     lines(&KEYS.map(|key| (key, "old")))
 }
 
-/// Waits until the stores have released all export snapshots.
+/// Waits until the router has released all holds.
 async fn wait_for_release(cluster: &MockCluster) {
-    wait_until(cluster, |state| state.snapshots.by_store.is_empty()).await;
+    wait_until(cluster, |state| state.sequencer.holds.is_empty()).await;
 }
 
 #[tokio::test]
@@ -73,16 +72,16 @@ async fn export_returns_rows_in_file_format() {
 #[tokio::test]
 async fn export_waits_for_a_range_without_a_leader() {
     let (cluster, _router, mut client) = start_with_rows().await;
-    cluster.set_leader(1, None);
+    cluster.set_leader(0, None);
     let timed_out = client.get("/v1/export?timeout_ms=50").await;
     assert_eq!(
         (timed_out.status, timed_out.problem_code()),
         (503, "unavailable".to_owned())
     );
+    let before = cluster.state.lock().requests;
     let elect_leader = async {
-        // Three releases for the failed request, and three for one attempt of the next.
-        wait_until(&cluster, |state| state.snapshots.released.len() >= 6).await;
-        cluster.set_leader(1, Some(2));
+        wait_until(&cluster, |state| state.requests > before + 3).await;
+        cluster.set_leader(0, Some(2));
     };
     let (response, ()) = tokio::join!(client.get("/v1/export"), elect_leader);
     assert_eq!(response.text(), initial_export());
@@ -90,84 +89,76 @@ async fn export_waits_for_a_range_without_a_leader() {
 }
 
 #[tokio::test]
-async fn snapshot_invalidated_by_a_write_is_released_and_retried() {
-    let (cluster, _router, mut client) = start_with_rows().await;
-    cluster.state.lock().snapshots.rejections = 1;
-    assert_eq!(client.get("/v1/export").await.text(), initial_export());
-    wait_for_release(&cluster).await;
-    let state = cluster.state.lock();
-    let (paused, released) = (&state.snapshots.held, &state.snapshots.released);
-    let first = paused[0];
-    assert_ne!(paused.last(), Some(&first));
-    assert_eq!(
-        released
-            .iter()
-            .filter(|snapshot_id| **snapshot_id == first)
-            .count(),
-        3
-    );
+async fn interrupted_export_keeps_its_hold_and_resumes_on_another_router() {
+    let (cluster, router, mut client) = start_with_rows().await;
+    cluster.state.lock().serve_first = 1;
+    cluster.fail_next([Fault::BadRequest]);
+    client.request("GET", "/v1/export", &[], b"").await;
+    client.read_until_closed().await;
+    cluster.put(b"z", b"new");
+    let other = TestRouter::start_cold(Limits::default()).await;
+    other.send_map(cluster.map());
+    let rest = other
+        .client()
+        .await
+        .get("/v1/export?revision=6&start=y")
+        .await;
+    assert_eq!(rest.text(), lines(&[("y", "old"), ("z", "old")]));
+    assert_eq!(rest.header("holdfast-revision"), Some("6"));
+    wait_until(&cluster, |state| state.sequencer.holds.len() == 1).await;
+    router.stop().await;
+    let (_, hold) = cluster
+        .state
+        .lock()
+        .sequencer
+        .holds
+        .pop_first()
+        .expect("one hold");
+    assert!(hold.revision == Revision(6) && hold.ttl_ms >= 60_000);
 }
 
-/// Locks `keys` for another transaction. If `pending` is not empty, that transaction has committed
-/// with these actions still to apply.
-fn lock(
-    cluster: &MockCluster,
-    started_at: u64,
-    keys: &[&'static str],
-    pending: Vec<(&'static str, ActionKind)>,
-) {
-    let key = |name: &'static str| Key::new(name).expect("valid key");
-    let txn = TxnId {
-        started_at: Revision(started_at),
-        router: 99,
-    };
-    let mut state = cluster.state.lock();
-    for name in keys {
-        let lock_info = (txn, key("a"));
-        let locks = &mut state.transactions.locks;
-        locks.insert(Bytes::from_static(name.as_bytes()), lock_info);
-    }
-    if !pending.is_empty() {
-        let action = |(name, kind)| Action {
-            key: key(name),
-            kind,
-        };
-        let pending = pending.into_iter().map(action).collect();
-        state.transactions.pending.insert(txn, pending);
-    }
+#[tokio::test]
+async fn running_export_renews_its_hold() {
+    let (cluster, _router, mut client) = start_with_rows().await;
+    cluster.state.lock().gate = Some(CancellationToken::new());
+    client
+        .request("GET", "/v1/export?timeout_ms=60000", &[], b"")
+        .await;
+    wait_until(&cluster, |state| !state.scanned.is_empty()).await;
+    cluster.state.lock().sequencer.holds.clear();
+    tokio::time::pause();
+    tokio::time::advance(std::time::Duration::from_secs(16)).await;
+    tokio::time::resume();
+    wait_until(&cluster, |state| state.sequencer.holds.len() == 1).await;
+}
+
+#[tokio::test]
+async fn export_without_room_for_a_hold_is_rejected() {
+    let (cluster, _router, mut client) = start_with_rows().await;
+    cluster.state.lock().sequencer.is_full = true;
+    assert_eq!(client.get("/v1/export").await.problem_code(), "overloaded");
 }
 
 #[tokio::test]
 async fn locked_keys_are_exported_with_their_committed_values() {
-    let (cluster, _router, mut client) = start_with_rows().await;
-    let put = || ActionKind::Put {
-        value: "new".into(),
-        ttl_ms: 0,
-    };
-    let pending = vec![
-        ("m", put()),
-        ("n", ActionKind::Delete),
-        ("o", put()),
-        ("z", ActionKind::Get),
-    ];
-    lock(&cluster, 7, &["m", "n", "o", "z"], pending);
-    lock(&cluster, 8, &["b", "c", "y"], Vec::new());
-    let expected = [
-        ("a", "old"),
-        ("b", "old"),
-        ("m", "new"),
-        ("o", "new"),
-        ("y", "old"),
-        ("z", "old"),
-    ];
-    assert_eq!(client.get("/v1/export").await.text(), lines(&expected));
+    for (has_committed, expected) in [
+        (true, lines(&[("n", "theirs"), ("o", "theirs")])),
+        (false, lines(&[("n", "old")])),
+    ] {
+        let (cluster, _router, mut client) = start_with_rows().await;
+        abandon_locks(&cluster, &["n", "o"], has_committed);
+        assert_eq!(
+            client.get("/v1/export?start=n&end=p").await.text(),
+            expected
+        );
+    }
 }
 
 #[tokio::test]
 async fn dead_store_fails_export_only_if_its_keys_are_uncovered() {
     let (mut cluster, _router, mut client) = start_with_rows().await;
     cluster.kill(3).await;
-    let incomplete = client.get("/v1/export?timeout_ms=300").await;
+    let incomplete = client.get("/v1/export?start=y&timeout_ms=300").await;
     assert_eq!(
         (incomplete.status, incomplete.problem_code()),
         (503, "unavailable".to_owned())
@@ -179,13 +170,17 @@ async fn dead_store_fails_export_only_if_its_keys_are_uncovered() {
 #[tokio::test]
 async fn failed_export_aborts_the_response() {
     let (cluster, router, mut client) = start_with_rows().await;
-    let fail_after = |pages| cluster.state.lock().snapshots.pages_until_lost = Some(pages);
+    let fail_after = |pages| {
+        cluster.state.lock().serve_first = pages;
+        cluster.fail_next([Fault::Reject(kv::Error::Compacted(Revision(9)))]);
+    };
     fail_after(0);
     let response = client.get("/v1/export").await;
     assert_eq!(
         (response.status, response.problem_code()),
-        (503, "unavailable".to_owned())
+        (410, "compacted".to_owned())
     );
+    wait_for_release(&cluster).await;
 
     fail_after(2);
     let request = b"GET /v1/export HTTP/1.1\r\nhost: router\r\nconnection: close\r\n\r\n";
@@ -210,7 +205,6 @@ async fn failed_export_aborts_the_response() {
     assert!(read.await.is_err());
     let health = send_http2(&client, Request::get("http://router/health")).await;
     assert_eq!(health.await.expect("receive a response").status(), 200);
-    wait_for_release(&cluster).await;
 }
 
 #[tokio::test]
@@ -226,28 +220,28 @@ async fn export_over_http_1_0_is_rejected() {
 }
 
 #[tokio::test]
-async fn at_most_two_exports_run_concurrently() {
+async fn concurrent_exports_are_limited() {
     let (cluster, router, mut client) = start_with_rows().await;
-    // In total, more than the socket buffers hold.
-    let value = vec![b'x'; 1 << 20];
-    for key in 0..32 {
-        cluster.put(format!("b{key}").as_bytes(), &value);
+    let gate = CancellationToken::new();
+    cluster.state.lock().gate = Some(gate.clone());
+    let mut others = Vec::new();
+    for _ in 0..MAX_CONCURRENT {
+        let mut other = router.client().await;
+        other.request("GET", "/v1/export", &[], b"").await;
+        others.push(other);
     }
-    let mut others = [router.client().await, router.client().await];
-    for other in &mut others {
-        other
-            .write(b"GET /v1/export HTTP/1.1\r\nhost: router\r\n\r\n")
-            .await;
-        other.wait_for_response().await;
-    }
+    wait_until(&cluster, |state| {
+        state.sequencer.holds.len() == MAX_CONCURRENT
+    })
+    .await;
     let response = client.get("/v1/export").await;
     assert_eq!(
         (response.status, response.problem_code()),
         (429, "overloaded".to_owned())
     );
     drop(others);
+    gate.cancel();
     while client.get("/v1/export?prefix=a").await.status == 429 {
         tokio::task::yield_now().await;
     }
-    wait_for_release(&cluster).await;
 }

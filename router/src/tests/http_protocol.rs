@@ -303,7 +303,7 @@ async fn keys_are_counted_and_deleted_by_span() {
     }
     assert_eq!(
         client.get("/v1/kv?count=true").await.text(),
-        "{\"count\":60,\"next_cursor\":null}\n"
+        "{\"count\":60,\"next_cursor\":null,\"revision\":\"60\"}\n"
     );
     assert_eq!(
         client.get("/v1/kv?count=true&prefix=a1").await.json()["count"],

@@ -4,11 +4,11 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::kv::{self, *};
 use holdfast_common::proto::placement::{MapEvent, MapVersion, RangeRoute, StoreRoute};
 use holdfast_common::proto::{self, method};
@@ -21,11 +21,12 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::mock_export_snapshot::MockSnapshots;
 use super::mock_feed::MockFeeds;
-use super::mock_operations::{WriteFingerprint, condition_holds};
+use super::mock_history::MockSequencer;
+use super::mock_operations::{WriteFingerprint, condition_holds, duplicate_of};
 use super::mock_txn::MockTxnState;
 
 pub(super) const CLUSTER: ClusterId = ClusterId(7);
@@ -62,7 +63,7 @@ pub(super) struct MockState {
     pub applied: usize,
     /// All writes received, in order, including those not served.
     pub writes: Vec<WriteRequest>,
-    /// Number of requests of any kind received.
+    /// Number of requests received, except those for the sequencer.
     pub requests: usize,
     /// Stores and connections on which requests arrived.
     pub connections: HashSet<(StoreId, ConnId)>,
@@ -81,7 +82,13 @@ pub(super) struct MockState {
     /// If set, responses are delayed until this is cancelled.
     pub gate: Option<CancellationToken>,
     pub feeds: MockFeeds,
-    pub snapshots: MockSnapshots,
+    pub sequencer: MockSequencer,
+    /// All changes, in the order in which they were applied.
+    pub history: Vec<Change>,
+    /// Signaled after each change.
+    pub changed: watch::Sender<()>,
+    /// Staleness that each store reports for a stale scan, in milliseconds.
+    pub scan_staleness_ms: [u64; 3],
     pub transactions: MockTxnState,
 }
 
@@ -136,13 +143,17 @@ impl MockCluster {
             id: store.id,
             rpc_address: store.address.to_string(),
         };
+        let system = MockRange {
+            descriptor: descriptor(9_999, Span::system(), 1),
+            leader: Some(StoreId(1)),
+        };
         MapEvent {
             version: MapVersion {
                 stream: 1,
                 number: 1,
             },
             full: true,
-            ranges: state.ranges.iter().map(route).collect(),
+            ranges: state.ranges.iter().chain([&system]).map(route).collect(),
             removed_ranges: Vec::new(),
             stores: self.stores.iter().map(store).collect(),
         }
@@ -194,16 +205,13 @@ impl MockCluster {
         }];
     }
 
-    pub(super) fn put(&self, key: &[u8], value: &[u8]) {
+    /// Writes a key and returns the revision.
+    pub(super) fn put(&self, key: &[u8], value: &[u8]) -> u64 {
         let mut state = self.state.lock();
-        state.last_revision += 1;
-        let revision = Revision(state.last_revision);
-        let record = Record {
-            revision,
-            expires_ms: 0,
-            value: Bytes::copy_from_slice(value),
-        };
-        state.rows.insert(Bytes::copy_from_slice(key), record);
+        let revision = state.allocate();
+        let key = Key::new(Bytes::copy_from_slice(key)).expect("valid key");
+        state.put_at(&key, Bytes::copy_from_slice(value), 0, revision);
+        revision.0
     }
 
     /// Stops a store's listener, as if its process were killed.
@@ -270,10 +278,14 @@ impl Service for MockStoreService {
             return reply.send(proto::encode(&()));
         }
         let mut state = self.state.lock();
+        if request.method == method::SEQUENCER {
+            let request = proto::decode(&request.body).expect("valid request");
+            return reply.send(proto::encode(&state.serve_sequencer(request)));
+        }
         state.requests += 1;
         state.connections.insert((self.id, request.conn));
-        if request.method == method::KV_FEED {
-            return self.feed(&mut state.feeds, &request.body, reply);
+        if matches!(request.method, method::KV_FEED | method::KV_SUBSCRIBE) {
+            return self.feed(&mut state, &request, reply);
         }
         let skip_fault = state.serve_first > 0;
         state.serve_first -= usize::from(skip_fault);
@@ -331,9 +343,7 @@ impl MockStoreService {
                 proto::encode(&self.explain_write(state, proto::decode(body).ok()?))
             }
             method::KV_SCAN => proto::encode(&self.scan(state, proto::decode(body).ok()?)),
-            method::EXPORT_PAUSE_WRITES..=method::EXPORT_TXN_STATUS => {
-                self.serve_snapshot_request(state, method, body)?
-            }
+            method::KV_HISTORY => proto::encode(&self.history(state, proto::decode(body).ok()?)),
             _ => return None,
         })
     }
@@ -366,7 +376,7 @@ impl MockStoreService {
                 current: overlapping(),
             });
         }
-        if consistency == Consistency::Linearizable && range.leader != Some(self.id) {
+        if consistency != Consistency::Stale && range.leader != Some(self.id) {
             let leader = range.leader.map(|store| LeaderHint {
                 replica: range
                     .descriptor
@@ -392,11 +402,11 @@ impl MockStoreService {
         self.check_epoch_and_leader(
             state,
             request.target,
-            &single_key_span(&request.key),
+            &Span::single(&request.key),
             request.consistency,
         )?;
-        state.transactions.check_unlocked(&request.key)?;
-        let record = state.rows.get(request.key.as_bytes()).cloned();
+        let rows = state.rows_in(&Span::single(&request.key), request.consistency)?;
+        let record = rows.into_values().next();
         let staleness_ms = if request.consistency == Consistency::Stale {
             5
         } else {
@@ -416,7 +426,7 @@ impl MockStoreService {
         self.check_epoch_and_leader(
             state,
             request.target,
-            &single_key_span(&request.key),
+            &Span::single(&request.key),
             Consistency::Linearizable,
         )?;
         if let Some(outcome) = &state.forced_write_outcome {
@@ -427,7 +437,7 @@ impl MockStoreService {
         }
         let write_id = (request.session, request.sequence);
         if let Some(outcome) = state.outcomes.get(&write_id) {
-            return Ok(outcome.clone());
+            return Ok(duplicate_of(outcome));
         }
         if let Mutation::Txn(txn) = &request.mutation {
             let outcome = self.transact(state, &request, txn)?;
@@ -451,14 +461,9 @@ impl MockStoreService {
     fn scan(&self, state: &mut MockState, request: ScanRequest) -> Result<ScanResponse, kv::Error> {
         self.check_epoch_and_leader(state, request.target, &request.span, request.consistency)?;
         state.scanned.push(request.span.clone());
-        let upper = if request.span.end().is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(request.span.end())
-        };
-        let rows = state
-            .rows
-            .range::<Bytes, _>((Bound::Included(request.span.start()), upper));
+        assert_ne!(request.consistency, Consistency::Linearizable);
+        let rows = state.rows_in(&request.span, request.consistency)?;
+        let rows = rows.iter();
         let max_rows = state.page_rows.min(request.limit as usize);
         let row = |(key, record): (&Bytes, &Record)| {
             let value = if request.keys_only {
@@ -500,7 +505,10 @@ impl MockStoreService {
         Ok(ScanResponse {
             rows,
             resume_key: resume,
-            staleness_ms: 0,
+            staleness_ms: match request.consistency {
+                Consistency::Stale => state.scan_staleness_ms[self.id.0 as usize - 1],
+                _ => 0,
+            },
         })
     }
 }
@@ -510,20 +518,14 @@ impl MockState {
         if matches!(request.mutation, Mutation::Step(_)) {
             return WriteOutcome::WasAbsent;
         }
-        let key = request.key.as_bytes().clone();
-        self.last_revision += 1;
-        let revision = Revision(self.last_revision);
+        let revision = match request.condition {
+            Condition::Locked(_, revision) => revision,
+            _ => self.allocate(),
+        };
         self.applied += 1;
         match (&request.mutation, existing) {
             (Mutation::Put { value, .. }, existing) => {
-                self.rows.insert(
-                    key,
-                    Record {
-                        revision,
-                        expires_ms: 0,
-                        value: value.clone(),
-                    },
-                );
+                self.put_at(&request.key, value.clone(), 0, revision);
                 if existing.is_some() {
                     WriteOutcome::Replaced(revision)
                 } else {
@@ -531,15 +533,10 @@ impl MockState {
                 }
             }
             (_, Some(_)) => {
-                self.rows.remove(&key);
+                self.change_at(&request.key, ChangeKind::Deleted, revision);
                 WriteOutcome::Deleted(revision)
             }
             (_, None) => WriteOutcome::WasAbsent,
         }
     }
-}
-
-/// Returns the span that contains only `key`.
-fn single_key_span(key: &Key) -> Span {
-    Span::new(key.as_bytes().clone(), [key.as_bytes(), &[0][..]].concat()).expect("valid span")
 }

@@ -1,7 +1,7 @@
 //! Mock store operations beyond plain writes: explain, idempotency keys, and single-range or
 //! anchor-range transactions.
 
-use bytes::Bytes;
+use holdfast_common::proto::history::ChangeKind;
 use holdfast_common::proto::kv::{
     self, ActionKind, CommittedTxn, Condition, ExplainGetResponse, ExplainWriteRequest,
     ExplainWriteResponse, GetRequest, IdempotentWriteRequest, Mutation, ReadPath, Record, Txn,
@@ -9,7 +9,6 @@ use holdfast_common::proto::kv::{
 };
 use holdfast_common::types::ids::ReplicaId;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::revision::Revision;
 
 use super::mock_cluster::{MockState, MockStoreService};
 
@@ -18,7 +17,7 @@ pub(super) type WriteFingerprint = (Condition, Mutation);
 
 pub(super) fn condition_holds(condition: &Condition, existing: Option<&Record>) -> bool {
     match condition {
-        Condition::None | Condition::Locked(_) | Condition::Prepared(_) => true,
+        Condition::None | Condition::Locked(..) | Condition::Prepared(_) => true,
         Condition::Absent => existing.is_none(),
         Condition::Exists => existing.is_some(),
         Condition::Revision(expected) => {
@@ -26,6 +25,15 @@ pub(super) fn condition_holds(condition: &Condition, existing: Option<&Record>) 
         }
         Condition::Value(expected) => existing.is_some_and(|record| record.value == *expected),
     }
+}
+
+/// Returns the response to a duplicate of a write. Ranges do not store the reads of transactions.
+pub(super) fn duplicate_of(outcome: &WriteOutcome) -> WriteOutcome {
+    let mut outcome = outcome.clone();
+    if let WriteOutcome::Committed(committed) = &mut outcome {
+        committed.reads = None;
+    }
+    outcome
 }
 
 impl MockStoreService {
@@ -103,12 +111,7 @@ impl MockStoreService {
             None => {}
         }
         let outcome = self.write(state, write)?;
-        let mut cached = outcome.clone();
-        if let WriteOutcome::Committed(committed) = &mut cached
-            && is_prepared
-        {
-            committed.revision = Revision::ZERO;
-        }
+        let cached = duplicate_of(&outcome);
         state
             .idempotency_keys
             .insert(scoped_key, (fingerprint, cached));
@@ -145,29 +148,22 @@ impl MockStoreService {
         let local_succeeded = local_conditions
             .all(|(key, condition)| condition_holds(condition, state.rows.get(key.as_bytes())));
         let succeeded = secondaries_succeeded && local_succeeded;
+        let revision = state.allocate();
         state
             .transactions
-            .record_commit(&request.condition, txn, succeeded);
+            .record_commit(&request.condition, txn, succeeded, revision);
         let branch: Vec<_> = txn.local_actions(&request.condition, succeeded).collect();
         let reads = branch
             .iter()
             .filter(|action| action.kind == ActionKind::Get)
             .map(|action| state.rows.get(action.key.as_bytes()).cloned())
             .collect();
-        state.last_revision += 1;
-        let revision = Revision(state.last_revision);
         for action in branch {
-            let key: Bytes = action.key.as_bytes().clone();
             match &action.kind {
-                ActionKind::Put { value, .. } => drop(state.rows.insert(
-                    key,
-                    Record {
-                        revision,
-                        expires_ms: 0,
-                        value: value.clone(),
-                    },
-                )),
-                ActionKind::Delete => drop(state.rows.remove(&key)),
+                ActionKind::Put { value, .. } => {
+                    state.put_at(&action.key, value.clone(), 0, revision)
+                }
+                ActionKind::Delete => state.change_at(&action.key, ChangeKind::Deleted, revision),
                 ActionKind::Get => {}
             }
         }
@@ -175,7 +171,7 @@ impl MockStoreService {
         Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
             conditions_met: succeeded,
             revision,
-            reads,
+            reads: Some(reads),
         })))
     }
 }

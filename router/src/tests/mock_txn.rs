@@ -4,11 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::{
-    self, Action, Condition, Mutation, Txn, WriteOutcome, WriteRequest,
-};
+use holdfast_common::proto::kv::{self, Condition, Mutation, Txn, WriteOutcome, WriteRequest};
 use holdfast_common::proto::txn::{
-    LockInfo, LockKeys, LockKeysResponse, SecondaryActions, TxnId, TxnStep,
+    LockInfo, LockKeys, LockKeysResponse, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
 };
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
@@ -22,9 +20,9 @@ pub(super) struct MockTxnState {
     /// Lock holder and anchor, by key.
     pub locks: BTreeMap<Bytes, (TxnId, Key)>,
     /// Pending actions of committed transactions.
-    pub pending: BTreeMap<TxnId, Vec<Action>>,
+    pub pending: BTreeMap<TxnId, SecondaryActions>,
     /// Transactions that started at or before this timestamp can no longer commit.
-    pub floor: Revision,
+    pub floor: TxnTimestamp,
     /// Transaction of each granted lock request, in order.
     pub lockers: Vec<TxnId>,
 }
@@ -55,7 +53,7 @@ impl MockTxnState {
     /// Returns true if a write with `condition` may proceed. If the condition requires a lock,
     /// removes that lock.
     pub(super) fn unlock(&mut self, key: &Key, condition: &Condition) -> Result<bool, kv::Error> {
-        let Condition::Locked(txn) = condition else {
+        let Condition::Locked(txn, _) = condition else {
             return self.check_unlocked(key).map(|()| true);
         };
         let holder = self.locks.get(key.as_bytes());
@@ -79,11 +77,23 @@ impl MockTxnState {
     }
 
     /// Records the pending actions of a committed transaction.
-    pub(super) fn record_commit(&mut self, condition: &Condition, txn: &Txn, conditions_met: bool) {
+    pub(super) fn record_commit(
+        &mut self,
+        condition: &Condition,
+        txn: &Txn,
+        conditions_met: bool,
+        revision: Revision,
+    ) {
         if let Condition::Prepared(prepared) = condition {
             let pending = txn.secondary_actions(&prepared.first_locked_key, conditions_met);
             if pending.iter().any(|action| action.kind.is_write()) {
-                self.pending.insert(prepared.txn, pending);
+                self.pending.insert(
+                    prepared.txn,
+                    SecondaryActions {
+                        revision,
+                        actions: pending,
+                    },
+                );
             }
         }
     }
@@ -110,9 +120,7 @@ impl MockStoreService {
                 if pending.is_none() {
                     transactions.floor = transactions.floor.max(txn.started_at);
                 }
-                Ok(WriteOutcome::Decided(
-                    pending.map(|actions| Box::new(SecondaryActions { actions })),
-                ))
+                Ok(WriteOutcome::Decided(pending.map(Box::new)))
             }
             TxnStep::Forget(txn) => {
                 state.transactions.pending.remove(txn);

@@ -4,9 +4,8 @@
 
 use bytes::Bytes;
 use futures::future::join_all;
-use holdfast_common::proto::txn::TxnId;
+use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use holdfast_common::types::key::Key;
-use holdfast_common::types::revision::Revision;
 use serde_json::json;
 
 use super::batches::{post, statuses};
@@ -40,7 +39,7 @@ async fn write_repeatedly(router: &TestRouter) {
 /// Locks `key` for another transaction.
 fn lock_key(cluster: &MockCluster, key: &'static str) {
     let txn = TxnId {
-        started_at: Revision(7),
+        started_at: TxnTimestamp(7),
         router: 99,
     };
     let lock_info = (txn, Key::new("a").expect("valid key"));

@@ -70,7 +70,7 @@ async fn scan_returns_span_in_order() {
     assert_eq!(all.json()["next_cursor"], Value::Null);
     assert_eq!(
         all.json()["items"][0],
-        json!({"key": "b0", "value": "b0", "revision": "11"})
+        json!({"key": "b0", "value": "b0", "revision": "11", "create_revision": "11", "version": 1})
     );
     assert_eq!(
         keys_of(&client.get("/v1/kv?start=a8&end=b2").await),
@@ -87,7 +87,7 @@ async fn scan_returns_span_in_order() {
     let keys_only = client.get("/v1/kv?start=z9&keys_only=true").await;
     assert_eq!(
         keys_only.json()["items"],
-        json!([{"key": "z9", "revision": "260"}])
+        json!([{"key": "z9", "revision": "260", "create_revision": "260", "version": 1}])
     );
 }
 
@@ -186,8 +186,9 @@ async fn non_utf8_data_is_base64_encoded() {
     cluster.put(b"k", b"\x80");
     let items = client.get("/v1/kv").await.json()["items"].clone();
     let expected = json!([
-        {"key": "k", "value_base64": "gA==", "revision": "2"},
-        {"key_base64": "/wA=", "value": "text", "revision": "1"},
+        {"key": "k", "value_base64": "gA==", "revision": "2", "create_revision": "2", "version": 1},
+        {"key_base64": "/wA=", "value": "text", "revision": "1",
+         "create_revision": "1", "version": 1},
     ]);
     assert_eq!(items, expected);
 }
@@ -235,7 +236,7 @@ async fn ndjson_has_one_item_per_line_and_trailer() {
             .collect::<Vec<_>>(),
         keys
     );
-    assert_eq!(last, json!({"next_cursor": null}));
+    assert_eq!(last, json!({"next_cursor": null, "revision": "260"}));
 
     let (items, last) = lines_of(
         &client
@@ -257,7 +258,10 @@ async fn ndjson_has_one_item_per_line_and_trailer() {
     assert_eq!(items[0]["key"], "z0");
 
     let (items, last) = lines_of(&client.send("GET", "/v1/kv?prefix=none", NDJSON, b"").await);
-    assert_eq!((items.len(), last), (0, json!({"next_cursor": null})));
+    assert_eq!(
+        (items.len(), last),
+        (0, json!({"next_cursor": null, "revision": "260"}))
+    );
 }
 
 #[tokio::test]
@@ -361,7 +365,10 @@ async fn empty_ranges_are_skipped_in_parallel() {
     );
     assert_eq!(client.get("/v1/kv?count=true").await.json()["count"], 8);
     let (items, last) = lines_of(&client.send("GET", "/v1/kv", NDJSON, b"").await);
-    assert_eq!((items.len(), last), (8, json!({"next_cursor": null})));
+    assert_eq!(
+        (items.len(), last),
+        (8, json!({"next_cursor": null, "revision": "8"}))
+    );
 
     // Ranges split and merge after the router has cached them.
     for bound in &bounds[20..60] {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv;
-use holdfast_common::types::revision::Revision;
+use holdfast_common::proto::txn::TxnTimestamp;
 use serde_json::json;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -68,7 +68,7 @@ async fn run_with_fault(fault: Fault, served_first: usize, headers: &[&str]) {
 /// aborts the transaction.
 fn lose_commit(cluster: &MockCluster, fault: Fault) {
     cluster.state.lock().serve_first = 1;
-    let floor = Revision::ZERO;
+    let floor = TxnTimestamp(0);
     cluster.fail_next([fault, Fault::Reject(kv::Error::TxnAborted { floor })]);
 }
 

@@ -1,14 +1,15 @@
-//! Tests of the limits on watches: event ID length, memory and number of streams.
+//! Tests of watches at scale: many ranges, many watchers, large values and slow clients.
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use holdfast_common::env::clock;
+use holdfast_common::proto::feed::Projection;
+use holdfast_common::proto::history::Change;
 use holdfast_common::security::budget::Budget;
 use holdfast_common::types::key::Span;
-use holdfast_common::types::limits::MAX_VALUE_BYTES;
-use holdfast_common::types::revision::Revision;
+use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 
-use super::mock_feed::MockFeeds;
 use super::watches::{
     LONG_IDLE_TIMEOUT_MS, WatchClient, start_with_idle_timeout, wait_for_open_streams,
 };
@@ -16,90 +17,10 @@ use super::*;
 use crate::dispatch::sender::RequestSender;
 use crate::metrics::RouterMetrics;
 use crate::routing::directory::RoutingTable;
-use crate::watch::{Error, Watch, WatchOptions};
+use crate::watch::{self, Feeds, Watch, WatchEvent, WatchFilter};
 
-/// Disconnects the watcher and returns the query that resumes after its first event ID.
-async fn disconnect(mut watcher: WatchClient) -> String {
-    let first = watcher.next().await.expect("response stream is open");
-    format!("after={}", first.id.expect("event ID"))
-}
-
-/// Each range retains nothing from before its last change, and all those changes have different
-/// revisions.
-#[tokio::test]
-async fn watch_over_many_ranges_resumes_from_id() {
-    // Multiplier that spreads the bounds over the whole number range.
-    const STEP: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
-    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
-    let mut compacted = Vec::new();
-    for range in 1..200u128 {
-        let bound = format!("{:032x}", range.wrapping_mul(STEP));
-        cluster.split(&bound, 1);
-        let revision = cluster.write(&bound, "");
-        compacted.push((Span::prefix(bound), Revision(revision)));
-    }
-    cluster.state.lock().feeds.compacted = compacted;
-    router.send_map(cluster.map());
-    let after = disconnect(WatchClient::start(&router, "", "").await).await;
-    let mut watcher = WatchClient::start(&router, &after, "").await;
-    let revision = cluster.write("f", "");
-    assert_eq!(watcher.changes(1).await, [("f".to_owned(), revision)]);
-}
-
-#[tokio::test]
-async fn missed_changes_stay_on_stores_until_sent() {
-    const BOUNDS: [&str; 7] = ["b", "c", "d", "e", "f", "g", "h"];
-    // In total, more than the socket buffers hold.
-    let value = "x".repeat(4 * 1024 * 1024);
-    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
-    BOUNDS.iter().for_each(|bound| cluster.split(bound, 1));
-    let after = disconnect(WatchClient::start(&router, "", "").await).await;
-    wait_for_open_streams(&cluster, 0).await;
-    let write = |key: &&str| ((*key).to_owned(), cluster.write(key, &value));
-    let written: Vec<_> = ["a"].iter().chain(&BOUNDS).map(write).collect();
-    let mut watcher = WatchClient::start(&router, &after, "").await;
-    // All ranges have started streaming. Wait until the router drops a stream.
-    while cluster.state.lock().feeds.open > BOUNDS.len() {
-        tokio::task::yield_now().await;
-    }
-    let mut changes = watcher.changes(written.len()).await;
-    changes.sort_by_key(|(_, revision)| *revision);
-    assert_eq!(changes, written);
-}
-
-/// Under heavy writes to other keys, a range soon evicts the history after the last revision
-/// received.
-#[tokio::test]
-async fn idle_range_stays_subscribed_for_slow_client() {
-    // More than the socket buffers hold.
-    const CHANGES: usize = 128;
-    let value = "x".repeat(256 * 1024);
-    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
-    cluster.split("m", 2);
-    let mut watcher = WatchClient::start(&router, "start=a&end=n", "").await;
-    for key in 0..CHANGES {
-        cluster.write(&format!("b{key}"), &value);
-    }
-    // One of the two streams is dropped because it did not get a send permit.
-    while cluster.state.lock().feeds.open > 1 {
-        tokio::task::yield_now().await;
-    }
-    let unwatched = Revision(cluster.write("z", ""));
-    let is_caught_up = |feeds: &MockFeeds| feeds.sent_through >= unwatched || feeds.open == 0;
-    while !is_caught_up(&cluster.state.lock().feeds) {
-        tokio::task::yield_now().await;
-    }
-    let right = Span::new("m", "").expect("valid span");
-    cluster.state.lock().feeds.compacted = vec![(right, unwatched)];
-    watcher.changes(CHANGES).await;
-    let revision = cluster.write("m", "");
-    assert_eq!(watcher.changes(1).await, [("m".to_owned(), revision)]);
-}
-
-#[tokio::test]
-async fn range_streams_are_limited() {
-    let cluster = MockCluster::start().await;
-    cluster.split("m", 2);
+/// Starts two watches of all keys that share a feed, without HTTP and its socket buffers.
+async fn start_watches(cluster: &MockCluster, budget: &Budget) -> [Watch; 2] {
     let identity = PeerInfo::new(Role::Router, 0, "router-1");
     let client = rpc::Client::new(
         ClientConfig::default(),
@@ -109,36 +30,110 @@ async fn range_streams_are_limited() {
     let metrics = Arc::new(RouterMetrics::new());
     let routing = Arc::new(RoutingTable::new(vec![client], metrics.clone()));
     routing.apply_map_event(cluster.map());
-    let sender = RequestSender::new(routing, metrics, Duration::from_secs(2), Duration::ZERO);
-    let stream_permits = Budget::new(3);
-    let start_watch = || {
-        let options = WatchOptions {
-            span: Span::everything(),
+    let feeds = Feeds::new(RequestSender::new(
+        routing,
+        metrics,
+        MAX_DEADLINE,
+        Duration::ZERO,
+    ));
+    let start = async || {
+        let projection = Projection {
             keys_only: false,
-            resume_from: None,
-            stream_timeout: Duration::from_secs(15),
-            budget: Budget::new(MAX_VALUE_BYTES),
-            stream_permits: stream_permits.clone(),
+            previous: true,
         };
-        Watch::start(
-            sender.clone_handle(),
-            options,
-            clock::now() + Duration::from_secs(60),
-        )
+        let filter = WatchFilter {
+            span: Span::everything(),
+            projection,
+        };
+        let started = watch::start(
+            &feeds,
+            filter,
+            None,
+            budget.clone(),
+            clock::now() + MAX_DEADLINE,
+        );
+        started.await.expect("watch starts")
     };
-    let mut watch = start_watch().await.expect("a stream permit for each range");
-    assert_eq!(start_watch().await.err(), Some(Error::TooManyStreams));
-    // Only one of the two new ranges can get a permit.
-    cluster.split("f", 3);
-    cluster.split("t", 3);
-    let watch_error = loop {
-        if let Err(error) = watch.recv().await {
-            break error;
+    [start().await, start().await]
+}
+
+async fn next_change(watch: &mut Watch) -> Change {
+    loop {
+        let event = watch.next().await.expect("watch is open");
+        if let WatchEvent::Change { change, .. } = event.expect("no error") {
+            return change;
         }
-    };
-    assert_eq!(watch_error, Error::TooManyStreams);
-    drop(watch);
-    while stream_permits.held() > 0 {
-        tokio::task::yield_now().await;
     }
+}
+
+#[tokio::test]
+async fn catch_up_over_many_ranges_is_paged_and_ordered() {
+    const RANGES: u64 = 1_200;
+    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    for range in 1..RANGES {
+        cluster.split(&format!("{range:04}"), 1 + range % 3);
+    }
+    router.send_map(cluster.map());
+    let write = |n: u64| cluster.write(&format!("{:04}", n * 77 % RANGES), &"x".repeat(1_000));
+    let mut written: Vec<_> = (0..500).map(write).collect();
+    let mut watcher = WatchClient::start(&router, "from_revision=1", "").await;
+    written.extend((500..510).map(write));
+    assert_eq!(watcher.changes(written.len()).await, written);
+}
+
+#[tokio::test]
+async fn watchers_of_one_span_share_subscriptions_and_reads() {
+    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    let mut watchers = Vec::new();
+    for _ in 0..20 {
+        watchers.push(WatchClient::start(&router, "prefix=a", "").await);
+    }
+    let written = [cluster.write("a", "")];
+    for watcher in &mut watchers {
+        assert_eq!(watcher.changes(1).await, written);
+    }
+    wait_for_open_streams(&cluster, 3).await;
+    assert_eq!(cluster.state.lock().feeds.requests.len(), 1);
+}
+
+/// Together, the two values exceed the maximum size of an RPC message.
+#[tokio::test]
+async fn largest_value_is_delivered_with_its_predecessor() {
+    let (cluster, budget) = (MockCluster::start().await, Budget::new(MAX_VALUE_BYTES));
+    let [old, new] = ["o", "n"].map(|letter| letter.repeat(MAX_VALUE_BYTES));
+    cluster.write("a", &old);
+    let watches = start_watches(&cluster, &budget).await;
+    cluster.write("a", &new);
+    cluster.write("a", "later");
+    for mut watch in watches {
+        let mut change = next_change(&mut watch).await;
+        assert!(
+            change
+                .records_mut()
+                .map(|record| &record.value)
+                .eq([&new, &old])
+        );
+        assert!(budget.held() >= budget.limit() / 2);
+    }
+}
+
+#[tokio::test]
+async fn slow_client_catches_up_and_delays_no_other() {
+    let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
+    let [mut slow, mut fast] = start_watches(&cluster, &budget).await;
+    let mut delivered = Vec::new();
+    for key in 0..40 {
+        let (_, revision) = cluster.write(&key.to_string(), &"x".repeat(50_000));
+        delivered.push(next_change(&mut fast).await);
+        assert_eq!(delivered[key].revision.0, revision);
+        assert!(budget.held() <= budget.limit() / 2);
+    }
+    for change in delivered {
+        assert!(next_change(&mut slow).await == change);
+    }
+    let requests = &cluster.state.lock().feeds.requests;
+    assert!(
+        requests.iter().any(|read| read.subscription.is_none()),
+        "the router buffered everything"
+    );
 }

@@ -2,10 +2,10 @@
 //! their history.
 
 use holdfast_common::proto::access::{Authenticator, Credential, Permission};
-use holdfast_common::proto::feed::ChangeKind;
+use holdfast_common::proto::history::ChangeKind;
 use holdfast_common::security::acl::hash_token;
 use holdfast_common::types::ids::StoreId;
-use holdfast_common::types::key::Span;
+use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use http::Request;
 use http_body_util::{BodyExt, Full};
@@ -27,8 +27,8 @@ pub(super) struct WatchClient {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct SseEvent {
     name: String,
-    pub id: Option<String>,
-    data: Value,
+    id: Option<String>,
+    pub data: Value,
 }
 
 impl WatchClient {
@@ -62,11 +62,11 @@ impl WatchClient {
         }
     }
 
-    /// Returns the next event that is not just an ID.
-    async fn event(&mut self) -> SseEvent {
+    /// Returns the next event other than a progress event.
+    pub(super) async fn event(&mut self) -> SseEvent {
         loop {
             let event = self.next().await.expect("watch is still open");
-            if !event.name.is_empty() {
+            if event.name != "progress" {
                 return event;
             }
         }
@@ -88,6 +88,14 @@ impl WatchClient {
 }
 
 impl SseEvent {
+    fn progress(revision: u64) -> Self {
+        Self {
+            name: "progress".to_owned(),
+            id: Some(revision.to_string()),
+            data: json!({"revision": revision.to_string()}),
+        }
+    }
+
     fn parse(block: &str) -> Self {
         let mut event = Self::default();
         for line in block.lines() {
@@ -122,7 +130,7 @@ fn to_changes(changes: &[(&str, u64)]) -> Vec<(String, u64)> {
     changes.iter().map(change).collect()
 }
 
-/// Waits until exactly `streams` feed streams are open.
+/// Waits until exactly `streams` subscriptions are open.
 pub(super) async fn wait_for_open_streams(cluster: &MockCluster, streams: usize) {
     while cluster.state.lock().feeds.open != streams {
         tokio::task::yield_now().await;
@@ -141,87 +149,94 @@ async fn changes_after_response_head_are_delivered() {
     ] {
         assert_eq!(watcher.head.header(name), Some(value));
     }
-    let first = watcher.next().await.expect("event ID");
-    assert!(first.id.is_some() && first.name.is_empty());
+    assert_eq!(watcher.next().await, Some(SseEvent::progress(1)));
     cluster.write("b", "of no interest");
-    cluster.write("a/1", "one\ntwo");
-    cluster.change(&[b"a/\xff"], ChangeKind::Deleted);
-    cluster.change(&[b"a/1"], ChangeKind::Expired);
-    let mut events = Vec::new();
-    for _ in 0..3 {
-        let SseEvent { name, id, data } = watcher.event().await;
-        assert!(id.is_some());
-        events.push((name, data));
-    }
-    let expected = [
-        (
-            "put",
-            json!({"key": "a/1", "value": "one\ntwo", "revision": "3"}),
-        ),
+    cluster.put(b"a/\xff", b"one\ntwo");
+    cluster.remove(&[b"a/\xff"], ChangeKind::Deleted);
+    cluster.remove(&[b"a/0"], ChangeKind::Expired);
+    let put = json!({
+        "key_base64": "YS//", "value": "one\ntwo", "revision": "3", "create_revision": "3",
+        "version": 1,
+    });
+    for expected in [
+        ("put", put),
         ("delete", json!({"key_base64": "YS//", "revision": "4"})),
-        ("expire", json!({"key": "a/1", "revision": "5"})),
-    ];
-    assert_eq!(events, expected.map(|(name, data)| (name.to_owned(), data)));
+        ("expire", json!({"key": "a/0", "revision": "5"})),
+    ] {
+        let SseEvent { name, id, data } = watcher.event().await;
+        assert_eq!(id.as_deref(), data["revision"].as_str());
+        assert_eq!((&*name, data), expected);
+    }
 
     let mut keys = WatchClient::start(&router, "start=a&end=c&keys_only=true", "").await;
     cluster.write("b", "a value");
     assert_eq!(
         keys.event().await.data,
-        json!({"key": "b", "revision": "6"})
+        json!({"key": "b", "revision": "6", "create_revision": "2", "version": 2})
     );
     drop((watcher, keys));
     wait_for_open_streams(&cluster, 0).await;
 }
 
 #[tokio::test]
+async fn key_watch_delivers_previous_values() {
+    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    cluster.write("a", "1");
+    let mut watcher = WatchClient::start(&router, "key=a&prev=true&from_revision=1", "").await;
+    cluster.write("a\0", "another key");
+    cluster.write("a", "2");
+    cluster.remove(&[b"a"], ChangeKind::Deleted);
+    assert_eq!(watcher.event().await.data.get("prev"), Some(&Value::Null));
+    assert_eq!(
+        watcher.event().await.data["prev"],
+        json!({"key": "a", "value": "1", "revision": "1", "create_revision": "1", "version": 1})
+    );
+    assert_eq!(watcher.event().await.data["prev"]["value"], "2");
+}
+
+#[tokio::test]
 async fn client_resumes_from_last_id_on_any_router() {
     let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
     cluster.split("m", 2);
-    let mut watcher = WatchClient::start(&router, "prefix=", "").await;
-    let first_id = watcher
-        .next()
-        .await
-        .and_then(|event| event.id)
-        .expect("event ID");
-    cluster.write("a", "1");
+    let mut watcher = WatchClient::start(&router, "", "").await;
+    for key in ["a", "z", "b"] {
+        cluster.write(key, "");
+    }
     let last = watcher.event().await.id.expect("event ID");
-    cluster.write("z", "2");
-    // Changes with one revision have a single ID, on the last of them.
-    cluster.change(&[b"b", b"c", b"d"], ChangeKind::Deleted);
-    drop(watcher);
+    cluster.remove(&[b"z", b"a", b"b"], ChangeKind::Deleted);
 
     let other = TestRouter::start_cold(Limits::default()).await;
     other.send_map(cluster.map());
     let header = format!("last-event-id: {last}\r\n");
-    let mut watcher = WatchClient::start(&other, "prefix=", &header).await;
-    assert!(
-        watcher
-            .next()
-            .await
-            .is_some_and(|first| first.name.is_empty())
-    );
-    let (mut ids, mut changes) = (Vec::new(), Vec::new());
-    for _ in 0..4 {
-        let SseEvent { id, data, .. } = watcher.event().await;
-        changes.push(data["key"].as_str().expect("valid key").to_owned());
-        ids.push(id.is_some());
+    let mut resumed = WatchClient::start(&other, "from_revision=1", &header).await;
+    // Changes with one revision have a single ID, on the last of them.
+    for (key, id) in [
+        ("z", Some("2")),
+        ("b", Some("3")),
+        ("a", None),
+        ("b", None),
+        ("z", Some("4")),
+    ] {
+        let event = resumed.event().await;
+        assert_eq!((&event.data["key"], event.id.as_deref()), (&json!(key), id));
+        assert_eq!(watcher.event().await, event);
     }
-    // There is no ordering across ranges.
-    let z = changes
-        .iter()
-        .position(|key| key == "z")
-        .expect("change was delivered");
-    assert!(ids.remove(z) && changes.remove(z) == "z");
-    assert_eq!(changes, ["b", "c", "d"]);
-    assert_eq!(ids, [false, false, true]);
+}
 
-    let mut watcher = WatchClient::start(&router, &format!("prefix=&after={first_id}"), "").await;
-    let mut all = watcher.changes(5).await;
-    all.sort();
-    assert_eq!(
-        all,
-        to_changes(&[("a", 1), ("b", 3), ("c", 3), ("d", 3), ("z", 2)])
-    );
+#[tokio::test]
+async fn late_write_holds_up_only_the_watches_of_its_range() {
+    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    cluster.split("m", 2);
+    let mut wide = WatchClient::start(&router, "", "").await;
+    let mut narrow = WatchClient::start(&router, "prefix=a", "").await;
+    cluster.set_leader(1, None);
+    let late = cluster.state.lock().allocate();
+    cluster.write("a", "");
+    assert_eq!(narrow.changes(1).await, to_changes(&[("a", 2)]));
+    let key = Key::new("z").expect("valid key");
+    cluster.state.lock().put_at(&key, "".into(), 0, late);
+    cluster.set_leader(1, Some(3));
+    assert_eq!(wide.changes(2).await, to_changes(&[("z", 1), ("a", 2)]));
 }
 
 #[tokio::test]
@@ -246,65 +261,22 @@ async fn watch_survives_splits_merges_and_failover() {
             _ => {}
         }
         let key = keys[step % keys.len()];
-        written.push((key.to_owned(), cluster.write(key, "")));
+        written.push(cluster.write(key, ""));
         if step % 10 == 5 || step == 79 {
             received.extend(watcher.changes(written.len() - received.len()).await);
         }
     }
-    for key in keys {
-        let changes = received.iter().filter(|(of, _)| of == key);
-        let revisions = changes.map(|(_, revision)| revision);
-        assert!(revisions.is_sorted(), "{key}: {received:?}");
-    }
-    received.sort_by_key(|(_, revision)| *revision);
     assert_eq!(received, written);
-    // One range remains, and a single stream delivers its atomic changes.
-    wait_for_open_streams(&cluster, 1).await;
-    cluster.change(&[b"a", b"n", b"z"], ChangeKind::Deleted);
-    assert_eq!(
-        watcher.changes(3).await,
-        to_changes(&[("a", 81), ("n", 81), ("z", 81)])
-    );
 }
 
-/// Of two ranges that merge, one was delivered further and retains no earlier history.
 #[tokio::test]
-async fn resume_after_merge_uses_each_side_position() {
+async fn stalled_store_fails_over() {
     let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
-    cluster.split("m", 2);
     let mut watcher = WatchClient::start(&router, "", "").await;
-    for key in ["a", "z", "z"] {
-        cluster.write(key, "");
-    }
-    watcher.changes(2).await;
-    let last = watcher.event().await.id.expect("event ID");
-    drop(watcher);
-    cluster.merge_all(3);
-    let right = Span::new("m", "").expect("valid span");
-    cluster.state.lock().feeds.compacted = vec![(right, Revision(3))];
-    cluster.write("b", "");
-    let mut watcher = WatchClient::start(&router, &format!("after={last}"), "").await;
-    cluster.write("c", "");
-    assert_eq!(watcher.changes(2).await, to_changes(&[("b", 4), ("c", 5)]));
-}
-
-#[tokio::test]
-async fn stalled_stream_fails_over() {
-    let (cluster, router) = start_with_idle_timeout(SHORT_IDLE_TIMEOUT_MS).await;
-    cluster.state.lock().feeds.stalled_streams = 1;
-    let mut watcher = WatchClient::start(&router, "", "").await;
+    cluster.state.lock().feeds.stalled = Some(StoreId(1));
+    cluster.set_leader(0, Some(2));
     cluster.write("a", "");
     assert_eq!(watcher.changes(1).await, to_changes(&[("a", 1)]));
-    let state = cluster.state.lock();
-    let others = state
-        .feeds
-        .requests
-        .iter()
-        .filter(|(store, _)| *store != StoreId(1));
-    assert!(
-        others.count() > 0,
-        "other replicas should be asked for the leader"
-    );
 }
 
 #[tokio::test]
@@ -345,76 +317,55 @@ async fn keepalives_hold_http2_connection_open() {
     }
 }
 
+/// After an unsafe recovery, only the sequencer knows that the history is incomplete.
 #[tokio::test]
 async fn compacted_history_ends_watch_with_410() {
-    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
-    let mut watcher = WatchClient::start(&router, "", "").await;
-    let first_id = watcher
-        .next()
-        .await
-        .and_then(|event| event.id)
-        .expect("event ID");
-    cluster.set_leader(0, None);
-    // A second feed request shows that the first stream has ended.
-    while cluster.state.lock().feeds.requests.len() < 2 {
-        tokio::task::yield_now().await;
+    for is_recovery in [false, true] {
+        let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+        let mut watcher = WatchClient::start(&router, "", "").await;
+        cluster.set_leader(0, None);
+        cluster.write("a", "");
+        let compact = Revision(cluster.write("b", "").1);
+        match is_recovery {
+            true => cluster.state.lock().sequencer.compact = compact,
+            false => cluster.state.lock().feeds.compacted = compact,
+        }
+        cluster.set_leader(0, Some(2));
+        let end = watcher.event().await;
+        assert_eq!(
+            (&*end.name, &end.data["code"]),
+            ("end", &json!("compacted"))
+        );
+        assert_eq!(end.data["status"], 410);
+        assert_eq!(watcher.next().await, None);
+        wait_for_open_streams(&cluster, 0).await;
     }
-    cluster.write("a", "");
-    cluster.state.lock().feeds.compacted = vec![(Span::everything(), Revision(1))];
-    cluster.set_leader(0, Some(2));
-    let end = watcher.event().await;
-    assert_eq!(
-        (&*end.name, &end.data["code"]),
-        ("end", &json!("compacted"))
-    );
-    assert_eq!(end.data["status"], 410);
-    assert_eq!(watcher.next().await, None);
+}
 
+#[tokio::test]
+async fn start_revision_must_be_retained() {
+    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    let written = ["a", "b", "c"].map(|key| cluster.write(key, ""));
+    cluster.state.lock().sequencer.compact = Revision(2);
     let mut client = router.client().await;
-    let late = client.get(&format!("/v1/watch?after={first_id}")).await;
-    assert_eq!(
-        (late.status, late.problem_code().as_str()),
-        (410, "compacted")
-    );
-    wait_for_open_streams(&cluster, 0).await;
+    for (from, expected) in [(1, (410, "compacted")), (5, (400, "future_revision"))] {
+        let response = client.get(&format!("/v1/watch?from_revision={from}")).await;
+        assert_eq!((response.status, &*response.problem_code()), expected);
+    }
+    let mut oldest = WatchClient::start(&router, "from_revision=2", "").await;
+    assert_eq!(oldest.changes(2).await, written[1..]);
+    let mut newest = WatchClient::start(&router, "from_revision=4", "").await;
+    assert_eq!(newest.next().await, Some(SseEvent::progress(3)));
 }
 
-/// The watched keys rarely change, but other keys in their range do.
 #[tokio::test]
-async fn last_id_covers_all_progress() {
+async fn idle_watch_progresses_without_notices() {
     let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    cluster.state.lock().feeds.is_silent = true;
     let mut watcher = WatchClient::start(&router, "prefix=a", "").await;
-    assert!(watcher.next().await.is_some_and(|first| first.id.is_some()));
-    let revision = Revision(cluster.write("b", ""));
-    let compact =
-        |through| cluster.state.lock().feeds.compacted = vec![(Span::everything(), through)];
-    while cluster.state.lock().feeds.sent_through < revision {
-        tokio::task::yield_now().await;
-    }
-    compact(revision.next());
-    let last = watcher.next().await.expect("an ID before the end event");
-    assert_eq!(watcher.event().await.name, "end");
-    compact(revision);
-    let after = format!("prefix=a&after={}", last.id.expect("event ID"));
-    WatchClient::start(&router, &after, "").await;
-}
-
-/// Changes that a slow client has not read are retained by the range, not buffered by the router.
-#[tokio::test]
-async fn slow_client_receives_all_changes() {
-    // More than the socket buffers hold.
-    const CHANGES: usize = 128;
-    let value = "x".repeat(256 * 1024);
-    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
-    let mut watcher = WatchClient::start(&router, "", "").await;
-    let mut written = Vec::new();
-    for key in 0..CHANGES {
-        let key = format!("{key:03}");
-        let revision = cluster.write(&key, &value);
-        written.push((key, revision));
-    }
-    wait_for_open_streams(&cluster, 0).await;
-    assert_eq!(watcher.changes(CHANGES).await, written);
+    assert_eq!(watcher.next().await, Some(SseEvent::progress(0)));
+    cluster.write("b", "");
+    assert_eq!(watcher.next().await, Some(SseEvent::progress(1)));
 }
 
 #[tokio::test]
@@ -486,12 +437,6 @@ async fn shutdown_ends_watches() {
 async fn invalid_watch_parameters_are_rejected() {
     let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
     let mut client = router.client().await;
-    let mut watcher = WatchClient::start(&router, "prefix=a", "").await;
-    let id = watcher
-        .next()
-        .await
-        .and_then(|event| event.id)
-        .expect("event ID");
     let requests_before = cluster.state.lock().requests;
     for query in [
         "limit=1",
@@ -499,18 +444,20 @@ async fn invalid_watch_parameters_are_rejected() {
         "start=b&end=a",
         "start=b&end=b",
         "keys_only=maybe",
-        "after=",
-        "after=nonsense",
-        &format!("prefix=b&after={id}"),
+        "key=",
+        "key=a&prefix=a",
+        "prev=maybe",
+        "from_revision=",
+        "from_revision=-1",
+        "after=1",
         "timeout_ms=0",
     ] {
         let response = client.get(&format!("/v1/watch?{query}")).await;
         let rejected = (response.status, response.problem_code());
         assert_eq!(rejected, (400, "invalid_parameter".to_owned()), "{query}");
     }
-    let both = format!("/v1/watch?prefix=a&after={id}");
     let with_header = client
-        .send("GET", &both, &["last-event-id: another"], b"")
+        .send("GET", "/v1/watch", &["last-event-id: another"], b"")
         .await;
     assert_eq!(with_header.status, 400);
     assert_eq!(client.send("HEAD", "/v1/watch", &[], b"").await.status, 405);
@@ -528,25 +475,12 @@ async fn watch_start_failure_reports_reason() {
         let response = client.get("/v1/watch?timeout_ms=100").await;
         (response.status, response.problem_code())
     };
-    cluster.set_leader(0, None);
+    cluster.state.lock().sequencer.is_down = true;
     assert_eq!(
         try_watch(&mut client).await,
         (503, "unavailable".to_owned())
     );
-    cluster.set_leader(0, Some(1));
-    let watcher = WatchClient::start(&router, "", "").await;
+    cluster.state.lock().sequencer.is_down = false;
+    let _watcher = WatchClient::start(&router, "", "").await;
     assert_eq!(try_watch(&mut client).await, (429, "overloaded".to_owned()));
-    drop(watcher);
-    wait_for_open_streams(&cluster, 0).await;
-    for bound in 0..256 {
-        cluster.split(&format!("{bound:03}"), 1);
-    }
-    router.send_map(cluster.map());
-    while client.get("/status").await.json()["ranges"] != 257 {
-        tokio::task::yield_now().await;
-    }
-    assert_eq!(
-        try_watch(&mut client).await,
-        (400, "invalid_parameter".to_owned())
-    );
 }

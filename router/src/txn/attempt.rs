@@ -13,19 +13,17 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{CommittedTxn, Condition, Record};
-use holdfast_common::proto::txn::{LockKeysResponse, PreparedTxn, TxnId};
+use holdfast_common::proto::txn::{LockKeysResponse, PreparedTxn, SecondaryActions, TxnId};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::MAX_TXN_BYTES;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::lock_order::LockStrategy;
 use super::lock_resolver::{resolve_txn, schedule_cleanup};
 use super::requests::LockOp;
 use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
-use super::{ReserveReadBytes, SecondaryResults, TxnContext, TxnResult, lock_order, requests};
+use super::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads, lock_order, requests};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 
@@ -129,15 +127,15 @@ impl<'a> TxnAttempt<'a> {
     pub(super) async fn run(
         mut self,
         cleanup_tasks: &mut JoinSet<()>,
-    ) -> Result<TxnResult, (NextStep, RequestError)> {
+    ) -> Result<TxnOutcome, (NextStep, RequestError)> {
         loop {
             let (next, error) = match self.lock_secondaries().await {
-                Ok(()) => match requests::commit(self.sender, self.ctx, self.commit_condition())
-                    .await
-                {
-                    Ok(committed) => return Ok(self.finish_commit(committed, cleanup_tasks).await),
-                    Err(error) => (after_commit_failure(&error), error),
-                },
+                Ok(()) => {
+                    match requests::commit(self.sender, self.ctx, self.commit_condition()).await {
+                        Ok(committed) => return Ok(self.finish_commit(committed, cleanup_tasks)),
+                        Err(error) => (after_commit_failure(&error), error),
+                    }
+                }
                 Err(error) => (
                     after_lock_failure(&error, !self.stray_locks.is_empty()),
                     error,
@@ -230,18 +228,7 @@ impl<'a> TxnAttempt<'a> {
         } = locked;
         self.conditions_met &= conditions_met;
         self.read_bytes += value_bytes(&reads);
-        if self.read_bytes > MAX_TXN_BYTES {
-            return Err(RequestError::new(
-                FailureCode::ResponseTooLarge,
-                AttemptFailure::ResponseTooLarge,
-            ));
-        }
-        if !(self.reserve_reads)(self.read_bytes) {
-            return Err(RequestError::new(
-                FailureCode::Overloaded,
-                AttemptFailure::RouterOverloaded,
-            ));
-        }
+        charge_reads(self.reserve_reads, self.read_bytes)?;
         self.reads.extend(lock.into_reads().into_iter().zip(reads));
         Ok(())
     }
@@ -268,49 +255,27 @@ impl<'a> TxnAttempt<'a> {
         }
     }
 
-    /// Starts committing the secondaries, and waits until all their writes are applied or the
-    /// deadline passes. The transaction is committed either way.
-    async fn finish_commit(
-        self,
-        committed: CommittedTxn,
-        cleanup_tasks: &mut JoinSet<()>,
-    ) -> TxnResult {
+    /// Starts committing the secondaries. The client does not wait for that, because their locks
+    /// keep readers from seeing the old values.
+    fn finish_commit(self, committed: CommittedTxn, cleanup_tasks: &mut JoinSet<()>) -> TxnOutcome {
         failpoint::reached(CrashPoint::TxnDecided);
-        // Ignore the memory budget: the transaction has committed and the client must get its
-        // result.
-        let _ = (self.reserve_reads)(self.read_bytes + value_bytes(&committed.reads));
         let (ctx, condition) = (self.ctx, self.commit_condition());
-        let mut secondaries = SecondaryResults {
-            reads: self.reads,
-            revisions: BTreeMap::new(),
-        };
         if let Some(first_locked_key) = ctx.keys.get(self.unlocked_len) {
-            let pending = ctx
-                .txn
-                .secondary_actions(first_locked_key, committed.conditions_met);
-            let (revision_tx, mut revision_rx) = mpsc::channel(pending.len().max(1));
+            let pending = SecondaryActions {
+                revision: committed.revision,
+                actions: ctx
+                    .txn
+                    .secondary_actions(first_locked_key, committed.conditions_met),
+            };
             let (sender, id, anchor) = (self.sender.clone_handle(), self.id, ctx.anchor.clone());
             let locked = ctx.keys[self.unlocked_len..].to_vec();
             cleanup_tasks.spawn(async move {
-                if !commit_secondaries(
-                    sender.clone_handle(),
-                    id,
-                    anchor.clone(),
-                    pending,
-                    Some(revision_tx),
-                )
-                .await
-                {
+                if !commit_secondaries(sender.clone_handle(), id, anchor.clone(), pending).await {
                     schedule_cleanup(&sender, id, anchor, locked);
                 }
             });
-            while let Ok(Some((key, revision))) =
-                clock::timeout_at(ctx.deadline, revision_rx.recv()).await
-            {
-                secondaries.revisions.insert(key, revision);
-            }
         }
-        TxnResult::new(&ctx.txn, &condition, committed, secondaries)
+        TxnOutcome::new(&ctx.txn, &condition, committed, self.reads)
     }
 
     /// Spawns a task that cleans up the keys that are or may be locked.
@@ -350,13 +315,15 @@ fn value_bytes(records: &[Option<Record>]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::types::revision::Revision;
+    use holdfast_common::proto::txn::TxnTimestamp;
 
     use super::*;
 
     #[test]
     fn ambiguous_commit_is_always_resolved() {
-        let aborted = AttemptFailure::TxnAborted { floor: Revision(7) };
+        let aborted = AttemptFailure::TxnAborted {
+            floor: TxnTimestamp(7),
+        };
         let table = [
             (
                 FailureCode::CrossRange,
@@ -393,11 +360,6 @@ mod tests {
                 "{failure:?}"
             );
         }
-        let (code, failure) = (FailureCode::OutcomeUnknown, AttemptFailure::ReadsLost);
-        assert_eq!(
-            after_commit_failure(&RequestError::new(code, failure)),
-            NextStep::Resolve
-        );
     }
 
     #[test]

@@ -1,69 +1,85 @@
 //! Allocates transaction IDs. Each has a later start timestamp than all that this router has issued
 //! or observed. Performs no I/O.
+//!
+//! The wall clock only provides the initial value. From then on timestamps follow the monotonic
+//! clock, so a step of the wall clock has no effect. A router that started with a clock far ahead
+//! can raise an abort floor. The other routers then restart an attempt, continue from that floor,
+//! and keep advancing at the same rate.
 
-use holdfast_common::proto::txn::TxnId;
-use holdfast_common::types::revision::Revision;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use parking_lot::Mutex;
 
-/// A hybrid logical clock. See [`holdfast_common::types::revision`].
+/// The source of one router's transaction IDs.
 #[derive(Debug)]
 pub(super) struct TxnClock {
     /// Random ID of this router process.
     router: u64,
-    last: Mutex<Revision>,
+    origin: Instant,
+    state: Mutex<ClockState>,
+}
+
+#[derive(Debug)]
+struct ClockState {
+    /// The timestamp that corresponds to the origin.
+    origin_us: u64,
+    /// The latest timestamp issued or observed.
+    last_us: u64,
 }
 
 impl TxnClock {
     /// Creates the clock for the router process with the given ID.
-    pub(super) fn new(router: u64) -> Self {
+    pub(super) fn new(router: u64, wall_ms: u64, now: Instant) -> Self {
+        let state = ClockState {
+            origin_us: wall_ms.saturating_mul(1_000),
+            last_us: 0,
+        };
         Self {
             router,
-            last: Mutex::new(Revision::ZERO),
+            origin: now,
+            state: Mutex::new(state),
         }
     }
 
-    /// Returns the ID for a transaction that starts now. `wall_ms` may go backwards.
-    pub(super) fn next_id(&self, wall_ms: u64) -> TxnId {
-        let mut last = self.last.lock();
-        *last = last.advance_to(Revision::at_millis(wall_ms));
+    /// Returns the ID for a transaction that starts at `now`.
+    pub(super) fn next_id(&self, now: Instant) -> TxnId {
+        let mut state = self.state.lock();
+        let now_us = state.origin_us.saturating_add(self.elapsed_us(now));
+        state.last_us = now_us.max(state.last_us.saturating_add(1));
         TxnId {
-            started_at: *last,
+            started_at: TxnTimestamp(state.last_us),
             router: self.router,
         }
     }
 
     /// Ensures that all later IDs start after `floor`.
-    pub(super) fn advance_to(&self, floor: Revision) {
-        let mut last = self.last.lock();
-        *last = floor.max(*last);
+    pub(super) fn advance_to(&self, floor: TxnTimestamp, now: Instant) {
+        let origin_us = floor.0.saturating_sub(self.elapsed_us(now));
+        let mut state = self.state.lock();
+        state.origin_us = state.origin_us.max(origin_us);
+        state.last_us = state.last_us.max(floor.0);
+    }
+
+    fn elapsed_us(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.origin).as_micros() as u64
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
-    fn ids_increase_regardless_of_wall_clock() {
-        let clock = TxnClock::new(7);
-        let first = clock.next_id(2_000);
-        assert_eq!(
-            (first.started_at, first.router),
-            (Revision::at_millis(2_000), 7)
-        );
-        let second = clock.next_id(1_000);
-        assert_eq!(
-            second.started_at,
-            first.started_at.next(),
-            "the wall clock went backwards"
-        );
-        let far_ahead = Revision::at_millis(9_000);
-        clock.advance_to(far_ahead);
-        clock.advance_to(Revision::at_millis(3_000));
-        assert_eq!(clock.next_id(2_000).started_at, far_ahead.next());
-        assert_eq!(
-            clock.next_id(10_000).started_at,
-            Revision::at_millis(10_000)
-        );
+    fn ids_increase_and_keep_their_rate_after_a_floor_far_ahead() {
+        let origin = holdfast_common::env::clock::now();
+        let at = |us| origin + Duration::from_micros(us);
+        let clock = TxnClock::new(7, 2, origin);
+        let next = |us| clock.next_id(at(us)).started_at.0;
+        assert_eq!([0, 0, 50, 40].map(next), [2_000, 2_001, 2_050, 2_051]);
+        clock.advance_to(TxnTimestamp(9_000), at(100));
+        clock.advance_to(TxnTimestamp(3_000), at(100));
+        assert_eq!([100, 600].map(next), [9_001, 9_500]);
     }
 }

@@ -1,6 +1,8 @@
 //! The 2PC coordinator: retries a cross-range transaction until an attempt commits, another attempt
 //! would not help, or the client stops waiting.
 
+use std::sync::Arc;
+
 use holdfast_common::env::clock;
 use holdfast_common::proto::txn::TxnId;
 use tokio::sync::oneshot;
@@ -9,7 +11,7 @@ use tokio::task::JoinSet;
 use super::attempt::{NextStep, TxnAttempt};
 use super::lock_order::LockStrategy;
 use super::requests::{AnchorOp, back_off, send_despite_overload};
-use super::{ReserveReadBytes, TxnContext, TxnResult, try_one_phase};
+use super::{ReserveReadBytes, TxnContext, TxnOutcome, try_one_phase};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::metrics::{CrossRangeTxnResult, RejectionReason};
@@ -18,10 +20,10 @@ use crate::metrics::{CrossRangeTxnResult, RejectionReason};
 /// way of releasing its locks would take longer.
 pub(super) async fn execute(
     sender: &RequestSender,
-    ctx: TxnContext,
+    ctx: Arc<TxnContext>,
     reservation: impl Send + 'static,
     reserve_reads: ReserveReadBytes,
-) -> Result<TxnResult, RequestError> {
+) -> Result<TxnOutcome, RequestError> {
     let _cancel_on_drop = ctx.client_disconnected.clone().drop_guard();
     let result_rx = spawn_coordinator(sender, ctx, reservation, reserve_reads)?;
     result_rx.await.unwrap_or(Err(RequestError::new(
@@ -35,10 +37,10 @@ pub(super) async fn execute(
 #[inline(never)]
 fn spawn_coordinator(
     sender: &RequestSender,
-    ctx: TxnContext,
+    ctx: Arc<TxnContext>,
     reservation: impl Send + 'static,
     reserve_reads: ReserveReadBytes,
-) -> Result<oneshot::Receiver<Result<TxnResult, RequestError>>, RequestError> {
+) -> Result<oneshot::Receiver<Result<TxnOutcome, RequestError>>, RequestError> {
     let Some(permit) = sender.txn_manager().try_acquire_permit() else {
         sender
             .metrics()
@@ -69,7 +71,7 @@ async fn run_attempts(
     ctx: &TxnContext,
     mut reserve_reads: ReserveReadBytes,
     cleanup_tasks: &mut JoinSet<()>,
-) -> Result<TxnResult, RequestError> {
+) -> Result<TxnOutcome, RequestError> {
     let (mut failures, mut timeouts) = (0, 0);
     let has_idempotency_key = ctx.idempotency_key.is_some();
     // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
@@ -167,7 +169,7 @@ async fn resolve_ambiguous_commit(
     ctx: &TxnContext,
     id: TxnId,
     error: &RequestError,
-) -> Result<Option<TxnResult>, RequestError> {
+) -> Result<Option<TxnOutcome>, RequestError> {
     // After this, the range rejects any copy of the commit that is still in flight.
     let mut decide = AnchorOp::decide(ctx.anchor.clone(), id);
     if send_despite_overload(sender, &mut decide, ctx.deadline)

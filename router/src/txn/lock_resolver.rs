@@ -1,9 +1,9 @@
 //! The lock resolver: cleans up the locks of abandoned transactions.
 //!
-//! A request that hits a lock is retried, and every rejection names the lock holder. Watch streams
-//! report lock holders too. Once the same transaction has been blocking this router for a while,
-//! the router asks its anchor range for the outcome, and then either commits its secondaries or
-//! releases its locks.
+//! A request that hits a lock waits at the range's leader. If the lock is held for long, the leader
+//! rejects the request and names the holder, and the router resends it. Watch streams report lock
+//! holders too. Once the same transaction has been blocking this router for a while, the router
+//! asks its anchor range for the outcome, and then commits its secondaries or releases its locks.
 //!
 //! The number of concurrent resolutions is limited. Transactions that cannot be resolved, for
 //! example because a range has no leader, must not starve the others.
@@ -16,9 +16,8 @@ use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::WriteOutcome;
-use holdfast_common::proto::txn::{LockInfo, TxnId};
+use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
 use holdfast_common::types::key::Key;
-use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -71,7 +70,7 @@ impl TxnManager {
     /// Creates a manager with no transactions.
     pub(crate) fn new(lock_timeout: Duration) -> Self {
         Self {
-            clock: TxnClock::new(clock::random_id()),
+            clock: TxnClock::new(clock::random_id(), clock::wall_ms(), clock::now()),
             in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             conflicts: Mutex::default(),
@@ -82,12 +81,12 @@ impl TxnManager {
 
     /// Returns the ID for an attempt that starts now.
     pub(super) fn next_id(&self) -> TxnId {
-        self.clock.next_id(clock::wall_ms())
+        self.clock.next_id(clock::now())
     }
 
     /// Advances the clock past `floor`. Attempts that started at or before it can no longer commit.
-    pub(super) fn advance_clock(&self, floor: Revision) {
-        self.clock.advance_to(floor);
+    pub(super) fn advance_clock(&self, floor: TxnTimestamp) {
+        self.clock.advance_to(floor, clock::now());
     }
 
     /// Returns the tracker of recent lock contention for this router's transactions.
@@ -111,26 +110,18 @@ impl TxnManager {
     }
 }
 
-/// Records a lock conflict, and starts resolving the holder once it has been blocking for the lock
-/// timeout.
+/// Records a lock conflict, and starts resolving the holder once it has been blocking for about
+/// the lock timeout.
 pub(crate) fn on_lock_conflict(sender: &RequestSender, holder: &LockInfo) {
-    track_conflict(sender, holder, sender.txn_manager().lock_timeout);
-}
-
-/// Like [`on_lock_conflict`], for a caller that has already waited long enough.
-pub(crate) fn resolve_lock_now(sender: &RequestSender, holder: &LockInfo) {
-    track_conflict(sender, holder, Duration::ZERO);
-}
-
-/// Records a lock conflict and spawns a resolution if one is due. A transaction seen for the first
-/// time becomes due after `initial_delay`.
-fn track_conflict(sender: &RequestSender, holder: &LockInfo, initial_delay: Duration) {
     let TxnManager {
         conflicts,
         lock_timeout,
         ..
     } = sender.txn_manager();
     let lock_timeout = *lock_timeout;
+    // The leader waits for half of the default lock timeout before it reports a lock, so its second
+    // report must trigger the resolution.
+    let initial_delay = lock_timeout / 3;
     let Some(keys) = conflicts
         .lock()
         .record_conflict(holder, clock::now(), initial_delay)
@@ -199,14 +190,8 @@ pub(super) fn resolve_txn(
         let (is_resolved, outcome) =
             match send_despite_overload(&sender, &mut decide, clock::now() + timeout).await {
                 Ok(WriteOutcome::Decided(Some(pending))) => {
-                    let is_resolved = commit_secondaries(
-                        sender.clone_handle(),
-                        id,
-                        anchor,
-                        pending.actions,
-                        None,
-                    )
-                    .await;
+                    let is_resolved =
+                        commit_secondaries(sender.clone_handle(), id, anchor, *pending).await;
                     (is_resolved, LockResolution::Finished)
                 }
                 Ok(WriteOutcome::Decided(None)) => {
@@ -330,7 +315,7 @@ mod tests {
 
     fn id(started_at: u64) -> TxnId {
         TxnId {
-            started_at: Revision(started_at),
+            started_at: TxnTimestamp(started_at),
             router: 1,
         }
     }

@@ -3,7 +3,8 @@
 //!
 //! If one range holds all keys, the transaction is a single write (one-phase commit). Otherwise the
 //! range of the smallest key, the **anchor**, decides the outcome. Keys in other ranges, the
-//! *secondaries*, are locked before the commit and written individually after it.
+//! *secondaries*, are locked before the commit and written individually after it. All writes get
+//! the revision of the commit. A transaction without writes is a snapshot read and takes no locks.
 //!
 //! * `attempt` runs the protocol once, under one transaction ID, and `coordinator` retries failed
 //!   attempts. Both make their decisions in pure functions.
@@ -11,6 +12,7 @@
 //!   Performs no I/O.
 //! * `requests` defines the requests of the protocol.
 //! * `secondaries` commits or releases locked keys.
+//! * `snapshot` runs read-only transactions, and repeats the reads of a duplicate.
 //! * `lock_resolver` resolves abandoned locks.
 //! * `clock` allocates transaction IDs. Performs no I/O.
 
@@ -21,20 +23,21 @@ mod lock_order;
 mod lock_resolver;
 mod requests;
 mod secondaries;
+mod snapshot;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
-    ActionKind, CommittedTxn, Condition, IdempotencyKey, Record, Txn,
+    Action, ActionKind, CommittedTxn, Condition, IdempotencyKey, Record, Txn,
 };
 use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::lock_resolver::{
-    MAX_IN_FLIGHT_TXNS, TxnManager, on_lock_conflict, resolve_lock_now,
-};
+pub(crate) use self::lock_resolver::{MAX_IN_FLIGHT_TXNS, TxnManager, on_lock_conflict};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 
@@ -43,8 +46,8 @@ use crate::dispatch::sender::{RequestError, RequestSender};
 pub(crate) struct TxnResult {
     /// True if the conditions held, which determines the branch taken.
     pub succeeded: bool,
-    /// Largest revision that the transaction wrote or read, or `None` if any of them is unknown.
-    pub revision: Option<Revision>,
+    /// The revision of all its reads and writes.
+    pub revision: Revision,
     /// One result per action of the branch taken.
     pub results: Vec<ActionResult>,
 }
@@ -52,8 +55,8 @@ pub(crate) struct TxnResult {
 /// Result of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ActionResult {
-    /// The key was written, with this revision if it is known.
-    Written(Option<Revision>),
+    /// The key was written.
+    Written,
     /// The key was deleted.
     Deleted,
     /// The record that was read, if the key exists.
@@ -63,6 +66,21 @@ pub(crate) enum ActionResult {
 /// Grows a memory reservation to the given total of bytes read. Returns false if the budget is
 /// exhausted. Dropping it releases the reservation.
 type ReserveReadBytes = Box<dyn FnMut(usize) -> bool + Send>;
+
+/// Checks the total size of a transaction's reads against the limit and the memory budget.
+fn charge_reads(reserve: &mut ReserveReadBytes, total_bytes: usize) -> Result<(), RequestError> {
+    let (code, failure) = if total_bytes > MAX_TXN_BYTES {
+        (
+            FailureCode::ResponseTooLarge,
+            AttemptFailure::ResponseTooLarge,
+        )
+    } else if !reserve(total_bytes) {
+        (FailureCode::Overloaded, AttemptFailure::RouterOverloaded)
+    } else {
+        return Ok(());
+    };
+    Err(RequestError::new(code, failure))
+}
 
 /// Executes a transaction that has at least one key.
 ///
@@ -86,13 +104,19 @@ pub(crate) async fn execute(
             AttemptFailure::InvalidRequest,
         ));
     };
+    let ctx = Arc::new(ctx);
     let last = ctx.keys.last().unwrap_or(&ctx.anchor);
-    if sender.in_same_range(ctx.anchor.as_bytes(), last.as_bytes())
-        && let Some(result) = try_one_phase(sender, &ctx).await?
+    let mut outcome = if !ctx.txn.actions().any(|action| action.kind.is_write()) {
+        snapshot::execute_read_only(sender, &ctx, Box::new(reserve_reads)).await?
+    } else if sender.in_same_range(ctx.anchor.as_bytes(), last.as_bytes())
+        && let Some(outcome) = try_one_phase(sender, &ctx).await?
     {
-        return Ok(result);
-    }
-    coordinator::execute(sender, ctx, reservation, Box::new(reserve_reads)).await
+        outcome
+    } else {
+        coordinator::execute(sender, ctx.clone(), reservation, Box::new(reserve_reads)).await?
+    };
+    snapshot::repeat_missing_reads(sender, &ctx, &mut outcome).await?;
+    Ok(outcome.into_result(&ctx.txn))
 }
 
 /// Commits in one phase if one range holds all keys. With an idempotency key, this also returns the
@@ -101,16 +125,11 @@ pub(crate) async fn execute(
 async fn try_one_phase(
     sender: &RequestSender,
     ctx: &TxnContext,
-) -> Result<Option<TxnResult>, RequestError> {
+) -> Result<Option<TxnOutcome>, RequestError> {
     match requests::commit(sender, ctx, Condition::None).await {
         Ok(committed) => {
-            let result = TxnResult::new(
-                &ctx.txn,
-                &Condition::None,
-                committed,
-                SecondaryResults::default(),
-            );
-            Ok(Some(result))
+            let outcome = TxnOutcome::new(&ctx.txn, &Condition::None, committed, BTreeMap::new());
+            Ok(Some(outcome))
         }
         Err(error) if error.code == FailureCode::CrossRange => Ok(None),
         Err(error) => Err(error),
@@ -148,64 +167,55 @@ impl TxnContext {
     }
 }
 
-/// Results for the keys outside the anchor range.
-#[derive(Debug, Default)]
-struct SecondaryResults {
-    /// Records read by either branch.
+/// The branch and revision of a committed transaction, and the reads that are known so far.
+#[derive(Debug)]
+struct TxnOutcome {
+    succeeded: bool,
+    revision: Revision,
     reads: BTreeMap<Key, Option<Record>>,
-    /// Revision assigned to each written key. Zero for a deletion of an absent key.
-    revisions: BTreeMap<Key, Revision>,
 }
 
-impl TxnResult {
-    /// Combines the anchor range's result with the results for the secondaries, which are the keys
+impl TxnOutcome {
+    /// Combines the anchor range's response with the `reads` of the secondaries, which are the keys
     /// that `condition` defers.
     fn new(
         txn: &Txn,
         condition: &Condition,
         committed: CommittedTxn,
-        mut secondaries: SecondaryResults,
+        mut reads: BTreeMap<Key, Option<Record>>,
     ) -> Self {
-        let CommittedTxn {
-            conditions_met: succeeded,
-            revision,
-            reads,
-        } = committed;
-        // The range keeps no revision for a replayed cross-range transaction.
-        let anchor_revision = Some(revision).filter(|revision| *revision != Revision::ZERO);
-        let (mut reads, mut max_revision) = (reads.into_iter(), anchor_revision);
-        let mut results = Vec::with_capacity(txn.branch(succeeded).len());
-        for action in txn.branch(succeeded) {
-            let in_anchor_range = !condition.is_secondary(&action.key);
-            let assigned = if in_anchor_range {
-                anchor_revision
-            } else {
-                secondaries.revisions.get(&action.key).copied()
-            };
-            let (result, observed) = match &action.kind {
-                ActionKind::Put { .. } => (ActionResult::Written(assigned), assigned),
-                ActionKind::Delete => (ActionResult::Deleted, assigned),
-                ActionKind::Get => {
-                    let record = if in_anchor_range {
-                        reads.next().flatten()
-                    } else {
-                        secondaries.reads.remove(&action.key).flatten()
-                    };
-                    let observed = record
-                        .as_ref()
-                        .map_or(Revision::ZERO, |record| record.revision);
-                    (ActionResult::Read(record), Some(observed))
-                }
-            };
-            max_revision = max_revision
-                .zip(observed)
-                .map(|(max_revision, observed)| max_revision.max(observed));
-            results.push(result);
-        }
+        let local_gets = txn
+            .local_actions(condition, committed.conditions_met)
+            .filter(|action| !action.kind.is_write())
+            .map(|action| action.key.clone());
+        reads.extend(local_gets.zip(committed.reads.unwrap_or_default()));
         Self {
-            succeeded,
-            revision: max_revision,
-            results,
+            succeeded: committed.conditions_met,
+            revision: committed.revision,
+            reads,
+        }
+    }
+
+    /// Returns the keys that the branch reads and whose records are not known.
+    fn missing_reads(&self, txn: &Txn) -> Vec<Key> {
+        txn.branch(self.succeeded)
+            .iter()
+            .filter(|action| !action.kind.is_write() && !self.reads.contains_key(&action.key))
+            .map(|action| action.key.clone())
+            .collect()
+    }
+
+    /// Returns the results in branch order. No read may be missing.
+    fn into_result(mut self, txn: &Txn) -> TxnResult {
+        let result = |action: &Action| match action.kind {
+            ActionKind::Put { .. } => ActionResult::Written,
+            ActionKind::Delete => ActionResult::Deleted,
+            ActionKind::Get => ActionResult::Read(self.reads.remove(&action.key).flatten()),
+        };
+        TxnResult {
+            succeeded: self.succeeded,
+            revision: self.revision,
+            results: txn.branch(self.succeeded).iter().map(result).collect(),
         }
     }
 }
@@ -213,8 +223,7 @@ impl TxnResult {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use holdfast_common::proto::kv::Action;
-    use holdfast_common::proto::txn::{PreparedTxn, TxnId};
+    use holdfast_common::proto::txn::{PreparedTxn, TxnId, TxnTimestamp};
 
     use super::*;
 
@@ -225,6 +234,8 @@ mod tests {
     fn record(revision: u64) -> Record {
         Record {
             revision: Revision(revision),
+            create_revision: Revision(revision),
+            version: 1,
             expires_ms: 0,
             value: Bytes::new(),
         }
@@ -255,10 +266,10 @@ mod tests {
         }
     }
 
-    fn result_with(revisions: &[(&'static str, u64)]) -> TxnResult {
+    fn outcome_with(reads: Option<Vec<Option<Record>>>) -> TxnOutcome {
         let condition = Condition::Prepared(Box::new(PreparedTxn {
             txn: TxnId {
-                started_at: Revision(1),
+                started_at: TxnTimestamp(1),
                 router: 1,
             },
             first_locked_key: key("m"),
@@ -267,66 +278,31 @@ mod tests {
         let committed = CommittedTxn {
             conditions_met: true,
             revision: Revision(20),
-            reads: vec![Some(record(10))],
+            reads,
         };
-        let secondaries = SecondaryResults {
-            reads: BTreeMap::from([(key("z"), Some(record(40)))]),
-            revisions: revisions
-                .iter()
-                .map(|(name, revision)| (key(name), Revision(*revision)))
-                .collect(),
-        };
-        TxnResult::new(&txn(), &condition, committed, secondaries)
+        let secondary_reads = BTreeMap::from([(key("z"), Some(record(15)))]);
+        TxnOutcome::new(&txn(), &condition, committed, secondary_reads)
     }
 
     #[test]
     fn results_are_merged_in_branch_order() {
-        let expected = |written| {
-            vec![
-                ActionResult::Read(Some(record(10))),
-                ActionResult::Read(Some(record(40))),
-                ActionResult::Written(Some(Revision(20))),
-                ActionResult::Written(written),
-                ActionResult::Deleted,
-                ActionResult::Deleted,
-            ]
-        };
-        let all = result_with(&[("x", 0), ("y", 30)]);
-        assert_eq!(all.results, expected(Some(Revision(30))));
-        assert_eq!(
-            all.revision,
-            Some(Revision(40)),
-            "the maximum includes revisions that were only read"
-        );
-        let some = result_with(&[("x", 50)]);
-        assert_eq!((some.results, some.revision), (expected(None), None));
-        let others = result_with(&[("y", 30)]);
-        assert_eq!(others.revision, None, "the deletion's revision is unknown");
-    }
-
-    #[test]
-    fn replay_without_revision_reports_none() {
-        let mut txn = txn();
-        txn.then.retain(|action| action.kind.is_write());
-        let committed = CommittedTxn {
-            conditions_met: true,
-            revision: Revision::ZERO,
-            reads: Vec::new(),
-        };
-        let result = TxnResult::new(
-            &txn,
-            &Condition::None,
-            committed,
-            SecondaryResults::default(),
-        );
-        let written = || ActionResult::Written(None);
+        let outcome = outcome_with(Some(vec![Some(record(10))]));
+        assert!(outcome.missing_reads(&txn()).is_empty());
         let expected = vec![
-            written(),
-            written(),
+            ActionResult::Read(Some(record(10))),
+            ActionResult::Read(Some(record(15))),
+            ActionResult::Written,
+            ActionResult::Written,
             ActionResult::Deleted,
             ActionResult::Deleted,
         ];
-        assert_eq!((result.revision, result.results), (None, expected));
+        let result = outcome.into_result(&txn());
+        assert_eq!((result.revision, result.results), (Revision(20), expected));
+    }
+
+    #[test]
+    fn duplicate_commit_lacks_only_the_reads_of_the_anchor_range() {
+        assert_eq!(outcome_with(None).missing_reads(&txn()), [key("a")]);
     }
 
     #[test]

@@ -181,7 +181,13 @@ impl Operation for LockOp<'_> {
             false => 0,
         };
         let keys = &self.keys[self.first_requested..];
-        let lock = lock_keys(&self.ctx.txn, self.id, &self.ctx.anchor, keys);
+        let lock = lock_keys(
+            &self.ctx.txn,
+            self.id,
+            &self.ctx.anchor,
+            keys,
+            self.wait_on_conflict,
+        );
         self.reads = lock.reads.clone();
         let request = sessionless_request(route, self.last, TxnStep::Lock(Box::new(lock)));
         let request = proto::encode(&request);
@@ -205,7 +211,7 @@ impl Operation for LockOp<'_> {
 }
 
 /// Builds the conditions, reads and writes of `txn` that concern the sorted `keys`.
-fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key]) -> LockKeys {
+fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key], wait: bool) -> LockKeys {
     let is_requested = |key: &Key| keys.binary_search(key).is_ok();
     let conditions = txn.conditions.iter().filter(|(key, _)| is_requested(key));
     let keys_where = |writes: bool| -> Vec<Key> {
@@ -224,6 +230,7 @@ fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key]) -> LockKeys {
         conditions: conditions.cloned().collect(),
         reads: keys_where(false),
         writes: keys_where(true),
+        wait,
     }
 }
 
@@ -299,10 +306,10 @@ mod tests {
     use std::sync::Arc;
 
     use holdfast_common::proto::kv::{Action, ActionKind};
+    use holdfast_common::proto::txn::TxnTimestamp;
     use holdfast_common::types::ids::RangeId;
     use holdfast_common::types::key::Span;
     use holdfast_common::types::range::{Descriptor, Epoch};
-    use holdfast_common::types::revision::Revision;
 
     use super::*;
 
@@ -349,7 +356,7 @@ mod tests {
     }
 
     const ID: TxnId = TxnId {
-        started_at: Revision(1),
+        started_at: TxnTimestamp(1),
         router: 1,
     };
 
@@ -371,6 +378,7 @@ mod tests {
     fn lock_request_includes_all_keys_in_range() {
         let ctx = txn_context();
         let (lock, routing_key) = lock_request(&ctx, "m");
+        assert!(lock.wait);
         assert_eq!(lock.conditions, [(key("p"), Condition::Absent)]);
         assert_eq!(
             (lock.reads, lock.writes),
@@ -399,6 +407,7 @@ mod tests {
         assert_eq!(part, [key("n"), key("p"), key("z")]);
         for start in ["m", "x", ""] {
             let (lock, routing_key) = encoded_lock(LockOp::parallel(&ctx, ID, part, 0), start);
+            assert!(!lock.wait);
             assert_eq!(
                 (
                     lock.conditions.len(),

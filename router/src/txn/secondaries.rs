@@ -8,12 +8,12 @@ use futures::stream::FuturesUnordered;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, WriteOutcome};
-use holdfast_common::proto::txn::{TxnId, TxnStep};
+use holdfast_common::proto::txn::{SecondaryActions, TxnId, TxnStep};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 
 use super::requests::{AnchorOp, send_despite_overload};
 use crate::dispatch::sender::{RequestError, RequestSender};
@@ -29,22 +29,18 @@ const MAX_CONCURRENT_KEYS: usize = 64;
 /// yield to keys in other ranges.
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Channel for the revision assigned to each key. Zero means a deletion of an absent key.
-pub(super) type RevisionSender = mpsc::Sender<(Key, Revision)>;
-
-/// Applies the pending actions of a committed transaction, then asks the anchor range to delete the
-/// transaction record. All revisions that will be reported have been sent once `revision_tx` is
-/// dropped. Returns false if a key stays locked.
+/// Applies the pending actions of a committed transaction at its revision, then asks the anchor
+/// range to delete the transaction record. Returns false if a key stays locked.
 pub(super) async fn commit_secondaries(
     sender: RequestSender,
     id: TxnId,
     anchor: Key,
-    actions: Vec<Action>,
-    revision_tx: Option<RevisionSender>,
+    pending: SecondaryActions,
 ) -> bool {
+    let SecondaryActions { revision, actions } = pending;
     let deadline = clock::now() + CLEANUP_TIMEOUT;
     let has_writes = actions.iter().any(|action| action.kind.is_write());
-    if !finish_all(&sender, id, actions, deadline, revision_tx).await {
+    if !finish_all(&sender, Condition::Locked(id, revision), actions, deadline).await {
         return false;
     }
     failpoint::reached(CrashPoint::TxnFinished);
@@ -66,10 +62,9 @@ pub(super) async fn release_locks(sender: RequestSender, id: TxnId, keys: Vec<Ke
     });
     finish_all(
         &sender,
-        id,
+        Condition::Locked(id, Revision::ZERO),
         unlock_actions.collect(),
         clock::now() + CLEANUP_TIMEOUT,
-        None,
     )
     .await
 }
@@ -77,20 +72,17 @@ pub(super) async fn release_locks(sender: RequestSender, id: TxnId, keys: Vec<Ke
 /// Finishes all keys. Returns true if every key's range responded.
 async fn finish_all(
     sender: &RequestSender,
-    id: TxnId,
+    condition: Condition,
     mut actions: Vec<Action>,
     deadline: Instant,
-    revision_tx: Option<RevisionSender>,
 ) -> bool {
-    // Writes go first: the client waits for them, but not for keys that are only unlocked.
+    // Writes go first, because their locks also block readers.
     actions.sort_by_key(|action| !action.kind.is_write());
     let permits = Semaphore::new(MAX_CONCURRENT_KEYS);
-    let writes = actions.into_iter().map(|action| {
-        let revision_tx = revision_tx.clone().filter(|_| action.kind.is_write());
-        finish_key(sender, id, action, deadline, &permits, revision_tx)
-    });
+    let writes = actions
+        .into_iter()
+        .map(|action| finish_key(sender, condition.clone(), action, deadline, &permits));
     let mut in_flight: FuturesUnordered<_> = writes.collect();
-    drop(revision_tx);
     let mut all_finished = true;
     while let Some(is_finished) = in_flight.next().await {
         all_finished &= is_finished;
@@ -98,15 +90,13 @@ async fn finish_all(
     all_finished
 }
 
-/// Finishes one key and returns true if its range responded. Reports the assigned revision on
-/// `revision_tx`, unless another router finished the key first.
+/// Finishes one key and returns true if its range responded.
 async fn finish_key(
     sender: &RequestSender,
-    id: TxnId,
+    condition: Condition,
     action: Action,
     deadline: Instant,
     permits: &Semaphore,
-    revision_tx: Option<RevisionSender>,
 ) -> bool {
     let Action { key, kind: act } = action;
     let mutation = match act {
@@ -114,31 +104,16 @@ async fn finish_key(
         ActionKind::Delete => Mutation::Delete,
         ActionKind::Get => Mutation::Step(TxnStep::Unlock),
     };
-    let mut write = WriteOp::new(sender, key.clone(), Condition::Locked(id), mutation);
+    let mut write = WriteOp::new(sender, key.clone(), condition, mutation);
     let mut outcome =
         send_with_permit(sender, &mut write, permits, FIRST_TRY_TIMEOUT, deadline).await;
     if outcome.is_err() {
         outcome = send_with_permit(sender, &mut write, permits, CLEANUP_TIMEOUT, deadline).await;
     }
-    let outcome = match outcome {
-        Ok(outcome) => outcome,
-        Err(error) => {
-            tracing::debug!(%key, %error, "cannot release lock; key stays locked for now");
-            return false;
-        }
-    };
-    let assigned = match outcome {
-        WriteOutcome::Created(revision)
-        | WriteOutcome::Replaced(revision)
-        | WriteOutcome::Deleted(revision) => Some(revision),
-        WriteOutcome::WasAbsent => Some(Revision::ZERO),
-        _ => None,
-    };
-    if let (Some(revision_tx), Some(assigned)) = (revision_tx, assigned) {
-        // The channel has capacity for all keys. The receiver may have been dropped.
-        let _ = revision_tx.try_send((key, assigned));
+    if let Err(error) = &outcome {
+        tracing::debug!(%key, %error, "cannot release lock; key stays locked for now");
     }
-    true
+    outcome.is_ok()
 }
 
 /// Acquires a permit and sends the write, holding the permit for at most `timeout`. Permits are

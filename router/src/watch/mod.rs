@@ -1,223 +1,192 @@
-//! Watches: streams the changes to a span of keys, across range splits, merges and moves
+//! Watches: the changes to a span of keys in revision order, independent of the client's protocol
 //! (`docs/internals/watches.md`).
 //!
-//! * `cursor` records how far the client has been served, and is what it resumes from. Performs no
-//!   I/O.
-//! * `range_subscriber` runs one task per range, which streams from the leader and follows leader
-//!   changes.
-//! * `subscription` tracks one range's progress and builds its requests. Performs no I/O.
-//! * `backpressure` limits the data buffered for a client.
-//! * `emitter` deduplicates changes and assigns event IDs. Performs no I/O.
-//! * `blocking_locks` detects transactions that have kept watched keys locked for too long.
-//!   Performs no I/O.
+//! * `reader` reads one page of changes from all ranges of a span.
+//! * `feed` reads new changes once for all watchers of the same span.
+//! * `inbox` queues a feed's pages for one watcher, and drops them if the watcher is slow.
+//!
+//! A watcher's only position is a revision. If the next page in its inbox starts later than that,
+//! the watcher reads the missing changes itself.
 
-mod backpressure;
-mod blocking_locks;
-mod cursor;
-mod emitter;
-mod range_subscriber;
-mod subscription;
+mod feed;
+mod inbox;
+mod reader;
 
 use std::sync::Arc;
-use std::time::Duration;
 
+use futures::stream::{self, BoxStream, StreamExt};
+use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::feed::{FeedChange, FeedPage, Projection};
+use holdfast_common::proto::history::Change;
+use holdfast_common::proto::kv::Consistency;
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::revision::Revision;
-use tokio::sync::{Semaphore, mpsc};
+use tokio_util::task::AbortOnDropHandle;
 
-use self::backpressure::{SendLimiter, SendPermit};
-use self::blocking_locks::BlockingLocks;
-pub(crate) use self::cursor::WatchCursor;
-use self::emitter::EventEmitter;
-use self::range_subscriber::{
-    RangeBatch, RangeReady, RangeSubscriber, SubscriberContext, SubscriberExit, WatchStartup,
-};
-use self::subscription::RangeSubscription;
+use self::feed::Feed;
+pub(crate) use self::feed::Feeds;
+use self::inbox::{Batch, Inbox};
+use self::reader::Reader;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::kv::point::GetOp;
 
-/// Maximum number of ranges in a new watch.
-const MAX_INITIAL_RANGES: usize = 256;
-
-/// Maximum number of ranges in a running or resumed watch, whose ranges may have split since it
-/// started.
-const MAX_RESUMED_RANGES: usize = 1_024;
-
-/// Parameters of a watch.
-#[derive(Clone, Debug)]
-pub(crate) struct WatchOptions {
-    /// Keys to watch.
+/// The changes that a watch delivers. Watches with equal filters share a feed.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct WatchFilter {
+    /// The watched keys.
     pub span: Span,
-    /// Omit values.
-    pub keys_only: bool,
-    /// Cursor to resume from, or `None` to receive only changes from now on.
-    pub resume_from: Option<WatchCursor>,
-    /// Maximum time without a message from a store before another replica is tried.
-    pub stream_timeout: Duration,
-    /// Memory budget for large values.
-    pub budget: Budget,
-    /// Limit on range streams, shared by all watches.
-    pub stream_permits: Budget,
+    /// The parts of each change to deliver.
+    pub projection: Projection,
 }
 
-/// Reason why a watch fails to start, or ends.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Error {
-    /// A request to a range failed.
-    #[error(transparent)]
-    Failed(#[from] RequestError),
-    /// The watch would need too many range streams.
-    #[error("the keys span too many ranges for one watch: split it into several smaller watches")]
-    TooManyRanges,
-    /// Other watches are using all of the router's range streams.
-    #[error("the router has reached its limit on watched ranges")]
-    TooManyStreams,
+/// One item of a watch.
+#[derive(Debug)]
+pub(crate) enum WatchEvent {
+    /// The next change, by revision and then by key.
+    Change {
+        /// The change.
+        change: Change,
+        /// True if no other change of the same revision follows.
+        ends_revision: bool,
+    },
+    /// Every change up to this revision has been delivered. It is above all earlier events.
+    Progress(Revision),
 }
 
-/// A running watch. Dropping it stops all its tasks and streams.
-pub(crate) struct Watch {
-    sender: Arc<RequestSender>,
-    options: WatchOptions,
-    /// Events that are ready to be sent to the client.
-    pub emitter: EventEmitter,
-    /// Permit of the batch that the emitter is working through.
-    send_permit: Option<SendPermit>,
-    batches: mpsc::Receiver<Result<RangeBatch, SubscriberExit>>,
-    /// Stream permit of the first subscriber.
-    _stream_permit: Reservation,
+/// A running watch. It waits for unavailable ranges, and ends only after an error. Large values are
+/// charged to the memory budget until the next poll.
+pub(crate) type Watch = BoxStream<'static, Result<WatchEvent, RequestError>>;
+
+/// Starts a watch at the revision `from`, or after the current revision. If there can be no earlier
+/// changes to deliver, the first event is a progress event.
+///
+/// # Errors
+/// `from` is compacted or more than one above the current revision, or the sequencer does not
+/// respond by `deadline`.
+pub(crate) async fn start(
+    feeds: &Feeds,
+    filter: WatchFilter,
+    from: Option<Revision>,
+    budget: Budget,
+    deadline: Instant,
+) -> Result<Watch, RequestError> {
+    let bounds = feeds.sender.revision_bounds(deadline).await?;
+    let position = from.map_or(bounds.current, Revision::previous);
+    if position > bounds.current {
+        return Err(RequestError::future_revision(bounds.current));
+    }
+    if position.next() < bounds.compact {
+        return Err(RequestError::compacted(bounds.compact));
+    }
+    let (feed, inbox) = feeds.join(&filter, bounds.current, &budget);
+    let watcher = Watcher {
+        reader: Reader::new(feeds.sender.clone(), filter, budget, None),
+        _feed: feed,
+        inbox,
+        position,
+        batch: None,
+        index: 0,
+        values: None,
+    };
+    let first = (position == bounds.current).then_some(Ok(WatchEvent::Progress(position)));
+    let rest = stream::try_unfold(watcher, |mut watcher| async move {
+        Ok(Some((watcher.next().await?, watcher)))
+    });
+    Ok(stream::iter(first).chain(rest).boxed())
 }
 
-impl Watch {
-    /// Starts a watch. Returns once every range is streaming its changes.
-    ///
-    /// # Errors
-    /// A range is not streaming by the deadline or no longer retains the changes after the cursor,
-    /// or there are too many ranges.
-    pub(crate) async fn start(
-        sender: RequestSender,
-        options: WatchOptions,
-        deadline: Instant,
-    ) -> Result<Self, Error> {
-        let max_ranges = match options.resume_from {
-            Some(_) => MAX_RESUMED_RANGES,
-            None => MAX_INITIAL_RANGES,
+struct Watcher {
+    reader: Reader,
+    _feed: Arc<Feed>,
+    inbox: Arc<Inbox>,
+    /// Every change up to this revision has been delivered.
+    position: Revision,
+    /// The batch being delivered, and the index of its next change.
+    batch: Option<Arc<Batch>>,
+    index: usize,
+    /// Memory for the last event's values, if they were read separately.
+    values: Option<Reservation>,
+}
+
+impl Watcher {
+    async fn next(&mut self) -> Result<WatchEvent, RequestError> {
+        self.values = None;
+        let batch = match self.batch.take() {
+            Some(batch) => batch,
+            None => self.next_batch().await?,
         };
-        let ranges = sender
-            .split_by_range(&options.span, false, max_ranges + 1)
-            .len();
-        if ranges > max_ranges {
-            return Err(Error::TooManyRanges);
+        let FeedPage { changes, through } = &batch.page;
+        let Some(item) = changes.get(self.index) else {
+            self.position = *through;
+            return Ok(WatchEvent::Progress(*through));
+        };
+        let change = match item.omitted_bytes {
+            0 => item.change.clone(),
+            _ => self.with_values(item.clone()).await?,
+        };
+        self.index += 1;
+        let next = changes.get(self.index);
+        let ends_revision = next.is_none_or(|next| next.change.revision > change.revision);
+        if ends_revision {
+            self.position = change.revision;
         }
-        if !options.stream_permits.has_capacity_for(ranges) {
-            return Err(Error::TooManyStreams);
-        }
-        let stream_permit = options.stream_permits.reserve(1);
-        let stream_permit = stream_permit.ok_or(Error::TooManyStreams)?;
-        let sender = Arc::new(sender);
-        loop {
-            let (ready_tx, ready) = mpsc::channel(1);
-            let startup = WatchStartup { ready_tx, deadline };
-            let batches = spawn_subscribers(
-                &sender,
-                &options,
-                options.resume_from.clone(),
-                Some(startup),
-            );
-            if let Some(ready) = wait_until_ready(ready).await? {
-                return Ok(Self {
-                    emitter: EventEmitter::new(initial_cursor(&options, &ready)),
-                    sender,
-                    options,
-                    send_permit: None,
-                    batches,
-                    _stream_permit: stream_permit,
-                });
-            }
-        }
+        self.batch = (self.position < *through).then_some(batch);
+        Ok(WatchEvent::Change {
+            change,
+            ends_revision,
+        })
     }
 
-    /// Waits for the next batch, which may contain no new changes. Call it only when the emitter is
-    /// drained. Cancel-safe.
-    ///
-    /// # Errors
-    /// The watch cannot continue.
-    pub(crate) async fn recv(&mut self) -> Result<(), Error> {
-        // The previous batch has been sent completely.
-        self.send_permit = None;
-        match self.batches.recv().await {
-            Some(Ok((span, delivered, send_permit))) => {
-                self.emitter.push_batch(span, delivered);
-                self.send_permit = Some(send_permit);
-            }
-            Some(Err(SubscriberExit::Merged)) => {
-                let delivered = self.emitter.cursor().clone();
-                self.batches =
-                    spawn_subscribers(&self.sender, &self.options, Some(delivered), None);
-            }
-            Some(Err(SubscriberExit::Failed(error))) => return Err(error),
-            None => {
-                let (code, failure) = (FailureCode::Unavailable, AttemptFailure::ShuttingDown);
-                return Err(RequestError::new(code, failure).into());
-            }
-        }
-        Ok(())
+    /// Returns a batch that continues at the position, and skips its earlier changes.
+    async fn next_batch(&mut self) -> Result<Arc<Batch>, RequestError> {
+        let batch = match self.inbox.next(self.position).await {
+            Ok(batch) => batch,
+            // Boxed, so that this large future is not moved for every event.
+            Err(gap_end) => Arc::new(Box::pin(self.reader.read(self.position, gap_end)).await?),
+        };
+        let changes = &batch.page.changes;
+        self.index = changes.partition_point(|item| item.change.revision <= self.position);
+        Ok(batch)
+    }
+
+    /// Reads the values that a page omitted, once the memory budget has room for them.
+    async fn with_values(&mut self, item: FeedChange) -> Result<Change, RequestError> {
+        let (sender, budget) = (self.reader.sender.clone(), self.reader.budget.clone());
+        // Spawned, because a client that stops polling must not block the budget's other waiters.
+        let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            // Batches can hold the other half until this watcher continues.
+            let bytes = item.omitted_bytes.min(budget.limit() / 2);
+            let memory = budget.reserve_when_available(bytes).await;
+            (read_values(&sender, item.change).await, memory)
+        }));
+        let stopped = RequestError::new(FailureCode::Unavailable, AttemptFailure::ShuttingDown);
+        let (change, memory) = task.await.map_err(|_| stopped)?;
+        self.values = Some(memory);
+        change
     }
 }
 
-/// Subscribes to all watched keys from `cursor`. Starts one subscriber, which spawns the others.
-/// They stop when the returned receiver is dropped.
-fn spawn_subscribers(
-    sender: &Arc<RequestSender>,
-    options: &WatchOptions,
-    cursor: Option<WatchCursor>,
-    startup: Option<WatchStartup>,
-) -> mpsc::Receiver<Result<RangeBatch, SubscriberExit>> {
-    let (batch_tx, batches) = mpsc::channel(1);
-    let shared = SubscriberContext {
-        sender: sender.clone(),
-        watched: options.span.clone(),
-        stream_timeout: options.stream_timeout,
-        batch_tx,
-        limiter: SendLimiter::new(options.budget.clone()),
-        subscriber_permits: Arc::new(Semaphore::new(MAX_RESUMED_RANGES - 1)),
-        stream_permits: options.stream_permits.clone(),
-    };
-    let first = RangeSubscriber {
-        shared: Arc::new(shared),
-        subscription: RangeSubscription::new(options.span.clone(), cursor, options.keys_only),
-        blocking_locks: BlockingLocks::default(),
-        startup,
-        _permits: None,
-    };
-    first.spawn();
-    batches
-}
-
-/// Waits until every range is streaming. Returns `None` if ranges merged in the meantime.
-async fn wait_until_ready(
-    mut ready: mpsc::Receiver<Result<RangeReady, SubscriberExit>>,
-) -> Result<Option<Vec<RangeReady>>, Error> {
-    let mut ranges = Vec::new();
-    while let Some(ready) = ready.recv().await {
-        match ready {
-            Ok(range) => ranges.push(range),
-            Err(SubscriberExit::Merged) => return Ok(None),
-            Err(SubscriberExit::Failed(error)) => return Err(error),
-        }
+async fn read_values(sender: &RequestSender, mut change: Change) -> Result<Change, RequestError> {
+    let (key, before) = (change.key.clone(), change.revision.previous());
+    for record in change.records_mut() {
+        // The previous record's own revision may be compacted.
+        let snapshot = Consistency::Snapshot(record.revision.max(before));
+        let mut get = GetOp::new(sender, key.clone(), snapshot);
+        let found = sender
+            .send(&mut get, clock::now() + MAX_DEADLINE)
+            .await?
+            .record;
+        // Only unsafe recovery changes what a snapshot returns.
+        *record = found
+            .filter(|found| found.revision == record.revision)
+            .ok_or(RequestError::new(
+                FailureCode::Unavailable,
+                AttemptFailure::InvalidResponse,
+            ))?;
     }
-    Ok(Some(ranges))
-}
-
-/// Returns the cursor at the start of the watch: the client's own, or else each range's current
-/// revision. Changes made before the client learns that the watch has started are not reported.
-fn initial_cursor(options: &WatchOptions, ready: &[RangeReady]) -> WatchCursor {
-    options.resume_from.clone().unwrap_or_else(|| {
-        let mut cursor = WatchCursor::new(options.span.clone(), Revision::ZERO);
-        for (span, through) in ready {
-            cursor.advance(span, *through);
-        }
-        cursor
-    })
+    Ok(change)
 }

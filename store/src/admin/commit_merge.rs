@@ -61,7 +61,7 @@ impl Host {
 
     /// Returns the local replica that ends at the source's start key.
     fn merge_target(&self, request: &MergeRequest) -> Option<Arc<Replica>> {
-        self.find_other_replica(request, |range| range.span.end() == &request.start)
+        self.find_other_replica(request, |range| range.span.ends_at(&request.start))
     }
 
     fn find_other_replica(
@@ -110,12 +110,10 @@ impl Host {
             _ if is_transfer => return Ok(()),
             _ => {}
         }
-        let end = descriptor.span.end();
         let is_right_neighbor = |other: &Replica| {
-            let is_adjacent = other
+            other
                 .descriptor()
-                .is_some_and(|range| range.span.start() == end);
-            !end.is_empty() && is_adjacent
+                .is_some_and(|range| descriptor.span.ends_at(range.span.start()))
         };
         let right = self
             .replicas()
@@ -131,7 +129,7 @@ impl Host {
     /// Returns true if the left neighbor is on the same stores, according to its local replica.
     fn is_colocated_with_left(&self, range: &Descriptor) -> bool {
         let is_colocated = |left: &Descriptor| {
-            left.span.end() == range.span.start() && store_ids(left) == store_ids(range)
+            left.span.ends_at(range.span.start()) && store_ids(left) == store_ids(range)
         };
         let others = self.replicas();
         others
@@ -194,7 +192,7 @@ impl Replica {
         let Some(descriptor) = self.descriptor() else {
             return Err(StepError::NoSuchRange(self.range));
         };
-        if descriptor.span.end() != &request.start {
+        if !descriptor.span.ends_at(&request.start) {
             return busy("the left neighbor's bounds have changed");
         }
         if self.shared.merge_state() != MergeState::Normal {

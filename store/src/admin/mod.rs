@@ -21,6 +21,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::raft::types::TypeConfig;
 use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::key::Span;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 pub(crate) use split::SplitOrder;
 
@@ -40,7 +41,13 @@ impl Host {
     pub(crate) async fn execute_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
         self.check_ids(&step)?;
         match step {
-            Step::CreateFirst { range, replica } => self.create_first(range, replica).await,
+            Step::CreateFirst { range, replica } => {
+                self.create_initial(range, replica, Span::everything())
+                    .await
+            }
+            Step::CreateSystem { range, replica } => {
+                self.create_initial(range, replica, Span::system()).await
+            }
             Step::CreateReplica { range, replica } => {
                 self.create_uninitialized(range, replica).await
             }
@@ -73,6 +80,9 @@ impl Replica {
             return Err(StepError::NotLeader(self.range));
         }
         match step {
+            Step::Split { .. } | Step::Merge { .. } if self.is_system() => Err(
+                StepError::Rejected("the system range cannot be split or merged".to_owned()),
+            ),
             // These outlive the caller's timeout and acquire the step guard themselves.
             Step::Merge { bounds, .. } => self.merge(bounds).await,
             Step::Split {
@@ -104,6 +114,7 @@ impl Replica {
                 self.transfer_leader(to).await
             }
             Step::CreateFirst { .. }
+            | Step::CreateSystem { .. }
             | Step::CreateReplica { .. }
             | Step::DestroyReplica { .. }
             | Step::Recover { .. }

@@ -23,6 +23,7 @@ use rustix::fs::{FallocateFlags, StatVfs};
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics;
+use crate::storage::engine::Engine;
 
 /// Interval between disk usage measurements.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -161,8 +162,19 @@ impl DiskGuard {
             .store(compaction_reserve, Ordering::Relaxed);
     }
 
-    /// Measures the disk periodically until `shutdown`.
-    pub(crate) async fn run(self: std::sync::Arc<Self>, shutdown: CancellationToken) {
+    /// Returns the bytes of previous records that may be stored until the next measurement without
+    /// making the file system almost full. Each takes space in the WAL and in an SST.
+    pub(crate) fn history_budget(&self) -> u64 {
+        let keep_free = (self.limits.min_available / 4 * 3).max(RESERVE_BYTES);
+        self.free_bytes().saturating_sub(keep_free) / 2
+    }
+
+    /// Measures the disk periodically until `shutdown`, and renews the engine's history budget.
+    pub(crate) async fn run(
+        self: std::sync::Arc<Self>,
+        engine: Engine,
+        shutdown: CancellationToken,
+    ) {
         let mut ticks = clock::every(CHECK_INTERVAL);
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             let guard = self.clone();
@@ -170,6 +182,7 @@ impl DiskGuard {
             if let Ok(Err(error)) = result {
                 tracing::warn!(%error, "failed to measure disk usage");
             }
+            engine.set_history_budget(self.history_budget());
         }
     }
 

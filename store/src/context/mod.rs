@@ -10,21 +10,22 @@ pub(crate) mod disk_guard;
 pub(crate) mod flow;
 pub(crate) mod hibernation;
 pub(crate) mod lease_config;
-pub(crate) mod lock_conflicts;
 pub(crate) mod peer_status;
 pub(crate) mod range_index;
 pub(crate) mod write_limits;
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::compaction::CompactionState;
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::raft::network::SnapshotStaging;
 use holdfast_common::rpc::{Client, PeerLeases};
+use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::StoreId;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::addresses::StoreAddresses;
@@ -34,12 +35,14 @@ use self::disk_guard::DiskGuard;
 use self::flow::FlowControl;
 use self::hibernation::HibernateContext;
 use self::lease_config::LeaseConfig;
-use self::lock_conflicts::LockConflictCache;
 use self::peer_status::{PeerStatus, SlowDisks};
 use self::range_index::RangeIndex;
 use self::write_limits::{MemoryQuota, QueueLimits};
-use crate::fsm::change_feed::FeedManager;
+use crate::fsm::change_feed::Subscriptions;
 use crate::storage::engine::Engine;
+
+/// Maximum number of blocking threads that read history at the same time.
+pub(crate) const MAX_HISTORY_READS: usize = 4;
 
 /// Store-wide state and services that every replica can access.
 pub(crate) struct StoreContext {
@@ -56,6 +59,11 @@ pub(crate) struct StoreContext {
     pub vote_embargo: Duration,
     /// RPC client for calls to other stores.
     pub client: Client,
+    /// Source of revisions.
+    pub sequencer: SequencerClient,
+    /// The history retention from the last heartbeat response, or 0 once the sequencer service has
+    /// taken it.
+    pub received_retention_seconds: AtomicU64,
     /// Addresses of the other stores.
     pub addresses: Arc<StoreAddresses>,
     /// Key spans owned by local replicas.
@@ -76,24 +84,27 @@ pub(crate) struct StoreContext {
     pub queue_limits: QueueLimits,
     /// Memory budget for pending and in-flight writes, across all replicas.
     pub write_budget: MemoryQuota,
-    /// Writes that recently hit a transaction lock.
-    pub lock_conflicts: LockConflictCache,
     /// Stops the process when its state can no longer be trusted.
     pub fatal: FatalSignal,
     /// Cancelled when the store is removed from the cluster and must stop serving.
     pub removed: CancellationToken,
     /// Rate-limits writes while flushes or compactions fall behind.
     pub flow: FlowControl,
-    /// Held by the scan that may skip a long run of deleted or expired rows.
+    /// Held by the scan that may skip a long run of absent keys.
     pub long_scan_turn: Mutex<()>,
+    /// Locks that keep records from expiring. The next router that probes this store takes them,
+    /// because only routers can resolve abandoned transactions.
+    pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,
+    /// Permits for reads of history on blocking threads.
+    pub history_reads: Arc<Semaphore>,
     /// State of the latest manual compaction.
     pub manual_compaction: watch::Sender<CompactionState>,
     /// Hibernation and failure detection state.
     pub hibernation: HibernateContext,
     /// State of replica consistency checks.
     pub consistency_checks: ConsistencyChecker,
-    /// Change feeds that serve watches.
-    pub feeds: FeedManager,
+    /// The routers' subscriptions to watched spans.
+    pub subscriptions: Arc<parking_lot::Mutex<Subscriptions>>,
     /// Start time of the process.
     pub started: Instant,
 }
@@ -103,12 +114,6 @@ impl StoreContext {
     /// any peer grants.
     pub(crate) fn effective_lease_config(&self) -> LeaseConfig {
         self.lease_config.capped_at(self.peer_leases.shortest())
-    }
-
-    /// Returns the current time for TTL expiry: the wall clock, but never earlier than the last
-    /// write.
-    pub(crate) fn expiry_now_ms(last_revision_ms: u64) -> u64 {
-        clock::wall_ms().max(last_revision_ms)
     }
 }
 

@@ -6,6 +6,7 @@
 //! cannot both be accepted.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use dashmap::DashMap;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
@@ -21,12 +22,28 @@ pub(crate) struct RangeIndex {
     running: DashMap<RangeId, (ReplicaId, SharedAppliedState)>,
     /// Spans of snapshots that were accepted but not yet applied. At most one per range.
     reserved: Mutex<Vec<(RangeId, Span)>>,
+    /// ID of the system range, or 0 until the store has had a replica of it.
+    system: AtomicU64,
 }
 
 impl RangeIndex {
     /// Registers a running replica.
     pub(crate) fn insert(&self, range: RangeId, replica: ReplicaId, shared: SharedAppliedState) {
+        if let Some(descriptor) = shared.descriptor() {
+            self.record_if_system(range, &descriptor.span);
+        }
         self.running.insert(range, (replica, shared));
+    }
+
+    /// Returns the ID of the system range, if this process has had a replica of it.
+    pub(crate) fn system(&self) -> Option<RangeId> {
+        Some(RangeId(self.system.load(Ordering::Relaxed))).filter(|range| range.is_some())
+    }
+
+    fn record_if_system(&self, range: RangeId, span: &Span) {
+        if span.is_system() {
+            self.system.store(range.0, Ordering::Relaxed);
+        }
     }
 
     /// Unregisters a replica and releases its reservation.
@@ -99,6 +116,7 @@ impl RangeIndex {
             return Err(*other);
         }
         reserved.retain(|(id, _)| *id != range);
+        self.record_if_system(range, span);
         reserved.push((range, span.clone()));
         Ok(())
     }

@@ -7,13 +7,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::raft::types::LogId;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 use parking_lot::{RwLock, RwLockReadGuard};
 
-use super::change_feed::ChangeFeed;
-use super::expiry::{EarliestExpiry, UNKNOWN};
+use super::sequencer::SequencerState;
 use super::state::{MergeState, RangeState};
 use super::transactions::LockTable;
 
@@ -25,9 +25,9 @@ pub struct SharedAppliedState(Arc<Inner>);
 struct Inner {
     state: RwLock<AppliedState>,
     log_bytes: AtomicU64,
+    history_bytes: AtomicU64,
     snapshot_sent: AtomicU64,
-    first_expiry: EarliestExpiry,
-    feed: ChangeFeed,
+    unpublished_revision: AtomicU64,
 }
 
 /// A replica's state as of its last applied entry.
@@ -38,8 +38,7 @@ pub struct AppliedState {
     pub descriptor: Option<Arc<Descriptor>>,
     /// The last applied log entry.
     pub applied: Option<LogId>,
-    /// The highest revision that the range has assigned. Its timestamp is a lower bound on the time
-    /// used for TTL expiry, regardless of the local clock.
+    /// The highest revision of any applied entry.
     pub last_revision: Revision,
     /// Approximate size of keys and records, in bytes.
     pub size_bytes: u64,
@@ -53,9 +52,11 @@ pub struct AppliedState {
     /// Transaction locks. A lock appears here before it is acknowledged, and stays until the write
     /// that releases it is readable.
     pub locks: LockTable,
-    /// Earliest expiry of an idempotency key, in milliseconds since the Unix epoch, or `None` if
+    /// Latest expiry of an idempotency key, in milliseconds since the Unix epoch, or `None` if
     /// there are no keys.
     pub idempotency_expiry_ms: Option<u64>,
+    /// For the system range, the sequencer's state and the time at which it was applied or loaded.
+    pub sequencer: Option<(Arc<SequencerState>, Instant)>,
 }
 
 impl AppliedState {
@@ -68,9 +69,10 @@ impl AppliedState {
             size_bytes: state.size_bytes,
             keys: state.keys,
             merge: state.merge,
+            sequencer: state.sequencer.clone().map(|state| (state, clock::now())),
             has_locks: !state.transactions.locks().is_empty(),
             locks: state.transactions.locks().clone(),
-            idempotency_expiry_ms: state.idempotency.next_expiry_ms(),
+            idempotency_expiry_ms: state.idempotency.last_expiry_ms(),
         }
     }
 
@@ -92,7 +94,12 @@ impl AppliedState {
         self.size_bytes = state.size_bytes;
         self.keys = state.keys;
         self.merge = state.merge;
-        self.idempotency_expiry_ms = state.idempotency.next_expiry_ms();
+        if let (Some(published), Some(new)) = (&mut self.sequencer, &state.sequencer)
+            && !Arc::ptr_eq(&published.0, new)
+        {
+            *published = (new.clone(), clock::now());
+        }
+        self.idempotency_expiry_ms = state.idempotency.last_expiry_ms();
         let locks = state.transactions.locks();
         if self.locks.ptr_eq(locks) {
             return None;
@@ -132,6 +139,15 @@ impl SharedAppliedState {
         self.0.log_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
+    /// Returns the size of the range's history as last estimated by history GC, in bytes.
+    pub(crate) fn history_bytes(&self) -> u64 {
+        self.0.history_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_history_bytes(&self, bytes: u64) {
+        self.0.history_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Returns the log index of the newest snapshot taken for another replica, or 0 if there is
     /// none.
     pub(crate) fn snapshot_sent(&self) -> u64 {
@@ -142,23 +158,23 @@ impl SharedAppliedState {
         self.0.snapshot_sent.fetch_max(index, Ordering::AcqRel);
     }
 
-    /// Returns the earliest known expiry time of the range's records.
-    pub(crate) fn first_expiry(&self) -> &EarliestExpiry {
-        &self.0.first_expiry
+    /// Returns an upper bound on the revisions of the changes that this replica holds but has not
+    /// published to [subscriptions](super::change_feed).
+    pub(crate) fn unpublished_revision(&self) -> Revision {
+        Revision(self.0.unpublished_revision.load(Ordering::Acquire))
     }
 
-    /// Returns the change feed, which buffers recent changes while the range is watched.
-    pub(crate) fn feed(&self) -> &ChangeFeed {
-        &self.0.feed
+    /// Raises that bound. Call it before the applied state includes those changes.
+    pub(crate) fn record_unpublished(&self, revision: Revision) {
+        self.0
+            .unpublished_revision
+            .fetch_max(revision.0, Ordering::AcqRel);
     }
 
-    /// Replaces the state after loading it from disk. Resets the change feed and the earliest
-    /// expiry, since neither is known for the loaded rows.
+    /// Replaces the state after loading it from disk.
     pub(crate) fn set(&self, state: AppliedState) {
-        // Reset the feed first, so that no watcher reads changes of the old span under the new one.
-        self.0.feed.reset();
+        self.record_unpublished(state.last_revision);
         *self.0.state.write() = state;
-        self.0.first_expiry.record(UNKNOWN);
     }
 
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut AppliedState) -> T) -> T {

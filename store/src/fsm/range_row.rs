@@ -14,6 +14,7 @@
 //! | sessions u16 × (session u64, floor u64, since u64, used ms u64)
 //! | merge u8 (0 none, 1 frozen, 2 yielded), log index of the freeze u64
 //! | transaction watermark: floor u64, committed u64
+//! | only for the system range: the sequencer's state (postcard)
 //! log id: present u8 | term u64 | index u64
 //! ```
 
@@ -21,6 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use holdfast_common::proto;
+use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::raft::types::{LogId, Membership, Node, StoredMembership, checked_membership};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
@@ -28,11 +31,12 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 
 use super::idempotency::IdempotencyTable;
+use super::sequencer::SequencerState;
 use super::sessions;
 use super::sessions::{SessionMeta, SessionTable};
 use super::state::{MergeState, RangeState, ReplicaIdentity};
 use super::transactions::{TxnTable, TxnWatermarks};
-use crate::storage::codec::{Reader, put_bytes_u16};
+use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
 use crate::storage::corruption::Corruption;
 
 const VERSION: u8 = 3;
@@ -62,7 +66,7 @@ pub struct RangeRow {
     pub bounds: u64,
     /// The range's key span.
     pub span: Span,
-    /// The highest revision assigned.
+    /// The highest revision of any applied entry.
     pub last_revision: Revision,
     /// Approximate size of the keys and records, in bytes.
     pub size_bytes: u64,
@@ -74,6 +78,8 @@ pub struct RangeRow {
     pub merge: MergeState,
     /// Watermarks for the cross-range transactions that can no longer commit here.
     pub txn_watermarks: TxnWatermarks,
+    /// The sequencer's state. Set exactly for the system range.
+    pub sequencer: Option<Arc<SequencerState>>,
 }
 
 /// A membership with its cached encoding. Every entry rewrites the range row, but few change the
@@ -120,6 +126,7 @@ pub fn encode_with_membership(
         keys: state.keys,
         merge: state.merge,
         txn_watermarks: state.transactions.watermarks(),
+        sequencer: state.sequencer.as_deref(),
     };
     fields.encode(state.sessions.metas())
 }
@@ -137,11 +144,12 @@ struct RowFields<'a> {
     keys: u64,
     merge: MergeState,
     txn_watermarks: TxnWatermarks,
+    sequencer: Option<&'a SequencerState>,
 }
 
 impl RowFields<'_> {
     fn encode(&self, session_floors: impl ExactSizeIterator<Item = SessionMeta>) -> Bytes {
-        let (start, end) = (self.span.start(), self.span.end());
+        let (start, end) = stored_bounds(self.span);
         // Every entry writes this row, so allocate the exact size.
         let length = FIXED_BYTES
             + start.len()
@@ -164,6 +172,9 @@ impl RowFields<'_> {
         row.put_u64_le(self.txn_watermarks.abort_floor.0);
         row.put_u64_le(self.txn_watermarks.max_committed.0);
         debug_assert_eq!(row.len(), length);
+        if let Some(sequencer) = self.sequencer {
+            row.put_slice(&proto::encode(sequencer));
+        }
         row.freeze()
     }
 }
@@ -185,15 +196,15 @@ impl RangeRow {
         if bounds > MAX_BOUNDS_VERSION {
             return Err(reader.corruption(format!("bounds version {bounds} is out of range")));
         }
-        let (start, end) = (reader.bytes_u16()?, reader.bytes_u16()?);
-        let span = Span::new(start, end).map_err(|error| reader.corruption(error.to_string()))?;
+        let span = reader.span()?;
         let membership = read_membership(&mut reader)?;
         let session_floors = sessions::read_session_metas(&mut reader)?;
         let merge = read_merge(&mut reader)?;
         let txn_watermarks = TxnWatermarks {
-            abort_floor: Revision(reader.u64()?),
-            max_committed: Revision(reader.u64()?),
+            abort_floor: TxnTimestamp(reader.u64()?),
+            max_committed: TxnTimestamp(reader.u64()?),
         };
+        let sequencer = span.is_system().then(|| reader.message()).transpose()?;
         reader.finish()?;
         Ok(Self {
             replica,
@@ -207,6 +218,7 @@ impl RangeRow {
             session_floors,
             merge,
             txn_watermarks,
+            sequencer,
         })
     }
 
@@ -224,6 +236,7 @@ impl RangeRow {
             keys: self.keys,
             merge: self.merge,
             txn_watermarks: self.txn_watermarks,
+            sequencer: self.sequencer.as_deref(),
         };
         fields.encode(self.session_floors.iter().copied())
     }
@@ -266,6 +279,7 @@ impl RangeRow {
             merge: self.merge,
             idempotency: tokens,
             transactions,
+            sequencer: self.sequencer,
         }
     }
 }
@@ -451,6 +465,7 @@ mod tests {
             }],
             merge: MergeState::Normal,
             txn_watermarks: TxnWatermarks::default(),
+            sequencer: None,
         }
     }
 
@@ -479,8 +494,8 @@ mod tests {
     #[test]
     fn transaction_watermark_round_trips() {
         let watermark = TxnWatermarks {
-            abort_floor: Revision(98),
-            max_committed: Revision(97),
+            abort_floor: TxnTimestamp(98),
+            max_committed: TxnTimestamp(97),
         };
         let marked = RangeRow {
             txn_watermarks: watermark,

@@ -9,6 +9,7 @@ use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
 use super::idempotency::IdempotencyTable;
+use super::sequencer::SequencerState;
 use super::sessions::SessionTable;
 use super::transactions::TxnTable;
 
@@ -30,7 +31,7 @@ pub struct RangeState {
     pub identity: ReplicaIdentity,
     /// The range's span, epoch and members.
     pub descriptor: Arc<Descriptor>,
-    /// The highest revision assigned so far.
+    /// The highest revision of any applied entry.
     pub last_revision: Revision,
     /// Approximate size of keys and records, in bytes.
     pub size_bytes: u64,
@@ -44,6 +45,8 @@ pub struct RangeState {
     pub idempotency: IdempotencyTable,
     /// Locks and commit decisions of in-flight cross-range transactions.
     pub transactions: TxnTable,
+    /// The sequencer's state. Set exactly for the system range.
+    pub sequencer: Option<Arc<SequencerState>>,
 }
 
 /// Progress of merging a range into its left neighbor (`docs/internals/split-merge.md`).
@@ -67,6 +70,7 @@ pub enum MergeState {
 impl RangeState {
     /// Returns the state of a replica whose range has never been written.
     pub fn empty(descriptor: Descriptor, replica: ReplicaId, store: StoreId) -> Self {
+        let sequencer = SequencerState::initial(&descriptor.span, descriptor.epoch);
         Self {
             identity: ReplicaIdentity {
                 range: descriptor.id,
@@ -81,6 +85,7 @@ impl RangeState {
             merge: MergeState::Normal,
             idempotency: IdempotencyTable::default(),
             transactions: TxnTable::default(),
+            sequencer,
         }
     }
 

@@ -35,7 +35,9 @@ pub(super) fn run_pass(host: &Host, now: Instant) -> usize {
     let mut wake_budget = 0..host.ctx.hibernation.active_replicas.wake_budget(leaders);
     let mut campaign_budget = 0..MAX_CAMPAIGNS_PER_PASS;
     tasks.sort_by_cached_key(|(replica, tasks)| {
-        tasks.sort_key(replica.range, replica.campaign_attempts())
+        // The system range goes first, because all writes depend on it.
+        let key = tasks.sort_key(replica.range, replica.campaign_attempts());
+        (!replica.is_system(), key)
     });
     tasks.retain(|(_, tasks)| match tasks.can_wait() {
         true => wake_budget.next().is_some(),

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::recovery::RecoverRequest;
+use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica as Member, Role};
-use holdfast_common::types::revision::Revision;
 
 use super::{Error, Host, RangeGuard};
 use crate::fsm::apply::INITIAL_LOG_INDEX;
@@ -22,18 +22,18 @@ use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
 impl Host {
-    /// Creates the cluster's first range, covering the whole key space, with this store as its only
-    /// member.
-    pub(crate) async fn create_first(
+    /// Creates the first user range or the system range, with this store as its only member.
+    pub(crate) async fn create_initial(
         self: &Arc<Self>,
         range: RangeId,
         replica: ReplicaId,
+        span: Span,
     ) -> Result<(), StepError> {
         let guard = self.lock_range(range).await;
         if self.is_already_running(range, replica)? {
             return Ok(());
         }
-        if let Some(other) = self.ctx.ranges.overlaps(replica, &Span::everything()) {
+        if let Some(other) = self.ctx.ranges.overlaps(replica, &span) {
             return Err(StepError::Rejected(format!(
                 "range {other} already has data on this store"
             )));
@@ -42,9 +42,9 @@ impl Host {
             bounds: 1,
             membership: INITIAL_LOG_INDEX,
         };
-        self.bootstrap_range(&guard, range, replica, Span::everything(), epoch)
+        self.bootstrap_range(&guard, range, replica, span, epoch)
             .await?;
-        tracing::info!(%range, %replica, "first range created");
+        tracing::info!(%range, %replica, "initial range created");
         Ok(())
     }
 
@@ -59,13 +59,14 @@ impl Host {
         if self.is_already_running(range, order.to)? {
             return Ok(());
         }
-        let (replica, span) = (order.to, order.span);
+        let (replica, span) = (order.to, order.span.clone());
         let overlapping = self.ctx.ranges.overlaps(replica, &span);
         if let Some(other) = overlapping.or_else(|| self.local_state.overlapping_intent(&span)) {
             return Err(StepError::Busy(format!(
                 "range {other} overlaps {span} on this store"
             )));
         }
+        self.invalidate_history(&order).await?;
         self.bootstrap_range(&guard, range, replica, span, order.epoch)
             .await?;
         tracing::warn!(%range, %replica, "unsafe recovery: no replica survived; range recreated \
@@ -165,13 +166,13 @@ impl Host {
         }];
         let initial = LogId::new_term_index(0, epoch.membership);
         let membership = StoredMembership::new(Some(initial), range_row::membership_of(&members));
-        let now = Revision::at_millis(clock::wall_ms());
+        let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
         // The record of aborted transactions was lost with the data, so abort all earlier ones. The
         // first range has lost nothing.
         let floor = if epoch.generation() > 0 {
             now
         } else {
-            Revision::ZERO
+            TxnTimestamp::default()
         };
         let descriptor = Descriptor {
             id: range,
@@ -180,8 +181,6 @@ impl Host {
             replicas: members,
         };
         let state = RangeState {
-            // Forces watchers of the lost data to restart.
-            last_revision: now,
             transactions: TxnTable::with_abort_floor(floor),
             ..RangeState::empty(descriptor, replica, store)
         };

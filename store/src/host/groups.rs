@@ -59,14 +59,15 @@ impl RaftGroups<RangeStateMachine> for Host {
 
     fn accept_snapshot(
         &self,
-        _: RangeId,
+        range: RangeId,
         replica: ReplicaId,
         _: &SnapshotHeader,
     ) -> Result<(), String> {
         if self.local_state.is_tombstoned(replica) {
             return Err(format!("replica {replica} was destroyed on this store"));
         }
-        if self.ctx.disk.rejects_puts() {
+        // The system range is small, and the deletes that free space depend on it.
+        if self.ctx.disk.rejects_puts() && self.ctx.ranges.system() != Some(range) {
             return Err("the disk is almost full".to_owned());
         }
         Ok(())

@@ -14,6 +14,7 @@ impl Host {
     pub(crate) fn check_ids(&self, step: &Step) -> Result<(), StepError> {
         match step {
             Step::CreateFirst { range, replica }
+            | Step::CreateSystem { range, replica }
             | Step::CreateReplica { range, replica }
             | Step::DestroyReplica { range, replica }
             | Step::Fence { range, replica } => self.check_replica_id(*range, *replica),

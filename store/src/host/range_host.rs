@@ -6,17 +6,18 @@ use std::sync::{Arc, Weak};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use holdfast_common::proto::history::Change;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{Host, RangeGuard, checksum};
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::apply::SplitChild;
-use crate::fsm::change_feed::FeedBuffer;
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
@@ -111,14 +112,18 @@ impl RangeHost for HostHandle {
         .boxed()
     }
 
-    fn stash_feed(&self, range: RangeId, feed: FeedBuffer) {
-        if let Some(host) = self.host.upgrade() {
-            host.ctx.feeds.put_handover(range, feed);
-        }
+    fn is_watched(&self, span: &Span) -> bool {
+        let host = self.host.upgrade();
+        host.is_some_and(|host| host.ctx.subscriptions.lock().is_watched(span))
     }
 
-    fn take_feed(&self, range: RangeId) -> Option<FeedBuffer> {
-        self.host.upgrade()?.ctx.feeds.take_handover(range)
+    fn publish_changes(&self, changes: &[Change]) {
+        if let Some(host) = self.host.upgrade() {
+            let mut subscriptions = host.ctx.subscriptions.lock();
+            for change in changes {
+                subscriptions.publish(change);
+            }
+        }
     }
 
     fn before_consistency_check(&self, this: ReplicaIdentity, check: u64) {
@@ -127,13 +132,18 @@ impl RangeHost for HostHandle {
         }
     }
 
-    fn run_consistency_check<'a>(&'a self, this: ReplicaIdentity, check: u64) -> BoxFuture<'a, ()> {
+    fn run_consistency_check<'a>(
+        &'a self,
+        this: ReplicaIdentity,
+        check: u64,
+        history_from: Revision,
+    ) -> BoxFuture<'a, ()> {
         async move {
             // Hold only the context, not the host: apply may wait for the engine, and stopping the
             // host waits for apply.
             let ctx = self.host.upgrade().map(|host| host.ctx.clone());
             if let Some(ctx) = ctx {
-                checksum::start_checksum(&ctx, this, check).await;
+                checksum::start_checksum(&ctx, this, check, history_from).await;
             }
         }
         .boxed()
@@ -145,21 +155,11 @@ impl RangeHost for HostHandle {
             host.ctx.ranges.release(range);
             host.ctx.dirty_ranges.mark(range);
             host.wake_merge_task(range);
-            host.announce_feed(range);
         }
     }
 }
 
 impl Host {
-    /// Asks new replicas to buffer changes too, after a watched range's bounds or membership
-    /// changed.
-    fn announce_feed(&self, range: RangeId) {
-        let replica = self.replica(range);
-        if replica.is_some_and(|replica| replica.shared.feed().is_enabled()) {
-            self.ctx.feeds.announce(range);
-        }
-    }
-
     /// Acquires the child's range lock, which [`after_split`](Self::after_split) passes on to start
     /// the child, and stops any uninitialized replica of the child range. Returns false if the
     /// store has a newer replica of that range, which the child must not replace.
@@ -196,7 +196,7 @@ impl Host {
             return;
         };
         let leads_parent = self.replicas().iter().any(|replica| {
-            let ends_there = |span: &Span| span.end() == child.descriptor.span.start();
+            let ends_there = |span: &Span| span.ends_at(child.descriptor.span.start());
             replica
                 .descriptor()
                 .is_some_and(|parent| ends_there(&parent.span))

@@ -40,9 +40,6 @@ impl Host {
         let guard = self.lock_range(range).await;
         if let Some(running) = self.replica(range) {
             self.stop(&guard, &running).await;
-            if let Some(feed) = running.shared.feed().take() {
-                self.ctx.feeds.put_handover(range, feed);
-            }
         }
         let host: Arc<dyn RangeHost> =
             Arc::new(HostHandle::new(self.weak_self.clone(), &TaskTracker::new()));
@@ -192,9 +189,7 @@ impl Host {
         let others = replicas.iter().filter(|other| other.range != except);
         let ends_there = |other: &Replica| {
             let local = other.descriptor();
-            local.is_some_and(|local| {
-                !key.is_empty() && local.span.end() == key && local.epoch.bounds < bounds
-            })
+            local.is_some_and(|local| local.span.ends_at(key) && local.epoch.bounds < bounds)
         };
         others.filter(|other| ends_there(other)).cloned().collect()
     }

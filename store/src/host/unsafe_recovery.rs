@@ -10,9 +10,11 @@ use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::recovery::{
     LogEnd, MAX_STATUS_RANGES, RecoverRequest, SurvivingReplica,
 };
+use holdfast_common::proto::sequencer::MAX_GENERATION;
 use holdfast_common::raft::log;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::revision::Revision;
 use openraft::LinearizerOption;
 use tokio_util::task::TaskTracker;
 
@@ -27,6 +29,9 @@ use crate::replica::read::lease::LeaseState;
 /// Maximum time to wait for a quorum, regardless of the lease duration. The caller of a survey
 /// times out after 10 s.
 const MAX_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum time to wait for the sequencer. The placement driver then sends the step again.
+const SEQUENCER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Host {
     /// Returns the state of the local replicas of `ranges`.
@@ -47,6 +52,15 @@ impl Host {
         results
             .map(|(replica, has_quorum)| self.describe_survivor(replica, has_quorum))
             .collect()
+    }
+
+    /// Returns the highest revision that any local replica has applied.
+    pub(crate) fn last_revision(&self) -> Revision {
+        let replicas = self.replicas();
+        let revisions = replicas
+            .iter()
+            .map(|replica| replica.shared.read().last_revision);
+        revisions.max().unwrap_or_default()
     }
 
     #[cfg(test)]
@@ -99,6 +113,9 @@ impl Host {
         range: RangeId,
         order: RecoverRequest,
     ) -> Result<(), StepError> {
+        if order.span.is_system() && !(1..=MAX_GENERATION).contains(&order.epoch.generation()) {
+            return Err(rejected(format!("epoch {} has no revisions", order.epoch)));
+        }
         if !order.from.is_some() {
             return self.recreate_empty_range(range, order).await;
         }
@@ -121,6 +138,13 @@ impl Host {
             }
         };
         validate_order(&survivor, &order)?;
+        // A request that is rejected below must leave the history alone.
+        if self
+            .log_end(range, order.from)
+            .is_ok_and(|end| end == order.log_end)
+        {
+            self.invalidate_history(&order).await?;
+        }
         self.stop(&guard, &survivor).await;
         let last = self
             .log_end(range, order.from)
@@ -154,6 +178,32 @@ impl Host {
                 .raise(format!("unsafe recovery of range {range} failed: {error}"));
             StepError::Busy("the store has hit a fatal error".to_owned())
         })
+    }
+
+    /// Compacts all history before a user range continues without some of its writes, so that no
+    /// snapshot changes and no watch resumes across the loss. A recovered sequencer starts without
+    /// history anyway.
+    pub(super) async fn invalidate_history(&self, order: &RecoverRequest) -> Result<(), StepError> {
+        if order.span.is_system() {
+            return Ok(());
+        }
+        let deadline = clock::now() + SEQUENCER_TIMEOUT;
+        let busy = |error: &dyn ToString| StepError::Busy(error.to_string());
+        let sequencer = &self.ctx.sequencer;
+        sequencer
+            .invalidate_history(deadline)
+            .await
+            .map_err(|error| busy(&error))?;
+        // Running scans and exports do not ask the sequencer again, so the store must reject them.
+        let bounds = sequencer
+            .current(deadline)
+            .await
+            .map_err(|error| busy(&error))?;
+        self.ctx
+            .engine
+            .advance_gc_revision(bounds.compact)
+            .await
+            .map_err(|error| busy(&error))
     }
 
     async fn replace_survivor(

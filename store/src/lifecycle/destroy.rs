@@ -28,7 +28,7 @@ use crate::fsm::range_row::RangeRow;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, EngineSnapshot, WriteBatch};
 use crate::storage::keys::Interval;
-use crate::storage::{engine, keys};
+use crate::storage::{engine, expiry_index, keys};
 
 /// Maximum number of rows deleted per chunk. Bounds the size of the write batch.
 const CHUNK_ROWS: usize = 4096;
@@ -118,11 +118,11 @@ async fn finish_destroy(
 ) -> Result<(), Error> {
     if let Some(span) = span {
         delete_interval(engine, keys::range_row_interval(range)).await?;
-        delete_interval(engine, keys::records(&span)).await?;
         delete_interval(engine, keys::all_outcomes(range)).await?;
-        delete_interval(engine, keys::idempotency_keys(&span)).await?;
-        delete_interval(engine, keys::locks(&span)).await?;
-        delete_interval(engine, keys::decisions(&span)).await?;
+        // The engine deletes the index entry of each undo row with it.
+        for interval in keys::SPAN_INTERVALS.map(|rows| rows(&span)) {
+            delete_interval(engine, interval).await?;
+        }
         // Make the deletions durable before dropping the log: a replica must never have rows
         // without a log.
         engine.persist().await?;
@@ -158,6 +158,9 @@ fn next_delete_batch(
     for row in view.rows(interval).take(CHUNK_ROWS) {
         let (key, value) = row?;
         bytes += key.len() + value.len();
+        if let Some(index_key) = expiry_index::key_for_row(&key, &value) {
+            batch.delete(index_key);
+        }
         // Copy the key so that it does not pin its whole block in memory.
         batch.delete(Bytes::copy_from_slice(&key));
         if bytes >= CHUNK_BYTES {

@@ -20,7 +20,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Epoch;
 use parking_lot::RwLock;
 
-use crate::storage::codec::{Reader, put_bytes_u16};
+use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
 use crate::storage::corruption::Corruption;
 
 const TOMBSTONE: &[u8] = b"tombstone/";
@@ -217,8 +217,9 @@ impl LocalState {
         intent.put_u8(VERSION);
         intent.put_u8(u8::from(span.is_some()));
         if let Some(span) = &span {
-            put_bytes_u16(&mut intent, span.start());
-            put_bytes_u16(&mut intent, span.end());
+            let (start, end) = stored_bounds(span);
+            put_bytes_u16(&mut intent, start);
+            put_bytes_u16(&mut intent, end);
         }
         let writes = vec![
             LocalWrite::Put(tombstone_key(replica), tombstone(range)),
@@ -271,8 +272,9 @@ impl LocalState {
         value.put_u64_le(intent.to.0);
         value.put_u64_le(intent.epoch.bounds);
         value.put_u64_le(intent.epoch.membership);
-        put_bytes_u16(&mut value, span.start());
-        put_bytes_u16(&mut value, span.end());
+        let (start, end) = stored_bounds(span);
+        put_bytes_u16(&mut value, start);
+        put_bytes_u16(&mut value, end);
         let writes = vec![
             LocalWrite::Put(tombstone_key(intent.from), tombstone(range)),
             LocalWrite::Put(recovering_key(range), value.freeze()),
@@ -341,8 +343,7 @@ pub(crate) fn decode_destroy_intent(value: Bytes) -> Result<Option<Span>, Corrup
         reader.finish()?;
         return Ok(None);
     }
-    let (start, end) = (reader.bytes_u16()?, reader.bytes_u16()?);
-    let span = Span::new(start, end).map_err(|error| reader.corruption(error.to_string()))?;
+    let span = reader.span()?;
     reader.finish()?;
     Ok(Some(span))
 }
@@ -355,8 +356,7 @@ pub(crate) fn decode_recovery_intent(value: Bytes) -> Result<RecoveryIntent, Cor
     }
     let (from, to) = (ReplicaId(reader.u64()?), ReplicaId(reader.u64()?));
     let (bounds, membership) = (reader.u64()?, reader.u64()?);
-    let (start, end) = (reader.bytes_u16()?, reader.bytes_u16()?);
-    let span = Span::new(start, end).map_err(|error| reader.corruption(error.to_string()))?;
+    let span = reader.span()?;
     reader.finish()?;
     Ok(RecoveryIntent {
         from,

@@ -208,7 +208,7 @@ pub(crate) fn check_log_covers_data(
 
 fn check_no_overlap(stored: &[StoredReplica]) -> Result<(), Error> {
     let mut by_start: Vec<&StoredReplica> = stored.iter().collect();
-    by_start.sort_unstable_by(|a, b| a.span.start().cmp(b.span.start()));
+    by_start.sort_unstable_by_key(|stored| (stored.span.is_system(), stored.span.start()));
     match by_start
         .windows(2)
         .find(|pair| pair[0].span.overlaps(&pair[1].span))

@@ -21,12 +21,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, stream};
 use holdfast_common::env::{blocking, clock};
+use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Epoch, Replica, Role};
-use holdfast_common::types::revision::Revision;
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 
@@ -38,6 +38,7 @@ use crate::fsm::apply::SplitChild;
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row;
 use crate::fsm::range_row::RangeRow;
+use crate::fsm::sequencer::SequencerState;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine};
 use crate::fsm::transactions::TxnWatermarks;
@@ -191,26 +192,24 @@ async fn write_successor_row(
         role: Role::Voter,
     };
     let initial = recovered_log_id(intent);
-    // Watchers may have received changes that were lost with the other replicas, so all earlier
-    // change history is invalidated. Those replicas may also have aborted transactions, which must
-    // not commit here, so every transaction that began until now is treated as aborted.
-    let now = survivor
-        .last_revision
-        .max(Revision::at_millis(clock::wall_ms()));
+    // The lost replicas may have aborted transactions, which must not commit here, so every
+    // transaction that began until now is treated as aborted.
+    let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
     let mark = survivor.txn_watermarks;
     let dropped = span_difference(&survivor.span, &span);
     let (dropped_bytes, dropped_keys) = span_totals(engine, dropped.clone()).await?;
     let successor = RangeRow {
         replica: intent.to,
+        // The lost replicas may have raised the ceiling, so the survivor's state is of no use.
+        sequencer: SequencerState::initial(&span, intent.epoch),
         applied: Some(initial),
         membership: StoredMembership::new(Some(initial), range_row::membership_of(&[sole_voter])),
         bounds,
         span,
         size_bytes: survivor.size_bytes.saturating_sub(dropped_bytes),
         keys: survivor.keys.saturating_sub(dropped_keys),
-        last_revision: now,
         txn_watermarks: TxnWatermarks {
-            abort_floor: mark.abort_floor.max(now),
+            abort_floor: mark.abort_floor.max(mark.max_committed).max(now),
             ..mark
         },
         ..survivor
@@ -223,10 +222,9 @@ async fn write_successor_row(
         return Ok(engine.persist().await?);
     }
     let mut intervals = vec![keys::range_row_interval(range)];
-    intervals.extend(dropped.iter().map(keys::records));
-    intervals.extend(dropped.iter().map(keys::idempotency_keys));
-    intervals.extend(dropped.iter().map(keys::locks));
-    intervals.extend(dropped.iter().map(keys::decisions));
+    for rows in keys::SPAN_INTERVALS {
+        intervals.extend(dropped.iter().map(rows));
+    }
     let rows = Box::new(std::iter::once(Ok((key, successor.encode()))));
     Ok(engine.ingest(IngestRequest { intervals, rows }).await?)
 }

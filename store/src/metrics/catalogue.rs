@@ -37,6 +37,31 @@ pub const METRICS: &[Metric] = &[
         "Operation latency from arrival to response. A batch records only its slowest operation.",
     ),
     Metric::counter(
+        "holdfast_sequencer_requests_total",
+        &[Label::one_of("result", &super::sequencer::RESULTS)],
+        "Sequencer requests that this store handled. `redirected`: the store is not the leader.",
+    ),
+    Metric::counter(
+        "holdfast_sequencer_revisions_total",
+        &[],
+        "Revisions that this store allocated as the sequencer's leader.",
+    ),
+    Metric::gauge(
+        "holdfast_sequencer_revision",
+        &[],
+        "The current revision. 0 unless this store leads the sequencer.",
+    ),
+    Metric::gauge(
+        "holdfast_sequencer_compact_revision",
+        &[],
+        "The oldest readable revision. 0 unless this store leads the sequencer.",
+    ),
+    Metric::gauge(
+        "holdfast_sequencer_holds",
+        &[],
+        "Holds that keep history readable for exports. 0 unless this store leads the sequencer.",
+    ),
+    Metric::counter(
         "holdfast_raft_state_changes_total",
         &[Label::one_of("to", &ROLES)],
         "Raft role changes of this store's replicas, by new role.",
@@ -50,7 +75,7 @@ pub const METRICS: &[Metric] = &[
     Metric::gauge(
         "holdfast_raft_groups",
         &[Label::one_of("state", &STATES)],
-        "Replicas on this store by Raft state. `no_leader`: the replica knows of no leader.",
+        "User replicas on this store by Raft state. `no_leader`: the replica knows of no leader.",
     ),
     Metric::gauge(
         "holdfast_raft_hibernating",
@@ -144,6 +169,26 @@ pub const METRICS: &[Metric] = &[
         "L0 sorted runs awaiting compaction. Writes are throttled from 8 runs and rejected at 26.",
     ),
     Metric::gauge(
+        "holdfast_history_bytes",
+        &[],
+        "Estimated bytes of retained MVCC history on the store, before compression.",
+    ),
+    Metric::gauge(
+        "holdfast_history_gc_revision",
+        &[],
+        "Revision below which the store drops history. It follows the compact revision.",
+    ),
+    Metric::counter(
+        "holdfast_history_early_compactions_total",
+        &[],
+        "Requests to advance the compact revision early because disk space is low.",
+    ),
+    Metric::counter(
+        "holdfast_history_discarded_values_total",
+        &[],
+        "Old values that were not kept in the history because the disk was almost full.",
+    ),
+    Metric::gauge(
         "holdfast_engine_dead_bytes",
         &[],
         "Estimated bytes of SSTs that hold deleted and overwritten rows.",
@@ -220,8 +265,7 @@ pub const METRICS: &[Metric] = &[
     Metric::counter(
         "holdfast_store_expired_records_total",
         &[],
-        "Expired records that TTL GC deleted from ranges that this store leads. Excludes records \
-         that were overwritten or deleted first.",
+        "Expired records deleted from ranges that this store leads.",
     ),
     Metric::gauge(
         "holdfast_store_feed_bytes",
@@ -231,18 +275,17 @@ pub const METRICS: &[Metric] = &[
     Metric::gauge(
         "holdfast_store_feed_streams",
         &[],
-        "Open change feed streams from this store to routers: one per range per watch.",
+        "Open change feed streams from this store to routers: one per watched span.",
     ),
     Metric::counter(
         "holdfast_store_feed_changes_total",
         &[],
-        "Change feed events sent, counted once per stream.",
+        "Change feed events sent to routers.",
     ),
     Metric::counter(
-        "holdfast_store_watch_compacted_total",
+        "holdfast_store_feed_history_reads_total",
         &[],
-        "Times that a watch requested, or was too slow to read, events that had already been \
-         evicted. The watch must restart.",
+        "Reads of one range's changes from disk, for watches that resumed or fell behind.",
     ),
     Metric::counter(
         "holdfast_store_unknown_to_placement_total",

@@ -13,6 +13,7 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 
 mod catalogue;
+pub(crate) mod sequencer;
 
 pub use catalogue::METRICS;
 
@@ -216,6 +217,10 @@ struct Handles {
     pending_compaction: Gauge,
     l0_runs: Gauge,
     dead_bytes: Gauge,
+    history_bytes: Gauge,
+    history_gc_revision: Gauge,
+    early_compactions: Counter,
+    discarded_values: Counter,
     /// Indexed by trigger, then result.
     full_compactions: [[Counter; 3]; 3],
     write_delay: Histogram,
@@ -235,7 +240,7 @@ struct Handles {
     feed_bytes: Gauge,
     feed_streams: Gauge,
     feed_changes: Counter,
-    watch_compacted: Counter,
+    feed_history_reads: Counter,
 }
 
 static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
@@ -267,6 +272,10 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     pending_compaction: gauge!("holdfast_engine_pending_compaction_bytes"),
     l0_runs: gauge!("holdfast_engine_l0_runs"),
     dead_bytes: gauge!("holdfast_engine_dead_bytes"),
+    history_bytes: gauge!("holdfast_history_bytes"),
+    history_gc_revision: gauge!("holdfast_history_gc_revision"),
+    early_compactions: counter!("holdfast_history_early_compactions_total"),
+    discarded_values: counter!("holdfast_history_discarded_values_total"),
     full_compactions: COMPACTION_TRIGGERS.map(|trigger| {
         COMPACTION_RESULTS.map(|result| {
             let labels = [("trigger", trigger), ("result", result)];
@@ -294,13 +303,14 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
     feed_bytes: gauge!("holdfast_store_feed_bytes"),
     feed_streams: gauge!("holdfast_store_feed_streams"),
     feed_changes: counter!("holdfast_store_feed_changes_total"),
-    watch_compacted: counter!("holdfast_store_watch_compacted_total"),
+    feed_history_reads: counter!("holdfast_store_feed_history_reads_total"),
 });
 
 /// Describes all metrics and initializes every series to zero.
 pub(crate) fn init() {
     describe(METRICS);
     raft::metrics::init();
+    sequencer::set_leader_state(None);
     LazyLock::force(&HANDLES);
 }
 
@@ -386,7 +396,7 @@ pub(crate) fn record_range_size(bytes: u64) {
     HANDLES.range_size.record(bytes as f64);
 }
 
-/// Counts records that TTL GC deleted from a range that this store leads.
+/// Counts expired records deleted from a range that this store leads.
 pub(crate) fn record_expired(records: usize) {
     HANDLES.expired.increment(records as u64);
 }
@@ -415,6 +425,22 @@ pub(crate) fn set_compaction_backlog(pending_bytes: u64, l0_runs: usize) {
 /// Sets the estimated disk space of deleted and overwritten rows.
 pub(crate) fn set_dead_bytes(bytes: u64) {
     HANDLES.dead_bytes.set(bytes as f64);
+}
+
+/// Sets the estimated size of the retained history, and the revision at which it starts.
+pub(crate) fn set_history(bytes: u64, gc_revision: u64) {
+    HANDLES.history_bytes.set(bytes as f64);
+    HANDLES.history_gc_revision.set(gc_revision as f64);
+}
+
+/// Counts a request to shorten the history because disk space is low.
+pub(crate) fn record_early_compaction() {
+    HANDLES.early_compactions.increment(1);
+}
+
+/// Counts an undo row that was stored without its previous record.
+pub(crate) fn record_history_value_discarded() {
+    HANDLES.discarded_values.increment(1);
 }
 
 /// Counts a full compaction that has ended.
@@ -525,14 +551,14 @@ pub(crate) fn set_feed_usage(bytes: usize, streams: usize) {
     HANDLES.feed_streams.set(streams as f64);
 }
 
-/// Counts events sent to a watcher.
+/// Counts changes sent to a router.
 pub(crate) fn record_feed_events(changes: usize) {
     HANDLES.feed_changes.increment(changes as u64);
 }
 
-/// Counts a request for events that are not, or no longer, buffered.
-pub(crate) fn record_watch_compacted() {
-    HANDLES.watch_compacted.increment(1);
+/// Counts a read of one range's changes from disk.
+pub(crate) fn record_feed_history_read() {
+    HANDLES.feed_history_reads.increment(1);
 }
 
 impl OpResult {
@@ -552,7 +578,8 @@ impl OpResult {
             | Error::IdempotencyKeyReused
             | Error::CrossRange
             | Error::ResponseTooLarge
-            | Error::ReadsLost
+            | Error::Compacted(_)
+            | Error::Deferred(_)
             | Error::Locked(_)
             | Error::TxnAborted { .. } => Self::Rejected,
         }

@@ -5,17 +5,6 @@ use holdfast_common::proto::kv::TargetRange;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-use crate::fsm::transactions::LockTable;
-
-/// Range state that an admitted single-key request needs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct AdmittedKey {
-    /// Time of the last write, in milliseconds since the Unix epoch.
-    pub last_revision_ms: u64,
-    /// The range's locks, if any key is locked.
-    pub locks: Option<LockTable>,
-}
-
 /// Reason for rejecting a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AdmissionError {

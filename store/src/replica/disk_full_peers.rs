@@ -41,7 +41,8 @@ impl Replica {
         // A newly elected leader does not know its followers' progress yet.
         let knows_progress = now.saturating_duration_since(self.leader_since())
             > 2 * self.ctx.hibernation.heartbeat_interval;
-        let impact = if self.is_leader() && knows_progress {
+        // The system range writes little, and needs all its followers for a quick failover.
+        let impact = if self.is_leader() && knows_progress && !self.is_system() {
             self.disk_full_impact(almost_full_stores, now)
         } else {
             DiskFullImpact::default()

@@ -5,10 +5,11 @@ use holdfast_common::proto::kv::{self, LeaderHint, TargetRange};
 use holdfast_common::types::key::Span;
 
 use super::Replica;
-use super::admission::{self, AdmissionError, AdmittedKey};
+use super::admission::{self, AdmissionError};
 use super::leadership::wake;
 use crate::failpoint;
 use crate::fsm::state::MergeState;
+use crate::fsm::transactions::LockTable;
 
 impl Replica {
     /// Returns the `NotLeader` error for a client that needs the leader. If the leader has failed,
@@ -44,12 +45,13 @@ impl Replica {
         }
     }
 
-    /// Checks that this replica may serve a read or write of `key` now.
+    /// Checks that this replica may serve a read or write of `key` now. Returns the range's locks,
+    /// if it has any.
     pub(crate) fn admit_key(
         &self,
         target: TargetRange,
         key: &[u8],
-    ) -> Result<AdmittedKey, kv::Error> {
+    ) -> Result<Option<LockTable>, kv::Error> {
         // Check the fence before the bounds. By the time it is lowered, the bounds have changed.
         let is_fenced = self.split_fence.blocks_key(key, || self.applied_term());
         let admitted = {
@@ -64,10 +66,7 @@ impl Replica {
             {
                 return Err(merging_error());
             }
-            let admitted = AdmittedKey {
-                last_revision_ms: view.last_revision.millis(),
-                locks: view.has_locks.then(|| view.locks.clone()),
-            };
+            let admitted = view.has_locks.then(|| view.locks.clone());
             if failpoint::bounds_are_unchecked() {
                 return Ok(admitted);
             }
@@ -80,9 +79,8 @@ impl Replica {
         }
     }
 
-    /// Checks that this replica may serve a scan of `span` now. Returns the time of the last write,
-    /// in milliseconds since the Unix epoch.
-    pub(crate) fn admit_span(&self, target: TargetRange, span: &Span) -> Result<u64, kv::Error> {
+    /// Checks that this replica may serve a scan of `span` now.
+    pub(crate) fn admit_span(&self, target: TargetRange, span: &Span) -> Result<(), kv::Error> {
         let is_fenced = self.split_fence.blocks_span(span, || self.applied_term());
         let admitted = {
             let view = self.shared.read();
@@ -95,11 +93,11 @@ impl Replica {
             {
                 return Err(merging_error());
             }
-            admission::check_span(descriptor, target, span).map(|()| view.last_revision.millis())
+            admission::check_span(descriptor, target, span)
         };
         match admitted {
             Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, span.start())),
-            Ok(last_revision_ms) => Ok(last_revision_ms),
+            Ok(()) => Ok(()),
             Err(error) => Err(self.to_kv_error(error, span.start())),
         }
     }

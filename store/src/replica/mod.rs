@@ -54,7 +54,7 @@ use self::read::lease::{LeaderStatus, LeaseState, VoterStatus};
 use self::read::read_index::ReadIndexQueue;
 use self::read::stale::StalenessCache;
 use self::split_fence::SplitFence;
-use self::write::barrier::WriteQueue;
+use self::write::WriteState;
 use self::write::stopping_error;
 use crate::context::StoreContext;
 use crate::context::hibernation::decode_incarnation;
@@ -119,7 +119,9 @@ pub(crate) struct Replica {
     vote_embargo_until: Option<Instant>,
     machine_tracker: TaskTracker,
     metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    writes: WriteQueue,
+    writes: Mutex<WriteState>,
+    /// Notified when a sealed batch gets its revisions or ends, and when the leadership ends.
+    write_progress: Notify,
     /// Last term whose lease this replica revoked for a leadership transfer. 0 means none.
     revoked_term: AtomicU64,
     /// Request counters and key sample.
@@ -173,7 +175,8 @@ impl Replica {
             step_in_progress: AtomicBool::new(false),
             merge_in_progress: AtomicBool::new(false),
             merge_changed: Notify::new(),
-            writes: WriteQueue::new(ctx.queue_limits),
+            writes: Mutex::new(WriteState::new(ctx.queue_limits)),
+            write_progress: Notify::new(),
             revoked_term: AtomicU64::new(0),
             load: LoadMeter::default(),
             freshness: StalenessCache::default(),
@@ -230,6 +233,11 @@ impl Replica {
     /// Returns the range descriptor, or `None` before the replica's first snapshot.
     pub(crate) fn descriptor(&self) -> Option<Arc<Descriptor>> {
         self.shared.descriptor()
+    }
+
+    /// Returns true for a replica of the sequencer's range.
+    pub(crate) fn is_system(&self) -> bool {
+        self.ctx.ranges.system() == Some(self.range)
     }
 
     /// Returns the current leadership status.

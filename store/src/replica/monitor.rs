@@ -121,13 +121,15 @@ fn election_result(before: RoleAndTerm, after: RoleAndTerm) -> Option<ElectionRe
 
 fn on_leadership_changed(replica: &Replica, is_leader: bool) {
     let (range, id, term) = (replica.range, replica.id, replica.term());
+    if let Some(descriptor) = replica.descriptor() {
+        replica.ctx.subscriptions.lock().refresh(&descriptor.span);
+    }
     if is_leader {
         tracing::info!(%range, replica = %id, term, "became range leader");
     } else {
         tracing::info!(%range, replica = %id, term, "lost range leadership");
-        // Queued writes and watches can move to the new leader immediately.
+        // Queued writes can move to the new leader immediately.
         replica.reject_pending(&replica.not_leader());
-        replica.shared.feed().wake_all();
     }
 }
 

@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use super::memory;
 use super::memory::{MIN_BYTES, MemoryBudget};
 use crate::context::consistency_check::ConsistencyCheckConfig;
-use crate::worker::ttl_gc;
 
 /// Store settings. Unknown settings are rejected; omitted settings take their defaults.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -96,12 +95,6 @@ pub struct Config {
     pub consistency_check_interval_ms: u64,
     /// Read rate limit for consistency checks, in bytes per second.
     pub consistency_check_bytes_per_second: u64,
-    /// Minimum interval, in milliseconds, between TTL GC scans, which delete expired records from
-    /// each range that this store leads. Watched ranges are scanned sooner. 0 disables TTL GC.
-    pub ttl_gc_interval_ms: u64,
-    /// Read rate limit for TTL GC scans, in bytes per second. Each record counts as at least 256
-    /// bytes.
-    pub ttl_gc_bytes_per_second: u64,
     /// Time, in milliseconds, that in-flight requests are given to complete at shutdown. Leaders
     /// are transferred away before that, within ten seconds.
     pub shutdown_grace_ms: u64,
@@ -137,8 +130,6 @@ impl Default for Config {
             max_pending_requests: 65_536,
             consistency_check_interval_ms: 24 * 60 * 60 * 1_000,
             consistency_check_bytes_per_second: 16 << 20,
-            ttl_gc_interval_ms: 10 * 60 * 1_000,
-            ttl_gc_bytes_per_second: 16 << 20,
             shutdown_grace_ms: 3_000,
         }
     }
@@ -253,7 +244,6 @@ impl Config {
                 "consistency_check_bytes_per_second",
                 self.consistency_check_bytes_per_second,
             ),
-            ("ttl_gc_bytes_per_second", self.ttl_gc_bytes_per_second),
         ] {
             if bound == 0 {
                 return Err(ConfigError::Zero(field));
@@ -284,15 +274,6 @@ impl Config {
             interval: (self.consistency_check_interval_ms > 0)
                 .then(|| Duration::from_millis(self.consistency_check_interval_ms)),
             bytes_per_second: self.consistency_check_bytes_per_second,
-        }
-    }
-
-    /// Returns the interval and rate limit for TTL GC.
-    pub(crate) fn ttl_gc_config(&self) -> ttl_gc::TtlGcConfig {
-        ttl_gc::TtlGcConfig {
-            interval: (self.ttl_gc_interval_ms > 0)
-                .then(|| Duration::from_millis(self.ttl_gc_interval_ms)),
-            bytes_per_second: self.ttl_gc_bytes_per_second,
         }
     }
 

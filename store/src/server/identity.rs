@@ -31,7 +31,7 @@ use super::quarantine::{CorruptionReport, QuarantineMarker};
 
 /// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
 /// misread any file that the previous format wrote.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 
 const IDENTITY_FILE: &str = "IDENTITY";
 
@@ -62,7 +62,8 @@ pub enum Error {
     /// The directory has a format version that this build does not support.
     #[error(
         "{path} has data format version {found}, but this build supports only version {FORMAT}: \
-         run the build that wrote the directory, or start with an empty directory",
+         run the build that wrote the directory, export the data with `holdfast kv export`, and \
+         import it into a new cluster",
         path = path.display()
     )]
     UnsupportedFormat {

@@ -36,7 +36,7 @@ pub(crate) struct MemoryBudget {
     pub log: log::LogOptions,
     /// Limit for writes between arrival and response, across all ranges.
     pub pending_write_bytes: usize,
-    /// Limit for change feed history, across all ranges.
+    /// Limit for the buffers of all watch subscriptions.
     pub feed_bytes: usize,
 }
 

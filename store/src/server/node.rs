@@ -17,6 +17,7 @@ use holdfast_common::raft::network::{
 use holdfast_common::raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
+use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::storage::wal;
 use holdfast_common::types::ids::StoreId;
 use tokio::sync::watch;
@@ -39,20 +40,19 @@ use crate::context::hibernation::overload::ActiveReplicas;
 use crate::context::hibernation::pause_detector::PauseDetector;
 use crate::context::hibernation::store_support::StoreSupport;
 use crate::context::lease_config::LeaseConfig;
-use crate::context::lock_conflicts::LockConflictCache;
 use crate::context::peer_status::{PeerStatus, SlowDisks};
 use crate::context::range_index::RangeIndex;
 use crate::context::write_limits::{MemoryQuota, QueueLimits};
-use crate::context::{FatalSignal, StoreContext, disk_guard};
-use crate::fsm::change_feed::FeedManager;
+use crate::context::{FatalSignal, MAX_HISTORY_READS, StoreContext, disk_guard};
+use crate::fsm::change_feed::Subscriptions;
 use crate::host::{Host, vote_embargo};
 use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::{local_state, startup, unsafe_recovery};
+use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
-use crate::worker::export_snapshot::ExportSnapshots;
-use crate::worker::{consistency_check, full_compaction, tick, ttl_gc};
-use crate::{feed, hibernate, host};
+use crate::worker::{consistency_check, expiry, full_compaction, history_gc, tick};
+use crate::{hibernate, host};
 
 /// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
@@ -138,8 +138,6 @@ pub(crate) struct Store {
     /// Address of the RPC listener.
     pub rpc: SocketAddr,
     engine: Engine,
-    /// Engine snapshots held for consistent exports.
-    export_snapshots: ExportSnapshots,
     /// Stops the RPC server.
     stop_rpc: CancellationToken,
     /// Stops the background tasks.
@@ -166,7 +164,7 @@ impl Store {
             engine,
             log,
             pending_write_bytes: pending_writes,
-            feed_bytes: feeds,
+            feed_bytes,
         } = config.memory_budget().stagger_memtables(store);
         let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
         let addresses = Arc::new(StoreAddresses::load(&log)?);
@@ -190,6 +188,7 @@ impl Store {
         let staging = SnapshotStaging::open(&staging, SnapshotLimits::default())
             .map_err(io_error(|| display(&staging)))?;
 
+        let sequencer = Sequencer::new();
         let ctx = Arc::new(StoreContext {
             store,
             engine: engine.clone(),
@@ -197,6 +196,8 @@ impl Store {
             peer_leases: client.leases(),
             vote_embargo: vote_embargo::startup_duration(&log, timings.election_max).await?,
             client: client.clone(),
+            sequencer: SequencerClient::with_locator(client.clone(), sequencer.clone()),
+            received_retention_seconds: Default::default(),
             addresses,
             ranges: RangeIndex::default(),
             staging: staging.clone(),
@@ -210,15 +211,16 @@ impl Store {
                 bytes: config.max_pending_write_bytes,
             },
             write_budget: MemoryQuota::new(pending_writes),
-            lock_conflicts: LockConflictCache::default(),
             fatal: FatalSignal::default(),
             removed: CancellationToken::new(),
             flow: FlowControl::new(engine.memtable_bytes()),
+            history_reads: Arc::new(tokio::sync::Semaphore::new(MAX_HISTORY_READS)),
+            locks_blocking_expiry: Default::default(),
             long_scan_turn: Default::default(),
             manual_compaction: Default::default(),
             hibernation: hibernate_context(config, &timings, log.stall_monitor()),
             consistency_checks: ConsistencyChecker::new(config.consistency_check_config()),
-            feeds: FeedManager::new(feeds),
+            subscriptions: Arc::new(Subscriptions::new(feed_bytes).into()),
             started: clock::now(),
         });
         let outbound = Outbound::new(
@@ -228,13 +230,9 @@ impl Store {
             timings.clone(),
         );
         let host = Host::new(ctx, log.clone(), detector, local_state, outbound, &timings)?;
+        sequencer.attach(&host);
         let inbound = Inbound::new(host.clone(), staging);
-        let export_snapshots = ExportSnapshots::default();
-        let service = Arc::new(StoreService::new(
-            host.clone(),
-            export_snapshots.clone(),
-            inbound,
-        ));
+        let service = Arc::new(StoreService::new(host.clone(), sequencer.clone(), inbound));
         let peer_info = PeerInfo::new(Role::Store, store.0, config.name.clone())
             .with_lease(timings.election_max);
         let server = ServerConfig {
@@ -256,7 +254,6 @@ impl Store {
             log,
             rpc,
             engine,
-            export_snapshots,
             stop_rpc: CancellationToken::new(),
             stop_background: CancellationToken::new(),
             service: TaskTracker::new(),
@@ -266,7 +263,10 @@ impl Store {
         started
             .service
             .spawn(server.serve(started.stop_rpc.clone()));
-        started.spawn_background_tasks(config.ttl_gc_config());
+        started
+            .tasks
+            .spawn(sequencer.run(started.stop_background.clone()));
+        started.spawn_background_tasks();
         Ok(started)
     }
 
@@ -289,12 +289,10 @@ impl Store {
         self.host.ctx.fatal.wait().await
     }
 
-    /// Shuts down gracefully: transfers leaders away, redirects watchers, stops accepting requests,
+    /// Shuts down gracefully: transfers leaders away, stops accepting requests,
     /// completes those in flight, stops the Raft groups and closes the databases.
     pub(crate) async fn stop(self) {
         graceful_shutdown::begin(&self.host).await;
-        // Stop the watch streams while they can still be sent their final position.
-        self.host.ctx.feeds.stop().await;
         self.stop_rpc.cancel();
         self.service.close();
         // Raft keeps running during this wait, so in-flight requests can complete.
@@ -308,16 +306,13 @@ impl Store {
         self.stop_background.cancel();
         self.host.stop_all().await;
         self.host.ctx.consistency_checks.stop().await;
-        self.export_snapshots.stop().await;
-        // Stop any watch streams that were opened since the first call.
-        self.host.ctx.feeds.stop().await;
         self.tasks.close();
         self.tasks.wait().await;
         self.engine.close().await;
         self.log.close().await;
     }
 
-    fn spawn_background_tasks(&self, ttl_gc: ttl_gc::TtlGcConfig) {
+    fn spawn_background_tasks(&self) {
         let ctx = &self.host.ctx;
         self.tasks
             .spawn(tick::run(self.host.clone(), self.stop_background.clone()));
@@ -329,21 +324,23 @@ impl Store {
             self.host.clone(),
             self.stop_background.clone(),
         ));
-        self.tasks.spawn(ttl_gc::run(
-            self.host.clone(),
-            ttl_gc,
-            self.stop_background.clone(),
-        ));
         self.tasks
-            .spawn(feed::run(self.host.clone(), self.stop_background.clone()));
+            .spawn(expiry::run(self.host.clone(), self.stop_background.clone()));
         let (host, stopped) = (self.host.clone(), self.stop_background.clone());
         self.tasks.spawn(async move {
             stopped
                 .run_until_cancelled(host.end_startup_embargo())
                 .await
         });
-        self.tasks
-            .spawn(ctx.disk.clone().run(self.stop_background.clone()));
+        self.tasks.spawn(
+            ctx.disk
+                .clone()
+                .run(ctx.engine.clone(), self.stop_background.clone()),
+        );
+        self.tasks.spawn(history_gc::run(
+            self.host.clone(),
+            self.stop_background.clone(),
+        ));
         self.tasks.spawn(full_compaction::run(
             self.host.clone(),
             self.stop_background.clone(),
@@ -441,6 +438,7 @@ async fn open_storage(
         );
         let (log, engine) = (log?, engine?);
         let disk = DiskGuard::new(&dir, limits).map_err(io_error(|| display(&dir)))?;
+        engine.set_history_budget(disk.history_budget());
         Ok((log, engine, Arc::new(disk)))
     };
     blocking::run(open_all)

@@ -31,9 +31,10 @@ use crate::fsm::state_machine;
 use crate::lifecycle::local_state::LocalState;
 use crate::lifecycle::startup;
 use crate::storage::engine::{Engine, EngineSnapshot};
+use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::keys::Interval;
 use crate::storage::record::Header;
-use crate::storage::{engine, keys};
+use crate::storage::{engine, history, keys};
 
 /// Maximum number of corruptions described in the report. The rest are only counted.
 const MAX_REPORTED: usize = 100;
@@ -56,6 +57,8 @@ pub struct VerifyReport {
     pub entries: u64,
     /// Number of records, including expired ones.
     pub records: u64,
+    /// Number of changes in the history, from the GC revision on.
+    pub changes: u64,
     /// Number of idempotency keys.
     pub idempotency_keys: u64,
     /// Number of log entries whose write outcomes are retained.
@@ -64,8 +67,8 @@ pub struct VerifyReport {
     pub locks: u64,
     /// Number of committed transactions that have not finished in other ranges.
     pub decisions: u64,
-    /// Number of records, idempotency keys, locks and decisions outside every local range. They are
-    /// harmless: startup deletes the rows left by an interrupted replica removal.
+    /// Number of records, changes, idempotency keys, locks and decisions outside every local range.
+    /// They are harmless: startup deletes the rows left by an interrupted replica removal.
     pub orphans: u64,
     /// Total size of the keys and values in the data, in bytes.
     pub bytes: u64,
@@ -100,7 +103,12 @@ impl VerifyReport {
     }
 
     fn rows(&self) -> u64 {
-        self.entries + self.records + self.idempotency_keys + self.locks + self.decisions
+        self.entries
+            + self.changes
+            + self.records
+            + self.idempotency_keys
+            + self.locks
+            + self.decisions
     }
 }
 
@@ -229,7 +237,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             self.report
                 .ok_or_record(state.map_err(|error| format!("range {range}: {error}")));
         }
-        spans.sort_unstable_by(|a, b| a.0.start().cmp(b.0.start()));
+        spans.sort_unstable_by_key(|(span, _)| (span.is_system(), span.start().clone()));
         for pair in spans.windows(2) {
             if pair[0].0.overlaps(&pair[1].0) {
                 self.report
@@ -240,6 +248,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         self.verify_records(snapshot, &spans);
         self.verify_idempotency_keys(snapshot, &spans);
         self.verify_locks(snapshot, &spans);
+        self.verify_history(snapshot, &spans);
         self.verify_decisions(snapshot, &spans);
         let outcomes = Interval {
             start: Bytes::from_static(&[keys::OUTCOMES]),
@@ -339,6 +348,25 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         );
     }
 
+    /// Checks that each retained undo row is indexed, and holds the record that the key's previous
+    /// change left.
+    fn verify_history(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
+        let (all, mut cursor, mut last) = (Span::everything(), SpanCursor::new(spans), None);
+        self.for_each_row(snapshot, &keys::undo_rows(&all), |report, key, value| {
+            let undo = UndoKey::decode(key).map_err(|error| error.to_string())?;
+            if undo.revision < snapshot.gc_revision() {
+                return Ok(());
+            }
+            report.changes += 1;
+            report.orphans += u64::from(!cursor.covers(undo.key.as_bytes()));
+            let result = check_undo_row(snapshot, key, value, &undo, last.as_ref());
+            let UndoKey { key, revision, .. } = last.insert(undo);
+            result.map_err(|error| format!("change to {key} at revision {revision}: {error}"))
+        });
+        self.report
+            .ok_or_record(history::retained_bytes(snapshot, &[all]));
+    }
+
     /// Visits every row of an interval, stopping at the first read error.
     fn for_each_row(
         &mut self,
@@ -362,6 +390,32 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             (self.progress)(&self.report);
         }
     }
+}
+
+/// Checks one undo row. `last` is the retained undo row before it in key order.
+fn check_undo_row(
+    snapshot: &EngineSnapshot,
+    key: &[u8],
+    value: &[u8],
+    undo: &UndoKey,
+    last: Option<&UndoKey>,
+) -> Result<(), Box<dyn std::error::Error>> {
+    snapshot
+        .get(&format::index_key(key, undo.revision))?
+        .ok_or("missing from the revision index")?;
+    let replaced = match value {
+        DISCARDED => return Ok(()),
+        [] => None,
+        record => Some(Header::read(record)?.0.revision),
+    };
+    let follows = match last.filter(|last| last.key == undo.key) {
+        Some(last) => replaced == (last.kind == UndoKind::Put).then_some(last.revision),
+        None => replaced < Some(undo.revision),
+    };
+    if !follows {
+        return Err("the previous record does not match the previous change".into());
+    }
+    Ok(())
 }
 
 /// Checks that an entry's command decodes.

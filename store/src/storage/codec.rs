@@ -2,8 +2,14 @@
 //! slices.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use holdfast_common::proto;
+use holdfast_common::types::key::Span;
+use serde::de::DeserializeOwned;
 
 use super::corruption::Corruption;
+
+/// The stored bounds of the system span. No user span has equal, non-empty bounds.
+const SYSTEM_BOUNDS: (&[u8], &[u8]) = (&[0], &[0]);
 
 /// A cursor that decodes values from the front of a buffer.
 pub(crate) struct Reader {
@@ -22,6 +28,14 @@ impl Reader {
 
     pub(crate) fn u8(&mut self) -> Result<u8, Corruption> {
         self.remaining.try_get_u8().map_err(|_| self.truncated())
+    }
+
+    pub(crate) fn bool(&mut self) -> Result<bool, Corruption> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            other => Err(self.corruption(format!("invalid boolean {other}"))),
+        }
     }
 
     pub(crate) fn u16(&mut self) -> Result<u16, Corruption> {
@@ -62,6 +76,21 @@ impl Reader {
         self.take(length)
     }
 
+    /// Reads the [`stored_bounds`] of a span, each with a 16-bit length prefix.
+    pub(crate) fn span(&mut self) -> Result<Span, Corruption> {
+        let (start, end) = (self.bytes_u16()?, self.bytes_u16()?);
+        if (&start[..], &end[..]) == SYSTEM_BOUNDS {
+            return Ok(Span::system());
+        }
+        Span::new(start, end).map_err(|error| self.corruption(error.to_string()))
+    }
+
+    /// Reads the rest of the input as the output of [`proto::encode`].
+    pub(crate) fn message<T: DeserializeOwned>(&mut self) -> Result<T, Corruption> {
+        let rest = std::mem::take(&mut self.remaining);
+        proto::decode(&rest).map_err(|error| self.corruption(error.to_string()))
+    }
+
     /// Caps `count` at the number of values of at least `min_size` bytes that fit in the remaining
     /// input. This bounds the allocation that a corrupt count can cause.
     pub(crate) fn capacity(&self, count: usize, min_size: usize) -> usize {
@@ -88,6 +117,15 @@ impl Reader {
 
     fn truncated(&self) -> Corruption {
         Corruption::truncated(self.object)
+    }
+}
+
+/// Returns the start and end under which a span is stored.
+pub(crate) fn stored_bounds(span: &Span) -> (&[u8], &[u8]) {
+    if span.is_system() {
+        SYSTEM_BOUNDS
+    } else {
+        (span.start(), span.end())
     }
 }
 

@@ -8,6 +8,8 @@
 //! | `0x04` | escaped user key, idempotency key | [result of the idempotent write](crate::fsm::idempotency) |
 //! | `0x05` | user key | [lock](crate::fsm::transactions) of a cross-range (2PC) transaction |
 //! | `0x06` | escaped anchor key, transaction ID (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
+//! | `0x10` to `0x13` | | [MVCC history](crate::storage::history) |
+//! | `0xf0` | expiry time (8 bytes, big endian), user key | none: the expiry index |
 //!
 //! Tag `0x00` is reserved for the engine's per-batch sequence marker.
 //!
@@ -16,10 +18,9 @@
 //! (`docs/internals/disk-format.md`).
 
 use bytes::Bytes;
-use holdfast_common::proto::txn::TxnId;
+use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
-use holdfast_common::types::revision::Revision;
 use smallvec::SmallVec;
 
 /// Tag of range rows.
@@ -36,11 +37,35 @@ pub const LOCK: u8 = 0x05;
 /// Tag of transaction decisions.
 pub const DECISION: u8 = 0x06;
 
+/// Tag of undo rows.
+pub const UNDO: u8 = 0x10;
+/// Tag of the size samples of undo rows.
+pub const SIZE_SAMPLE: u8 = 0x11;
+/// Tag of the revision index.
+pub const REVISION_INDEX: u8 = 0x12;
+/// Key of the store's GC revision.
+pub const GC_REVISION: &[u8] = &[0x13];
+
+/// The intervals that a range owns through its span, in key order.
+pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 6] = [
+    records,
+    idempotency_keys,
+    locks,
+    decisions,
+    undo_rows,
+    size_samples,
+];
+/// Tag of the expiry index. It must be the highest tag, because an ingestion writes its rows last.
+pub const EXPIRY: u8 = 0xf0;
+
 /// Returns true for rows that are read only through [engine
 /// snapshots](crate::storage::engine::EngineSnapshot), never by point reads. These are all the
-/// metadata rows that a range writes when it applies entries, except decisions.
-pub fn is_range_metadata(tag: u8) -> bool {
-    matches!(tag, RANGE | OUTCOMES | IDEMPOTENCY_KEY | LOCK)
+/// metadata rows that a range writes when it applies entries, except decisions, and its history.
+pub fn bypasses_overlay(tag: u8) -> bool {
+    matches!(
+        tag,
+        RANGE | OUTCOMES | IDEMPOTENCY_KEY | LOCK | EXPIRY | UNDO | SIZE_SAMPLE
+    )
 }
 
 /// Length of a range row's key.
@@ -61,6 +86,14 @@ pub struct Interval {
 }
 
 impl Interval {
+    /// Returns the interval with `prefix` before each of its keys.
+    pub(super) fn prefixed(&self, prefix: &[u8]) -> Self {
+        Self {
+            start: [prefix, &self.start].concat().into(),
+            end: [prefix, &self.end].concat().into(),
+        }
+    }
+
     /// Returns true if `key` is in the interval.
     pub fn contains(&self, key: &[u8]) -> bool {
         *key >= *self.start && *key < *self.end
@@ -183,10 +216,20 @@ pub fn decode_decision_key(key: &[u8]) -> Option<(Bytes, TxnId)> {
     let (anchor, id) = unescape(DECISION, key)?;
     let id = u128::from_be_bytes(<[u8; TXN_ID_BYTES]>::try_from(id).ok()?);
     let txn = TxnId {
-        started_at: Revision((id >> 64) as u64),
+        started_at: TxnTimestamp((id >> 64) as u64),
         router: id as u64,
     };
     Some((anchor, txn))
+}
+
+/// Returns the interval of the undo rows of the keys in `span`.
+pub fn undo_rows(span: &Span) -> Interval {
+    escaped_span_interval(UNDO, span)
+}
+
+/// Returns the interval of the size samples of the keys in `span`.
+pub fn size_samples(span: &Span) -> Interval {
+    undo_rows(span).prefixed(&[SIZE_SAMPLE])
 }
 
 /// Returns the interval of the decisions whose anchors are in `span`.
@@ -217,7 +260,7 @@ fn escaped_span_interval(tag: u8, span: &Span) -> Interval {
 }
 
 /// Encodes the tag, the escaped user key, the terminator and `suffix`.
-fn escape_with_suffix(tag: u8, user_key: &[u8], suffix: &[u8]) -> Bytes {
+pub(super) fn escape_with_suffix(tag: u8, user_key: &[u8], suffix: &[u8]) -> Bytes {
     let mut key = escape(tag, user_key, 2 + suffix.len());
     key.extend_from_slice(&[0x00, 0x01]);
     key.extend_from_slice(suffix);
@@ -237,7 +280,7 @@ fn escape(tag: u8, user_key: &[u8], extra_capacity: usize) -> Vec<u8> {
 }
 
 /// Decodes an escaped key with this tag into the user key and the suffix.
-fn unescape(tag: u8, key: &[u8]) -> Option<(Bytes, &[u8])> {
+pub(super) fn unescape(tag: u8, key: &[u8]) -> Option<(Bytes, &[u8])> {
     let mut rest = key.strip_prefix(&[tag])?;
     let mut user_key = Vec::with_capacity(rest.len());
     loop {
@@ -359,7 +402,7 @@ mod tests {
     #[test]
     fn locks_and_decisions_sort_by_user_key() {
         let txn = TxnId {
-            started_at: Revision(0x0102_0304),
+            started_at: TxnTimestamp(0x0102_0304),
             router: u64::MAX - 1,
         };
         for user in [&b"\0"[..], b"a", b"a\0b", b"b", b"\xff"] {

@@ -3,6 +3,8 @@
 pub(crate) mod codec;
 pub mod corruption;
 pub mod engine;
+pub(crate) mod expiry_index;
+pub mod history;
 pub mod keys;
 pub mod record;
 pub mod split_check;

@@ -1,14 +1,14 @@
 //! Record encoding: the value stored under a user key.
 //!
 //! ```text
-//! format version u8 = 1 | flags u8 | revision u64 | expiry u64, if flag 0 | value, to the end
+//! format version u8 = 1 | flags u8 | revision u64 | expiry u64, if flag 0
+//! | create revision u64 and version u64, if flag 1 | value, to the end
 //! ```
 //!
-//! The expiry is in milliseconds since the Unix epoch. Readers treat an expired record as absent,
-//! but it stays on disk until it is overwritten or deleted. The range's leader eventually deletes
-//! it (TTL GC).
+//! The expiry is in milliseconds since the Unix epoch. A record exists until its deletion is
+//! committed, even after that time. A record without flag 1 is the first version of its key.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv;
 use holdfast_common::types::revision::Revision;
 
@@ -16,141 +16,145 @@ use super::corruption::Corruption;
 
 const VERSION: u8 = 1;
 const HAS_EXPIRY: u8 = 0b1;
+const HAS_VERSION: u8 = 0b10;
 const OBJECT: &str = "record";
 
 /// Maximum header length, in bytes.
-pub const MAX_HEADER_BYTES: usize = 18;
+pub const MAX_HEADER_BYTES: usize = 34;
 
 /// The metadata that precedes a record's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// Revision of the write.
     pub revision: Revision,
+    /// Revision of the write that created the key, after it was last absent.
+    pub create_revision: Revision,
+    /// Number of puts since the key was last absent, including this one.
+    pub version: u64,
     /// Expiry time in milliseconds since the Unix epoch, or 0 if the record never expires.
     pub expires_ms: u64,
 }
 
 impl Header {
-    /// Returns true if the record has expired at `now_ms`.
+    /// Returns true if the record's expiry time has been reached at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms != 0 && self.expires_ms <= now_ms
     }
 
+    fn flags(&self) -> u8 {
+        let is_first = self.version == 1 && self.create_revision == self.revision;
+        let expiry = if self.expires_ms == 0 { 0 } else { HAS_EXPIRY };
+        expiry | if is_first { 0 } else { HAS_VERSION }
+    }
+
     /// Appends the header to `buffer`; the value follows.
     pub fn put(&self, buffer: &mut BytesMut) {
+        let flags = self.flags();
         buffer.put_u8(VERSION);
-        buffer.put_u8(if self.expires_ms == 0 { 0 } else { HAS_EXPIRY });
+        buffer.put_u8(flags);
         buffer.put_u64_le(self.revision.0);
-        if self.expires_ms != 0 {
+        if flags & HAS_EXPIRY != 0 {
             buffer.put_u64_le(self.expires_ms);
         }
+        if flags & HAS_VERSION != 0 {
+            buffer.put_u64_le(self.create_revision.0);
+            buffer.put_u64_le(self.version);
+        }
+    }
+
+    /// Returns the stored form of a record with this header.
+    pub fn encode(&self, value: &[u8]) -> Bytes {
+        let mut stored = BytesMut::with_capacity(MAX_HEADER_BYTES + value.len());
+        self.put(&mut stored);
+        stored.extend_from_slice(value);
+        stored.freeze()
     }
 
     /// Decodes the header of a stored record and returns it with its encoded length.
     pub fn read(stored: &[u8]) -> Result<(Self, usize), Corruption> {
-        let (&[version, flags], rest) = stored
+        let (&[format, flags], mut rest) = stored
             .split_first_chunk()
             .ok_or_else(|| Corruption::truncated(OBJECT))?;
-        if version != VERSION || flags & !HAS_EXPIRY != 0 {
+        if format != VERSION || flags & !(HAS_EXPIRY | HAS_VERSION) != 0 {
             return Err(Corruption::new(
                 OBJECT,
-                format!("unsupported version {version} or flags {flags:#x}"),
+                format!("unsupported version {format} or flags {flags:#x}"),
             ));
         }
-        let (revision, rest) = rest
-            .split_first_chunk()
-            .ok_or_else(|| Corruption::truncated(OBJECT))?;
-        let revision = Revision(u64::from_le_bytes(*revision));
-        if flags & HAS_EXPIRY == 0 {
-            return Ok((
-                Self {
-                    revision,
-                    expires_ms: 0,
-                },
-                10,
-            ));
+        let mut next = || {
+            rest.try_get_u64_le()
+                .map_err(|_| Corruption::truncated(OBJECT))
+        };
+        let revision = Revision(next()?);
+        let expires_ms = if flags & HAS_EXPIRY == 0 { 0 } else { next()? };
+        let (create_revision, version) = if flags & HAS_VERSION == 0 {
+            (revision, 1)
+        } else {
+            (Revision(next()?), next()?)
+        };
+        let header = Self {
+            revision,
+            create_revision,
+            version,
+            expires_ms,
+        };
+        Ok((header, stored.len() - rest.len()))
+    }
+
+    /// Returns the record with this header and `value`.
+    pub fn with_value(self, value: Bytes) -> kv::Record {
+        kv::Record {
+            revision: self.revision,
+            create_revision: self.create_revision,
+            version: self.version,
+            expires_ms: self.expires_ms,
+            value,
         }
-        let (expiry, _) = rest
-            .split_first_chunk()
-            .ok_or_else(|| Corruption::truncated(OBJECT))?;
-        Ok((
-            Self {
-                revision,
-                expires_ms: u64::from_le_bytes(*expiry),
-            },
-            MAX_HEADER_BYTES,
-        ))
     }
 }
 
 /// Decodes a stored record without copying the value.
 pub fn decode(stored: &Bytes) -> Result<kv::Record, Corruption> {
     let (header, length) = Header::read(stored)?;
-    Ok(kv::Record {
-        revision: header.revision,
-        expires_ms: header.expires_ms,
-        value: stored.slice(length..),
-    })
-}
-
-/// Decodes a record as a reader sees it: `None` if it has expired. Calls `now_ms` only if the
-/// record has an expiry.
-pub fn decode_live(
-    stored: &Bytes,
-    now_ms: impl FnOnce() -> u64,
-) -> Result<Option<kv::Record>, Corruption> {
-    let (header, length) = Header::read(stored)?;
-    if header.expires_ms != 0 && header.is_expired(now_ms()) {
-        return Ok(None);
-    }
-    Ok(Some(kv::Record {
-        revision: header.revision,
-        expires_ms: header.expires_ms,
-        value: stored.slice(length..),
-    }))
+    Ok(header.with_value(stored.slice(length..)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn stored(revision: u64, expires_ms: u64, value: &[u8]) -> Bytes {
-        let mut buffer = BytesMut::new();
+    fn header(version: u64, expires_ms: u64) -> Header {
         Header {
-            revision: Revision(revision),
+            revision: Revision(version),
+            create_revision: Revision(1),
+            version,
             expires_ms,
         }
-        .put(&mut buffer);
-        buffer.put_slice(value);
-        buffer.freeze()
     }
 
     #[test]
     fn records_round_trip() {
         for (expires_ms, value) in [(0, &b""[..]), (0, b"v"), (77, b"v"), (u64::MAX, b"")] {
-            let record = decode(&stored(u64::MAX, expires_ms, value)).unwrap();
-            assert_eq!(
-                (record.revision.0, record.expires_ms, &record.value[..]),
-                (u64::MAX, expires_ms, value)
-            );
+            for version in [1, 2, u64::MAX] {
+                let header = header(version, expires_ms);
+                assert_eq!(
+                    decode(&header.encode(value)),
+                    Ok(header.with_value(value.into()))
+                );
+            }
         }
     }
 
     #[test]
-    fn record_is_absent_from_its_expiry_on() {
-        let record = stored(1, 1_000, b"v");
-        assert!(decode_live(&record, || 999).unwrap().is_some());
-        assert!(decode_live(&record, || 1_000).unwrap().is_none());
-        assert!(
-            decode_live(&stored(1, 0, b"v"), || u64::MAX)
-                .unwrap()
-                .is_some()
-        );
+    fn record_is_expired_from_its_expiry_time_on() {
+        assert!(!header(1, 1_000).is_expired(999));
+        assert!(header(1, 1_000).is_expired(1_000));
+        assert!(!header(1, 0).is_expired(u64::MAX));
     }
 
     #[test]
     fn corrupt_record_is_an_error() {
-        let encoded = stored(1, 1_000, b"");
+        let encoded = header(2, 1_000).encode(b"");
         for length in 0..encoded.len() {
             assert!(
                 decode(&encoded.slice(..length)).is_err(),

@@ -165,6 +165,30 @@ async fn consistent_after_snapshots_splits_merges_and_restarts() {
     cluster.stop_all().await;
 }
 
+#[tokio::test]
+async fn history_collected_at_different_times_is_no_divergence() {
+    let cluster = Cluster::with_first_range(3).await;
+    cluster.write_all_kinds("k").await;
+    cluster.await_consistent(FIRST).await;
+    let revision = cluster.revision().await;
+    let follower = &cluster.store(cluster.follower(FIRST)).host.ctx.engine;
+    follower.advance_gc_revision(revision).await.unwrap();
+    assert!(follower.reclaim_space().await);
+    assert_eq!(suspects(&cluster.check_consistency(FIRST).await), None);
+    // The other stores keep their rows until a compaction.
+    for (_, store) in cluster.running() {
+        store
+            .host
+            .ctx
+            .engine
+            .advance_gc_revision(revision)
+            .await
+            .unwrap();
+    }
+    cluster.await_consistent(FIRST).await;
+    cluster.stop_all().await;
+}
+
 /// Fails if an engine snapshot does not reflect exactly the entries up to the check entry.
 #[tokio::test]
 async fn consistent_under_concurrent_writes() {
@@ -287,7 +311,7 @@ async fn checksum_of_a_replica_without_data_does_not_stop_the_store() {
         replica: replica(FIRST, 1),
         store: ctx.store,
     };
-    checksum::start_checksum(ctx, identity, 1).await;
+    checksum::start_checksum(ctx, identity, 1, Revision::MAX).await;
     let tasks = &ctx.consistency_checks.0.tasks;
     tasks.close();
     tasks.wait().await;

@@ -6,14 +6,15 @@ use holdfast_common::types::key::Span;
 use super::*;
 use crate::replica::read::scan;
 use crate::storage::engine::WriteBatch;
+use crate::storage::history::{UndoKind, record_change};
 use crate::storage::keys;
 
 /// Scans the first range. Returns the keys of each page, and how often the scan was polled.
-async fn pages(cluster: &Cluster, reverse: bool) -> (Vec<Vec<Key>>, usize) {
+async fn pages(cluster: &Cluster, reverse: bool, at: Revision) -> (Vec<Vec<Key>>, usize) {
     let replica = cluster.store(1).host.replica(FIRST).unwrap();
     let mut request = ScanRequest {
         target: cluster.target(&key("a")).unwrap().1,
-        consistency: Consistency::Linearizable,
+        consistency: Consistency::Snapshot(at),
         span: Span::everything(),
         reverse,
         keys_only: true,
@@ -50,15 +51,33 @@ async fn scan_over_tombstones_yields_is_bounded_and_is_not_repeated() {
         }
         cluster.store(1).host.ctx.engine.write(batch);
 
-        let (keys, polls) = pages(&cluster, reverse).await;
+        let (keys, polls) = pages(&cluster, reverse, cluster.revision().await).await;
         assert_eq!(keys, [[key(first)], [key(last)]]);
         assert!(polls > 400, "{polls}");
         cluster.write("q100000", "1").await;
-        let (keys, polls) = pages(&cluster, reverse).await;
+        let (keys, polls) = pages(&cluster, reverse, cluster.revision().await).await;
         assert_eq!(keys, [[key(first), key("q100000"), key(last)]]);
         assert!(polls < 10, "{polls}");
         cluster.stop_all().await;
     }
+}
+
+#[tokio::test]
+async fn queue_poll_skips_the_history_of_finished_jobs() {
+    let cluster = Cluster::with_first_range(1).await;
+    let mut batch = WriteBatch::default();
+    for job in 0..30_000 {
+        let job = key(&format!("q{job:05}"));
+        record_change(&mut batch, &job, Revision(1), UndoKind::Delete, None);
+    }
+    cluster.store(1).host.ctx.engine.write(batch);
+    cluster.write("q30000", "job").await;
+    let revision = cluster.revision().await;
+    cluster.delete_key("q30000").await;
+    let (keys, polls) = pages(&cluster, false, revision).await;
+    assert_eq!(keys, [[key("q30000")]]);
+    assert!(polls < 10, "{polls}");
+    cluster.stop_all().await;
 }
 
 /// The values compress well, so the size of the SSTs alone does not show that half of them is dead.
@@ -77,6 +96,8 @@ async fn space_of_overwritten_rows_is_reclaimed_after_a_restart() {
     for name in 0..9 {
         cluster.write(&name.to_string(), "small").await;
     }
+    let (engine, last) = (&cluster.store(1).host.ctx.engine, cluster.revision().await);
+    engine.advance_gc_revision(last.next()).await.unwrap();
     cluster.stop(1).await;
     cluster.start(1).await;
     eventually("a full compaction", || async {

@@ -59,7 +59,7 @@ impl Cluster {
         self.delete_key("a").await;
     }
 
-    async fn delete_key(&self, name: &str) {
+    pub(super) async fn delete_key(&self, name: &str) {
         let (address, target) = self.target(&key(name)).unwrap();
         let mut delete = self.put(target, name, "");
         delete.mutation = Mutation::Delete;
@@ -127,6 +127,7 @@ async fn full_follower_is_needed_while_others_lag() {
 }
 
 /// This must work without a restart and without writes that would trigger a compaction.
+/// The deleted values are history at first, so the store must also shorten the retention.
 #[tokio::test]
 async fn full_store_reclaims_space_of_deleted_keys() {
     let cluster = Cluster::with_first_range(1).await;
@@ -134,6 +135,7 @@ async fn full_store_reclaims_space_of_deleted_keys() {
     for name in names {
         cluster.write(name, &"v".repeat(1 << 20)).await;
     }
+    cluster.write("small", "1").await;
     cluster.fill_disk(1);
     eventually("all data to be flushed", || async {
         (cluster.sst_bytes(1) > 8 << 20).then_some(())
@@ -142,6 +144,8 @@ async fn full_store_reclaims_space_of_deleted_keys() {
     for name in names {
         cluster.delete_key(name).await;
     }
+    // The change at the compact revision is kept.
+    cluster.delete_key("small").await;
     eventually("space to be reclaimed", || async {
         (cluster.sst_bytes(1) < 1 << 20).then_some(())
     })

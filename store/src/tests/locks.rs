@@ -1,30 +1,39 @@
-//! Tests of how transaction locks affect reads, writes and watches.
+//! Tests of how transaction locks affect reads and writes.
 
-use futures::StreamExt;
-use holdfast_common::proto::feed::{FeedBatch, FeedError, FeedRequest};
+use futures::FutureExt;
+use holdfast_common::proto::feed::{FeedRequest, FeedResponse, Projection};
 use holdfast_common::proto::kv::{
-    Condition, Consistency, Error, GetRequest, IdempotencyKey, IdempotentWriteRequest, Mutation,
-    ScanRequest, ScanResponse, TargetRange, WriteOutcome, WriteRequest,
+    Condition, Consistency, Error, Mutation, ScanRequest, ScanResponse, TargetRange, WriteOutcome,
+    WriteRequest,
 };
-use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep};
-use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
+use holdfast_common::proto::method;
+use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
-use super::{Cluster, FIRST, Timers, deadline, eventually, key, text};
+use super::{Cluster, FIRST, deadline, eventually, key, text};
 use crate::context::flow::WriteLimit;
-use crate::replica::read::{point, scan};
 
 const TXN: TxnId = TxnId {
-    started_at: Revision(1),
+    started_at: TxnTimestamp(1),
     router: 1,
 };
 
 impl Cluster {
-    /// Locks `reads` and `writes` for the test transaction.
-    async fn lock(&self, target: TargetRange, reads: &[&str], writes: &[&str]) {
+    /// Returns the sequencer's current revision.
+    async fn sequencer_revision(&self) -> Revision {
+        let sequencer = &self.store(1).host.ctx.sequencer;
+        sequencer.current(deadline()).await.unwrap().current
+    }
+
+    /// Returns the consistency of a read at the current revision.
+    pub(super) async fn snapshot(&self) -> Consistency {
+        Consistency::Snapshot(self.sequencer_revision().await)
+    }
+
+    /// Locks `reads` and `writes` for the test transaction. Returns a revision for its commit.
+    async fn lock(&self, target: TargetRange, reads: &[&str], writes: &[&str]) -> Revision {
         let keys = |names: &[&str]| names.iter().map(|name| key(name)).collect();
         let step = TxnStep::Lock(Box::new(LockKeys {
             txn: TXN,
@@ -32,6 +41,7 @@ impl Cluster {
             conditions: Vec::new(),
             reads: keys(reads),
             writes: keys(writes),
+            wait: true,
         }));
         let request = WriteRequest {
             session: SessionId::NONE,
@@ -44,12 +54,14 @@ impl Cluster {
             .await
             .unwrap();
         assert!(matches!(locked, Ok(WriteOutcome::Locked(_))), "{locked:?}");
+        self.write("Z", "anchor").await;
+        self.sequencer_revision().await
     }
 
     /// Writes a key under its lock, which releases the lock.
-    async fn finish(&self, target: TargetRange, name: &str) {
+    async fn finish(&self, target: TargetRange, name: &str, commit: Revision) {
         let finish = WriteRequest {
-            condition: Condition::Locked(TXN),
+            condition: Condition::Locked(TXN, commit),
             ..self.put(target, name, "new")
         };
         self.try_write(&self.address(1), &finish).await.unwrap();
@@ -64,7 +76,12 @@ impl Cluster {
     ) -> Result<(Vec<String>, Option<String>), Error> {
         let request = ScanRequest {
             reverse,
-            ..scan_request(target, Span::new(start, end).unwrap())
+            target,
+            consistency: self.snapshot().await,
+            span: Span::new(start, end).unwrap(),
+            keys_only: false,
+            limit: 10,
+            max_bytes: 1_000,
         };
         let address = self.address(1);
         let response: Result<ScanResponse, Error> = self
@@ -84,18 +101,6 @@ impl Cluster {
     }
 }
 
-fn scan_request(target: TargetRange, span: Span) -> ScanRequest {
-    ScanRequest {
-        target,
-        consistency: Consistency::Linearizable,
-        span,
-        reverse: false,
-        keys_only: false,
-        limit: 10,
-        max_bytes: 1_000,
-    }
-}
-
 #[tokio::test]
 async fn write_locked_key_is_blocked_until_released() {
     let cluster = Cluster::with_first_range(1).await;
@@ -103,7 +108,8 @@ async fn write_locked_key_is_blocked_until_released() {
         cluster.write(name, "old").await;
     }
     let (address, target) = cluster.target(&key("a")).unwrap();
-    cluster.lock(target, &["a"], &["c"]).await;
+    let earlier = cluster.snapshot().await;
+    let commit = cluster.lock(target, &["a"], &["c"]).await;
 
     let read = |name, consistency| cluster.try_read(&address, target, name, consistency);
     let unlocked = read("a", Consistency::Linearizable).await.unwrap();
@@ -124,14 +130,15 @@ async fn write_locked_key_is_blocked_until_released() {
     assert_eq!(stale.record.map(text).as_deref(), Some("old"));
     assert_eq!(stale.staleness_ms, u64::MAX);
 
-    let replica = || cluster.store(1).host.replica(FIRST).unwrap();
-    let applied = || replica().shared.get().applied;
-    let before = applied();
+    let before_lock = read("c", earlier).await.unwrap();
+    assert_eq!(before_lock.record.map(text).as_deref(), Some("old"));
+    let at_commit = read("c", Consistency::Snapshot(commit)).await;
+    assert!(matches!(at_commit, Err(Error::Locked(_))), "{at_commit:?}");
+
     let rejected = cluster
         .try_write(&address, &cluster.put(target, "c", "other"))
         .await;
     assert!(matches!(rejected, Err(Error::Locked(_))), "{rejected:?}");
-    assert_eq!(applied(), before, "a blocked write must not be proposed");
 
     let names = |names: &[&str]| {
         names
@@ -154,103 +161,30 @@ async fn write_locked_key_is_blocked_until_released() {
         Ok(unaffected)
     );
 
-    cluster.finish(target, "c").await;
+    cluster.finish(target, "c", commit).await;
+    let committed = read("c", Consistency::Snapshot(commit)).await.unwrap();
+    assert_eq!(committed.record.unwrap().revision, commit);
     assert_eq!(cluster.read("c").await.as_deref(), Some("new"));
     let all = (names(&["a", "b", "c", "d"]), None);
     assert_eq!(cluster.page(target, ("a", "z"), false).await, Ok(all));
     cluster.stop_all().await;
 }
 
-/// A transaction may lock, commit and unlock between the lock check and the engine snapshot.
+/// The read is registered before the executor can run the sequencer client or Raft.
 #[tokio::test]
-async fn scan_stops_at_key_locked_in_its_snapshot() {
-    let cluster = Cluster::with_first_range(1).await;
-    for name in ["a", "b", "c"] {
-        cluster.write(name, "old").await;
-    }
-    let (_, target) = cluster.target(&key("a")).unwrap();
-    let replica = cluster.store(1).host.replica(FIRST).unwrap();
-    let locks = replica.shared.get().locks;
-    cluster.lock(target, &[], &["b"]).await;
-    let view = replica.ctx.engine.snapshot().await.unwrap();
-    cluster.finish(target, "b").await;
-    let request = scan_request(target, Span::new("a", "z").unwrap());
-    let page = scan::scan_view(&replica, &request, 0, &locks, view, true)
-        .await
-        .unwrap()
-        .unwrap();
-    let names: Vec<_> = page.rows.iter().map(|row| row.key.to_string()).collect();
-    assert_eq!(
-        (names, page.resume_key),
-        (vec!["a".to_owned()], Some("b".into()))
-    );
-    drop(replica);
-    cluster.stop_all().await;
-}
-
-/// A deposed leader may have applied more than the new leader, so a later read at the new leader
-/// could see older data.
-#[tokio::test]
-async fn delayed_read_is_rejected_by_non_leader() {
-    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
-    cluster.write("a", "1").await;
-    let (_, target) = cluster.target(&key("a")).unwrap();
-    let leader = cluster.await_leader(FIRST).await;
-    let scan = scan_request(target, Span::new("a", "b").unwrap());
-    let get = GetRequest {
-        target,
-        consistency: Consistency::Linearizable,
-        key: key("a"),
-    };
-    for store in 1..=3 {
-        let replica = cluster.store(store).host.replica(FIRST).unwrap();
-        // Call the read paths as if the leadership check had passed before the wait.
-        let page = scan::scan(&replica, &scan, 0).await;
-        let record = point::get_after_wait(&replica, &get, 0);
-        let is_rejected = (
-            matches!(page, Err(Error::NotLeader { .. })),
-            matches!(record, Err(Error::NotLeader { .. })),
-        );
-        assert_eq!(
-            is_rejected,
-            (store != leader, store != leader),
-            "{page:?}, {record:?}"
-        );
-    }
-    cluster.stop_all().await;
-}
-
-/// The write may have been applied before the key was locked, which only the log can determine.
-/// Later retries need not be proposed again.
-#[tokio::test]
-async fn blocked_idempotent_write_is_proposed_only_once() {
+async fn read_waits_for_a_sealed_batch() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "old").await;
-    let (address, target) = cluster.target(&key("a")).unwrap();
-    cluster.lock(target, &[], &["a"]).await;
-    let applied = || {
+    let (_, target) = cluster.target(&key("a")).unwrap();
+    {
         let replica = cluster.store(1).host.replica(FIRST).unwrap();
-        replica.shared.get().applied.unwrap().index
-    };
-    let before = applied();
-    for _ in 0..5 {
-        let idempotency_key = IdempotencyKey {
-            bytes: "t".into(),
-            window_ms: 1_000,
-            done_below: 0,
-        };
-        let write = cluster.put(target, "a", "1");
-        let request = IdempotentWriteRequest {
-            write,
-            idempotency_key,
-        };
-        let rejected: Result<WriteOutcome, Error> = cluster
-            .call(&address, method::KV_WRITE_IDEMPOTENT, &request)
-            .await
-            .unwrap();
-        assert!(matches!(rejected, Err(Error::Locked(_))), "{rejected:?}");
+        let (span, revision) = (Span::everything(), cluster.sequencer_revision().await);
+        let resolve = || replica.resolve(target, &span, revision);
+        assert_eq!(resolve().now_or_never(), Some(Ok(())));
+        assert!(replica.expire(vec![key("a")]).now_or_never().is_none());
+        assert_eq!(resolve().now_or_never(), None);
+        eventually("the resolved revision", || async { resolve().await.ok() }).await;
     }
-    assert_eq!(applied(), before + 1);
     cluster.stop_all().await;
 }
 
@@ -277,7 +211,7 @@ async fn lock_release_is_admitted_during_write_stall() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "old").await;
     let (address, target) = cluster.target(&key("a")).unwrap();
-    cluster.lock(target, &[], &["a"]).await;
+    let commit = cluster.lock(target, &[], &["a"]).await;
     // The stall lasts until the next store tick.
     let stall_writes = || {
         cluster
@@ -297,34 +231,44 @@ async fn lock_release_is_admitted_during_write_stall() {
         cluster.try_write(&address, &request).await.unwrap();
     }
     stall_writes();
-    cluster.finish(target, "a").await;
+    cluster.finish(target, "a", commit).await;
     cluster.stop_all().await;
 }
 
-/// If the transaction was abandoned and no client accesses the key, its change would otherwise
-/// never be delivered.
 #[tokio::test]
-async fn watcher_is_notified_of_blocking_lock() {
+async fn feed_reports_locks_and_orders_secondary_writes_by_revision() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "old").await;
     let (address, target) = cluster.target(&key("a")).unwrap();
-    cluster.lock(target, &["b"], &["c"]).await;
-    for (end, blocked) in [("c", None), ("z", Some("c"))] {
-        let request = FeedRequest {
-            target,
-            span: Span::new("a", end).unwrap(),
-            after: None,
-            keys_only: false,
-        };
-        let body = proto::encode(&request);
-        let stream = cluster
-            .client
-            .stream(&address, Lane::Bulk, method::KV_FEED, body, deadline());
-        let first = stream.await.unwrap().next().await.unwrap().unwrap();
-        let message: Result<FeedBatch, FeedError> = proto::decode(&first).unwrap();
-        let locks = message.unwrap().locks;
-        let locks: Vec<_> = locks.into_iter().map(|holder| holder.key).collect();
-        assert_eq!(locks, Vec::from_iter(blocked.map(key)));
-    }
+    let commit = cluster.lock(target, &["b"], &["c", "d"]).await;
+    cluster.write("a", "later").await;
+    let request = FeedRequest {
+        ranges: vec![(target, Span::everything())],
+        after: commit.previous(),
+        through: cluster.revision().await,
+        projection: Projection::default(),
+        max_bytes: 10_000,
+        subscription: None,
+    };
+    let read = async || -> FeedResponse {
+        cluster
+            .call(&address, method::KV_FEED, &request)
+            .await
+            .unwrap()
+    };
+    let blocked = read().await;
+    assert!(matches!(blocked.failures[..], [(0, Error::Locked(_))]));
+    let locked = blocked.locks.into_iter().map(|lock| lock.key);
+    assert_eq!(Vec::from_iter(locked), ["c", "d"].map(key));
+
+    cluster.finish(target, "d", commit).await;
+    cluster.finish(target, "c", commit).await;
+    let changed = read()
+        .await
+        .page
+        .changes
+        .into_iter()
+        .map(|item| item.change.key);
+    assert_eq!(Vec::from_iter(changed), ["Z", "c", "d", "a"].map(key));
     cluster.stop_all().await;
 }

@@ -286,7 +286,12 @@ async fn write_logged_after_freeze_is_not_applied() {
         .propose_on_leader(RIGHT, Command::Freeze { bounds: 2 })
         .await;
     let write = crate::fsm::command::encode_writes(
-        holdfast_common::types::revision::Revision(1),
+        crate::fsm::command::BatchHeader {
+            first_revision: cluster.revision().await.next(),
+            term: replica.term(),
+            bounds: replica.descriptor().unwrap().epoch.bounds,
+            time_ms: 1,
+        },
         [cluster
             .put(cluster.target(&key("z")).unwrap().1, "z", "late")
             .into()]

@@ -1,13 +1,16 @@
 //! In-process cluster tests: several stores over real sockets and directories, with no placement
 //! driver. The tests send operator steps to the stores directly.
+//!
+//! The sequencer runs on an additional store, which stays up when others stop or are isolated.
 
 mod consistency_check;
 mod dead_data;
 mod disk_full;
-mod export_snapshot;
+mod expiry;
 mod flow;
 mod fortification;
 mod hibernation;
+mod history;
 pub(crate) mod kill;
 mod locks;
 mod membership;
@@ -18,9 +21,9 @@ mod process;
 mod reads;
 mod restart;
 mod rollback;
+mod sequencer;
 mod slow_disk;
 mod split;
-mod ttl_gc;
 mod unsafe_recovery;
 mod verify;
 mod watch;
@@ -28,6 +31,7 @@ mod writes;
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -41,9 +45,12 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::placement::{Step, StepError, StoreRoute, VoterChange};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Role};
+use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Replica, Role as MemberRole};
+use holdfast_common::types::revision::Revision;
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tempfile::TempDir;
@@ -55,6 +62,10 @@ use crate::server::node::Store;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 const FIRST: RangeId = RangeId(1);
+const SYSTEM: RangeId = RangeId(9_999);
+
+/// Number of the additional store that runs the sequencer.
+const SEQUENCER_STORE: usize = 99;
 
 /// Soft limit on a store's directory size. Only the disk-full tests come near it.
 const DISK_BYTES: u64 = 4 << 30;
@@ -68,10 +79,24 @@ struct TestStore {
     store: Option<Store>,
 }
 
+impl TestStore {
+    fn new(id: usize) -> Self {
+        Self {
+            id: StoreId(id as u64),
+            dir: tempfile::tempdir().unwrap(),
+            store: None,
+        }
+    }
+}
+
 struct Cluster {
     cluster: ClusterIdCell,
     client: Client,
     members: Vec<TestStore>,
+    sequencer_store: TestStore,
+    sequencer: SequencerClient,
+    /// The stores that `sequencer` tries.
+    addresses: Arc<Mutex<Vec<Arc<str>>>>,
     timers: Timers,
     /// Memory budget for stores started from now on.
     memory_bytes: u64,
@@ -85,8 +110,6 @@ struct Timers {
     hibernate_after: u64,
     /// Number of active replicas above which a store is overloaded.
     max_active_replicas: usize,
-    /// Interval between TTL GC scans of a range.
-    ttl_gc_interval: u64,
     /// Minimum and maximum election timeout.
     election: (u64, u64),
 }
@@ -97,7 +120,6 @@ impl Default for Timers {
             heartbeat: 60,
             hibernate_after: Config::default().hibernate_after_ms,
             max_active_replicas: Config::default().hibernate_max_active_replicas,
-            ttl_gc_interval: Config::default().ttl_gc_interval_ms,
             election: (300, 500),
         }
     }
@@ -153,20 +175,28 @@ impl Cluster {
     }
 
     async fn with_timers(count: usize, timers: Timers) -> Self {
-        let cluster = ClusterIdCell::known(ClusterId(7));
+        let mut cluster = Self::without_sequencer(count, timers).await;
+        cluster.start_sequencer().await;
+        cluster.create_system_range(SEQUENCER_STORE).await;
+        cluster
+    }
+
+    async fn without_sequencer(count: usize, timers: Timers) -> Self {
+        // Unique, because another test's sequencer may get the port of a stopped store.
+        let cluster = ClusterIdCell::known(ClusterId(clock::random_id()));
         let identity = PeerInfo::new(Role::Router, 0, "test");
         let client = Client::new(ClientConfig::default(), cluster.clone(), identity);
-        let members = (1..=count)
-            .map(|id| TestStore {
-                id: StoreId(id as u64),
-                dir: tempfile::tempdir().unwrap(),
-                store: None,
-            })
-            .collect();
+        let members = (1..=count).map(TestStore::new).collect();
+        let addresses = Arc::new(Mutex::new(Vec::new()));
+        let known = addresses.clone();
+        let sequencer = SequencerClient::new(client.clone(), move || known.lock().clone());
         let mut cluster = Self {
             cluster,
             client,
             members,
+            sequencer_store: TestStore::new(SEQUENCER_STORE),
+            sequencer,
+            addresses,
             timers,
             memory_bytes: Config::default().memory_bytes,
             sequence: AtomicU64::new(1),
@@ -203,15 +233,38 @@ impl Cluster {
         }
     }
 
+    async fn create_system_range(&self, store: usize) {
+        let (range, replica) = (SYSTEM, replica(SYSTEM, store));
+        self.step(store, Step::CreateSystem { range, replica })
+            .await;
+        self.revision().await;
+    }
+
+    async fn start_sequencer(&mut self) {
+        self.start(SEQUENCER_STORE).await;
+    }
+
+    async fn stop_sequencer(&mut self) {
+        self.sequencer_store.store.take().unwrap().stop().await;
+    }
+
+    /// Returns the current revision.
+    async fn revision(&self) -> Revision {
+        let bounds = self.sequencer.current(clock::now() + TIMEOUT).await;
+        bounds.unwrap().current
+    }
+
     async fn start(&mut self, store: usize) {
-        let member = &mut self.members[store - 1];
+        let member = match store {
+            SEQUENCER_STORE => &mut self.sequencer_store,
+            _ => &mut self.members[store - 1],
+        };
         let identity = PeerInfo::new(Role::Store, member.id.0, format!("store-{store}"));
         let client = Client::new(ClientConfig::default(), self.cluster.clone(), identity);
         let config = Config {
             raft_heartbeat_ms: self.timers.heartbeat,
             hibernate_after_ms: self.timers.hibernate_after,
             hibernate_max_active_replicas: self.timers.max_active_replicas,
-            ttl_gc_interval_ms: self.timers.ttl_gc_interval,
             raft_election_min_ms: self.timers.election.0,
             raft_election_max_ms: self.timers.election.1,
             memory_bytes: self.memory_bytes,
@@ -237,13 +290,18 @@ impl Cluster {
         let stores: Vec<Store> = self
             .members
             .iter_mut()
+            .chain([&mut self.sequencer_store])
             .filter_map(|member| member.store.take())
             .collect();
         futures::future::join_all(stores.into_iter().map(Store::stop)).await;
     }
 
     fn store(&self, store: usize) -> &Store {
-        self.members[store - 1].store.as_ref().unwrap()
+        let member = match store {
+            SEQUENCER_STORE => &self.sequencer_store,
+            _ => &self.members[store - 1],
+        };
+        member.store.as_ref().unwrap()
     }
 
     fn running(&self) -> impl Iterator<Item = (StoreId, &Store)> {
@@ -258,9 +316,16 @@ impl Cluster {
 
     /// Gives every store the addresses of all running stores, which also heals a partition.
     async fn connect_all(&self) {
+        let sequencer = self.sequencer_store.store.as_ref();
+        let sequencer = sequencer.map(|store| (self.sequencer_store.id, store));
         let routes: Vec<_> = self
             .running()
+            .chain(sequencer)
             .map(|(id, store)| route(id, &store.rpc.to_string()))
+            .collect();
+        *self.addresses.lock() = routes
+            .iter()
+            .map(|route| route.rpc_address.as_str().into())
             .collect();
         for (_, store) in self.running() {
             store

@@ -41,6 +41,10 @@ const FIRST: Step = Step::CreateFirst {
     range: RangeId(1),
     replica: ReplicaId(101),
 };
+const SYSTEM: Step = Step::CreateSystem {
+    range: RangeId(3),
+    replica: ReplicaId(301),
+};
 
 /// Mock placement driver that knows one store.
 #[derive(Default)]
@@ -100,6 +104,7 @@ impl Service for MockPlacement {
                     steps,
                     sample_threshold: u64::MAX,
                     move_bytes_per_second: 64 << 20,
+                    history_retention_seconds: 600,
                     ids: Default::default(),
                     config: None,
                 };
@@ -194,7 +199,7 @@ impl RunningStore {
 
     /// Starts a store, has it create the first range, and waits until it is the leader.
     async fn start_as_leader(dir: &Path, placement_server: &MockPlacementServer) -> Self {
-        placement_server.mock.steps.lock().push(FIRST);
+        placement_server.mock.steps.lock().extend([FIRST, SYSTEM]);
         let store = Self::start(dir, &placement_server.address);
         store.await_ready().await;
         store.await_leader().await;
@@ -249,11 +254,14 @@ impl RunningStore {
     }
 
     async fn await_leader(&self) {
-        eventually("a leader", || async {
-            self.ranges().await?.first()?["is_leader"]
-                .as_bool()?
-                .then_some(())
-        })
+        eventually(
+            "leaders of the first range and the system range",
+            || async {
+                let ranges = self.ranges().await?;
+                let leaders = ranges.iter().filter(|range| range["is_leader"] == true);
+                (leaders.count() == 2).then_some(())
+            },
+        )
         .await;
     }
 
@@ -507,7 +515,7 @@ async fn store_waiting_for_placement_can_be_stopped() {
 async fn oversized_range_splits_during_placement_outage() {
     let dir = tempfile::tempdir().unwrap();
     let placement_server = MockPlacementServer::start().await;
-    placement_server.mock.steps.lock().push(FIRST);
+    placement_server.mock.steps.lock().extend([FIRST, SYSTEM]);
     let store = RunningStore::start_with(Config {
         emergency_split_after_ms: 200,
         ..config(dir.path(), &placement_server.address)
@@ -529,11 +537,11 @@ async fn oversized_range_splits_during_placement_outage() {
         store.put(n, &format!("{n:02}"), &"x".repeat(100)).await;
     }
     let ranges = eventually("a split", || async {
-        store.ranges().await.filter(|ranges| ranges.len() > 1)
+        store.ranges().await.filter(|ranges| ranges.len() > 2)
     })
     .await;
     assert!(
-        ranges[1]["range"]
+        ranges[2]["range"]
             .as_u64()
             .is_some_and(|id| (1_000..1_100).contains(&id)),
         "{ranges:?}"

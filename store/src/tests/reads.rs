@@ -183,7 +183,7 @@ async fn scan_is_paginated() {
         loop {
             let request = ScanRequest {
                 target,
-                consistency: Consistency::Linearizable,
+                consistency: cluster.snapshot().await,
                 span: span.clone(),
                 reverse,
                 keys_only: false,

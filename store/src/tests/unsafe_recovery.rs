@@ -96,14 +96,20 @@ impl Cluster {
         );
     }
 
-    /// Returns true if store 1 has invalidated the range's change history, and aborts its
-    /// transactions, up to `until`. The lost replicas may have had other changes and may have
+    /// Returns true if history is compacted beyond `revision`, and store 1 aborts the range's
+    /// transactions up to the time `ms`. The lost replicas may have had other changes and may have
     /// aborted those transactions.
-    fn has_invalidated_history(&self, range: RangeId, until: Revision) -> bool {
+    async fn has_invalidated_history(
+        &self,
+        range: RangeId,
+        (revision, ms): (Revision, u64),
+    ) -> bool {
+        let bounds = self.sequencer.current(super::deadline()).await.unwrap();
         let engine = &self.store(1).host.ctx.engine;
         let row = engine.get(&keys::range_row(range)).unwrap().unwrap();
         let row = RangeRow::decode(row).unwrap();
-        row.last_revision >= until && row.txn_watermarks.abort_floor >= until
+        bounds.compact.min(engine.gc_revision()) > revision.next()
+            && row.txn_watermarks.abort_floor.0 >= ms * 1_000
     }
 
     async fn assert_data_intact(&self) {
@@ -137,9 +143,9 @@ async fn recovery_keeps_the_survivors_entire_log() {
     );
 
     let order = cluster.recover_step(&cluster.survivor(1).await);
-    let loss_time = Revision::at_millis(clock::wall_ms());
+    let loss_time = (cluster.revision().await, clock::wall_ms());
     cluster.step(1, order.clone()).await;
-    assert!(cluster.has_invalidated_history(FIRST, loss_time));
+    assert!(cluster.has_invalidated_history(FIRST, loss_time).await);
     cluster.assert_data_intact().await;
     cluster.write("after", "1").await;
     // Repeating the step is a no-op, although it now names a tombstoned replica.
@@ -488,10 +494,10 @@ async fn range_without_survivors_is_recreated_empty() {
             },
         )
         .await;
-    let loss_time = Revision::at_millis(clock::wall_ms());
+    let loss_time = (cluster.revision().await, clock::wall_ms());
     cluster.step(1, step(other)).await;
     cluster.step(1, step(other)).await;
-    assert!(cluster.has_invalidated_history(other, loss_time));
+    assert!(cluster.has_invalidated_history(other, loss_time).await);
     assert_eq!(cluster.read("m").await, None);
     cluster.write("m", "2").await;
     cluster.stop(1).await;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::*;
 use crate::server::verify::{VerifyReport, verify_databases};
 use crate::storage::engine::{Engine, WriteBatch};
+use crate::storage::history::format::{UndoKind, undo_key};
 use crate::storage::{engine, keys};
 
 /// Returns a stopped store with `rows` rows in its first range.
@@ -48,6 +49,7 @@ async fn healthy_store_is_fully_read_and_unchanged() {
     let report = verify_store(&cluster).await;
     assert_eq!((report.corrupt, report.orphans), (0, 0), "{report:?}");
     assert_eq!((report.ranges, report.logs, report.records), (1, 1, 50));
+    assert_eq!(report.changes, 50);
     assert!(report.entries >= 50 && report.outcomes > 0, "{report:?}");
     assert_eq!(
         verify_store(&cluster).await,
@@ -87,6 +89,17 @@ async fn corrupt_rows_are_reported_and_the_rest_is_read() {
         );
     }
     assert_eq!(report.records, 10);
+}
+
+#[tokio::test]
+async fn corrupt_history_is_reported() {
+    let cluster = stopped_store_with_rows(3).await;
+    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), UndoKind::Put);
+    // The second row claims that an existing key was absent.
+    let rows: [(Bytes, &[u8]); 2] = [(undo(b"k000"), b"garbage"), (undo(b"k001"), b"")];
+    inject_rows(cluster.members[0].dir.path(), &rows).await;
+    let report = verify_store(&cluster).await;
+    assert_eq!((report.changes, report.corrupt), (5, 2), "{report:?}");
 }
 
 #[tokio::test]

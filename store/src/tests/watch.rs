@@ -1,150 +1,161 @@
-//! Watch tests: a reconnecting watcher resumes where it left off, across splits, merges and leader
-//! changes.
-
-use std::collections::VecDeque;
+//! Change feed tests: a read returns the same changes from memory and from disk, across splits,
+//! merges, leader changes and restarts.
 
 use futures::StreamExt;
-use holdfast_common::proto::feed::{ChangeKind, FeedBatch, FeedError, FeedRequest};
+use holdfast_common::proto::feed::{
+    FeedNotice, FeedRequest, FeedResponse, Projection, SubscribeRequest, SubscriptionId,
+};
+use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::rpc::ResponseStream;
 use holdfast_common::types::key::Span;
-use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
 use super::merge::merge;
 use super::split::RIGHT;
 use super::*;
 
+const ID: SubscriptionId = SubscriptionId(1);
+
 /// Watches one key, as a router does.
-struct Watcher<'a> {
-    cluster: &'a Cluster,
-    name: &'static str,
-    stream: Option<ResponseStream>,
+struct Watcher {
+    key: Key,
+    /// A subscription on each store.
+    notices: Vec<ResponseStream>,
     /// The watcher has received all changes up to this revision.
-    revision: Option<Revision>,
-    /// Events received and not yet consumed by the test.
-    events: VecDeque<ChangeKind>,
+    position: Revision,
 }
 
-impl<'a> Watcher<'a> {
+impl Watcher {
     /// Starts a watcher that receives every write from now on.
-    async fn start(cluster: &'a Cluster, name: &'static str) -> Self {
-        let mut watcher = Self::resume(cluster, name, None);
-        let first_item = async {
-            while watcher.revision.is_none() {
-                watcher.receive().await.unwrap();
-            }
-        };
-        clock::timeout(TIMEOUT, first_item)
-            .await
-            .expect("the watch to start");
-        watcher
-    }
-
-    fn resume(cluster: &'a Cluster, name: &'static str, revision: Option<Revision>) -> Self {
+    async fn start(cluster: &Cluster, name: &str) -> Self {
+        let (key, mut notices) = (key(name), Vec::new());
+        for (_, store) in cluster.running() {
+            let body = proto::encode(&SubscribeRequest {
+                id: ID,
+                span: Span::single(&key),
+            });
+            let peer = cluster.client.peer(&store.rpc.to_string(), Lane::Fast);
+            let mut stream = peer
+                .stream(method::KV_SUBSCRIBE, body, deadline())
+                .await
+                .unwrap();
+            assert_eq!(next_notice(&mut stream).await, FeedNotice::Refresh);
+            notices.push(stream);
+        }
+        let position = cluster.revision().await;
         Self {
-            cluster,
-            name,
-            stream: None,
-            revision,
-            events: VecDeque::new(),
+            key,
+            notices,
+            position,
         }
     }
 
-    /// Returns the key's next value.
-    async fn next(&mut self) -> Result<String, FeedError> {
-        let next = async {
-            loop {
-                match self.events.pop_front() {
-                    Some(ChangeKind::Put { value, .. }) => {
-                        return Ok(String::from_utf8(value.to_vec()).unwrap());
-                    }
-                    Some(other) => panic!("{other:?}"),
-                    None => drop(self.receive().await?),
-                }
+    /// Reads through the current revision, in the smallest possible pages.
+    async fn read(&mut self, cluster: &Cluster) -> Result<Vec<Change>, Error> {
+        let (through, mut changes) = (cluster.revision().await, Vec::new());
+        while self.position < through {
+            let mut response = eventually("a page", || self.request(cluster, through)).await;
+            if let Some((_, error)) = response.failures.pop() {
+                return Err(error);
             }
-        };
-        clock::timeout(TIMEOUT, next).await.expect("an event")
+            self.position = response.page.through;
+            changes.extend(response.page.changes.into_iter().map(|item| item.change));
+        }
+        Ok(changes)
     }
 
-    async fn expect(&mut self, values: &[&str]) {
-        for value in values {
-            assert_eq!(self.next().await.as_deref(), Ok(*value));
-        }
-    }
-
-    /// Receives the next item. If the stream ended with a rejection instead, returns that.
-    ///
-    /// # Errors
-    /// Fails if the missed changes have been evicted.
-    async fn receive(&mut self) -> Result<Option<FeedError>, FeedError> {
-        if self.stream.is_none() {
-            self.stream = self.subscribe().await;
-        }
-        let frame = match &mut self.stream {
-            Some(stream) => stream.next().await,
-            None => None,
-        };
-        let item = frame.and_then(Result::ok);
-        match item.map(|frame| proto::decode::<Result<FeedBatch, FeedError>>(&frame).unwrap()) {
-            Some(Ok(item)) => {
-                self.revision = self.revision.max(Some(item.through));
-                let events = item.changes.into_iter().map(|change| change.kind);
-                self.events.extend(events);
-                Ok(None)
-            }
-            Some(Err(FeedError::Compacted)) => Err(FeedError::Compacted),
-            ended => {
-                self.stream = None;
-                clock::sleep(Duration::from_millis(10)).await;
-                Ok(ended.and_then(Result::err))
-            }
-        }
-    }
-
-    /// Subscribes at the leader of the key's range, choosing the newest if several replicas claim
-    /// to lead.
-    async fn subscribe(&self) -> Option<ResponseStream> {
-        let key = key(self.name);
-        let leaders = self.cluster.running().flat_map(|(_, store)| {
-            let replicas = store.host.replicas().to_vec().into_iter();
-            let leaders = replicas.filter(|replica| replica.is_leader());
-            leaders.map(move |replica| (replica, store.rpc.to_string()))
-        });
-        let contains_key = |range: &Descriptor| range.span.contains(key.as_bytes());
-        let candidates = leaders.filter_map(|(replica, address)| {
-            let range = replica.descriptor().filter(|range| contains_key(range))?;
-            Some((range.epoch.bounds, replica.term(), range.id, address))
-        });
-        let (bounds, _, range, address) = candidates.max()?;
+    /// Tries every replica, so that followers and deposed leaders can give a wrong response.
+    async fn request(&self, cluster: &Cluster, through: Revision) -> Option<FeedResponse> {
         let request = FeedRequest {
-            target: TargetRange { range, bounds },
-            span: Span::new(key.as_bytes().clone(), format!("{}\0", self.name)).unwrap(),
-            after: self.revision,
-            keys_only: false,
+            ranges: vec![(cluster.target(&self.key)?.1, Span::single(&self.key))],
+            after: self.position,
+            through,
+            projection: Projection {
+                keys_only: false,
+                previous: true,
+            },
+            max_bytes: 300,
+            subscription: Some(ID),
         };
-        let client = &self.cluster.client;
-        let body = proto::encode(&request);
-        let stream = client.stream(&address, Lane::Bulk, method::KV_FEED, body, deadline());
-        stream.await.ok()
+        for (_, store) in cluster.running() {
+            let peer = cluster.client.peer(&store.rpc.to_string(), Lane::Fast);
+            let Ok(body) = peer
+                .call(method::KV_FEED, proto::encode(&request), deadline())
+                .await
+            else {
+                continue;
+            };
+            let response: FeedResponse = proto::decode(&body).unwrap();
+            if matches!(response.failures[..], [] | [(_, Error::Compacted(_))]) {
+                return Some(response);
+            }
+        }
+        None
     }
 
-    /// Drops the connection.
-    fn disconnect(&mut self) {
-        self.stream = None;
+    /// Checks that exactly these values were written since the last read.
+    async fn expect(&mut self, cluster: &Cluster, values: &[&str]) {
+        let changes = self.read(cluster).await.unwrap().into_iter();
+        let read = changes.map(|change| match change.kind {
+            ChangeKind::Put(record) => record.value,
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(Vec::from_iter(read), values);
     }
 }
 
-impl Cluster {
-    /// Waits until every replica of a range retains changes.
-    async fn await_feeds_enabled(&self, range: RangeId) {
-        eventually("all replicas to retain changes", || async {
-            let mut replicas = self.running().map(|(_, store)| store.host.replica(range));
-            let all = replicas
-                .all(|replica| replica.is_some_and(|replica| replica.shared.feed().is_enabled()));
-            all.then_some(())
-        })
-        .await;
+async fn next_notice(stream: &mut ResponseStream) -> FeedNotice {
+    let item = clock::timeout(TIMEOUT, stream.next())
+        .await
+        .expect("a notice");
+    proto::decode(&item.unwrap().unwrap()).unwrap()
+}
+
+#[tokio::test]
+async fn buffer_and_disk_return_the_same_changes() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "0").await;
+    let mut watcher = Watcher::start(&cluster, "a").await;
+    let start = watcher.position;
+    cluster.write("b", "unwatched").await;
+    cluster.write("a", "1").await;
+    let notice = next_notice(&mut watcher.notices[0]).await;
+    cluster.write("a", "2").await;
+    let live = watcher.read(&cluster).await.unwrap();
+    assert_eq!(notice, FeedNotice::Changed(live[0].revision));
+    assert_eq!(live[1].previous.as_ref().unwrap().value, "1");
+
+    watcher.notices.clear();
+    eventually("the subscription to end", || async {
+        let usage = cluster.store(1).host.ctx.subscriptions.lock().usage();
+        (usage == (0, 0)).then_some(())
+    })
+    .await;
+    watcher.position = start;
+    assert_eq!(watcher.read(&cluster).await, Ok(live));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn only_a_resumed_read_needs_the_history_on_disk() {
+    let cluster = Cluster::with_first_range(1).await;
+    let mut watcher = Watcher::start(&cluster, "a").await;
+    let start = watcher.position;
+    for value in ["1", "2", "3"] {
+        cluster.write("a", value).await;
     }
+    let engine = &cluster.store(1).host.ctx.engine;
+    engine
+        .advance_gc_revision(cluster.revision().await)
+        .await
+        .unwrap();
+    watcher.expect(&cluster, &["1", "2", "3"]).await;
+    watcher.position = start;
+    assert!(matches!(
+        watcher.read(&cluster).await,
+        Err(Error::Compacted(_))
+    ));
+    cluster.stop_all().await;
 }
 
 #[tokio::test]
@@ -153,23 +164,18 @@ async fn missed_changes_are_delivered_after_split_and_merge() {
     cluster.write("z", "before").await;
     let mut watcher = Watcher::start(&cluster, "z").await;
     cluster.write("z", "1").await;
-    watcher.expect(&["1"]).await;
-    cluster.await_feeds_enabled(FIRST).await;
-
-    watcher.disconnect();
-    cluster.write("z", "2").await;
     cluster.split_range(FIRST, 1, "m", RIGHT).await;
-    cluster.write("z", "3").await;
-    watcher.expect(&["2", "3"]).await;
+    // The merged range's leader then has not published the right range's changes.
+    let other = cluster.others(cluster.await_leader(FIRST).await)[0];
+    cluster.transfer_leader_to(RIGHT, other).await;
+    cluster.write("z", "2").await;
+    watcher.expect(&cluster, &["1", "2"]).await;
 
-    watcher.disconnect();
-    cluster.write("z", "4").await;
-    cluster.write("a", "unwatched").await;
+    cluster.write("z", "3").await;
     cluster.step_on_leader(RIGHT, merge(2)).await;
     cluster.await_one_range().await;
-    cluster.write("z", "5").await;
-    watcher.expect(&["4", "5"]).await;
-    drop(watcher);
+    cluster.write("z", "4").await;
+    watcher.expect(&cluster, &["3", "4"]).await;
     cluster.stop_all().await;
 }
 
@@ -177,88 +183,31 @@ async fn missed_changes_are_delivered_after_split_and_merge() {
 async fn watch_resumes_on_the_next_leader() {
     let cluster = Cluster::with_first_range(3).await;
     let mut watcher = Watcher::start(&cluster, "a").await;
-    cluster.await_feeds_enabled(FIRST).await;
-    for round in 0..3 {
-        let leader = cluster.await_leader(FIRST).await;
-        let values = [0, 1].map(|value| format!("{round}.{value}"));
-        cluster.write("a", &values[0]).await;
-        cluster
-            .transfer_leader_to(FIRST, cluster.others(leader)[0])
-            .await;
-        cluster.write("a", &values[1]).await;
-        watcher.expect(&[&values[0], &values[1]]).await;
+    for _ in 0..3 {
+        let next = cluster.others(cluster.await_leader(FIRST).await)[0];
+        cluster.write("a", "before").await;
+        cluster.transfer_leader_to(FIRST, next).await;
+        while next_notice(&mut watcher.notices[next - 1]).await != FeedNotice::Refresh {}
+        cluster.write("a", "after").await;
+        watcher.expect(&cluster, &["before", "after"]).await;
     }
-    drop(watcher);
     cluster.stop_all().await;
 }
 
-/// Only the other replicas retain the changes from before the restart.
 #[tokio::test]
-async fn restarted_leader_catches_up_from_followers() {
-    let mut cluster = Cluster::with_first_range(3).await;
-    let watcher = Watcher::start(&cluster, "a").await;
-    cluster.await_feeds_enabled(FIRST).await;
-    let revision = watcher.revision;
-    drop(watcher);
-    cluster.write("a", "1").await;
-    let leader = cluster.await_leader(FIRST).await;
-    cluster.stop(leader).await;
-    cluster.write("a", "2").await;
-    cluster.start(leader).await;
-    cluster.transfer_leader_to(FIRST, leader).await;
-    cluster.write("a", "3").await;
-    let mut resumed = Watcher::resume(&cluster, "a", revision);
-    resumed.expect(&["1", "2", "3"]).await;
-    cluster.write("a", "4").await;
-    resumed.expect(&["4"]).await;
-    drop(resumed);
-    cluster.stop_all().await;
-}
-
-/// The leader retains the changes that the lagging replica has not received yet.
-#[tokio::test]
-async fn lagging_replica_serves_changes_that_only_it_retains() {
-    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
-    let watcher = Watcher::start(&cluster, "a").await;
-    cluster.await_feeds_enabled(FIRST).await;
-    let revision = watcher.revision;
-    drop(watcher);
-    cluster.write("a", "1").await;
-    cluster.await_same_applied(&[1, 2, 3]).await;
-    let [leader, other] = [1, 2].map(|store| cluster.store(store).host.replica(FIRST).unwrap());
-    for member in [&leader, &other] {
-        member.shared.feed().reset();
-    }
-    cluster.fill_disk(3);
-    eventually("replication to store 3 to pause", || async {
-        leader
-            .is_replication_paused(replica(FIRST, 3))
-            .then_some(())
-    })
-    .await;
-    cluster.write("a", "2").await;
-    let mut resumed = Watcher::resume(&cluster, "a", revision);
-    resumed.expect(&["1", "2"]).await;
-    drop((resumed, leader, other));
-    cluster.stop_all().await;
-}
-
-/// The next leader's history may not reach back to the last revision that the watcher received.
-#[tokio::test]
-async fn watchers_get_progress_before_the_store_stops() {
+async fn restarted_store_serves_earlier_changes() {
     let mut cluster = Cluster::with_first_range(1).await;
-    let stream = Watcher::start(&cluster, "x").await.stream.unwrap();
-    let WriteOutcome::Created(last) = cluster.write("a", "unwatched").await else {
-        panic!("the key already existed")
-    };
+    let position = cluster.revision().await;
+    cluster.write("a", "1").await;
     cluster.stop(1).await;
-    let items = stream.filter_map(|item| std::future::ready(item.ok()));
-    let items: Vec<_> = items.collect().await;
-    let through = items.iter().filter_map(|item| {
-        let item: Result<FeedBatch, FeedError> = proto::decode(item).unwrap();
-        Some(item.ok()?.through)
-    });
-    assert_eq!(through.max(), Some(last));
+    cluster.start(1).await;
+    cluster.read("a").await;
+    let mut watcher = Watcher {
+        position,
+        ..Watcher::start(&cluster, "a").await
+    };
+    cluster.write("a", "2").await;
+    watcher.expect(&cluster, &["1", "2"]).await;
     cluster.stop_all().await;
 }
 
@@ -267,8 +216,7 @@ async fn watcher_of_a_partitioned_leader_misses_nothing() {
     let cluster = Cluster::with_first_range(3).await;
     let mut watcher = Watcher::start(&cluster, "a").await;
     cluster.write("a", "1").await;
-    watcher.expect(&["1"]).await;
-    cluster.await_feeds_enabled(FIRST).await;
+    watcher.expect(&cluster, &["1"]).await;
     let (_, target) = cluster.target(&key("a")).unwrap();
     let isolated = cluster.await_leader(FIRST).await;
     cluster.isolate(isolated).await;
@@ -286,18 +234,7 @@ async fn watcher_of_a_partitioned_leader_misses_nothing() {
         None
     })
     .await;
-    watcher.expect(&["2"]).await;
-    drop(watcher);
-    cluster.stop_all().await;
-}
-
-#[tokio::test]
-async fn resuming_from_an_evicted_revision_is_rejected() {
-    let cluster = Cluster::with_first_range(1).await;
-    cluster.write("a", "1").await;
-    let mut late = Watcher::resume(&cluster, "a", Some(Revision(1)));
-    assert_eq!(late.next().await, Err(FeedError::Compacted));
-    drop(late);
+    watcher.expect(&cluster, &["2"]).await;
     cluster.stop_all().await;
 }
 
@@ -317,13 +254,12 @@ async fn watched_range_hibernates_and_still_delivers_events() {
         })
     };
     let before = hibernate_states();
-    // The lease has long expired, so the keepalive needs a quorum confirmation.
-    let keepalive = clock::timeout(TIMEOUT, watcher.receive()).await;
-    assert_eq!(keepalive.expect("a keepalive"), Ok(None));
+    // Resolves a revision at which the range did not change.
+    watcher.position = Revision::ZERO;
+    watcher.expect(&cluster, &[]).await;
     cluster.write("a", "1").await;
-    watcher.expect(&["1"]).await;
+    watcher.expect(&cluster, &["1"]).await;
     assert!(before.iter().all(Option::is_some));
     assert_eq!(hibernate_states(), before, "no replica woke");
-    drop(watcher);
     cluster.stop_all().await;
 }

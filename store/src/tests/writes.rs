@@ -1,10 +1,6 @@
 //! Tests of writes: acknowledgement, ordering, deduplication and rejection.
 
-use holdfast_common::proto::kv::{
-    Action, ActionKind, Condition, Error, IdempotencyKey, IdempotentWriteRequest, Mutation,
-    TargetRange, Txn, WriteOutcome,
-};
-use holdfast_common::proto::method;
+use holdfast_common::proto::kv::{Condition, Error, Mutation, TargetRange, WriteOutcome};
 
 use super::{Cluster, FIRST, key};
 
@@ -43,43 +39,6 @@ async fn retried_write_is_applied_once() {
     cluster.write("counter", "2").await;
     assert_eq!(cluster.try_write(&address, &create).await.unwrap(), first);
     assert_eq!(cluster.read("counter").await.as_deref(), Some("2"));
-    cluster.stop_all().await;
-}
-
-/// Otherwise retries would fail with `ReadsLost` for as long as the idempotency key is retained.
-#[tokio::test]
-async fn read_only_txn_is_reexecuted_on_retry() {
-    let cluster = Cluster::with_first_range(1).await;
-    let (address, target) = cluster.target(&key("a")).unwrap();
-    for value in ["1", "2"] {
-        cluster.write("a", value).await;
-        let mut write = cluster.put(target, "a", "");
-        write.mutation = Mutation::Txn(Box::new(Txn {
-            conditions: Vec::new(),
-            then: vec![Action {
-                key: key("a"),
-                kind: ActionKind::Get,
-            }],
-            otherwise: Vec::new(),
-        }));
-        let idempotency_key = IdempotencyKey {
-            bytes: "t".into(),
-            window_ms: 60_000,
-            done_below: 0,
-        };
-        let request = IdempotentWriteRequest {
-            write,
-            idempotency_key,
-        };
-        let result: Result<WriteOutcome, Error> = cluster
-            .call(&address, method::KV_WRITE_IDEMPOTENT, &request)
-            .await
-            .unwrap();
-        let Ok(WriteOutcome::Committed(committed)) = result else {
-            panic!("{result:?}")
-        };
-        assert_eq!(committed.reads[0].as_ref().unwrap().value, value);
-    }
     cluster.stop_all().await;
 }
 

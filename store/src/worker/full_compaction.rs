@@ -1,4 +1,4 @@
-//! Full compaction: frees the disk space of deleted and overwritten rows.
+//! Full compaction: frees the disk space of deleted and overwritten rows, and of old history.
 //!
 //! Dead rows stay on disk until a compaction reaches them, and only writes trigger leveled
 //! compactions. A store therefore compacts its Raft log and all of its data in a *round* when:
@@ -54,7 +54,7 @@ struct SpaceSample {
     removed: u64,
     /// Rows in SSTs and memtables, including obsolete ones.
     rows: u64,
-    /// Total size of the local ranges' records, including their overhead in an SST.
+    /// Total size of the local ranges' records and history, including their overhead in an SST.
     live_bytes: u64,
     /// The file system has space for a copy of those records.
     fits: bool,
@@ -297,7 +297,7 @@ fn sample_space(host: &Host) -> SpaceSample {
     let replicas = host.replicas();
     let sizes = replicas.iter().map(|replica| {
         let state = replica.shared.read();
-        state.size_bytes + state.keys * RECORD_OVERHEAD_BYTES
+        state.size_bytes + state.keys * RECORD_OVERHEAD_BYTES + replica.shared.history_bytes()
     });
     let live_bytes: u64 = sizes.sum();
     let stats = host.ctx.engine.stats();

@@ -55,7 +55,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         }
         if tick.is_multiple_of(METRICS_TICKS) {
             record_group_metrics(&host);
-            metrics::set_feed_usage(host.ctx.feeds.bytes(), host.ctx.feeds.streams());
+            let (bytes, streams) = host.ctx.subscriptions.lock().usage();
+            metrics::set_feed_usage(bytes, streams);
             host.observe_storage();
         }
         if tick.is_multiple_of(RANGE_SIZE_TICKS) {
@@ -123,8 +124,13 @@ fn record_group_metrics(host: &Host) {
         }
         let status = replica.leader_status();
         if status.is_leader {
-            groups.leader += 1;
             record_lag(replica, &mut max_lag);
+        }
+        if replica.is_system() {
+            continue;
+        }
+        if status.is_leader {
+            groups.leader += 1;
         } else if replica.leader().is_none() {
             groups.no_leader += 1;
         } else if status.voter_status == VoterStatus::NonVoter {
@@ -160,6 +166,8 @@ fn record_lag(replica: &Replica, max_lag: &mut BTreeMap<StoreId, u64>) {
 /// Records the sizes of the ranges that this store leads.
 fn record_range_sizes(host: &Host) {
     let replicas = host.replicas();
-    let leaders = replicas.iter().filter(|replica| replica.is_leader());
+    let leaders = replicas
+        .iter()
+        .filter(|replica| replica.is_leader() && !replica.is_system());
     leaders.for_each(|replica| metrics::record_range_size(replica.shared.read().size_bytes));
 }

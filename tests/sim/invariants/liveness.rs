@@ -1,5 +1,5 @@
-//! Invariant H: after the faults end, every range becomes writable and fully replicated without
-//! manual intervention.
+//! Recovery: after the faults end, every range and the sequencer become writable and fully
+//! replicated without manual intervention.
 
 use crate::scenario::ClientResults;
 

@@ -1,9 +1,7 @@
-//! Invariants checked at the end of every simulation run. ARCHITECTURE.md defines their letters.
-//! Invariant P (no process panics or exits unexpectedly) is monitored by the run itself.
+//! The invariants of ARCHITECTURE.md that are checked at the end of every simulation run. The run
+//! itself monitors that no process panics or exits unexpectedly.
 
-pub(crate) mod atomicity;
-pub(crate) mod linearizability;
 pub(crate) mod liveness;
 pub(crate) mod replica_consistency;
+pub(crate) mod serializability;
 pub(crate) mod tiling;
-pub(crate) mod watch_delivery;

@@ -1,67 +1,71 @@
-//! Invariant C: all replicas of a range have the same contents. Writes have stopped, so every
-//! replica has applied the same entries, and the rows on disk are compared one by one.
+//! Replica consistency: all replicas of a range have the same records and the same history, except
+//! for history that one of their stores may have collected. The clients have stopped, and the rows
+//! on disk are compared one by one.
 
-use std::ops::Bound;
-
+use anyhow::Context;
 use bytes::Bytes;
 use holdfast_common::types::key::Span;
-use holdfast_store::storage::keys;
-use holdfast_store::storage::keys::Interval;
+use holdfast_common::types::revision::Revision;
+use holdfast_store::storage::{history, keys};
+use holdfast_tests::Range;
 
 use crate::cluster::SimCluster;
 use crate::scenario::ClientResults;
 
-/// Returns the violations of this invariant.
-pub(crate) fn violations(cluster: &SimCluster, results: &ClientResults) -> Vec<String> {
-    let mut violations = Vec::new();
-    for range in &results.ranges {
-        let Ok(span) = Span::new(range.start.clone(), range.end.clone()) else {
-            violations.push(format!("range {} has an invalid span", range.id));
-            continue;
-        };
-        let mut first: Option<(u64, Vec<(Bytes, Bytes)>)> = None;
-        for store in range.voters() {
-            let rows = rows(cluster, results, store, &keys::records(&span));
-            match &first {
-                None => first = Some((store, rows)),
-                Some((other, expected)) if *expected != rows => violations.push(format!(
-                    "range {}: replicas diverged: store {store} has {} rows, store {other} has {}",
-                    range.id,
-                    rows.len(),
-                    expected.len()
-                )),
-                Some(_) => {}
-            }
+/// Maximum time for the disks to converge, in milliseconds. Applied writes are buffered in memory,
+/// and keys may still be expiring.
+const CONVERGENCE_MS: u64 = 20_000;
+
+/// Runs the cluster until the replicas are equal. Returns the differences that remain.
+pub(crate) fn violations(
+    cluster: &mut SimCluster,
+    results: &ClientResults,
+) -> anyhow::Result<Vec<String>> {
+    let deadline = cluster.now + CONVERGENCE_MS;
+    loop {
+        let errors = results
+            .ranges
+            .iter()
+            .filter_map(|range| compare(cluster, results, range).err());
+        let violations: Vec<String> = errors.map(|error| error.to_string()).collect();
+        if violations.is_empty() || cluster.now >= deadline {
+            return Ok(violations);
         }
+        (0..500).try_for_each(|_| cluster.tick())?;
     }
-    violations
 }
 
-fn rows(
-    cluster: &SimCluster,
-    results: &ClientResults,
-    store: u64,
-    interval: &Interval,
-) -> Vec<(Bytes, Bytes)> {
-    let name = results
-        .stores
-        .iter()
-        .find(|(id, _)| *id == store)
-        .map(|(_, name)| name);
-    let machine = cluster
-        .machines
-        .iter()
-        .find(|machine| Some(&machine.name) == name);
-    let Some(machine) = machine else {
-        return Vec::new();
-    };
-    let volume = cluster.world.volumes().for_dir(&machine.dir().join("data"));
-    let rows = volume.lock().rows("data");
-    let bounds = (
-        Bound::Included(&interval.start[..]),
-        Bound::Excluded(&interval.end[..]),
+fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyhow::Result<()> {
+    let span = Span::new(range.start.clone(), range.end.clone())?;
+    let (mut replicas, mut gc_revision) = (Vec::new(), 0);
+    for store in range.voters() {
+        let machine = results
+            .stores
+            .get(&store)
+            .and_then(|name| cluster.find(name));
+        let machine = &cluster.machines[machine.context("a voter is on an unknown store")?];
+        let volume = cluster.world.volumes().for_dir(&machine.dir().join("data"));
+        let disk = volume.lock().rows("data");
+        if let Some(stored) = disk.get(keys::GC_REVISION) {
+            gc_revision = gc_revision.max(u64::from_le_bytes(stored[..].try_into()?));
+        }
+        let rows = [keys::records(&span), keys::undo_rows(&span)]
+            .into_iter()
+            .flat_map(|interval| disk.range(interval.start..interval.end));
+        let rows: Vec<(Bytes, Bytes)> = rows
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        replicas.push(rows);
+    }
+    for rows in &mut replicas {
+        rows.retain(|(key, _)| !history::is_below(key, Revision(gc_revision)));
+    }
+    anyhow::ensure!(
+        replicas.windows(2).all(|pair| pair[0] == pair[1]),
+        "range {}: replicas diverged: stores {:?} have {:?} rows",
+        range.id,
+        range.voters(),
+        Vec::from_iter(replicas.iter().map(Vec::len))
     );
-    rows.range::<[u8], _>(bounds)
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect()
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Invariant R: ranges cover the key space without gaps or overlaps.
+//! Coverage: the user ranges cover the key space without gaps or overlaps.
 
 use holdfast_tests::check_tiling;
 

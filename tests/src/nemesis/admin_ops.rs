@@ -1,5 +1,5 @@
 //! A continuous, seeded stream of admin operations: splits, merges, moves, leader transfers and
-//! drains. Requests rotate over the placement members.
+//! drains. Moves and transfers include the sequencer. Requests rotate over the placement members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,8 +45,7 @@ pub async fn run(admins: Vec<Admin>, seed: u64, stop: Arc<AtomicBool>) -> AdminO
 /// nothing to do.
 async fn run_one(admin: &Admin, rng: &mut StdRng) -> anyhow::Result<Option<(&'static str, bool)>> {
     let ranges = tokio::time::timeout(Duration::from_secs(2), admin.ranges()).await??;
-    let range = ranges.choose(rng).context("no ranges")?;
-    let Some((kind, path, body)) = choose(&ranges, range, admin, rng).await? else {
+    let Some((kind, path, body)) = choose(&ranges, admin, rng).await? else {
         return Ok(None);
     };
     let request = async {
@@ -69,25 +68,31 @@ type AdminOp = (&'static str, String, Value);
 
 async fn choose(
     ranges: &[Range],
-    range: &Range,
     admin: &Admin,
     rng: &mut StdRng,
 ) -> anyhow::Result<Option<AdminOp>> {
+    let choice = rng.random_range(0..100);
+    // The choices from 55 on are neither splits nor merges.
+    let range = if choice >= 55 && rng.random_bool(0.3) {
+        tokio::time::timeout(Duration::from_secs(2), admin.system_range()).await??
+    } else {
+        ranges.choose(rng).context("no ranges")?.clone()
+    };
     let id = range.id;
     let voters = range.voters();
-    Ok(match rng.random_range(0..100) {
+    Ok(match choice {
         0..30 if ranges.len() < MAX_RANGES => {
             let prefix = KEY_PREFIXES.choose(rng).context("no key prefixes")?;
             // Split between two kinds of keys, or within one kind.
             let suffix = [
                 "",
-                "-bank-0-000.1",
-                "-count",
-                "-list",
-                "-register-1",
+                "-bank-1",
+                "-cache",
+                "-lease",
+                "-register",
                 "-set",
-                "-set-0-001.000/5",
-                "-swap",
+                "-set-001.2",
+                "-value",
             ];
             let suffix = suffix.choose(rng).context("no split keys")?;
             let key = format!("{prefix}{suffix}");
@@ -125,12 +130,5 @@ async fn choose(
 }
 
 async fn store_ids(admin: &Admin) -> anyhow::Result<Vec<u64>> {
-    let stores = admin.get("/v1/stores").await?;
-    let items = stores["items"]
-        .as_array()
-        .context("response has no `items`")?;
-    Ok(items
-        .iter()
-        .filter_map(|store| store["id"].as_u64())
-        .collect())
+    Ok(admin.store_names().await?.into_keys().collect())
 }

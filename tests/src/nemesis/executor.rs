@@ -267,6 +267,10 @@ impl<'a> Nemesis<'a> {
             Victim::Router(number) => Ok(one_of(MemberRole::Router, number)),
             Victim::Placement(number) => Ok(one_of(MemberRole::Placement, number)),
             Victim::Leader(prefix) => self.find_leader(prefix).await,
+            Victim::Sequencer => {
+                self.find_store("/v1/cluster", "/sequencer/leader_store")
+                    .await
+            }
             Victim::PlacementLeader => {
                 let info = self.query_placement("/v1/cluster").await?;
                 let leader = info["leader"].as_str().context("no placement leader")?;
@@ -277,12 +281,21 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    /// Returns the leader of the range that holds a key prefix. Retries for one second, because the
-    /// leader may be changing.
+    /// Returns the leader of the range that holds a key prefix.
     async fn find_leader(&self, prefix: usize) -> anyhow::Result<MemberIndex> {
+        let path = format!(
+            "/v1/ranges?key={}-",
+            KEY_PREFIXES[prefix % KEY_PREFIXES.len()]
+        );
+        self.find_store(&path, "/items/0/leader_store").await
+    }
+
+    /// Returns the store whose ID is at the JSON `pointer` in the response to `path`. Retries for
+    /// one second, because a leader may be changing.
+    async fn find_store(&self, path: &str, pointer: &str) -> anyhow::Result<MemberIndex> {
         let started = Instant::now();
         loop {
-            match self.try_find_leader(prefix).await {
+            match self.try_find_store(path, pointer).await {
                 Err(_) if started.elapsed() < Duration::from_secs(1) => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
@@ -291,13 +304,11 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    async fn try_find_leader(&self, prefix: usize) -> anyhow::Result<MemberIndex> {
-        let key = format!("{}-", KEY_PREFIXES[prefix % KEY_PREFIXES.len()]);
-        let ranges = self
-            .query_placement(&format!("/v1/ranges?key={key}"))
-            .await?;
-        let id = ranges["items"][0]["leader_store"]
-            .as_u64()
+    async fn try_find_store(&self, path: &str, pointer: &str) -> anyhow::Result<MemberIndex> {
+        let response = self.query_placement(path).await?;
+        let id = response
+            .pointer(pointer)
+            .and_then(serde_json::Value::as_u64)
             .context("the range has no known leader")?;
         let stores = self.query_placement("/v1/stores").await?;
         let stores = stores["items"]
@@ -344,6 +355,13 @@ impl<'a> Nemesis<'a> {
                 let pair = [
                     self.find_leader(prefix).await?,
                     routers[prefix % routers.len()],
+                ];
+                between(&pair, &others(&pair))
+            }
+            Partition::IsolateSequencerWithRouter(router) => {
+                let pair = [
+                    self.resolve_victim(Victim::Sequencer).await?,
+                    routers[router % routers.len()],
                 ];
                 between(&pair, &others(&pair))
             }

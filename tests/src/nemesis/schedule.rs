@@ -11,6 +11,8 @@ use rand::{Rng, SeedableRng};
 pub enum Victim {
     /// The store that currently leads the range of the key prefix with this index.
     Leader(usize),
+    /// The store that currently leads the sequencer.
+    Sequencer,
     /// A store, by index.
     Store(usize),
     /// The placement leader.
@@ -30,6 +32,8 @@ pub enum Partition {
     /// Isolates the leader together with one router, whose clients therefore never learn of a new
     /// leader.
     IsolateLeaderWithRouter(usize),
+    /// Isolates the sequencer's leader together with the router with this index.
+    IsolateSequencerWithRouter(usize),
     /// Separates every second member from the rest.
     Halves,
     /// Each store can reach only its two neighbors among the stores.
@@ -146,6 +150,7 @@ fn fault_kinds(rng: &mut StdRng) -> Vec<(Fault, u64)> {
     let partitions = [
         Partition::IsolateLeader(random_index()),
         Partition::IsolateLeaderWithRouter(random_index()),
+        Partition::IsolateSequencerWithRouter(random_index()),
         Partition::Halves,
         Partition::Ring,
         Partition::DropFromLeader(random_index()),
@@ -168,6 +173,10 @@ fn fault_kinds(rng: &mut StdRng) -> Vec<(Fault, u64)> {
         (Fault::Stop(Victim::Leader(random_index())), 3_000),
         (Fault::Stop(Victim::PlacementLeader), 1_000),
         (Fault::Stop(Victim::Router(random_index())), 1_000),
+        (Fault::Kill(Victim::Sequencer), 2_000),
+        (Fault::Stop(Victim::Sequencer), 1_000),
+        (Fault::Pause(Victim::Sequencer), PAUSE_MS),
+        (Fault::ClockSkew(Victim::Sequencer, 600), 4_000),
         (Fault::KillAll, 500),
         (Fault::Kill(Victim::Leader(random_index())), 50),
         (Fault::KillStoresExcept(random_index()), 1_500),

@@ -1,102 +1,53 @@
 //! The key-value workload: clients that send operations through several routers and record them as
 //! a [`crate::history`].
 //!
-//! Each group of eight clients shares its keys: registers, compare-and-set registers, lists,
-//! counters, sets, and registers with deletes and TTLs. Every kind exists under several key
-//! prefixes, so that splits spread the keys over several ranges. After a few hundred operations per
-//! key, the group moves on to new keys, which keeps each key's history short enough for the
-//! linearizability search.
-//!
-//! Optional [watchers](Workload::start_watchers) record the events that these writes produce.
+//! The clients run reads, conditional writes, deletes, TTLs, transactions and paged scans, and read
+//! old revisions again. They share their keys, which lie under several prefixes so that splits
+//! spread them over several ranges. Optional [watchers](Workload::start_watchers) record the events
+//! that the writes produce.
 
 mod keys;
+mod parse;
 mod recorder;
+mod recording;
 mod watcher;
 mod worker;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use keys::ClientGroup;
-pub use keys::{KEY_PREFIXES, account_key, probe_key};
-use recorder::Recorder;
+pub(crate) use keys::ACCOUNT_MARKER;
+pub use keys::{KEY_PREFIXES, account_key, probe_key, round_key};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+pub use recorder::{Recorder, WriteRequest};
+pub(crate) use recording::SharedRecording;
+pub use recording::{ClockMode, Recording};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use watcher::Watcher;
+use worker::Worker;
 
-use crate::history::watches::WatchChecker;
-use crate::history::{History, Micros};
+use crate::history::{KeySpan, Outcome};
 
-/// Number of clients that share keys. Limited by what the linearizability search can handle.
-const GROUP_SIZE: usize = 8;
+/// The start key, the end key and the rewind probability of each watcher. The first makes the
+/// checkers' timeline complete. The second covers a few ranges and often replays old revisions.
+const WATCHERS: [(&str, &str, f64); 2] = [("", "", 0.0), ("f", "t", 0.4)];
 
-/// The watched spans: the whole key space, and a few ranges in the middle.
-const WATCHED_SPANS: [(&str, &str); 2] = [("", ""), ("f", "t")];
-
-/// Maximum time for watchers to catch up after all writes and faults have ended.
-const WATCH_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The operations and responses recorded by a workload.
-#[derive(Debug, Default)]
-pub struct Recording {
-    /// All operations.
-    pub history: History,
-    /// Number of responses by HTTP status. Status 0 means no response.
-    pub statuses: BTreeMap<u16, usize>,
-    /// Responses that no injected fault can explain.
-    pub unexpected: Vec<String>,
-}
-
-impl Recording {
-    fn merge(&mut self, other: Recording) {
-        self.history.merge(other.history);
-        for (status, count) in other.statuses {
-            *self.statuses.entry(status).or_default() += count;
-        }
-        self.unexpected.extend(other.unexpected);
-    }
-}
-
-/// State shared by all clients.
-struct WorkloadShared {
-    stop: AtomicBool,
-    /// Number of requests that completed with a status below 429.
-    completed: AtomicUsize,
-    started: Instant,
-    /// Random prefix for idempotency keys, so that a cluster does not mistake a write for a retry
-    /// from an earlier run.
-    run_id: u64,
-    routers: Vec<String>,
-    round: u64,
-    clocks: ClockMode,
-    groups: Vec<ClientGroup>,
-}
-
-impl WorkloadShared {
-    fn now(&self) -> Micros {
-        self.started.elapsed().as_micros() as Micros
-    }
-}
-
-/// The state of the stores' wall clocks during a workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClockMode {
-    /// The clocks agree, so TTLs expire on time and can be checked.
-    Synchronized,
-    /// The clocks are or were skewed, so a value may expire as soon as any one clock passes its
-    /// TTL. The skew is less than an hour.
-    Skewed,
-}
+/// Maximum time for a scan to complete, or for the watchers to catch up, after all faults.
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running workload.
 pub struct Workload {
-    shared: Arc<WorkloadShared>,
-    clients: Vec<JoinHandle<Recording>>,
-    count: usize,
-    watchers: Vec<Watcher>,
+    recorder: Recorder,
+    round: u64,
+    stop: CancellationToken,
+    clients: Vec<JoinHandle<()>>,
+    /// The position and the task of each watcher.
+    watchers: Vec<(watch::Receiver<Option<u64>>, AbortOnDropHandle<()>)>,
 }
 
 impl Workload {
@@ -109,30 +60,23 @@ impl Workload {
         round: u64,
         clocks: ClockMode,
     ) -> Self {
-        let shared = Arc::new(WorkloadShared {
-            stop: AtomicBool::new(false),
-            completed: AtomicUsize::new(0),
-            started: Instant::now(),
-            run_id: rand::random(),
-            routers,
-            groups: (0..clients.div_ceil(GROUP_SIZE))
-                .map(|group| ClientGroup::new(group, round))
-                .collect(),
-            round,
-            clocks,
-        });
+        let shared = SharedRecording::new(keys::round_marker(round), clocks);
+        let (mut recorder, stop) = (Recorder::new(shared, &routers), CancellationToken::new());
         let spawn_client = |client: usize| {
-            tokio::spawn(worker::run_client(
-                shared.clone(),
-                client,
-                client / GROUP_SIZE,
-                seed,
-            ))
+            let worker = Worker {
+                recorder: recorder.fork(),
+                rng: StdRng::seed_from_u64(seed ^ ((client as u64) << 32)),
+                round,
+                revisions: Vec::new(),
+            };
+            tokio::spawn(worker.run(stop.clone()))
         };
+        let clients = (0..clients).map(spawn_client).collect();
         Self {
-            clients: (0..clients).map(spawn_client).collect(),
-            count: clients,
-            shared,
+            recorder,
+            round,
+            stop,
+            clients,
             watchers: Vec::new(),
         }
     }
@@ -140,17 +84,28 @@ impl Workload {
     /// Starts two watchers that observe all later writes. `seed` determines when they drop their
     /// connections.
     pub fn start_watchers(&mut self, seed: u64) {
-        let start =
-            |(span, number): (_, u64)| Watcher::start(self.shared.clone(), span, seed ^ number);
-        self.watchers = WATCHED_SPANS.into_iter().zip(1..).map(start).collect();
+        for ((from, to, rewind), number) in WATCHERS.into_iter().zip(1..) {
+            let (position, receiver) = watch::channel(None);
+            let watcher = Watcher {
+                recorder: self.recorder.fork(),
+                rng: StdRng::seed_from_u64(seed ^ (number << 48)),
+                span: KeySpan::new(from, to),
+                rewind,
+                position,
+            };
+            self.watchers.push((
+                receiver,
+                AbortOnDropHandle::new(tokio::spawn(watcher.run())),
+            ));
+        }
     }
 
-    /// Returns the number of completed operations.
-    pub fn completed(&self) -> usize {
-        self.shared.completed.load(Ordering::Relaxed)
+    /// Returns a client that adds its operations on [`round_key`]s to the history.
+    pub fn recorder(&self) -> Recorder {
+        self.recorder.clone()
     }
 
-    /// Waits until `operations` more operations have completed.
+    /// Waits until `operations` more requests have completed with a status below 429.
     ///
     /// # Errors
     /// Fails on timeout.
@@ -159,81 +114,109 @@ impl Workload {
         operations: usize,
         timeout: Duration,
     ) -> anyhow::Result<()> {
-        let (target, started) = (self.completed() + operations, Instant::now());
-        while self.completed() < target {
-            ensure!(
-                started.elapsed() < timeout,
-                "fewer than {operations} operations completed within {timeout:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-        Ok(())
+        let completed = || -> usize {
+            let recording = self.recorder.shared.lock();
+            recording
+                .statuses
+                .range(200..429)
+                .map(|(_, count)| count)
+                .sum()
+        };
+        let target = completed() + operations;
+        retry_until("the workload makes progress", timeout, async || {
+            completed() >= target
+        })
+        .await
     }
 
     /// Stops the read/write clients. The watchers keep running.
     ///
     /// # Errors
     /// Fails if a client panicked.
-    pub async fn stop(self) -> anyhow::Result<StoppedWorkload> {
-        self.shared.stop.store(true, Ordering::Relaxed);
-        let mut recording = Recording::default();
-        for client in self.clients {
-            recording.merge(client.await?);
+    pub async fn stop(mut self) -> anyhow::Result<StoppedWorkload> {
+        self.stop.cancel();
+        for client in self.clients.drain(..) {
+            client.await?;
         }
-        Ok(StoppedWorkload {
-            recording,
-            reader: Recorder::new(self.shared, self.count),
-            watchers: self.watchers,
-        })
+        Ok(StoppedWorkload(self))
     }
 }
 
-/// A workload whose read/write clients have stopped, with their recording.
-pub struct StoppedWorkload {
-    recording: Recording,
-    reader: Recorder,
-    watchers: Vec<Watcher>,
-}
+/// A workload whose read/write clients have stopped.
+pub struct StoppedWorkload(Workload);
 
 impl StoppedWorkload {
-    /// Scans all keys and adds the result to the history.
+    /// Scans all keys, now and at two revisions that were read before.
     ///
     /// # Errors
-    /// Fails if no scan completes within 30 seconds.
+    /// Fails if no scan of the current revision completes within 30 seconds.
     pub async fn read_all(&mut self) -> anyhow::Result<()> {
-        let started = Instant::now();
-        while !self.reader.scan("", "", false).await {
-            ensure!(
-                started.elapsed() < Duration::from_secs(30),
-                "a full scan did not complete although all faults had ended"
-            );
+        let recorder = &mut self.0.recorder;
+        let scan = async || {
+            recorder
+                .scan(KeySpan::default(), false, None)
+                .await
+                .is_some()
+        };
+        retry_until("a full scan completes", FINAL_READ_TIMEOUT, scan).await?;
+        for percent in [30, 90] {
+            let revision = {
+                let snapshots = &recorder.shared.lock().history.snapshots;
+                snapshots[snapshots.len() * percent / 100].revision
+            };
+            recorder
+                .scan(KeySpan::default(), false, Some(revision))
+                .await;
         }
         Ok(())
     }
 
-    /// Waits for the watchers to catch up, then stops them. Events that do not arrive in time are
-    /// missing from the history.
+    /// Makes a last write, waits for the watchers to reach it, and stops them. A timeout is
+    /// recorded as unexpected.
     pub async fn drain_watchers(&mut self) {
-        let watchers = std::mem::take(&mut self.watchers);
-        if watchers.is_empty() {
-            return;
-        }
-        self.recording.merge(self.reader.take());
-        let (checker, started) = (
-            WatchChecker::from_history(&self.recording.history),
-            Instant::now(),
-        );
-        for watcher in watchers {
-            while !watcher.is_caught_up(&checker) && started.elapsed() < WATCH_CATCH_UP_TIMEOUT {
-                tokio::time::sleep(Duration::from_millis(250)).await;
-            }
-            self.recording.merge(watcher.finish());
+        let Workload {
+            recorder,
+            round,
+            watchers,
+            ..
+        } = &mut self.0;
+        let (key, mut outcome) = (round_key("k", "last", *round, 0), Outcome::Unknown);
+        let is_drained = async || {
+            let Outcome::Applied(revision) = outcome else {
+                outcome = recorder.put(&[&key]).await;
+                return false;
+            };
+            watchers.retain(|(position, _)| *position.borrow() < Some(revision));
+            watchers.is_empty()
+        };
+        let result = retry_until("the watchers catch up", FINAL_READ_TIMEOUT, is_drained).await;
+        if let Err(error) = result {
+            recorder.report(format!("{error}; last write: {outcome:?}"));
         }
     }
 
     /// Returns everything that was recorded.
-    pub fn into_recording(mut self) -> Recording {
-        self.recording.merge(self.reader.take());
-        self.recording
+    pub fn into_recording(self) -> Recording {
+        std::mem::take(&mut self.0.recorder.shared.lock())
+    }
+}
+
+/// Repeats `attempt` until it returns true. Fails after `timeout`.
+pub(crate) async fn retry_until(
+    description: &str,
+    timeout: Duration,
+    mut attempt: impl AsyncFnMut() -> bool,
+) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        let is_done = attempt().await;
+        ensure!(
+            started.elapsed() < timeout,
+            "timed out after {timeout:?} waiting until: {description}"
+        );
+        if is_done {
+            return Ok(());
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

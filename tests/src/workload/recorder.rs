@@ -1,15 +1,17 @@
 //! A client that sends operations over HTTP and records them in a history.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use reqwest::{Method, RequestBuilder, header};
 use serde_json::{Value, json};
 
-use super::{ClockMode, Recording, WorkloadShared, keys};
-use crate::history::{Event, KeyOp, Lifetime, Micros, Page, Version, WriteCondition, WriteOutcome};
+use super::{SharedRecording, parse};
+use crate::history::{
+    Change, KeySpan, KeyState, Micros, Mutation, Outcome, Read, Record, Snapshot, Watch,
+    WatchEvent, Write,
+};
 use crate::transport::NotSent;
 use crate::{Client, HttpResponse};
 
@@ -22,335 +24,402 @@ pub(super) const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of retries of an idempotent write whose outcome is unknown.
 const MAX_RETRIES: usize = 4;
 
-/// Maximum number of rows per scan page.
-const PAGE_ROWS: usize = 100;
-
-/// TTL of values that should expire during the run.
-const SHORT_TTL_SECS: u64 = 2;
-
-/// TTL of values that must outlive the run, even on a clock that is 10 minutes ahead.
-const LONG_TTL_SECS: u64 = 3_600;
-
-/// Tolerance for expiry times, in microseconds. Expiry times and clocks have millisecond
-/// resolution.
-const TTL_TOLERANCE: Micros = 100_000;
+/// The limits of a scan's pages. The last one repeats. Even a short scan needs several pages.
+const PAGE_ROWS: [usize; 4] = [5, 20, 100, 400];
 
 /// Delay after a failed request.
 const ERROR_BACKOFF: Duration = Duration::from_millis(20);
 
-pub(super) struct Recorder {
-    shared: Arc<WorkloadShared>,
-    client: usize,
+/// A write to send. If it involves several keys, it is sent as a transaction.
+#[derive(Debug, Default)]
+pub struct WriteRequest {
+    /// The state that each of these keys must be in.
+    pub conditions: Vec<(String, KeyState)>,
+    /// The changes to make if the conditions hold. Only a single put may have a TTL.
+    pub mutations: Vec<(String, Mutation)>,
+    /// Other keys to read, whether or not the conditions hold.
+    pub gets: Vec<String>,
+    /// If true, the write has an idempotency key, and is retried through successive routers while
+    /// its outcome is unknown.
+    pub is_idempotent: bool,
+}
+
+impl WriteRequest {
+    /// Returns the mutation if the write involves no other key.
+    fn single_key(&self) -> Option<&(String, Mutation)> {
+        let [only] = &self.mutations[..] else {
+            return None;
+        };
+        let is_local = self.conditions.iter().all(|(key, _)| *key == only.0);
+        (is_local && self.gets.is_empty()).then_some(only)
+    }
+
+    fn txn_body(&self) -> Value {
+        let conditions = self.conditions.iter().map(|(key, state)| match state {
+            Some(revision) => json!({"key": key, "revision_equals": revision.to_string()}),
+            None => json!({"key": key, "exists": false}),
+        });
+        let mutations = self.mutations.iter().map(|(key, mutation)| match mutation {
+            Mutation::Put(value, _) => json!({"put": {"key": key, "value": value}}),
+            Mutation::Delete => json!({"delete": {"key": key}}),
+        });
+        let gets = self.gets.iter().map(|key| json!({"get": {"key": key}}));
+        json!({
+            "if": Value::from_iter(conditions),
+            "then": Value::from_iter(gets.clone().chain(mutations)),
+            "else": Value::from_iter(gets),
+        })
+    }
+}
+
+/// A client that records its operations. Clones add to the same history. The read methods return
+/// `None` if the request fails.
+#[derive(Clone)]
+pub struct Recorder {
+    pub(crate) shared: Arc<SharedRecording>,
     routers: Vec<Client>,
     /// Index of the router currently in use.
     router: usize,
-    sequence: u64,
-    recording: Recording,
-}
-
-/// A mutation of a key.
-#[derive(Debug)]
-pub(super) enum Mutation {
-    /// Writes a value, with an optional TTL in seconds.
-    Put(String, Option<u64>),
-    /// Writes a value to the key and its [twin](keys::twin_key) in one transaction.
-    PutBoth(String),
-    /// Deletes the key.
-    Delete,
-}
-
-/// The result of sending an HTTP request.
-enum SendResult {
-    Response(HttpResponse),
-    /// The request was never sent.
-    NotSent,
-    /// The response was missing or incomplete.
-    NoResponse,
 }
 
 impl Recorder {
-    pub(super) fn new(shared: Arc<WorkloadShared>, client: usize) -> Self {
+    pub(crate) fn new(shared: Arc<SharedRecording>, routers: &[String]) -> Self {
         Self {
-            routers: shared.routers.iter().cloned().map(Client::new).collect(),
-            router: client % shared.routers.len(),
             shared,
-            client,
-            sequence: 0,
-            recording: Recording::default(),
+            routers: routers.iter().cloned().map(Client::new).collect(),
+            router: 0,
         }
     }
 
-    /// Returns everything recorded since the last call.
-    pub(super) fn take(&mut self) -> Recording {
-        std::mem::take(&mut self.recording)
+    /// Switches to the next router and returns a clone that also uses it.
+    pub(crate) fn fork(&mut self) -> Self {
+        self.next_router();
+        self.clone()
     }
 
-    /// Returns a string that is unique across all clients, for use as a value or idempotency key.
-    pub(super) fn unique_value(&mut self) -> String {
-        self.sequence += 1;
-        format!("{}.{}", self.client, self.sequence)
+    pub(super) fn next_router(&mut self) -> &Client {
+        self.router = (self.router + 1) % self.routers.len();
+        &self.routers[self.router]
+    }
+
+    /// Returns a string that is unique within the history.
+    pub(crate) fn unique_value(&self) -> String {
+        self.shared.now().to_string()
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let path = format!("{path}{separator}timeout_ms={ROUTER_TIMEOUT_MS}");
         self.routers[self.router]
-            .request(method, path)
+            .request(method, &path)
             .timeout(CLIENT_TIMEOUT)
     }
 
-    async fn send(&mut self, request: RequestBuilder) -> SendResult {
-        let result = match self.routers[self.router].send(request).await {
-            Ok(response) => SendResult::Response(response),
-            Err(error) if is_not_sent(&error) => SendResult::NotSent,
-            Err(_) => SendResult::NoResponse,
+    /// Sends a request. If a fault makes it fail, returns what the failure means for a write.
+    async fn send(&mut self, request: RequestBuilder) -> Result<HttpResponse, Outcome> {
+        let result = self.routers[self.router].send(request).await;
+        let status = result.as_ref().map_or(0, |response| response.status);
+        *self.shared.lock().statuses.entry(status).or_default() += 1;
+        let outcome = match (result, status) {
+            (Err(error), _) if is_not_sent(&error) => {
+                self.next_router();
+                Outcome::Rejected
+            }
+            (_, 429 | 503 | 507) => Outcome::Rejected,
+            (Err(_), _) | (_, 504) => Outcome::Unknown,
+            (Ok(response), _) => return Ok(response),
         };
-        let (status, ok) = match &result {
-            SendResult::Response(response) => (response.status, response.status < 429),
-            SendResult::NotSent | SendResult::NoResponse => (0, false),
-        };
-        *self.recording.statuses.entry(status).or_default() += 1;
-        if ok {
-            self.shared.completed.fetch_add(1, Ordering::Relaxed);
-        } else {
-            tokio::time::sleep(ERROR_BACKOFF).await;
-        }
-        if matches!(result, SendResult::NotSent) {
-            self.router = (self.router + 1) % self.routers.len();
-        }
-        result
+        tokio::time::sleep(ERROR_BACKOFF).await;
+        Err(outcome)
     }
 
     /// Records a response that no injected fault can explain.
-    fn record_unexpected(&mut self, request: &str, response: &HttpResponse) {
-        let body = String::from_utf8_lossy(&response.body);
-        self.recording
-            .unexpected
-            .push(format!("{request}: {}: {body}", response.status));
+    pub(crate) fn report(&self, description: String) {
+        self.shared.lock().unexpected.push(description);
     }
 
-    fn record_event(&mut self, key: &str, start: Micros, op: KeyOp) {
-        self.recording.history.events.push(Event {
-            client: self.client as u32,
-            key: key.to_owned(),
-            start,
-            end: self.shared.now(),
-            op,
-        });
+    fn report_response(&self, request: &str, response: &HttpResponse) {
+        let (status, body) = (response.status, String::from_utf8_lossy(&response.body));
+        self.report(format!("{request}: unexpected response {status}: {body}"));
     }
 
-    /// Performs a linearizable read. Returns `None` if the read failed, and `Some(None)` if the key
-    /// is absent.
-    pub(super) async fn get(&mut self, key: &str) -> Option<Option<Version>> {
-        let request = self.request(
-            Method::GET,
-            &format!("{}?timeout_ms={ROUTER_TIMEOUT_MS}", key_path(key)),
-        );
+    /// Sends a GET that reads at `revision`, if that is known, and parses the response.
+    pub(crate) async fn fetch<T>(
+        &mut self,
+        path: &str,
+        revision: Option<u64>,
+        parse: impl FnOnce(&HttpResponse) -> Option<T>,
+    ) -> Option<T> {
+        let response = self.send(self.request(Method::GET, path)).await.ok()?;
+        if let (410, Some(revision)) = (response.status, revision) {
+            self.confirm_compacted(revision).await;
+            return None;
+        }
+        let parsed = parse(&response);
+        if parsed.is_none() {
+            self.report_response(path, &response);
+        }
+        parsed
+    }
+
+    /// Checks that a revision that was rejected with 410 is below the compact revision.
+    pub(super) async fn confirm_compacted(&mut self, revision: u64) {
+        let Ok(response) = self.send(self.request(Method::GET, "/v1/revision")).await else {
+            return;
+        };
+        let body = parse::json(&response).unwrap_or_default();
+        if parse::revision(&body["compact_revision"]) <= Some(revision) {
+            self.report(format!(
+                "revision {revision} got 410 but is retained: {body}"
+            ));
+        }
+    }
+
+    /// Performs a linearizable read.
+    pub async fn get(&mut self, key: &str) -> Option<Option<Record>> {
         let start = self.shared.now();
-        let SendResult::Response(response) = self.send(request).await else {
+        let record = self.fetch(&key_path(key), None, parse::get).await?;
+        let read = Read {
+            time: start..self.shared.now(),
+            key: key.to_owned(),
+            record: record.clone(),
+        };
+        self.shared.lock().history.reads.push(read);
+        Some(record)
+    }
+
+    /// Reads a key as of `revision`.
+    pub(super) async fn get_at(&mut self, key: &str, revision: u64) {
+        let (start, path) = (
+            self.shared.now(),
+            format!("{}?revision={revision}", key_path(key)),
+        );
+        if let Some(record) = self.fetch(&path, Some(revision), parse::get).await {
+            self.record_gets(start, revision, false, &[key.to_owned()], &[record]);
+        }
+    }
+
+    /// Reads keys in a read-only transaction.
+    pub async fn get_many(&mut self, gets: Vec<String>) -> Option<Vec<Option<Record>>> {
+        let (start, txn) = (
+            self.shared.now(),
+            WriteRequest {
+                gets,
+                ..WriteRequest::default()
+            },
+        );
+        let response = self.send(self.write_request(&txn)).await.ok()?;
+        let Some(parsed) = parse::txn(&response, txn.gets.len()) else {
+            self.report_response(&format!("{txn:?}"), &response);
             return None;
         };
-        let version = match (response.status, response.revision) {
-            (404, _) => None,
-            (200, Some(revision)) => Some(Version {
-                revision,
-                value: String::from_utf8_lossy(&response.body).into_owned(),
-            }),
-            (429 | 503 | 504, _) => return None,
-            _ => {
-                self.record_unexpected(&format!("GET {key}"), &response);
-                return None;
-            }
-        };
-        self.record_event(key, start, KeyOp::Read(version.clone()));
-        Some(version)
+        self.record_gets(start, parsed.revision, true, &txn.gets, &parsed.reads);
+        Some(parsed.reads)
     }
 
-    /// Returns a TTL in seconds. It is short only if requested and if the clocks allow the expiry
-    /// to be checked.
-    pub(super) fn time_to_live(&self, is_short: bool) -> u64 {
-        match self.shared.clocks {
-            ClockMode::Synchronized if is_short => SHORT_TTL_SECS,
-            ClockMode::Synchronized | ClockMode::Skewed => LONG_TTL_SECS,
+    fn record_gets(
+        &self,
+        start: Micros,
+        revision: u64,
+        is_current: bool,
+        keys: &[String],
+        records: &[Option<Record>],
+    ) {
+        let end = self.shared.now();
+        let snapshots = keys.iter().zip(records).map(|(key, record)| Snapshot {
+            time: start..end,
+            revision,
+            is_current,
+            span: KeySpan::of_key(key),
+            rows: Vec::from_iter(record.clone().map(|record| (key.clone(), record))),
+        });
+        self.shared.lock().history.snapshots.extend(snapshots);
+    }
+
+    /// Scans a span page by page, as of `revision` or as of now. Returns the records.
+    pub async fn scan(
+        &mut self,
+        mut span: KeySpan,
+        reverse: bool,
+        mut revision: Option<u64>,
+    ) -> Option<Vec<Record>> {
+        let (from, to) = (escape(&span.from), escape(&span.to));
+        let mut query = format!("start={from}&end={to}&reverse={reverse}");
+        query.extend(revision.map(|revision| format!("&revision={revision}")));
+        let (mut records, mut limits) = (Vec::new(), PAGE_ROWS.into_iter());
+        let mut limit = 0;
+        loop {
+            limit = limits.next().unwrap_or(limit);
+            let (start, path) = (self.shared.now(), format!("/v1/kv?{query}&limit={limit}"));
+            let parse = |response: &HttpResponse| {
+                parse::page(response).filter(|page| revision.is_none_or(|at| at == page.revision))
+            };
+            let mut page = self.fetch(&path, revision, parse).await?;
+            // A page other than the last covers the span only up to its last row.
+            let mut covered = span.clone();
+            if page.next_cursor.is_some() {
+                // An empty page means that the router's timeout expired.
+                let (last, _) = page.rows.last()?;
+                if reverse {
+                    (covered.from, span.to) = (last.clone(), last.clone());
+                } else {
+                    (covered.to, span.from) = (format!("{last}\0"), format!("{last}\0"));
+                }
+            }
+            if reverse {
+                page.rows.reverse();
+            }
+            page.rows.retain(|(key, _)| self.shared.includes(key));
+            records.extend(page.rows.iter().map(|(_, record)| record.clone()));
+            let snapshot = Snapshot {
+                time: start..self.shared.now(),
+                revision: page.revision,
+                is_current: revision.replace(page.revision).is_none(),
+                span: covered,
+                rows: page.rows,
+            };
+            self.shared.lock().history.snapshots.push(snapshot);
+            match page.next_cursor {
+                Some(cursor) => query = format!("cursor={cursor}"),
+                None => return Some(records),
+            }
         }
     }
 
-    /// Writes a value without a TTL.
-    pub(super) async fn write(
-        &mut self,
-        key: &str,
-        value: String,
-        condition: WriteCondition,
-        idempotent: bool,
-    ) {
-        self.mutate(key, Mutation::Put(value, None), condition, idempotent)
-            .await;
+    /// Reads the latest changes to a key, and records them as the equivalent watch.
+    pub(super) async fn key_history(&mut self, key: &str) {
+        let parse = |response: &HttpResponse| {
+            let body = parse::json(response)?;
+            let items = body["items"].as_array()?.iter().rev();
+            let changes = items.map(|item| parse::change(item["type"].as_str()?, item, false));
+            Some((
+                changes.collect::<Option<Vec<Change>>>()?,
+                parse::revision(&body["revision"])?,
+            ))
+        };
+        let (start, path) = (
+            self.shared.now(),
+            format!("/v1/history/{}?limit=8", escape(key)),
+        );
+        let Some((changes, revision)) = self.fetch(&path, None, parse).await else {
+            return;
+        };
+        let (at, after) = (
+            self.shared.now(),
+            changes.first().map(|oldest| oldest.revision - 1),
+        );
+        let changes = changes
+            .into_iter()
+            .map(|change| (change.revision, Some(change)));
+        let event = |(id, change)| WatchEvent {
+            at,
+            id: Some(id),
+            change,
+        };
+        let events = changes.chain([(revision, None)]).map(event).collect();
+        let watch = Watch {
+            start,
+            span: KeySpan::of_key(key),
+            after,
+            events,
+        };
+        self.shared.lock().history.watches.push(watch);
     }
 
-    /// Performs and records a write or delete. If `idempotent` is true, sends an idempotency key
-    /// and retries through successive routers while the outcome is unknown.
-    pub(super) async fn mutate(
-        &mut self,
-        key: &str,
-        mutation: Mutation,
-        condition: WriteCondition,
-        idempotent: bool,
-    ) {
-        let run_id = self.shared.run_id;
-        let idempotency_key = idempotent.then(|| format!("{run_id:x}-{}", self.unique_value()));
+    /// Atomically writes a new value to `keys`.
+    pub async fn put(&mut self, keys: &[&str]) -> Outcome {
+        let put = |key: &&str| ((*key).to_owned(), Mutation::Put(self.unique_value(), None));
+        let mutations = keys.iter().map(put).collect();
+        self.write(WriteRequest {
+            mutations,
+            ..WriteRequest::default()
+        })
+        .await
+    }
+
+    /// Performs a write.
+    pub async fn write(&mut self, write: WriteRequest) -> Outcome {
         let start = self.shared.now();
-        let mut outcomes = self
-            .attempt(key, &mutation, condition, idempotency_key.as_deref())
-            .await;
+        let mut outcome = self.attempt(&write, start).await;
         for _ in 0..MAX_RETRIES {
-            if idempotency_key.is_none() || outcomes != [WriteOutcome::Unknown; 2] {
+            if !write.is_idempotent || outcome != Outcome::Unknown {
                 break;
             }
-            self.router = (self.router + 1) % self.routers.len();
-            let retry_outcomes = self
-                .attempt(key, &mutation, condition, idempotency_key.as_deref())
-                .await;
-            // A rejected retry does not reveal the outcome of the earlier attempt.
-            if retry_outcomes != [WriteOutcome::Rejected; 2] {
-                outcomes = retry_outcomes;
+            self.next_router();
+            match self.attempt(&write, start).await {
+                // A rejected retry does not reveal the outcome of the earlier attempt.
+                Outcome::Rejected => {}
+                retried => outcome = retried,
             }
         }
-        let [outcome, twin_outcome] = outcomes;
-        let write_op = |value, ttl: Option<u64>, outcome| KeyOp::Write {
-            value,
-            lifetime: ttl.and_then(lifetime),
-            condition,
+        let WriteRequest {
+            conditions,
+            mutations,
+            ..
+        } = write;
+        let write = Write {
+            time: start..self.shared.now(),
+            conditions,
+            mutations,
             outcome,
         };
-        let op = match mutation {
-            Mutation::Put(value, ttl) => write_op(value, ttl, outcome),
-            Mutation::PutBoth(value) => {
-                self.record_event(
-                    &keys::twin_key(key),
-                    start,
-                    write_op(value.clone(), None, twin_outcome),
-                );
-                write_op(value, None, outcome)
-            }
-            Mutation::Delete => KeyOp::Delete { condition, outcome },
-        };
-        self.record_event(key, start, op);
+        self.shared.lock().history.writes.push(write);
+        outcome
     }
 
-    /// Sends one attempt. Returns the outcome for the key and for its twin; the latter matters only
-    /// for [`Mutation::PutBoth`].
-    async fn attempt(
-        &mut self,
-        key: &str,
-        mutation: &Mutation,
-        condition: WriteCondition,
-        idempotency_key: Option<&str>,
-    ) -> [WriteOutcome; 2] {
-        let url = format!("{}?timeout_ms={ROUTER_TIMEOUT_MS}", key_path(key));
-        let mut request = match mutation {
-            Mutation::Put(value, None) => self.request(Method::PUT, &url).body(value.clone()),
-            Mutation::Put(value, Some(ttl)) => self
-                .request(Method::PUT, &format!("{url}&ttl={ttl}"))
-                .body(value.clone()),
-            Mutation::PutBoth(value) => self
-                .request(
-                    Method::POST,
-                    &format!("/v1/txn?timeout_ms={ROUTER_TIMEOUT_MS}"),
-                )
-                .body(put_both_body(key, value)),
-            Mutation::Delete => self.request(Method::DELETE, &url),
-        };
-        request = match condition {
-            WriteCondition::None => request,
-            WriteCondition::Absent => request.header(header::IF_NONE_MATCH, "*"),
-            WriteCondition::Revision(revision) => {
-                request.header(header::IF_MATCH, format!("\"{revision}\""))
-            }
-        };
-        if let Some(idempotency_key) = idempotency_key {
-            request = request.header("idempotency-key", idempotency_key);
+    /// Sends one attempt of the write that began at `start`.
+    async fn attempt(&mut self, write: &WriteRequest, start: Micros) -> Outcome {
+        let mut request = self.write_request(write);
+        if write.is_idempotent {
+            let key = format!("{:x}-{start}", self.shared.run_id);
+            request = request.header("idempotency-key", key);
         }
         let response = match self.send(request).await {
-            SendResult::Response(response) => response,
-            SendResult::NotSent => return [WriteOutcome::Rejected; 2],
-            SendResult::NoResponse => return [WriteOutcome::Unknown; 2],
+            Ok(response) => response,
+            Err(outcome) => return outcome,
         };
-        if let Mutation::PutBoth(_) = mutation
-            && let Some(outcomes) = txn_outcomes(&response)
-        {
-            return outcomes;
-        }
-        let outcome = match (response.status, response.revision) {
-            (204, _) if matches!(mutation, Mutation::Delete) => WriteOutcome::Applied(0),
-            (201 | 204, Some(revision)) => WriteOutcome::Applied(revision),
-            (412, current) => WriteOutcome::ConditionFailed(current),
-            (429 | 503 | 507, _) => WriteOutcome::Rejected,
-            (504, _) => WriteOutcome::Unknown,
-            _ => {
-                self.record_unexpected(&format!("{mutation:?} {key}"), &response);
-                WriteOutcome::Unknown
-            }
+        let outcome = match (write.single_key(), response.status) {
+            (None, _) => parse::txn(&response, write.gets.len()).map(|txn| {
+                self.record_gets(start, txn.revision, true, &write.gets, &txn.reads);
+                match txn.succeeded {
+                    true => Outcome::Applied(txn.revision),
+                    false => Outcome::ElseBranch(txn.revision),
+                }
+            }),
+            (_, 412) => Some(Outcome::ConditionFailed(response.revision)),
+            (Some((_, Mutation::Put(..))), 201 | 204) => response.revision.map(Outcome::Applied),
+            (Some((_, Mutation::Delete)), 204) => match response.number("holdfast-revision") {
+                Some(revision) => Some(Outcome::Applied(revision)),
+                None => write.conditions.is_empty().then_some(Outcome::WasAbsent),
+            },
+            _ => None,
         };
-        [outcome; 2]
+        outcome.unwrap_or_else(|| {
+            self.report_response(&format!("{write:?}"), &response);
+            Outcome::Unknown
+        })
     }
 
-    /// Scans a span page by page. Returns true if the scan reached the end.
-    pub(super) async fn scan(&mut self, from: &str, to: &str, reverse: bool) -> bool {
-        let (mut from, mut to) = (from.to_owned(), to.to_owned());
-        loop {
-            let query = format!(
-                "/v1/kv?start={}&end={}&limit={PAGE_ROWS}&reverse={reverse}\
-                    &timeout_ms={ROUTER_TIMEOUT_MS}",
-                escape(&from),
-                escape(&to)
-            );
-            let request = self.request(Method::GET, &query);
-            let start = self.shared.now();
-            let SendResult::Response(response) = self.send(request).await else {
-                return false;
-            };
-            if matches!(response.status, 429 | 503 | 504) {
-                return false;
+    fn write_request(&self, write: &WriteRequest) -> RequestBuilder {
+        let Some((key, mutation)) = write.single_key() else {
+            return self
+                .request(Method::POST, "/v1/txn")
+                .json(&write.txn_body());
+        };
+        let mut path = key_path(key);
+        let request = match mutation {
+            Mutation::Put(value, ttl) => {
+                path.extend(ttl.map(|ttl| format!("?ttl={ttl}")));
+                self.request(Method::PUT, &path).body(value.clone())
             }
-            let Some((rows, has_more)) = (response.status == 200)
-                .then(|| parse_page(&response.body))
-                .flatten()
-            else {
-                self.record_unexpected(&query, &response);
-                return false;
-            };
-            if rows.is_empty() && has_more {
-                // The scan crossed empty ranges and then hit a failing one. Only the opaque cursor
-                // shows how far it got.
-                return false;
+            Mutation::Delete => self.request(Method::DELETE, &path),
+        };
+        match write.conditions.first() {
+            None => request,
+            Some((_, None)) => request.header(header::IF_NONE_MATCH, "*"),
+            Some((_, Some(revision))) => {
+                request.header(header::IF_MATCH, format!("\"{revision}\""))
             }
-            let last = rows.last().map(|(key, _)| key.clone());
-            let mut page = Page {
-                client: self.client as u32,
-                start,
-                end: self.shared.now(),
-                from: from.clone(),
-                to: to.clone(),
-                reverse,
-                rows,
-            };
-            let round = self.shared.round;
-            page.rows
-                .retain(|(key, _)| !keys::is_from_other_round(key, round));
-            // A page other than the last covers the span only up to its last row.
-            match last {
-                Some(last) if has_more && reverse => {
-                    page.from = last.clone();
-                    to = last;
-                }
-                Some(last) if has_more => {
-                    from = format!("{last}\0");
-                    page.to = from.clone();
-                }
-                _ => {
-                    self.recording.history.pages.push(page);
-                    return true;
-                }
-            }
-            self.recording.history.pages.push(page);
         }
     }
 }
@@ -360,53 +429,8 @@ fn is_not_sent(error: &anyhow::Error) -> bool {
     http_error.is_some_and(reqwest::Error::is_connect) || error.is::<NotSent>()
 }
 
-/// Returns the expiry bounds for a TTL in seconds, or `None` if the value outlives the run.
-fn lifetime(ttl: u64) -> Option<Lifetime> {
-    let micros = ttl * 1_000_000;
-    (ttl < LONG_TTL_SECS).then(|| Lifetime {
-        min: micros - TTL_TOLERANCE,
-        max: micros + TTL_TOLERANCE,
-    })
-}
-
-fn parse_page(body: &[u8]) -> Option<(Vec<(String, Version)>, bool)> {
-    let page: Value = serde_json::from_slice(body).ok()?;
-    let row = |item: &Value| {
-        let version = Version {
-            revision: item["revision"].as_str()?.parse().ok()?,
-            value: item["value"].as_str()?.to_owned(),
-        };
-        Some((item["key"].as_str()?.to_owned(), version))
-    };
-    let rows = page["items"]
-        .as_array()?
-        .iter()
-        .map(row)
-        .collect::<Option<_>>()?;
-    Some((rows, page["next_cursor"].is_string()))
-}
-
-/// Builds a transaction that writes `value` to `key` and its twin.
-fn put_both_body(key: &str, value: &str) -> String {
-    let put = |key: &str| json!({"put": {"key": key, "value": value}});
-    json!({"then": [put(key), put(&keys::twin_key(key))]}).to_string()
-}
-
-/// Returns the outcomes for both keys if the response reports a committed transaction. A key whose
-/// revision is missing from the response is recorded as unknown.
-fn txn_outcomes(response: &HttpResponse) -> Option<[WriteOutcome; 2]> {
-    let body: Value =
-        (response.status == 200).then(|| serde_json::from_slice(&response.body).ok())??;
-    let outcome = |index: usize| {
-        let revision = body["results"][index]["revision"].as_str();
-        let revision = revision.and_then(|revision| revision.parse().ok());
-        revision.map_or(WriteOutcome::Unknown, WriteOutcome::Applied)
-    };
-    Some([outcome(0), outcome(1)])
-}
-
-fn escape(text: &str) -> impl std::fmt::Display + '_ {
-    percent_encode(text.as_bytes(), NON_ALPHANUMERIC)
+fn escape(text: &str) -> String {
+    percent_encode(text.as_bytes(), NON_ALPHANUMERIC).to_string()
 }
 
 fn key_path(key: &str) -> String {

@@ -1,169 +1,173 @@
 //! The seeded mix of operations that each client runs.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
-
+use rand::Rng;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::seq::{IndexedRandom, index};
+use tokio_util::sync::CancellationToken;
 
-use super::keys::{self, KeyKind};
-use super::recorder::{Mutation, Recorder};
-use super::{KEY_PREFIXES, Recording, WorkloadShared};
-use crate::history::WriteCondition;
+use super::{KEY_PREFIXES, Recorder, WriteRequest, round_key};
+use crate::history::{KeySpan, KeyState, Mutation, Outcome};
 
-/// Runs one client until the workload stops.
-pub(super) async fn run_client(
-    shared: Arc<WorkloadShared>,
-    client: usize,
-    group: usize,
-    seed: u64,
-) -> Recording {
-    let mut rng = StdRng::seed_from_u64(seed ^ (client as u64) << 32);
-    let mut recorder = Recorder::new(shared.clone(), client);
-    while !shared.stop.load(Ordering::Relaxed) {
-        if rng.random_bool(0.005) {
-            wide_scan(&mut recorder, &mut rng).await;
-            continue;
-        }
-        let (kind, key) = shared.groups[group].choose(&mut rng);
-        match kind {
-            KeyKind::Register => register(&mut recorder, &mut rng, &key).await,
-            KeyKind::CompareAndSet => {
-                read_modify_write(&mut recorder, &mut rng, &key, |_, unique| unique).await
+/// The registers under each prefix. Only the first two are deleted or get a TTL, so the checkers
+/// know the state of the others exactly even without a watch.
+const REGISTERS: [&str; 4] = ["cache", "lease", "register", "value"];
+
+const REGISTER_COUNT: usize = KEY_PREFIXES.len() * REGISTERS.len();
+
+/// Time for which one register is hot and receives half of the traffic, in microseconds.
+const HOT_KEY_MICROS: u64 = 200_000;
+
+/// TTLs in seconds. The long one outlives the run, even on a skewed clock.
+const TTLS: [Option<u64>; 4] = [None, Some(1), Some(1), Some(3_600)];
+
+/// Number of keys in each prefix's set. They change rarely, so their TTLs have time to expire.
+const SET_KEYS: u64 = 24;
+
+pub(super) struct Worker {
+    pub(super) recorder: Recorder,
+    pub(super) rng: StdRng,
+    pub(super) round: u64,
+    /// The revisions of this client's writes.
+    pub(super) revisions: Vec<u64>,
+}
+
+impl Worker {
+    /// Runs operations until `stop` is cancelled.
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        while !stop.is_cancelled() {
+            let (key, is_removable) = self.choose_key();
+            match self.rng.random_range(0..100) {
+                0..25 => drop(self.recorder.get(&key).await),
+                25..80 => self.write_key(key, is_removable).await,
+                80..88 => self.transact().await,
+                88..93 => {
+                    let keys = self.choose_registers().map(|(key, _)| key);
+                    self.recorder.get_many(keys.into()).await;
+                }
+                93..97 => {
+                    if let Some(revision) = self.old_revision() {
+                        self.recorder.get_at(&key, revision).await;
+                    }
+                }
+                97 => self.recorder.key_history(&key).await,
+                _ => self.scan().await,
             }
-            KeyKind::List => {
-                let append = |list: &str, unique| format!("{list} {unique}").trim().to_owned();
-                read_modify_write(&mut recorder, &mut rng, &key, append).await;
-            }
-            KeyKind::Counter => {
-                let increment = |count: &str, unique| {
-                    let count: u64 = count
-                        .split(' ')
-                        .next()
-                        .and_then(|count| count.parse().ok())
-                        .unwrap_or(0);
-                    format!("{} {unique}", count + 1)
-                };
-                read_modify_write(&mut recorder, &mut rng, &key, increment).await;
-            }
-            KeyKind::Set => set(&mut recorder, &mut rng, &key).await,
-            KeyKind::Ephemeral => ephemeral(&mut recorder, &mut rng, &key).await,
         }
     }
-    recorder.take()
-}
 
-/// Reads or writes a register or its twin, or writes both in one transaction.
-async fn register(recorder: &mut Recorder, rng: &mut StdRng, key: &str) {
-    let twin = keys::twin_key(key);
-    let target: &str = if rng.random_bool(0.2) { &twin } else { key };
-    if rng.random_bool(0.5) {
-        recorder.get(target).await;
-        return;
-    }
-    let (value, idempotent) = (recorder.unique_value(), rng.random_bool(0.5));
-    if rng.random_bool(0.3) {
-        let both = Mutation::PutBoth(value);
-        recorder
-            .mutate(key, both, WriteCondition::None, idempotent)
-            .await;
-    } else {
-        recorder
-            .write(target, value, WriteCondition::None, idempotent)
-            .await;
-    }
-}
-
-/// Reads, writes with or without a TTL, and deletes. Some mutations are conditional on the
-/// preceding read.
-async fn ephemeral(recorder: &mut Recorder, rng: &mut StdRng, key: &str) {
-    let current = match rng.random_bool(0.6) {
-        true => recorder.get(key).await,
-        false => None,
-    };
-    let condition = match &current {
-        _ if rng.random_bool(0.5) => WriteCondition::None,
-        None => WriteCondition::None,
-        Some(None) => WriteCondition::Absent,
-        Some(Some(version)) => WriteCondition::Revision(version.revision),
-    };
-    let mutation = match rng.random_range(0..10) {
-        0..4 => return,
-        // A delete cannot be conditional on absence.
-        4..7 if condition != WriteCondition::Absent => Mutation::Delete,
-        4..9 => {
-            let ttl = recorder.time_to_live(rng.random_bool(0.7));
-            Mutation::Put(recorder.unique_value(), Some(ttl))
-        }
-        _ => Mutation::Put(recorder.unique_value(), None),
-    };
-    recorder
-        .mutate(key, mutation, condition, rng.random_bool(0.5))
-        .await;
-}
-
-/// Reads a key and usually writes back an updated value with a compare-and-set.
-async fn read_modify_write(
-    recorder: &mut Recorder,
-    rng: &mut StdRng,
-    key: &str,
-    update: impl Fn(&str, String) -> String,
-) {
-    let Some(current) = recorder.get(key).await else {
-        return;
-    };
-    if rng.random_bool(0.2) {
-        return;
-    }
-    let unique = recorder.unique_value();
-    let (value, condition) = match &current {
-        None => (update("", unique), WriteCondition::Absent),
-        Some(version) => (
-            update(&version.value, unique),
-            WriteCondition::Revision(version.revision),
-        ),
-    };
-    recorder
-        .write(key, value, condition, rng.random_bool(0.5))
-        .await;
-}
-
-/// Adds a member to a set, or scans the set.
-async fn set(recorder: &mut Recorder, rng: &mut StdRng, key: &str) {
-    if rng.random_bool(0.2) {
-        let reverse = rng.random_bool(0.3);
-        recorder
-            .scan(&format!("{key}/"), &format!("{key}0"), reverse)
-            .await;
-        return;
-    }
-    // Half of the members come from a small pool, so that several clients race to add them and at
-    // most one succeeds.
-    let member = match rng.random_bool(0.5) {
-        true => rng.random_range(0..150).to_string(),
-        false => recorder.unique_value(),
-    };
-    let value = recorder.unique_value();
-    recorder
-        .write(
-            &format!("{key}/{member}"),
-            value,
-            WriteCondition::Absent,
-            rng.random_bool(0.5),
+    /// Returns a register's key, and true if it may be deleted or get a TTL.
+    fn register(&self, number: usize) -> (String, bool) {
+        let (prefix, name) = (number % KEY_PREFIXES.len(), number / KEY_PREFIXES.len());
+        (
+            round_key(KEY_PREFIXES[prefix], REGISTERS[name], self.round, 0),
+            name < 2,
         )
-        .await;
-}
+    }
 
-/// Scans one key prefix, several, or the whole key space.
-async fn wide_scan(recorder: &mut Recorder, rng: &mut StdRng) {
-    let first = rng.random_range(0..KEY_PREFIXES.len());
-    let (from, to) = match rng.random_range(0..4) {
-        0 => ("", ""),
-        1 => (KEY_PREFIXES[first], "z"),
-        _ => (
-            KEY_PREFIXES[first],
-            KEY_PREFIXES.get(first + 1).copied().unwrap_or("z"),
-        ),
-    };
-    recorder.scan(from, to, rng.random_bool(0.3)).await;
+    fn choose_key(&mut self) -> (String, bool) {
+        let number = self.rng.random_range(0..REGISTER_COUNT);
+        match self.rng.random_range(0..4) {
+            0 => self.register(number),
+            1 => {
+                let prefix = KEY_PREFIXES[number % KEY_PREFIXES.len()];
+                (
+                    round_key(
+                        prefix,
+                        "set",
+                        self.round,
+                        self.rng.random_range(0..SET_KEYS),
+                    ),
+                    true,
+                )
+            }
+            _ => {
+                let period = self.recorder.shared.now() / HOT_KEY_MICROS;
+                // The stride puts consecutive hot keys in different ranges.
+                self.register(period as usize * 7 % REGISTER_COUNT)
+            }
+        }
+    }
+
+    fn choose_registers(&mut self) -> [(String, bool); 3] {
+        let numbers = index::sample(&mut self.rng, REGISTER_COUNT, 3);
+        [0, 1, 2].map(|position| self.register(numbers.index(position)))
+    }
+
+    /// Returns the revision of an earlier write, or the one just before it.
+    fn old_revision(&mut self) -> Option<u64> {
+        let revision = self.revisions.choose(&mut self.rng)?;
+        Some(revision - self.rng.random_range(0..2))
+    }
+
+    /// Half of the time, reads `key` and returns the condition that it is unchanged.
+    async fn condition(&mut self, key: &str) -> Option<(String, KeyState)> {
+        if self.rng.random_bool(0.5) {
+            return None;
+        }
+        let record = self.recorder.get(key).await?;
+        Some((key.to_owned(), record.map(|record| record.revision)))
+    }
+
+    async fn write_key(&mut self, key: String, is_removable: bool) {
+        let condition = self.condition(&key).await;
+        // A delete cannot be conditional on absence.
+        let may_delete = is_removable && !matches!(condition, Some((_, None)));
+        let mutation = if may_delete && self.rng.random_bool(0.3) {
+            Mutation::Delete
+        } else {
+            let ttl = TTLS[self.rng.random_range(0..TTLS.len())].filter(|_| is_removable);
+            Mutation::Put(self.recorder.unique_value(), ttl)
+        };
+        self.write(condition, vec![(key, mutation)], None).await;
+    }
+
+    /// Writes two registers, usually in different ranges. May also read a third one, and depend on
+    /// any key. A condition on a key that is not written exposes write skew.
+    async fn transact(&mut self) {
+        let [(first, _), (second, is_removable), (third, _)] = self.choose_registers();
+        let (checked, _) = self.choose_key();
+        let condition = self.condition(&checked).await;
+        let put = Mutation::Put(self.recorder.unique_value(), None);
+        let other = match is_removable && self.rng.random_bool(0.5) {
+            true => Mutation::Delete,
+            false => put.clone(),
+        };
+        let get = self.rng.random_bool(0.5).then_some(third);
+        self.write(condition, vec![(first, put), (second, other)], get)
+            .await;
+    }
+
+    async fn write(
+        &mut self,
+        condition: Option<(String, KeyState)>,
+        mutations: Vec<(String, Mutation)>,
+        get: Option<String>,
+    ) {
+        let request = WriteRequest {
+            conditions: Vec::from_iter(condition),
+            mutations,
+            gets: Vec::from_iter(get),
+            is_idempotent: self.rng.random_bool(0.5),
+        };
+        if let Outcome::Applied(revision) = self.recorder.write(request).await {
+            self.revisions.push(revision);
+        }
+    }
+
+    /// Scans one key prefix, several, or the whole key space, now or at an old revision.
+    async fn scan(&mut self) {
+        let first = self.rng.random_range(0..KEY_PREFIXES.len());
+        let span = match self.rng.random_range(0..6) {
+            0 => KeySpan::default(),
+            1 => KeySpan::new(KEY_PREFIXES[first], "z"),
+            _ => KeySpan::new(
+                KEY_PREFIXES[first],
+                KEY_PREFIXES.get(first + 1).unwrap_or(&"z"),
+            ),
+        };
+        let revision = self.old_revision().filter(|_| self.rng.random_bool(0.5));
+        self.recorder
+            .scan(span, self.rng.random_bool(0.3), revision)
+            .await;
+    }
 }

@@ -1,12 +1,12 @@
-//! Bank test: cross-range transactions transfer money while routers and a leader crash, and ranges
-//! split and merge between the accounts.
+//! Bank test: transactions transfer money across 20 ranges while routers and leaders crash and the
+//! ranges split, merge and move. Every paged scan must find the same total.
 
 use std::time::Duration;
 
-use anyhow::ensure;
-use holdfast_tests::ClusterOptions;
+use anyhow::{Context, ensure};
 use holdfast_tests::bank::Bank;
 use holdfast_tests::workload::{KEY_PREFIXES, account_key};
+use holdfast_tests::{ClusterOptions, liveness};
 
 use crate::merge::merge_first;
 use crate::start_cluster;
@@ -15,23 +15,32 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 const CLIENTS: usize = 8;
 
+/// With two accounts in each range, the five prefixes make 20 ranges.
+const ACCOUNTS_PER_PREFIX: usize = 8;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transfers_stay_atomic_across_crashes_splits_and_merges() -> anyhow::Result<()> {
+async fn total_is_constant_across_crashes_splits_merges_and_moves() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions {
+        stores: 4,
         routers: 2,
         ..ClusterOptions::default()
     })
     .await?;
     let admin = cluster.admin();
     admin.disable_schedulers().await?;
-    for letter in &KEY_PREFIXES[1..] {
-        admin.split(letter).await?;
+    let first_accounts = |prefix| {
+        (0..ACCOUNTS_PER_PREFIX)
+            .step_by(2)
+            .map(move |number| account_key(prefix, number))
+    };
+    for key in KEY_PREFIXES.into_iter().flat_map(first_accounts).skip(1) {
+        admin.split(&key).await?;
     }
     admin.wait_settled(3, MINUTE).await?;
     let members = cluster.members()?.into_iter();
     let routers: Vec<_> = members.filter(|member| member.role == "router").collect();
     let addresses = routers.iter().map(|router| router.http.clone()).collect();
-    let bank = Bank::open(addresses, CLIENTS, 1).await?;
+    let bank = Bank::with_accounts(addresses, CLIENTS, 1, ACCOUNTS_PER_PREFIX).await?;
     bank.wait_for_progress(50, MINUTE).await?;
 
     for router in &routers {
@@ -40,23 +49,38 @@ async fn transfers_stay_atomic_across_crashes_splits_and_merges() -> anyhow::Res
         bank.wait_for_progress(50, MINUTE).await?;
         cluster.start_member(&router.name).await?;
     }
-    let victim = cluster.store(admin.busiest_store().await?)?.name;
-    cluster.kill(&victim)?;
-    bank.wait_for_progress(50, MINUTE).await?;
-    cluster.start_member(&victim).await?;
-    admin.wait_settled(3, MINUTE).await?;
-
-    for letter in KEY_PREFIXES {
-        admin.split(&account_key(letter, 1)).await?;
-        bank.wait_for_progress(10, MINUTE).await?;
+    let sequencer = admin.system_range().await?.leader_store;
+    for store in [
+        sequencer.context("no sequencer leader")?,
+        admin.busiest_store().await?,
+    ] {
+        let victim = cluster.store(store)?.name;
+        cluster.kill(&victim)?;
+        bank.wait_for_progress(30, MINUTE).await?;
+        cluster.start_member(&victim).await?;
+        liveness::wait_replicated(&admin).await?;
     }
-    for _ in KEY_PREFIXES {
+
+    for prefix in KEY_PREFIXES {
+        admin.split(&account_key(prefix, 1)).await?;
+        bank.wait_for_progress(10, MINUTE).await?;
         merge_first(&admin).await?;
         bank.wait_for_progress(10, MINUTE).await?;
     }
-    let statement = bank.close().await?;
-    println!("{} transfers", statement.transfers());
-    let violations = statement.violations();
+    let stores = admin.store_names().await?;
+    let ranges = admin.wait_settled(3, MINUTE).await?;
+    ensure!(ranges.len() == 20, "{ranges:?}");
+    for range in [&ranges[0], &ranges[10], &admin.system_range().await?] {
+        let from = range.leader_store.context("no leader")?;
+        let to = stores.keys().find(|store| !range.voters().contains(store));
+        admin
+            .move_replica(range.id, from, *to.context("no spare store")?)
+            .await?;
+        bank.wait_for_progress(10, MINUTE).await?;
+    }
+    let recording = bank.close().await?;
+    println!("{recording}");
+    let violations = recording.violations();
     ensure!(violations.is_empty(), "{violations:#?}");
     Ok(())
 }

@@ -96,13 +96,13 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
     }
     let rows: Vec<_> = client.scan(Scan::prefix("row/")).try_collect().await?;
     ensure!(rows.len() == 1_000 && rows.is_sorted_by(|a, b| a.key < b.key));
-    ensure!(rows.iter().all(|row| row.value[..] == [0xff; 10]));
+    ensure!(rows.iter().all(|row| row.record.value[..] == [0xff; 10]));
     let reversed: Vec<_> = client
         .scan(Scan::between("row/0990", "row/0995").reverse().keys_only())
         .try_collect()
         .await?;
     ensure!(
-        reversed.len() == 5 && reversed[0].key == "row/0994" && reversed[0].value.is_empty(),
+        reversed.len() == 5 && reversed[0].key == "row/0994" && reversed[0].record.value.is_empty(),
         "{reversed:?}"
     );
 
@@ -114,16 +114,15 @@ async fn reads_writes_and_scans(cluster: &Cluster, client: Client) -> anyhow::Re
         .otherwise(Operation::get("row/0000"));
     let first_result = client.txn(&txn).await?;
     let [
-        OperationResult::Written(Some(first_revision)),
-        OperationResult::Written(Some(second_revision)),
+        OperationResult::Written(first_revision),
+        OperationResult::Written(second_revision),
         OperationResult::Deleted,
     ] = first_result.results[..]
     else {
         anyhow::bail!("{first_result:?}")
     };
     ensure!(
-        first_result.succeeded
-            && first_result.revision == Some(first_revision.max(second_revision)),
+        first_result.succeeded && [first_revision, second_revision] == [first_result.revision; 2],
         "{first_result:?}"
     );
     let second_result = client.txn(&txn).await?;

@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::Read;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use holdfast_tests::{Cluster, ClusterOptions};
@@ -73,6 +74,8 @@ async fn output_and_logs_escape_control_characters() -> Result<()> {
         "range heat",
         "kv scan",
         "kv scan -o json",
+        &format!("kv history {HOSTILE}"),
+        &format!("kv history -o json {HOSTILE}"),
         "kv export -",
         "kv export --format tsv -",
     ] {
@@ -166,6 +169,81 @@ async fn wrong_port_is_not_reported_as_not_found() -> Result<()> {
             "{name:?} was left behind"
         );
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_read_a_revision_until_it_is_compacted() -> Result<()> {
+    let cluster = one_store(&[]).await?;
+    run(&cluster, "kv put a first", 0)?;
+    let revision: u64 = run(&cluster, "kv revision", 0)?.trim().parse()?;
+    let time = Command::new("date").args(["-u", "+%FT%T.%3NZ"]).output()?;
+    let time = str::from_utf8(&time.stdout)?.trim();
+    let client = holdfast_client::Client::new(cluster.client().url())?;
+    let second = client.put("a", "second").await?.revision;
+    run(&cluster, "kv delete a", 0)?;
+
+    let reads = [
+        ("get a", "first".to_owned()),
+        ("scan", "a\tfirst\n".to_owned()),
+        ("count", "1\n".to_owned()),
+        ("history a", "\tput\tfirst\n".to_owned()),
+        (
+            "export --format tsv -",
+            format!("begin revision={revision}\na\tfirst\n"),
+        ),
+    ];
+    for (read, expected) in &reads {
+        let text = run(&cluster, &format!("kv {read} --revision {revision}"), 0)?;
+        ensure!(text.contains(expected), "{read}: {text}");
+        run(&cluster, &format!("kv {read} --revision {}", i64::MAX), 2)?;
+    }
+    let text = run(&cluster, "kv history a", 0)?;
+    ensure!(
+        text.contains(&format!("\tdelete\n{second}\tput\tsecond\n")),
+        "{text}"
+    );
+    run(&cluster, "kv history missing", 3)?;
+    run(&cluster, "kv get a --at yesterday", 2)?;
+    run(&cluster, "kv get a --at 2001-01-01T00:00:00Z", 4)?;
+    // A time maps to a revision that is at most the one that was current then.
+    let count = run(&cluster, &format!("kv count -o json --at {time}"), 0)?;
+    let count: serde_json::Value = serde_json::from_str(&count)?;
+    ensure!(
+        count["revision"]
+            .as_str()
+            .unwrap_or_default()
+            .parse::<u64>()?
+            <= revision
+    );
+
+    run(&cluster, "config set history_retention_seconds=10", 0)?;
+    let is_compacted = async || Ok(client.revision().await?.compact > revision);
+    cluster
+        .admin()
+        .wait_until(
+            "the revision is compacted",
+            Duration::from_secs(60),
+            is_compacted,
+        )
+        .await?;
+    for (read, _) in &reads {
+        let text = run(&cluster, &format!("kv {read} --revision {revision}"), 4)?;
+        ensure!(!text.contains("first"), "{read}: {text}");
+    }
+    run(
+        &cluster,
+        &format!("kv watch a --from-revision {revision}"),
+        4,
+    )?;
+    cluster.assert_no_errors()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bench_measures_watch_latency() -> Result<()> {
+    let cluster = one_store(&[]).await?;
+    let line = "bench put --watch --rate 100 --clients 2 --warm-up 0 --seconds 200ms";
+    ensure!(run(&cluster, line, 0)?.contains("write to watch event: p50"));
     Ok(())
 }
 

@@ -1,10 +1,11 @@
 //! Tests manual compaction through the CLI and the admin API.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use holdfast_tests::ClusterOptions;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{PROGRAM, start_cluster};
 
@@ -33,7 +34,17 @@ async fn manual_compaction_frees_the_space_of_deleted_keys() -> anyhow::Result<(
     ensure!(run(&["kv", "put", "large", &value])?.status.success());
     let full = compact()?;
     ensure!(run(&["kv", "delete", "large"])?.status.success());
-    ensure!(compact()? < full / 2);
+    ensure!(compact()? > full / 2, "retained history was dropped");
+    // A watch can start at the compact revision, so the newest change is always retained.
+    ensure!(run(&["kv", "put", "later", ""])?.status.success());
+    let admin = cluster.admin();
+    admin
+        .configure(json!({"history_retention_seconds": 10}))
+        .await?;
+    let is_freed = async || Ok(compact()? < full / 2);
+    admin
+        .wait_until("the history is dropped", Duration::from_secs(60), is_freed)
+        .await?;
     ensure!(run(&["store", "compact", "9"])?.status.code() == Some(3));
     Ok(())
 }

@@ -68,9 +68,10 @@ async fn diverged_replica_is_reported_until_it_is_moved() -> anyhow::Result<()> 
         .context("output is not an array")?
         .iter()
         .collect();
+    // Two user ranges and the system range.
     ensure!(
         exit_code == Some(0)
-            && verdicts.len() == 2
+            && verdicts.len() == 3
             && verdicts.iter().all(|range| range["verdict"] == "agree"),
         "{exit_code:?}: {initial}"
     );

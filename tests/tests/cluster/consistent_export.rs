@@ -42,6 +42,35 @@ async fn consistent_export_preserves_the_total_balance() -> anyhow::Result<()> {
     cluster.assert_no_errors()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn export_resumes_at_its_revision_after_a_router_crash() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = Client::new(cluster.client().url())?;
+    // More data than the socket buffers hold, so that the crash interrupts the response.
+    let keys: Vec<_> = (10..42).map(|number| format!("k{number}")).collect();
+    let value = "x".repeat(1 << 20);
+    for key in &keys {
+        client.put(key, value.clone()).await?;
+    }
+    let mut export = client.export(Scan::prefix("k")).await?;
+    let mut rows = Vec::from_iter(export.rows.try_next().await?);
+    client.put("k40", "changed").await?;
+    client.delete("k41").await?;
+    client.put("k42", "added").await?;
+    cluster.kill("router-1")?;
+    cluster.start_member("router-1").await?;
+    rows.extend(export.rows.try_collect::<Vec<_>>().await?);
+    ensure!(rows.iter().map(|row| &row.key).eq(&keys));
+    ensure!(rows.iter().all(|row| row.value == value));
+    let resumed = r#"holdfast_router_requests_total{op="scan",code="200"} 1"#;
+    cluster.await_metric("router-1", resumed).await?;
+    cluster.assert_no_errors()
+}
+
 /// Creates one range per letter and assigns the leaders to the stores round-robin.
 async fn split_and_spread(admin: &Admin) -> anyhow::Result<()> {
     admin.disable_schedulers().await?;
@@ -60,7 +89,7 @@ async fn split_and_spread(admin: &Admin) -> anyhow::Result<()> {
 
 /// Returns the sum of all balances in a consistent export.
 async fn total_balance(client: &Client) -> anyhow::Result<u64> {
-    let accounts: Vec<ExportItem> = client.export(Scan::all()).try_collect().await?;
+    let accounts: Vec<ExportItem> = client.export(Scan::all()).await?.rows.try_collect().await?;
     let amount = |account: &ExportItem| -> anyhow::Result<u64> {
         let value = str::from_utf8(&account.value)?;
         let amount = value.split(' ').next().context("account has no balance")?;
@@ -80,14 +109,15 @@ async fn check_export_file_round_trip(cluster: &Cluster, client: &Client) -> any
         ))?;
         Ok(std::fs::read(&file)?)
     };
-    let paged = export("pages.ndjson", &[])?;
-    let consistent = export("moment.ndjson", &["--one-moment"])?;
-    ensure!(consistent == paged, "the files differ");
+    let revision = client.revision().await?.current.to_string();
+    let consistent = export("moment.ndjson", &["--revision", &revision])?;
     let removed = client.delete_range(Scan::all());
     removed.try_collect::<Vec<u64>>().await?;
+    let historical = export("past.ndjson", &["--revision", &revision])?;
+    ensure!(historical == consistent, "the snapshot changed");
     let file = cluster.dir().join("moment.ndjson");
     run_command(kv_command(cluster, &["import", &file.to_string_lossy()]))?;
-    let reexported = export("again.tsv", &["--one-moment"])?;
+    let reexported = export("again.tsv", &[])?;
     let (before, after) = (count_lines(&consistent), count_lines(&reexported));
     ensure!(before == after && before > 3, "{before} rows, then {after}");
     Ok(())

@@ -19,6 +19,7 @@ mod disk_rollback;
 mod edge_cases;
 mod exactly_once;
 mod hibernation;
+mod history;
 mod hot_ranges;
 #[cfg(target_os = "linux")]
 mod huge_pages;
@@ -35,6 +36,7 @@ mod placement_failover;
 mod placement_scale_out;
 mod plaintext;
 mod scheduling;
+mod sequencer;
 mod startup_checks;
 mod status;
 mod unsafe_recovery;

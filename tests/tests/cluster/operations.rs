@@ -133,13 +133,10 @@ async fn idempotency_key_survives_split_move_and_restart() -> anyhow::Result<()>
     }
     let (status, replayed) = post(&client, "/v1/txn", Some("pay"), &transfer).await?;
     ensure!(status == 200 && replayed == transfer_result, "{replayed}");
-    // The transaction is not applied again, although its condition still holds. The response has no
-    // revision, because the two writes have different ones.
+    // The transaction is not applied again, although its condition still holds.
     let (status, replayed) = post(&client, "/v1/txn", Some("across"), &cross_range).await?;
     ensure!(
-        status == 200
-            && replayed
-                == json!({"succeeded": true, "results": [{"status": 200}, {"status": 200}]}),
+        status == 200 && replayed == cross_range_result,
         "{replayed}"
     );
     let revision = client

@@ -1,14 +1,14 @@
-//! Tests watches while ranges change: every write is delivered, in order per key, with no spurious
-//! events. A watch can resume until every store has lost its change history.
+//! Tests watches on real processes: every write is delivered once and in revision order, while
+//! ranges change and across a crash of the whole cluster.
 
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_tests::history::watches;
 use holdfast_tests::workload::{ClockMode, KEY_PREFIXES, Workload};
 use holdfast_tests::{Admin, Client, Cluster, ClusterOptions, SseBlock, WatchStream};
-use serde_json::Value;
+use reqwest::Method;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
 
@@ -87,26 +87,16 @@ async fn watch_sees_all_writes_across_range_changes_and_a_crash() -> anyhow::Res
     stopped.read_all().await?;
     stopped.drain_watchers().await;
     let recorded = stopped.into_recording();
-    ensure!(recorded.unexpected.is_empty(), "{:?}", recorded.unexpected);
-    let watches = &recorded.history.watches;
-    for watch in watches {
-        let (changes, connections) = (watch.event_count(), watch.connections.len());
-        println!(
-            "{}..{}: {changes} changes over {connections} connections",
-            watch.from, watch.to
-        );
-        ensure!(changes > 0, "watch received no events");
-    }
-    let violations = watches::check(&recorded.history);
+    let violations = recorded.violations();
     ensure!(violations.is_empty(), "{violations:#?}");
-    // Some leader always had the history, so neither watch had to start over.
-    ensure!(watches.len() == 2, "{} watches", watches.len());
+    // The history is retained, so no watcher had to start over.
+    ensure!(!recorded.statuses.contains_key(&410), "{recorded}");
     Ok(())
 }
 
 /// Watches the keys with prefix `k`.
-async fn watch(client: &Client, cursor: Option<&str>) -> anyhow::Result<WatchStream> {
-    let response = client.watch("prefix=k", cursor).await?;
+async fn watch(client: &Client, last_id: Option<&str>) -> anyhow::Result<WatchStream> {
+    let response = client.watch("prefix=k&prev=true", last_id).await?;
     response.map_err(|rejection| anyhow::anyhow!("{rejection:?}"))
 }
 
@@ -115,18 +105,24 @@ async fn next_event(watching: &mut WatchStream) -> anyhow::Result<SseBlock> {
 }
 
 /// Builds the `holdfast kv watch` command for the same keys.
-fn watch_command(cluster: &Cluster, cursor: &str) -> Command {
+fn watch_command(cluster: &Cluster, from: &str) -> Command {
     let mut command = Command::new(cluster.program());
     command
         .args([
-            "kv", "watch", "--prefix", "k", "-o", "json", "--after", cursor,
+            "kv",
+            "watch",
+            "--prefix",
+            "k",
+            "-o",
+            "json",
+            "--from-revision",
+            from,
         ])
         .args(["--router", cluster.client().url()]);
     command
 }
 
-/// Returns the first two events that the command prints. Each has the event type, value and resume
-/// cursor.
+/// Returns the first two events that the command prints.
 async fn first_two_events(command: Command) -> anyhow::Result<[Value; 2]> {
     let mut command = tokio::process::Command::from(command);
     let mut watching = command.stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
@@ -141,50 +137,65 @@ async fn first_two_events(command: Command) -> anyhow::Result<[Value; 2]> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_resumes_from_its_cursor_until_all_stores_restart() -> anyhow::Result<()> {
+async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::Result<()> {
     let mut cluster = start_cluster(ClusterOptions::default()).await?;
-    let client = cluster.client();
+    let (client, admin) = (cluster.client(), cluster.admin());
+    admin.disable_schedulers().await?;
+    admin.split("k5").await?;
     let mut watching = watch(&client, None).await?;
-    client.put("k", "1").await?;
-    let event = next_event(&mut watching).await?;
-    drop(watching);
-    ensure!(
-        event.event == "put" && event.data.contains("\"1\""),
-        "{event:?}"
-    );
-    let cursor = event.id.context("event has no ID")?;
+    client.put("k9", "1").await?;
+    let first = next_event(&mut watching)
+        .await?
+        .id
+        .context("event has no ID")?;
 
     client.put("other", "1").await?;
-    client.put("k", "2").await?;
-    client.delete("k").await?;
-    let [put, deleted] = first_two_events(watch_command(&cluster, &cursor)).await?;
-    ensure!(
-        put["event"] == "put" && put["key"] == "k" && put["value"] == "2",
-        "{put}"
-    );
-    ensure!(deleted["event"] == "delete", "{deleted}");
-    let next_cursor = put["cursor"].as_str().context("event has no cursor")?;
-    let event = next_event(&mut watch(&client, Some(next_cursor)).await?).await?;
-    ensure!(event.event == "delete", "{event:?}");
+    client.delete("k9").await?;
+    // Too large to travel in a page of changes.
+    let large = "x".repeat(100_000);
+    let puts = [("k9", "2"), ("k1", &large)];
+    let puts = puts.map(|(key, value)| json!({"put": {"key": key, "value": value}}));
+    let txn = client
+        .request(Method::POST, "/v1/txn")
+        .json(&json!({"then": puts}));
+    txn.send().await?.error_for_status()?;
+    client.put("k1", "3").await?;
+    let mut live = Vec::new();
+    for (key, value, previous, has_id) in [
+        ("k9", None, Some("1"), true),
+        ("k1", Some(&*large), None, false),
+        ("k9", Some("2"), None, true),
+        ("k1", Some("3"), Some(&*large), true),
+    ] {
+        let event = next_event(&mut watching).await?;
+        let data: Value = serde_json::from_str(&event.data)?;
+        let values = (data["value"].as_str(), data["prev"]["value"].as_str());
+        ensure!(
+            data["key"] == key && values == (value, previous),
+            "{event:?}"
+        );
+        ensure!(event.id.is_some() == has_id, "{event:?}");
+        live.push(event);
+    }
 
     cluster.kill_all()?;
     cluster.up()?;
-    let rejected = client.watch("prefix=k", Some(&cursor)).await?.err();
-    let rejected = rejected.context("watch resumed although the history was lost")?;
-    ensure!(
-        (rejected.status, rejected.code().as_deref()) == (410, Some("compacted")),
-        "{rejected:?}"
-    );
-    let mut command = tokio::process::Command::from(watch_command(&cluster, &cursor));
-    let output = timeout(MINUTE, command.kill_on_drop(true).output()).await??;
-    ensure!(output.status.code() == Some(4), "{output:?}");
+    let [put, deleted] = first_two_events(watch_command(&cluster, &first)).await?;
+    ensure!(put["event"] == "put" && put["value"] == "1", "{put}");
+    ensure!(deleted["event"] == "delete", "{deleted}");
 
-    let mut fresh_watch = watch(&client, None).await?;
-    client.put("k", "3").await?;
-    let event = next_event(&mut fresh_watch).await?;
-    ensure!(
-        event.event == "put" && event.data.contains("\"3\""),
-        "{event:?}"
-    );
+    for member in cluster.members()? {
+        if member.role == "placement" {
+            cluster.kill(&member.name)?;
+        }
+    }
+    let mut resumed = watch(&client, Some(&first)).await?;
+    client.put("k2", "4").await?;
+    for expected in live {
+        let event = next_event(&mut resumed).await?;
+        ensure!(event == expected, "{event:?}");
+    }
+    let event = next_event(&mut resumed).await?;
+    ensure!(event.data.contains("\"k2\""), "{event:?}");
     Ok(())
 }

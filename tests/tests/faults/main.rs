@@ -144,6 +144,11 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         (Fault::Kill(Victim::Leader(3)), 2_000),
         (Fault::Stop(Victim::Leader(0)), 3_000),
         (Fault::Stop(Victim::Router(1)), 1_000),
+        (Fault::Kill(Victim::Sequencer), 1_000),
+        (
+            Fault::Partition(Partition::IsolateSequencerWithRouter(1)),
+            2_000,
+        ),
         (Fault::Pause(Victim::Leader(4)), 2_000),
         (Fault::Partition(Partition::IsolatePlacement), 4_000),
         (

@@ -8,15 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_tests::history::watches::{self, WatchHistory};
-use holdfast_tests::history::{self, History, KeyOp, WriteOutcome};
+use holdfast_tests::history::{self, History, Outcome, Watch};
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::nemesis::{Nemesis, NemesisSummary, ScheduledFault, admin_ops};
 use holdfast_tests::netns_cluster::NetnsCluster;
 use holdfast_tests::workload::{ClockMode, Recording, Workload};
 use holdfast_tests::{liveness, replica_check};
 
-/// Number of clients. They form two groups, each of which shares keys.
+/// Number of clients.
 const CLIENTS: usize = 16;
 
 /// The configuration of a round.
@@ -41,12 +40,9 @@ pub(crate) struct FaultReport {
     skipped: usize,
     operations: usize,
     unknown: usize,
-    pages: usize,
+    snapshots: usize,
     /// Number of events that watchers received.
     watch_events: usize,
-    watches: usize,
-    keys: usize,
-    searched: usize,
     statuses: BTreeMap<u16, usize>,
     admin_ops: AdminOpCounts,
     writable_after: Duration,
@@ -77,6 +73,10 @@ impl Round<'_> {
         cluster: &mut NetnsCluster,
         report: &mut FaultReport,
     ) -> anyhow::Result<()> {
+        // Every second round collects history while the clients read it.
+        let retention = [600, 10][self.number as usize % 2];
+        let settings = serde_json::json!({"history_retention_seconds": retention});
+        cluster.admin().configure(settings).await?;
         let mut workload = Workload::start(
             cluster.router_urls(),
             CLIENTS,
@@ -143,25 +143,20 @@ impl Round<'_> {
             statuses,
             unexpected,
         } = recording;
-        let result = history::check(&history);
-        report.operations = history.events.len();
+        let violations = history::check(&history);
+        report.operations = history.reads.len() + history.writes.len();
         report.unknown = history
-            .events
+            .writes
             .iter()
-            .filter(|event| is_unknown(&event.op))
+            .filter(|write| write.outcome == Outcome::Unknown)
             .count();
-        report.pages = history.pages.len();
-        (report.keys, report.searched) = (result.keys, result.searched);
+        report.snapshots = history.snapshots.len();
+        report.watch_events = history.watches.iter().flat_map(Watch::changes).count();
         report.statuses = statuses;
-        report.violations = result.violations.len();
-        let violations = result.violations.iter().map(ToString::to_string);
-        report.failures.extend(violations.chain(unexpected));
-        let watch_violations = watches::check(&history);
+        report.violations = violations.len();
         report
             .failures
-            .extend(watch_violations.iter().map(ToString::to_string));
-        report.watch_events = history.watches.iter().map(WatchHistory::event_count).sum();
-        report.watches = history.watches.len();
+            .extend(violations.into_iter().chain(unexpected));
         if !report.failures.is_empty() {
             save_history(&history, cluster, self.number)?;
         }
@@ -169,23 +164,10 @@ impl Round<'_> {
     }
 }
 
-fn is_unknown(op: &KeyOp) -> bool {
-    matches!(
-        op,
-        KeyOp::Write {
-            outcome: WriteOutcome::Unknown,
-            ..
-        } | KeyOp::Delete {
-            outcome: WriteOutcome::Unknown,
-            ..
-        }
-    )
-}
-
 fn save_history(history: &History, cluster: &NetnsCluster, round: u64) -> anyhow::Result<()> {
     let path = cluster.dir().join(format!("history-{round}.json"));
     Ok(serde_json::to_writer(
-        std::fs::File::create(path)?,
+        std::io::BufWriter::new(std::fs::File::create(path)?),
         history,
     )?)
 }
@@ -203,11 +185,8 @@ impl FaultReport {
         self.skipped += other.skipped;
         self.operations += other.operations;
         self.unknown += other.unknown;
-        self.pages += other.pages;
+        self.snapshots += other.snapshots;
         self.watch_events += other.watch_events;
-        self.watches += other.watches;
-        self.keys += other.keys;
-        self.searched += other.searched;
         for (status, count) in other.statuses {
             *self.statuses.entry(status).or_default() += count;
         }
@@ -238,20 +217,14 @@ impl fmt::Display for FaultReport {
         )?;
         writeln!(
             formatter,
-            "  {} operations ({} with unknown outcome), {} scan pages, responses by status {:?}",
-            self.operations, self.unknown, self.pages, self.statuses
+            "  {} operations ({} with unknown outcome), {} snapshots, responses by status {:?}",
+            self.operations, self.unknown, self.snapshots, self.statuses
         )?;
         writeln!(
             formatter,
-            "  {} events in {} watches",
-            self.watch_events, self.watches
-        )?;
-        writeln!(
-            formatter,
-            "  {} keys checked by revision, {} by search; worst recovery after the last fault: \
-             writable in {:.1} s, fully replicated in {:.1} s",
-            self.keys,
-            self.searched,
+            "  {} watch events; worst recovery after the last fault: writable in {:.1} s, fully \
+             replicated in {:.1} s",
+            self.watch_events,
             self.writable_after.as_secs_f64(),
             self.replicated_after.as_secs_f64()
         )?;

@@ -85,6 +85,7 @@ impl LogDatabase {
             cache_bytes: options.block_cache_bytes,
             memtable_bytes: options.memtable_bytes,
             compression: false,
+            is_mostly_garbage: true,
         };
         Ok(Self {
             lsm: lsm::open(dir, &options).map_err(|error| OpenError::from_fjall(dir, error))?,

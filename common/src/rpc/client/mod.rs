@@ -162,6 +162,11 @@ impl Client {
         })
     }
 
+    /// Returns the runtime that runs the connections.
+    pub(crate) fn runtime(&self) -> &Handle {
+        &self.pool.shared.runtime
+    }
+
     fn from_shared(shared: ClientShared) -> Self {
         Self {
             pool: Arc::new(ConnPool {

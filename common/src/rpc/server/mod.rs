@@ -23,8 +23,7 @@ use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::security::tls::Tls;
 
-/// Default limit on open streams per connection. A router's watches subscribe to at most this many
-/// ranges in total, because all of them may be on one store.
+/// Default limit on open streams per connection. A router opens one for each watched span.
 pub const MAX_STREAMS: usize = 16_384;
 
 /// Identifies a connection within a server. Never reused by that server.

@@ -37,6 +37,10 @@ const CHECK_BYTES: usize = 1 << 20;
 /// may be smaller, and writes will stall soon.
 const URGENT_RUNS: usize = 12;
 
+/// Level 0 runs at which a full compaction no longer flushes first. It is well above
+/// [`URGENT_RUNS`], because on a full disk level 0 may shrink only with the memtable's tombstones.
+const MAX_FLUSH_RUNS: usize = 28;
+
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs
 /// during the delay, so it must stay short: commits stall if level 0 fills up meanwhile.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -215,9 +219,9 @@ fn compact_due(shared: &FjallShared) -> Result<bool> {
     for keyspace in &shared.keyspaces {
         let stats = keyspace.stats();
         let input_bytes = CompactionBacklog::of(&stats).next_compaction_bytes;
-        // With a garbage filter, the size of the input says little about the output.
+        // If most rows are garbage, the size of the input says little about the output.
         let may_fit = input_bytes == 0
-            || keyspace.has_garbage_filter
+            || keyspace.is_mostly_garbage
             || stats.l0_runs >= URGENT_RUNS
             || shared.control.has_space(input_bytes);
         if may_fit && compact(shared, keyspace, Arc::new(Leveled::default()))? {
@@ -237,7 +241,7 @@ fn compact_due(shared: &FjallShared) -> Result<bool> {
 /// `major_compact` would do the same in one pass, but it blocks fjall's worker and thus flushes.
 fn compact_fully(shared: &FjallShared) -> Result<bool> {
     // Each flush adds a run. Repeated requests on a full disk must not fill level 0.
-    let has_few_runs = |keyspace: &Keyspace| keyspace.version().l0_runs < URGENT_RUNS;
+    let has_few_runs = |keyspace: &Keyspace| keyspace.version().l0_runs < MAX_FLUSH_RUNS;
     let mut is_done = shared.keyspaces.iter().all(has_few_runs) && shared.flush()?;
     for keyspace in &shared.keyspaces {
         let ssts = keyspace.stats().ssts;

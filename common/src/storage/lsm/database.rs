@@ -115,7 +115,7 @@ impl FjallDatabase {
             let memtable_bytes = options.memtable_bytes.min(MAX_MEMTABLE_BYTES);
             keyspaces.push(Keyspace::new(
                 inner,
-                filter.is_some(),
+                filter.is_some() && options.is_mostly_garbage,
                 memtable_bytes,
                 db.seqno(),
             )?);

@@ -22,7 +22,7 @@ const STALL_MEMTABLES: usize = 4;
 
 pub(super) struct Keyspace {
     pub(super) inner: fjall::Keyspace,
-    pub(super) has_garbage_filter: bool,
+    pub(super) is_mostly_garbage: bool,
     memtable_bytes: u64,
     /// Never held across I/O.
     current: RwLock<VersionAt>,
@@ -46,14 +46,14 @@ impl Keyspace {
     /// Wraps a keyspace that has no sealed memtable. All its entries are older than `seqno`.
     pub(super) fn new(
         inner: fjall::Keyspace,
-        has_garbage_filter: bool,
+        is_mostly_garbage: bool,
         memtable_bytes: u64,
         seqno: SeqNo,
     ) -> Result<Self> {
         let version = Arc::new(Version::capture(&inner, None, &[])?);
         Ok(Self {
             inner,
-            has_garbage_filter,
+            is_mostly_garbage,
             memtable_bytes: memtable_bytes.max(1),
             current: RwLock::new(VersionAt { version, seqno }),
             retired: Mutex::default(),

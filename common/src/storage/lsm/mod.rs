@@ -35,6 +35,9 @@ pub type Scan = Box<dyn Iterator<Item = Result<ScannedKey>> + Send>;
 /// The [cost](ScannedKey::cost) of a seek.
 pub const SEEK_COST: usize = 16;
 
+/// Bytes that take about as long to read as one small entry.
+pub const BYTES_PER_COST: usize = 512;
+
 /// A key that a scan has visited.
 #[derive(Clone, Debug)]
 pub struct ScannedKey {
@@ -65,6 +68,9 @@ pub struct Options {
     pub memtable_bytes: u64,
     /// Enables LZ4 for large WAL records and for the lower levels.
     pub compression: bool,
+    /// True if the garbage filters drop most rows. A compaction then starts even if the disk has no
+    /// space for a copy of its input.
+    pub is_mostly_garbage: bool,
 }
 
 /// One write of a batch.

@@ -12,14 +12,11 @@ use lsm_tree::merge::Merger;
 use lsm_tree::{BoxedIterator, InternalValue, Memtable, Slice, ValueType};
 
 use super::version::VersionAt;
-use super::{KeyRange, SEEK_COST, ScannedKey, Snapshot as _};
+use super::{BYTES_PER_COST, KeyRange, SEEK_COST, ScannedKey, Snapshot as _};
 
 /// Versions of one key after which the scan seeks past the rest, like RocksDB's
 /// `max_sequential_skip_in_iterations`.
 const MAX_VERSIONS: usize = 16;
-
-/// Bytes that take about as long to read as one small entry.
-const BYTES_PER_COST: usize = 512;
 
 pub(super) type OwnedRange = (Bound<Slice>, Bound<Slice>);
 

@@ -53,6 +53,7 @@ fn open_in(dir: &TempDir, memtable_bytes: u64, filter: Option<GarbageFilter>) ->
         cache_bytes: 1 << 20,
         memtable_bytes,
         compression: false,
+        is_mostly_garbage: true,
     };
     FjallDatabase::open(dir.path(), &options).expect("open")
 }
@@ -404,6 +405,7 @@ fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
         cache_bytes: 1 << 20,
         memtable_bytes: 16 << 20,
         compression: false,
+        is_mostly_garbage: true,
     };
     let db = FjallDatabase::open(dir.path(), &options).expect("open");
     let change = |keyspace, bytes| KeyspaceWrite {

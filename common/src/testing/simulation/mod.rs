@@ -17,6 +17,7 @@ pub mod tcp;
 pub mod volume;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ pub struct SimWorld {
     volumes: Mutex<Volumes>,
     #[cfg(feature = "failpoints")]
     crash_injector: Mutex<crash_points::CrashInjector>,
+    allocation_permits: Mutex<BTreeMap<IpAddr, usize>>,
     /// Random number generator for everything that has none of its own.
     random: Mutex<StdRng>,
 }
@@ -57,6 +59,7 @@ impl SimWorld {
             volumes: Mutex::new(Volumes::default()),
             #[cfg(feature = "failpoints")]
             crash_injector: Mutex::default(),
+            allocation_permits: Mutex::default(),
             random: Mutex::new(StdRng::seed_from_u64(seed ^ 0x7261_6e64)),
         })
     }
@@ -75,6 +78,12 @@ impl SimWorld {
     #[cfg(feature = "failpoints")]
     pub fn crash_injector(&self) -> parking_lot::MutexGuard<'_, crash_points::CrashInjector> {
         self.crash_injector.lock()
+    }
+
+    /// Returns the number of revision allocation responses that each listed machine may still
+    /// process. Further responses wait until the machine gets more permits or leaves the map.
+    pub fn allocation_permits(&self) -> parking_lot::MutexGuard<'_, BTreeMap<IpAddr, usize>> {
+        self.allocation_permits.lock()
     }
 
     /// Returns the shared random number generator.
@@ -107,6 +116,22 @@ impl Drop for RestoreGuard {
 /// Returns the currently running machine, if any.
 pub(crate) fn current_machine() -> Option<MachineContext> {
     CURRENT_MACHINE.with_borrow(Clone::clone)
+}
+
+/// Delays a revision allocation response until the current machine has a
+/// [permit](SimWorld::allocation_permits). Returns at once outside a simulation.
+pub async fn delay_allocation() {
+    while let Some(current) = current_machine() {
+        match current.world.allocation_permits().get_mut(&current.machine) {
+            None => return,
+            Some(0) => {}
+            Some(permits) => {
+                *permits -= 1;
+                return;
+            }
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+    }
 }
 
 /// Returns true if a simulated machine is currently running.

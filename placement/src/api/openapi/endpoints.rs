@@ -137,7 +137,7 @@ const fn control(path: &'static str, summary: &'static str) -> ApiOperation {
 pub(super) const ENDPOINTS: &[ApiOperation] = &[
     get(
         "/v1/cluster",
-        "Get cluster status: members, leader, health with reasons, and counts",
+        "Get cluster status: members, leader, sequencer, health with reasons, and counts",
     ),
     ApiOperation {
         responses: &[(
@@ -276,6 +276,11 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
                 "start",
                 FieldType::String,
                 "Start at the range that contains this key",
+            ),
+            (
+                "system",
+                FieldType::Boolean,
+                "Also list the system range (the sequencer), after the user ranges",
             ),
             LIMIT,
             CURSOR,

@@ -17,12 +17,13 @@ use serde_json::{Value, json};
 use super::consistency_check::report_json;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
-use crate::api::{LeaderContext, query};
+use crate::api::{LeaderContext, json, query};
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::membership::raft_group::replica_id;
 use crate::metrics::store_state;
+use crate::schedule::repair::is_sequencer_changing;
 
 /// Time to wait for a leadership transfer.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,6 +75,7 @@ pub(crate) fn cluster_json(
         "leader": ctx.member.name,
         "members": members,
         "routers": routers.collect::<Vec<_>>(),
+        "sequencer": view.state.map.system().map(|range| json::sequencer(range, view)),
         "counts": {
             "stores": view.state.present_stores().count(),
             "ranges": view.state.map.len(),
@@ -86,7 +88,7 @@ pub(crate) fn cluster_json(
         "unknown_spans": view.state.map.holes().len(),
         "divergent_ranges": divergent_ranges.collect::<Vec<_>>(),
         "replication_factor": view.state.settings.replication_factor,
-        "settled": view.has_all_reports(),
+        "settled": view.has_all_reports() && !is_sequencer_changing(view),
     })
 }
 

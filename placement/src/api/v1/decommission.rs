@@ -172,7 +172,7 @@ fn is_done(id: StoreId, target: StoreIntent, view: &ClusterView<'_>) -> Result<b
         ))),
         // A new placement leader does not know the range leaders yet.
         StoreIntent::Draining => {
-            Ok(view.has_all_reports() && plan_evacuation(store, target, view).leaders == 0)
+            Ok(view.has_all_reports() && plan_evacuation(store, target, view).leaders_left() == 0)
         }
         StoreIntent::Decommissioning => Ok(false),
         StoreIntent::Active | StoreIntent::Lost => Ok(true),
@@ -192,6 +192,8 @@ fn plan_json(plan: &EvacuationPlan) -> Value {
         "problems": plan.problems,
         "ranges": plan.ranges,
         "leaders": plan.leaders,
+        "sequencer_replica": plan.has_sequencer_replica,
+        "sequencer_leader": plan.has_sequencer_leader,
         "size_bytes": plan.bytes,
         "moves": moves.collect::<Vec<_>>(),
         "shared_zones": plan.shared_zones,

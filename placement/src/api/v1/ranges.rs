@@ -7,7 +7,7 @@ use axum::extract::{Path, RawQuery};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, MAX_BOUND_BYTES};
 use serde::Deserialize;
 
 use super::operators::start_and_respond;
@@ -18,16 +18,20 @@ use crate::api::query::Query;
 use crate::api::{LeaderContext, json, query};
 use crate::cluster::view::StoreHealth;
 use crate::fsm::range_map::RangeMap;
-use crate::operator::OperatorKind;
+use crate::operator::{OperatorKind, PlanError};
 
 /// `GET /v1/ranges`
 pub(crate) async fn list(
     Extension(ctx): Extension<LeaderContext>,
     RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw_query.as_deref(), &["key", "start", "limit", "cursor"])?;
+    let query = Query::parse(
+        raw_query.as_deref(),
+        &["key", "start", "system", "limit", "cursor"],
+    )?;
     let page = PageRequest::from_query(&query)?;
     let key = query.key("key")?;
+    let with_system = query.flag("system")?;
     let start = query.bytes("start").unwrap_or_default();
     if key.is_some() && (query.bytes("start").is_some() || page.from.is_some()) {
         return Err(Problem::invalid(
@@ -48,7 +52,11 @@ pub(crate) async fn list(
                     .from
                     .clone()
                     .unwrap_or_else(|| first_range_start(&view.state.map, start));
-                page.respond(view.state.map.iter_from(&from).map(item))
+                // The system range comes last, at a position above every key.
+                let system = view.state.map.system().filter(|_| with_system);
+                let system =
+                    system.map(|range| (vec![u8::MAX; MAX_BOUND_BYTES], json::range(range, view)));
+                page.respond(view.state.map.iter_from(&from).map(item).chain(system))
             }
         }
     }))
@@ -200,6 +208,9 @@ pub(crate) async fn merge(
     let right = ctx.member.with_view(&ctx.leader_state, |view| {
         let range = view.state.map.get(into);
         let range = range.ok_or_else(|| Problem::not_found(format!("range {into} not found")))?;
+        if range.span.is_system() {
+            return Err(PlanError::SystemRange(into).into());
+        }
         let end = view.state.map.effective_span(range).end().clone();
         if end.is_empty() {
             return Err(Problem::conflict(format!(

@@ -12,11 +12,12 @@ use axum::{Extension, Json};
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::proto::recovery::{
-    MAX_STATUS_RANGES, RecoveryStatusRequest, RecoveryStatusResponse, SurvivingReplica,
+    MAX_STATUS_RANGES, RecoveryStatusRequest, RecoveryStatusResponse,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
+use holdfast_common::types::revision::Revision;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -25,10 +26,11 @@ use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{LeaderContext, json, query};
 use crate::cluster::view::StoreHealth;
+use crate::operator::bootstrap::SYSTEM_RANGE;
 use crate::operator::{OperatorIntent, OperatorKind};
 use crate::recovery::unsafe_recovery::{
     RangeAssessment, RecoveryDecision, SurvivorReports, affected_ranges, assess, check_lost_stores,
-    plan_empty_ranges,
+    plan_empty_ranges, plan_sequencer,
 };
 use crate::schedule::{Proposal, StoreScore, decision};
 
@@ -41,7 +43,7 @@ const DECISION_SOURCE: &str = "recovery";
 /// Warning included in every plan.
 const DATA_LOSS_WARNING: &str = "acknowledged writes that reached no surviving replica are lost, \
     and unacknowledged writes may appear; data on the lost stores is abandoned, and is destroyed \
-    if they return";
+    if they return; all earlier revisions are compacted";
 
 /// Reason given for a range without a surviving replica.
 const NO_SURVIVOR_REASON: &str =
@@ -63,7 +65,7 @@ pub(crate) async fn recover_range(
     bytes: Bytes,
 ) -> Result<Response, Problem> {
     let id = RangeId(query::parse_number("id", &id)?);
-    if ctx.member.group.shared().state().map.get(id).is_none() {
+    if id != SYSTEM_RANGE && ctx.member.group.shared().state().map.get(id).is_none() {
         return Err(Problem::not_found(format!("range {id} not found")));
     }
     recover(&ctx, Some(id), raw_query.as_deref(), &bytes).await
@@ -95,7 +97,7 @@ async fn recover(
     if dry_run {
         return Ok(Json(plan_json(&assessments, &[])).into_response());
     }
-    if let (Some(_), [assessment]) = (only, assessments.as_slice()) {
+    if let (Some(_), [assessment, ..]) = (only, assessments.as_slice()) {
         match &assessment.decision {
             RecoveryDecision::Recover(_) => {}
             RecoveryDecision::HasQuorum(reason) | RecoveryDecision::Blocked(reason) => {
@@ -140,7 +142,12 @@ async fn assess_ranges(
 ) -> Result<Vec<RangeAssessment>, Problem> {
     let prepared = ctx.member.with_view(&ctx.leader_state, |view| {
         check_lost_stores(lost, view)?;
-        let ranges = only.map_or_else(|| affected_ranges(lost, view), |range| vec![range]);
+        let mut ranges = affected_ranges(lost, view);
+        if let Some(only) = only {
+            // The recovery of a user range needs a working sequencer.
+            ranges.retain(|range| *range == SYSTEM_RANGE && *range != only);
+            ranges.insert(0, only);
+        }
         let up = view.state.present_stores().filter(|store| {
             !lost.contains(&store.id) && view.store_health(store.id) == StoreHealth::Up
         });
@@ -153,7 +160,11 @@ async fn assess_ranges(
     let queries = up
         .iter()
         .map(|(store, address)| query_survivors(ctx, *store, address, &ranges));
-    let reports: SurvivorReports = join_all(queries).await.into_iter().flatten().collect();
+    let (mut reports, mut last_revision) = (SurvivorReports::new(), Revision::ZERO);
+    for (store, response) in join_all(queries).await.into_iter().flatten() {
+        last_revision = last_revision.max(response.last_revision);
+        reports.insert(store, response.replicas);
+    }
     let assessments = ctx.member.with_view(&ctx.leader_state, |view| {
         // Check again, because a store may have returned during the queries.
         check_lost_stores(lost, view)?;
@@ -161,6 +172,7 @@ async fn assess_ranges(
         if create_empty {
             plan_empty_ranges(&mut assessments, lost, view);
         }
+        plan_sequencer(&mut assessments, last_revision, lost, view);
         Ok::<_, String>(assessments)
     });
     assessments.map_err(Problem::conflict)
@@ -172,8 +184,8 @@ async fn query_survivors(
     store: StoreId,
     address: &str,
     ranges: &[RangeId],
-) -> Option<(StoreId, Vec<SurvivingReplica>)> {
-    let mut survivors = Vec::new();
+) -> Option<(StoreId, RecoveryStatusResponse)> {
+    let mut survivors = RecoveryStatusResponse::default();
     for ranges in ranges.chunks(MAX_STATUS_RANGES) {
         let request = RecoveryStatusRequest {
             ranges: ranges.to_vec(),
@@ -192,11 +204,9 @@ async fn query_survivors(
         let response = response.map_err(
             |error| tracing::warn!(%store, %error, "failed to query store for surviving replicas"),
         );
-        survivors.extend(
-            proto::decode::<RecoveryStatusResponse>(&response.ok()?)
-                .ok()?
-                .replicas,
-        );
+        let response: RecoveryStatusResponse = proto::decode(&response.ok()?).ok()?;
+        survivors.replicas.extend(response.replicas);
+        survivors.last_revision = response.last_revision;
     }
     Some((store, survivors))
 }
@@ -275,8 +285,7 @@ fn plan_json(assessments: &[RangeAssessment], started: &[(RangeId, OperatorId)])
 
 fn assessment_json(assessment: &RangeAssessment) -> Value {
     let mut item = Map::new();
-    json::put_key(&mut item, "start", assessment.span.start());
-    json::put_key(&mut item, "end", assessment.span.end());
+    json::put_span(&mut item, &assessment.span);
     let (verdict, reason, chosen) = match &assessment.decision {
         RecoveryDecision::HasQuorum(reason) => ("has_quorum", Some(reason.clone()), None),
         RecoveryDecision::Blocked(reason) => ("wait", Some(reason.clone()), None),
@@ -292,8 +301,7 @@ fn assessment_json(assessment: &RangeAssessment) -> Value {
     };
     if let Some(recovery) = chosen {
         let mut kept_span = Map::new();
-        json::put_key(&mut kept_span, "start", recovery.span.start());
-        json::put_key(&mut kept_span, "end", recovery.span.end());
+        json::put_span(&mut kept_span, &recovery.span);
         item.insert("keeps".to_owned(), Value::Object(kept_span));
     }
     let survivors = assessment.survivors.iter().map(|(store, survivor)| {

@@ -10,9 +10,6 @@ use crate::cluster::view::ClusterView;
 /// A store should keep `1 / FREE_SPACE_DIVISOR` of its disk free.
 const FREE_SPACE_DIVISOR: u64 = 20;
 
-/// The store label that names the failure domain.
-const ZONE_LABEL: &str = "zone";
-
 /// Totals of one store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StoreSummary {
@@ -90,16 +87,22 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
         .state
         .present_stores()
         .filter(|store| super::is_up(store.id, view))
-        .filter_map(|store| store.labels.get(ZONE_LABEL))
+        .filter_map(|store| store.zone())
         .collect();
-    for range in view.state.map.iter() {
+    for range in view.state.map.iter_with_system() {
         if view.leader(range.id).is_none() {
             violations.insert(Violation::NoQuorum(range.id));
         }
         if view.is_under_replicated(range) {
             violations.insert(Violation::UnderReplicated(range.id));
         }
-        if shares_zone(range, zones.len(), view) {
+        // The sequencer survives the loss of a zone once it spans three.
+        let wanted_zones = if range.span.is_system() {
+            zones.len().min(3)
+        } else {
+            zones.len()
+        };
+        if shares_zone(range, wanted_zones, view) {
             violations.insert(Violation::SharedZone(range.id));
         }
     }
@@ -129,7 +132,7 @@ fn shares_zone(range: &Descriptor, zones: usize, view: &ClusterView<'_>) -> bool
         .iter()
         .filter(|replica| replica.role == Role::Voter);
     let labeled: Vec<&String> = voters
-        .filter_map(|voter| view.state.stores.get(&voter.store)?.labels.get(ZONE_LABEL))
+        .filter_map(|voter| view.state.stores.get(&voter.store)?.zone())
         .collect();
     let distinct: BTreeSet<&String> = labeled.iter().copied().collect();
     distinct.len() < labeled.len().min(zones)

@@ -41,7 +41,7 @@ impl SimState {
             live_stores.insert(store, (report.incarnation, report.sequence));
             capacities.insert(store, report.capacity);
         }
-        let ranges = view.state.map.iter();
+        let ranges = view.state.map.iter_with_system();
         let stats = ranges
             .filter_map(|range| Some((range.id, view.reports.leader_stats(range.id)?.clone())));
         Self {
@@ -259,7 +259,7 @@ impl SimState {
         self.live_stores.retain(|store, _| !stores.contains(store));
         self.now += self.state.settings.store_replace_after_ms + 1;
         self.heartbeat_all();
-        let ranges: Vec<Descriptor> = self.state.map.iter().cloned().collect();
+        let ranges: Vec<Descriptor> = self.state.map.iter_with_system().cloned().collect();
         for range in ranges {
             let leader = self.view().leader(range.id).map(|leader| leader.store);
             let is_live = |store: StoreId| self.live_stores.contains_key(&store);

@@ -84,7 +84,7 @@ pub(super) fn leader_counts(cluster: &MockCluster) -> Vec<usize> {
         .collect()
 }
 
-fn set_intent(cluster: &mut MockCluster, store: u64, intent: StoreIntent) -> bool {
+pub(super) fn set_intent(cluster: &mut MockCluster, store: u64, intent: StoreIntent) -> bool {
     let store = StoreId(store);
     cluster.apply(Command::SetStoreIntent { store, intent }) == PlacementResult::Applied(true)
 }

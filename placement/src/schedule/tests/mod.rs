@@ -3,3 +3,4 @@
 mod balance;
 mod convergence;
 mod hot;
+mod sequencer;

@@ -11,8 +11,9 @@ use super::histogram::ScrapedHistogram;
 
 /// Name and metric of each stage of a write on a store, in pipeline order, followed by total write
 /// and read latency.
-const STAGES: [(&str, &str); 9] = [
+const STAGES: [(&str, &str); 10] = [
     ("propose_wait", "holdfast_raft_propose_wait_seconds"),
+    ("sequencer", "holdfast_sequencer_batch_duration_seconds"),
     ("log_append", "holdfast_raft_log_append_seconds"),
     ("fsync", "holdfast_wal_fsync_seconds"),
     ("follower_ack", "holdfast_raft_follower_ack_seconds"),

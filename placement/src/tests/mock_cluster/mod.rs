@@ -15,10 +15,12 @@ use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::command::{Command, PlacementResult, StateChanges};
 use crate::fsm::state::{ClusterState, MemberRecord};
+use crate::operator::bootstrap::{FIRST_RANGE, SYSTEM_RANGE};
 use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::{
     Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, RecoverySpec,
 };
+use crate::schedule::OperatorController;
 
 /// Time at which the placement leader was elected.
 const LEADER_SINCE: Millis = 1_000_000;
@@ -49,8 +51,46 @@ pub(crate) fn recovery(range: &Descriptor) -> OperatorKind {
 }
 
 impl MockCluster {
-    /// Creates a cluster with one store per entry of `zones`, and one range on the first store.
+    /// Creates a cluster with one store per entry of `zones`, and one range on the first store. It
+    /// has no system range, so that tests of user ranges see only their own IDs and operators.
     pub(crate) fn new(zones: &[&str]) -> Self {
+        let mut cluster = Self::registered(zones);
+        let state = &mut cluster.state;
+        if let Some(first) = std::mem::take(&mut state.operators).on_range(FIRST_RANGE) {
+            state.operators.start(first.clone());
+            state.next_ids.operator = first.id.0 + 1;
+            state.next_ids.range_or_replica = SYSTEM_RANGE.0;
+        }
+        cluster.run();
+        cluster
+    }
+
+    /// Creates a cluster with a user range and the system range, both fully replicated.
+    pub(crate) fn with_sequencer(zones: &[&str]) -> Self {
+        let mut cluster = Self::registered(zones);
+        cluster.converge();
+        cluster
+    }
+
+    /// Runs all schedulers and their operators until nothing changes.
+    pub(crate) fn converge(&mut self) {
+        self.run();
+        assert!((0..100).any(|_| !self.schedule()), "scheduling converges");
+    }
+
+    /// Runs all schedulers once, and then their operators. Returns true if there were any.
+    pub(crate) fn schedule(&mut self) -> bool {
+        let reviewed = OperatorController::default().run_schedulers(&self.view());
+        for intent in reviewed.into_iter().flat_map(|reviewed| reviewed.result) {
+            self.start(intent.range.0, intent.kind).unwrap();
+        }
+        let has_operators = self.state.operators.running_len() > 0;
+        self.run();
+        has_operators
+    }
+
+    /// Creates a cluster whose stores have registered but have not created a range yet.
+    pub(crate) fn registered(zones: &[&str]) -> Self {
         let mut cluster = Self {
             now: LEADER_SINCE,
             ..Self::default()
@@ -77,7 +117,6 @@ impl MockCluster {
                 .insert(StoreId(i as u64 + 1), BTreeMap::new());
         }
         cluster.heartbeats();
-        cluster.run();
         cluster
     }
 
@@ -225,7 +264,7 @@ pub(crate) fn register(number: u64, zone: &str) -> RegisterRequest {
 
 fn describe(step: &Step) -> String {
     match step {
-        Step::CreateFirst { range, replica } => {
+        Step::CreateFirst { range, replica } | Step::CreateSystem { range, replica } => {
             format!("create range {range} with replica {replica}")
         }
         Step::CreateReplica { range, replica } => {

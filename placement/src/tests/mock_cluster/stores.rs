@@ -102,6 +102,7 @@ impl MockStores {
         }
         let stats = (mock_range.leader == Some(replica)).then(|| LeaderStats {
             size_bytes: mock_range.size_bytes,
+            history_bytes: 0,
             keys: 0,
             reads_per_second: self.traffic.reads_of(mock_range),
             writes_per_second: 0.0,
@@ -191,7 +192,12 @@ impl MockStores {
             return;
         }
         match step {
-            Step::CreateFirst { range, replica } => self.create_first(store, range, replica),
+            Step::CreateFirst { range, replica } => {
+                self.create_initial(store, range, replica, Span::everything())
+            }
+            Step::CreateSystem { range, replica } => {
+                self.create_initial(store, range, replica, Span::system())
+            }
             Step::CreateReplica { range, replica } => self.create(store, range, replica),
             Step::Recover { range, request } => self.recover(store, range, &request),
             Step::DestroyReplica { replica, .. } | Step::Fence { replica, .. } => {
@@ -289,7 +295,7 @@ impl MockStores {
         leader.is_some_and(|leader| leader.store == store)
     }
 
-    fn create_first(&mut self, store: StoreId, range: RangeId, id: ReplicaId) {
+    fn create_initial(&mut self, store: StoreId, range: RangeId, id: ReplicaId, span: Span) {
         if self.ranges.contains_key(&range) {
             return;
         }
@@ -301,7 +307,7 @@ impl MockStores {
         }];
         let descriptor = Descriptor {
             id: range,
-            span: Span::everything(),
+            span,
             epoch: Epoch {
                 bounds: 1,
                 membership: 1,

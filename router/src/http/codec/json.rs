@@ -1,24 +1,67 @@
-//! JSON encoding of rows, written directly into the response buffer: `{"key","value","revision"}`,
-//! with `key_base64` and `value_base64` for data that is not UTF-8, and `expires_ms` for a record
-//! with a TTL.
+//! JSON encoding of rows, written directly into the response buffer:
+//! `{"key","value","revision","create_revision","version"}`, with `key_base64` and `value_base64`
+//! for data that is not UTF-8, and `expires_ms` for a record with a TTL.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::proto::kv::Row;
+use holdfast_common::proto::history::ChangeKind;
+use holdfast_common::proto::kv::{Record, Row};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 
 /// Appends a row.
 pub(crate) fn write_row(out: &mut Vec<u8>, row: &Row, keys_only: bool) {
     out.push(b'{');
-    write_member(out, "key", row.key.as_bytes());
-    if !keys_only {
-        out.push(b',');
-        write_member(out, "value", &row.record.value);
-    }
-    out.extend_from_slice(b",\"revision\":\"");
-    out.extend_from_slice(row.record.revision.to_string().as_bytes());
-    out.push(b'"');
-    write_expiry(out, row.record.expires_ms);
+    write_item_members(out, &row.key, &row.record, keys_only);
     out.push(b'}');
+}
+
+/// Appends the members of a row, without braces.
+pub(crate) fn write_item_members(out: &mut Vec<u8>, key: &Key, record: &Record, keys_only: bool) {
+    write_member(out, "key", key.as_bytes());
+    out.push(b',');
+    write_record_members(out, record, keys_only);
+}
+
+/// Appends the members of a row other than its key.
+pub(crate) fn write_record_members(out: &mut Vec<u8>, record: &Record, keys_only: bool) {
+    if !keys_only {
+        write_member(out, "value", &record.value);
+        out.push(b',');
+    }
+    write_revision(out, "revision", record.revision);
+    out.push(b',');
+    write_revision(out, "create_revision", record.create_revision);
+    out.extend_from_slice(b",\"version\":");
+    out.extend_from_slice(itoa::Buffer::new().format(record.version).as_bytes());
+    write_expiry(out, record.expires_ms);
+}
+
+/// Appends `"name":"…"` with a revision in decimal, or `"name":null`.
+pub(crate) fn write_revision(out: &mut Vec<u8>, name: &str, revision: impl Into<Option<Revision>>) {
+    let mut digits = itoa::Buffer::new();
+    write_plain(
+        out,
+        name,
+        revision.into().map(|revision| digits.format(revision.0)),
+    );
+}
+
+/// Appends `"name":"…"` for a text that needs no escaping, such as a cursor, or `"name":null`.
+pub(crate) fn write_plain(out: &mut Vec<u8>, name: &str, text: Option<&str>) {
+    let (quote, text) = text.map_or(("", "null"), |text| ("\"", text));
+    for part in ["\"", name, "\":", quote, text, quote] {
+        out.extend_from_slice(part.as_bytes());
+    }
+}
+
+/// Returns the name of a kind of change.
+pub(crate) fn change_type(kind: &ChangeKind) -> &'static str {
+    match kind {
+        ChangeKind::Put(_) => "put",
+        ChangeKind::Deleted => "delete",
+        ChangeKind::Expired => "expire",
+    }
 }
 
 /// Appends a row in the export format, which omits the revision because an import cannot restore
@@ -68,9 +111,6 @@ fn write_text(out: &mut Vec<u8>, text: &str) {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use holdfast_common::proto::kv::Record;
-    use holdfast_common::types::key::Key;
-    use holdfast_common::types::revision::Revision;
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
@@ -83,6 +123,8 @@ mod tests {
     fn encode_with_expiry(expires_ms: u64, key: &[u8], value: &[u8], keys_only: bool) -> Value {
         let record = Record {
             revision: Revision(u64::MAX),
+            create_revision: Revision(1),
+            version: 1,
             expires_ms,
             value: Bytes::copy_from_slice(value),
         };
@@ -92,7 +134,10 @@ mod tests {
         };
         let mut out = Vec::new();
         write_row(&mut out, &row, keys_only);
-        serde_json::from_slice(&out).expect("valid JSON")
+        let mut row: serde_json::Map<_, _> = serde_json::from_slice(&out).expect("valid JSON");
+        assert_eq!(row.remove("create_revision"), Some(json!("1")));
+        assert_eq!(row.remove("version"), Some(json!(1)));
+        row.into()
     }
 
     #[test]
@@ -134,6 +179,8 @@ mod tests {
         for (key, value, expires_ms) in [("k", &b"v\n"[..], 1_700), ("l", &b"\xff"[..], 0)] {
             let record = Record {
                 revision: Revision(7),
+                create_revision: Revision(1),
+                version: 1,
                 expires_ms,
                 value: Bytes::from_static(value),
             };

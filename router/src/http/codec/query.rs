@@ -9,8 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::proto::kv::Consistency;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
+use holdfast_common::types::revision::Revision;
 
 use super::percent::{self, PlusSign};
+use super::rfc3339;
+use crate::dispatch::revisions::ReadPoint;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::kv::point::ReadConsistency;
 
@@ -41,11 +44,12 @@ impl<'a> Query<'a> {
                 .iter()
                 .find(|allowed| allowed.as_bytes() == &name[..])
             else {
-                return Err(invalid(format!(
-                    "unknown parameter {:?}; expected one of: {}",
-                    printable(&name),
-                    allowed.join(", ")
-                )));
+                let expected = match allowed {
+                    [] => "this request takes no parameters".to_owned(),
+                    _ => format!("expected one of: {}", allowed.join(", ")),
+                };
+                let name = printable(&name);
+                return Err(invalid(format!("unknown parameter {name:?}; {expected}")));
             };
             if parameters.iter().any(|(existing, _)| existing == name) {
                 return Err(invalid(format!("parameter {name} is repeated")));
@@ -115,6 +119,49 @@ impl<'a> Query<'a> {
         Ok(ReadConsistency {
             consistency,
             max_staleness_ms,
+        })
+    }
+
+    /// Parses a revision parameter, if present.
+    pub(crate) fn revision(&self, name: &str) -> Result<Option<Revision>, Problem> {
+        Ok(self.number(name, 1..=u64::MAX)?.map(Revision))
+    }
+
+    /// Returns the point to read at: that of the request's cursor, or of `revision` or `at`.
+    ///
+    /// # Errors
+    /// These contradict each other or are combined with a stale read.
+    pub(crate) fn read_point(&self, of_cursor: Option<Revision>) -> Result<ReadPoint, Problem> {
+        let point = match (of_cursor, self.revision("revision")?, self.time("at")?) {
+            (None, None, None) => return Ok(ReadPoint::Latest),
+            (_, Some(_), Some(_)) => return Err(invalid("revision cannot be combined with at")),
+            (Some(of_cursor), Some(revision), _) if of_cursor != revision => {
+                return Err(invalid(format!(
+                    "cursor belongs to revision {of_cursor}, not to revision {revision}"
+                )));
+            }
+            (Some(revision), _, _) | (_, Some(revision), _) => ReadPoint::Revision(revision),
+            (None, None, Some(unix_ms)) => ReadPoint::Time(unix_ms),
+        };
+        if self.read_consistency()?.consistency == Consistency::Stale {
+            return Err(invalid(
+                "consistency=stale and max_staleness cannot be combined with revision, at or the \
+                 cursor of a snapshot scan",
+            ));
+        }
+        Ok(point)
+    }
+
+    /// Parses a time parameter into milliseconds since the Unix epoch, if present.
+    fn time(&self, name: &str) -> Result<Option<u64>, Problem> {
+        let Some(value) = self.value(name) else {
+            return Ok(None);
+        };
+        rfc3339::parse_ms(value).map(Some).ok_or_else(|| {
+            invalid(format!(
+                "{name} must be an RFC 3339 time such as 2026-01-31T12:00:00Z, got {:?}",
+                printable(value)
+            ))
         })
     }
 

@@ -3,6 +3,7 @@
 //! together into few log entries.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -23,6 +24,7 @@ use super::operations::{self, Operation, ValidatedOp};
 use crate::dispatch::sender::RequestSender;
 use crate::http::RequestContext;
 use crate::http::codec::idempotency;
+use crate::http::codec::json;
 use crate::http::codec::query::Query;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
@@ -34,6 +36,10 @@ pub(crate) const CONCURRENCY: usize = 64;
 
 /// Maximum bytes of values in one response.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
+
+/// No write starts with less time left than this, or than a quarter of a short timeout. It could
+/// run into the deadline, and its outcome would then be unknown.
+const MIN_WRITE_TIME: Duration = Duration::from_millis(100);
 
 /// A batch of independent operations.
 #[derive(Deserialize, ToSchema)]
@@ -84,6 +90,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         sender: &ctx.service.sender,
         idempotency_key,
         deadline: clock::now() + timeout,
+        min_write_time: MIN_WRITE_TIME.min(timeout / 4),
         outcomes: (0..validated.len()).map(|_| None).collect(),
         reservation: ctx
             .memory()
@@ -124,6 +131,8 @@ struct BatchExecutor<'a> {
     sender: &'a RequestSender,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
+    /// See [`MIN_WRITE_TIME`].
+    min_write_time: Duration,
     /// One entry per operation, in request order.
     outcomes: Vec<Option<BatchOpResult>>,
     /// Memory reserved for the values read.
@@ -157,6 +166,7 @@ impl BatchExecutor<'_> {
         let mut in_flight = FuturesUnordered::new();
         let (sender, idempotency_key, deadline) =
             (self.sender, self.idempotency_key.clone(), self.deadline);
+        let last_write_start = deadline - self.min_write_time;
         let next = |mut queue: KeyQueue| {
             let idempotency_key = idempotency_key.clone();
             async move {
@@ -169,7 +179,12 @@ impl BatchExecutor<'_> {
                 };
                 let is_write = kind == OperationKind::Write;
                 if is_write && queue.is_blocked {
-                    return (queue, Some((index, kind, blocked_result())));
+                    let skipped = not_attempted("an earlier operation on the same key failed");
+                    return (queue, Some((index, kind, skipped)));
+                }
+                if is_write && clock::now() >= last_write_start {
+                    let skipped = not_attempted("the batch ran out of time (timeout_ms)");
+                    return (queue, Some((index, kind, skipped)));
                 }
                 let idempotency_key = idempotency_key
                     .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
@@ -225,9 +240,9 @@ struct KeyQueue {
     is_blocked: bool,
 }
 
-/// Returns the result of a write that is blocked by an earlier failed write to its key.
-fn blocked_result() -> BatchOpResult {
-    let detail = "not attempted because an earlier operation on the same key failed";
+/// Returns the result of a write that was not sent.
+fn not_attempted(reason: &str) -> BatchOpResult {
+    let detail = format!("not attempted because {reason}");
     BatchOpResult::Failed(Problem::new(ProblemCode::Unavailable, detail))
 }
 
@@ -322,7 +337,7 @@ fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext
     let revision = match outcome {
         BatchOpResult::Read(record) => {
             out.push(b',');
-            operations::write_record(out, record);
+            json::write_record_members(out, record, false);
             None
         }
         BatchOpResult::Written(_, revision) => *revision,
@@ -330,7 +345,7 @@ fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext
     };
     if let Some(revision) = revision {
         out.push(b',');
-        operations::write_revision(out, revision);
+        json::write_revision(out, "revision", revision);
     }
     if let BatchOpResult::Failed(problem) = outcome {
         out.extend_from_slice(b",\"error\":");

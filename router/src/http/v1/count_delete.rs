@@ -23,16 +23,18 @@ use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 
 use super::listing::NDJSON;
+use super::revision;
 use crate::dispatch::retry;
 use crate::dispatch::sender::RequestError;
 use crate::http::authorization::AccessGrant;
+use crate::http::codec::json;
 use crate::http::codec::request_id::RequestId;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::http::{HttpService, RequestContext};
 use crate::kv::point::WriteOp;
 use crate::kv::scan::{ScanOptions, Scanner};
-use crate::metrics::{OperationKind, RejectionReason, RequestOp};
+use crate::metrics::{OperationKind, RequestOp};
 
 /// Maximum number of in-flight deletes per request.
 const CONCURRENCY: usize = 128;
@@ -70,7 +72,7 @@ pub(crate) struct BulkOp {
     processed: u64,
     /// Number of keys already reported to the client.
     reported: u64,
-    /// Applies to the whole of a buffered response, or to each page of a stream.
+    /// Applies to each page of a stream.
     timeout: Duration,
     id: RequestId,
     _permit: Reservation,
@@ -90,13 +92,7 @@ impl BulkOp {
         };
         ctx.authorize_span(action, options.span.as_ref())?;
         let service = ctx.service;
-        let permit = ctx.share(&service.scans).reserve(1).ok_or_else(|| {
-            service.metrics.record_rejection(RejectionReason::Scans);
-            Problem::new(
-                ProblemCode::Overloaded,
-                "too many concurrent scans (limits.max_scans); retry later",
-            )
-        })?;
+        let permit = ctx.reserve_scan()?;
         if let (BulkOpKind::Delete, Some(span)) = (op_kind, &options.span) {
             ctx.audit_range_delete(span);
         }
@@ -117,8 +113,10 @@ impl BulkOp {
     }
 
     /// Responds once the operation is complete or the deadline has passed.
-    pub(crate) async fn respond_buffered(mut self) -> Result<Response<Body>, Problem> {
-        let deadline = clock::now() + self.timeout;
+    pub(crate) async fn respond_buffered(
+        mut self,
+        deadline: Instant,
+    ) -> Result<Response<Body>, Problem> {
         loop {
             match self.advance(deadline).await {
                 Ok(()) if self.scanner.is_finished() || clock::now() >= deadline => break,
@@ -134,10 +132,7 @@ impl BulkOp {
                 Err(problem) => return Err(problem),
             }
         }
-        Ok(response_with_type(
-            Body::full(self.count_line(true)),
-            "application/json",
-        ))
+        Ok(self.response(Body::full(self.count_line(true)), "application/json"))
     }
 
     /// Responds with one line per page. The first page is processed before the response starts, so
@@ -147,6 +142,7 @@ impl BulkOp {
             Err(problem) if self.processed == 0 => return Err(problem),
             result => result,
         };
+        let response = self.response(Body::Empty, NDJSON);
         let lines = stream::unfold((Some(self), Some(first)), |(op, first)| async move {
             let mut op = op?;
             let result = match first {
@@ -159,7 +155,7 @@ impl BulkOp {
                 .record_response_bytes(op.op_kind.request_op(), lines.len());
             Some((lines, ((!is_last).then_some(op), None)))
         });
-        Ok(response_with_type(Body::stream(lines), NDJSON))
+        Ok(response.map(|_| Body::stream(lines)))
     }
 
     /// Returns the output for a page and whether it ends the stream. Unreported progress is written
@@ -176,7 +172,7 @@ impl BulkOp {
             .record_stream_error(self.op_kind.request_op(), problem.code.status());
         let mut lines = Vec::new();
         if has_progress {
-            lines.extend_from_slice(self.count_line(false).as_bytes());
+            lines.extend_from_slice(&self.count_line(false));
         }
         lines.extend_from_slice(b"{\"error\":");
         lines.extend_from_slice(&problem.to_json(&self.id));
@@ -240,19 +236,29 @@ impl BulkOp {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Formats the running total. The last line also has the cursor.
-    fn count_line(&self, is_last: bool) -> String {
-        let (json_field, processed) = (self.op_kind.json_field(), self.processed);
-        if !is_last {
-            return format!("{{\"{json_field}\":{processed}}}\n");
+    /// Formats the running total. The last line also has the cursor, and a count's snapshot.
+    fn count_line(&self, is_last: bool) -> Vec<u8> {
+        let mut line =
+            format!("{{\"{}\":{}", self.op_kind.json_field(), self.processed).into_bytes();
+        if is_last {
+            let cursor = self.scanner.cursor().map(|cursor| cursor.encode());
+            line.push(b',');
+            json::write_plain(&mut line, "next_cursor", cursor.as_deref());
+            if self.op_kind == BulkOpKind::Count {
+                line.push(b',');
+                json::write_revision(&mut line, "revision", self.scanner.revision());
+            }
         }
-        // Cursors contain no characters that need escaping.
-        let cursor = self
-            .scanner
-            .cursor()
-            .map(|cursor| format!("\"{}\"", cursor.encode()));
-        let cursor = cursor.unwrap_or_else(|| "null".to_owned());
-        format!("{{\"{json_field}\":{processed},\"next_cursor\":{cursor}}}\n")
+        line.extend_from_slice(b"}\n");
+        line
+    }
+
+    fn response(&self, body: Body, content_type: &'static str) -> Response<Body> {
+        let mut response = Response::new(body);
+        response
+            .headers_mut()
+            .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        revision::with_header(response, self.scanner.revision())
     }
 }
 
@@ -269,12 +275,4 @@ impl Drop for BulkOp {
 /// Returns true if the only cause of the failure is that the deadline has passed.
 fn is_deadline_exceeded(problem: &Problem, deadline: Instant) -> bool {
     problem.code == ProblemCode::Unavailable && clock::now() >= deadline
-}
-
-fn response_with_type(body: Body, content_type: &'static str) -> Response<Body> {
-    let mut response = Response::new(body);
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
 }

@@ -2,14 +2,16 @@
 //! `holdfast kv export`.
 //!
 //! The format contains only rows, so no final line marks the export as complete. On failure the
-//! router aborts the response, which clients detect at the HTTP level.
+//! router aborts the response, which clients detect at the HTTP level. The export is a snapshot
+//! scan under a [`HistoryHold`], so the client can resume it on any router at the same revision.
 
 use std::sync::Arc;
+use std::time::Duration;
 use std::vec;
 
 use bytes::Bytes;
 use futures::stream;
-use holdfast_common::proto::export_snapshot::ExportSnapshotError;
+use holdfast_common::env::clock;
 use holdfast_common::proto::kv::Row;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
@@ -17,10 +19,10 @@ use http::header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, VARY};
 use http::{Method, Response, Version};
 
 use super::listing::NDJSON;
-use super::page_size;
+use super::page_size::LARGE_PAGE_BYTES;
+use super::revision;
 use super::scan::{self, ROWS_PER_CHUNK};
-use crate::dispatch::retry::AttemptFailure;
-use crate::export_snapshot::{Error, ExportReader, ExportSnapshot};
+use crate::dispatch::hold::HistoryHold;
 use crate::http::authorization::AccessGrant;
 use crate::http::codec::json;
 use crate::http::codec::query::Query;
@@ -29,15 +31,17 @@ use crate::http::transport::body::{Body, BodyAborted};
 use crate::http::transport::gzip;
 use crate::http::transport::gzip::GzipStream;
 use crate::http::{HttpService, RequestContext};
+use crate::kv::point::ReadConsistency;
+use crate::kv::scan::{ScanOptions, Scanner};
 use crate::metrics::{RejectionReason, RequestOp};
 
-/// Maximum number of concurrent exports. Each one pins the SSTs of its snapshot on the stores.
-pub(crate) const MAX_CONCURRENT: usize = 2;
+/// Maximum number of concurrent exports. Each one holds back the compact revision.
+pub(crate) const MAX_CONCURRENT: usize = 16;
 
 /// Methods allowed on `/v1/export`.
 pub(crate) const ALLOW: &str = "GET";
 
-const PARAMETERS: [&str; 4] = ["prefix", "start", "end", "timeout_ms"];
+const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "revision", "at", "timeout_ms"];
 
 /// Handles an export. The first rows are read before the response starts, so that an early failure
 /// gets an error status.
@@ -54,9 +58,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
     let (span, timeout) = (scan::parse_span(&query)?, query.timeout()?);
     ctx.authorize_span(AccessAction::Read, span.as_ref())?;
-    let Some(span) = span else {
-        return Ok(response(Body::Empty, false));
-    };
+    let point = query.read_point(None)?;
     let permit = ctx.share(&service.exports).reserve(1).ok_or_else(|| {
         service.metrics.record_rejection(RejectionReason::Scans);
         Problem::new(
@@ -64,24 +66,39 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
             "too many concurrent exports; retry later",
         )
     })?;
-    let snapshot = ExportSnapshot::take(&service.sender, ctx.started + timeout).await?;
+    let (sender, deadline) = (&service.sender, ctx.started + timeout);
+    let revision = sender.resolve_snapshot(point, deadline).await?.revision;
+    let hold = HistoryHold::acquire(sender, ctx.principal.id(), revision, deadline).await?;
     let export = ExportStream {
         access: AccessGrant::for_request(ctx),
         service: service.clone(),
-        reader: ExportReader::new(snapshot, span, page_size::LARGE_PAGE_BYTES, timeout),
+        scanner: Scanner::new(ScanOptions {
+            span,
+            reverse: false,
+            keys_only: false,
+            read_consistency: ReadConsistency::snapshot(revision),
+            limit: usize::MAX,
+        }),
+        hold: Some(hold),
+        timeout,
         buffered_rows: Vec::new().into_iter(),
         gzip: gzip::is_accepted(&head.headers).then(GzipStream::new),
         is_finished: false,
         _permit: permit,
     };
-    export.into_response().await
+    let response = export.into_response().await?;
+    Ok(revision::with_header(response, Some(revision)))
 }
 
 /// State of a running export.
 struct ExportStream {
     access: AccessGrant,
     service: Arc<HttpService>,
-    reader: ExportReader,
+    scanner: Scanner,
+    /// Released when there is nothing to resume.
+    hold: Option<HistoryHold>,
+    /// Applies to each page.
+    timeout: Duration,
     /// Rows received but not yet written.
     buffered_rows: vec::IntoIter<Row>,
     gzip: Option<GzipStream>,
@@ -93,7 +110,8 @@ struct ExportStream {
 impl ExportStream {
     async fn into_response(mut self) -> Result<Response<Body>, Problem> {
         let is_compressed = self.gzip.is_some();
-        let first = self.next_chunk().await?;
+        let first = self.next_chunk().await;
+        let first = first.inspect_err(|_| self.release_hold())?;
         let chunks = stream::unfold(Some((self, first)), |state| async move {
             let (mut export, prefetched) = state?;
             let chunk = match prefetched {
@@ -130,14 +148,18 @@ impl ExportStream {
                 tokio::task::yield_now().await;
             } else {
                 self.access.revalidate()?;
-                let rows = self.reader.next_page().await?;
-                self.is_finished = rows.is_empty();
-                self.buffered_rows = rows.into_iter();
+                let (sender, deadline) = (&self.service.sender, clock::now() + self.timeout);
+                let page = self.scanner.next_page(sender, LARGE_PAGE_BYTES, deadline);
+                self.buffered_rows = page.await?.into_iter();
             }
             let mut lines = Vec::new();
             for row in self.buffered_rows.by_ref().take(ROWS_PER_CHUNK) {
                 json::write_export_row(&mut lines, &row);
                 lines.push(b'\n');
+            }
+            self.is_finished = self.buffered_rows.len() == 0 && self.scanner.is_finished();
+            if lines.is_empty() && !self.is_finished {
+                continue;
             }
             let (gzip, chunk) =
                 gzip::compress(self.gzip.take(), lines.into(), self.is_finished).await;
@@ -146,7 +168,14 @@ impl ExportStream {
                 return Ok(Some(chunk));
             }
         }
+        self.release_hold();
         Ok(None)
+    }
+
+    fn release_hold(&mut self) {
+        if let Some(hold) = self.hold.take() {
+            hold.release();
+        }
     }
 }
 
@@ -159,24 +188,4 @@ fn response(body: Body, is_compressed: bool) -> Response<Body> {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
     response
-}
-
-impl From<Error> for Problem {
-    fn from(error: Error) -> Self {
-        let code = match &error {
-            Error::Rpc { failure, .. } => match failure {
-                AttemptFailure::Unsupported => ProblemCode::NotImplemented,
-                AttemptFailure::InvalidResponse | AttemptFailure::InvalidRequest => {
-                    ProblemCode::Internal
-                }
-                _ => ProblemCode::Unavailable,
-            },
-            Error::Rejected {
-                rejection: ExportSnapshotError::Invalid(_),
-                ..
-            } => ProblemCode::Internal,
-            Error::Rejected { .. } | Error::Coverage(_) => ProblemCode::Unavailable,
-        };
-        Self::new(code, error.to_string())
-    }
 }

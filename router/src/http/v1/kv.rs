@@ -19,7 +19,8 @@ use http::header::{
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use serde_json::{Map, Value};
 
-use super::explain;
+use super::{explain, revision};
+use crate::dispatch::revisions::ReadPoint;
 use crate::http::RequestContext;
 use crate::http::codec::idempotency::IDEMPOTENCY_KEY;
 use crate::http::codec::percent::PlusSign;
@@ -36,6 +37,23 @@ pub(crate) const ALLOW: &str = "GET, HEAD, PUT, DELETE";
 /// Header with the record's expiry time in milliseconds since the Unix epoch. Absent if the record
 /// has no TTL.
 const EXPIRES: HeaderName = HeaderName::from_static("holdfast-expires-ms");
+
+/// Header with the revision at which the key was created.
+const CREATE_REVISION: HeaderName = HeaderName::from_static("holdfast-create-revision");
+
+/// Header with the number of puts since the key was created.
+const VERSION: HeaderName = HeaderName::from_static("holdfast-version");
+
+/// Query parameters accepted by `GET` and `HEAD`.
+const GET_PARAMETERS: [&str; 7] = [
+    "key",
+    "revision",
+    "at",
+    "consistency",
+    "max_staleness",
+    "timeout_ms",
+    "explain",
+];
 
 /// Query parameters accepted by `PUT`.
 pub(crate) const PUT_PARAMETERS: [&str; 4] = ["key", "ttl", "timeout_ms", "explain"];
@@ -66,25 +84,29 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     let head = &ctx.head;
     let key = requested_key(&head.uri, key_offset)?;
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
-    let query = Query::parse(
-        head.uri.query(),
-        &[
-            "key",
-            "consistency",
-            "max_staleness",
-            "timeout_ms",
-            "explain",
-        ],
-    )?;
-    let (read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
+    let query = Query::parse(head.uri.query(), &GET_PARAMETERS)?;
+    let (mut read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
     reject_headers(&head.headers, &[IF_MATCH])?;
     etag::validate_read_headers(&head.headers)?;
     let explain_requested = query.flag("explain")?;
-    let (record, staleness_ms, explanation) = if explain_requested {
-        Box::pin(read_explained(ctx, key, read_consistency, timeout)).await?
+    let point = query.read_point(None)?;
+    if point != ReadPoint::Latest {
+        let (sender, deadline) = (&ctx.service.sender, ctx.started + timeout);
+        let snapshot = Box::pin(sender.resolve_snapshot(point, deadline)).await?;
+        read_consistency = ReadConsistency::snapshot(snapshot.revision);
+    }
+    let result = if explain_requested {
+        Box::pin(read_explained(ctx, key, read_consistency, timeout)).await
     } else {
-        let (record, staleness_ms) = read(ctx, key, read_consistency, timeout).await?;
-        (record, staleness_ms, Map::new())
+        let result = read(ctx, key, read_consistency, timeout).await;
+        result.map(|(record, staleness_ms)| (record, staleness_ms, Map::new()))
+    };
+    let (record, staleness_ms, explanation) = match result {
+        Err(problem) if problem.code == ProblemCode::NotFound => {
+            let response = problem.into_response(&ctx.id);
+            return Ok(revision::with_header(response, read_consistency.revision()));
+        }
+        result => result?,
     };
     let not_modified = etag::is_not_modified(&head.headers, record.revision)?;
     let mut response = if not_modified {
@@ -92,13 +114,12 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     } else {
         value_response(ctx, record.value, "application/octet-stream")?
     };
-    response
-        .headers_mut()
-        .insert(ETAG, etag::header(record.revision));
+    let headers = response.headers_mut();
+    headers.insert(ETAG, etag::header(record.revision));
+    headers.insert(CREATE_REVISION, record.create_revision.0.into());
+    headers.insert(VERSION, record.version.into());
     if record.expires_ms != 0 {
-        response
-            .headers_mut()
-            .insert(EXPIRES, HeaderValue::from(record.expires_ms));
+        headers.insert(EXPIRES, record.expires_ms.into());
     }
     if read_consistency.consistency == Consistency::Stale {
         add_staleness_headers(&mut response, staleness_ms);
@@ -106,7 +127,7 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     if explain_requested {
         explain::add_header(&mut response, explanation);
     }
-    Ok(response)
+    Ok(revision::with_header(response, read_consistency.revision()))
 }
 
 async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
@@ -261,7 +282,11 @@ fn write_response(outcome: WriteOutcome) -> Result<Response<Body>, Problem> {
     let (status, revision) = match outcome {
         WriteOutcome::Created(revision) => (StatusCode::CREATED, Some(revision)),
         WriteOutcome::Replaced(revision) => (StatusCode::NO_CONTENT, Some(revision)),
-        WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent => (StatusCode::NO_CONTENT, None),
+        WriteOutcome::Deleted(revision) => {
+            let response = empty_response(StatusCode::NO_CONTENT);
+            return Ok(revision::with_header(response, Some(revision)));
+        }
+        WriteOutcome::WasAbsent => (StatusCode::NO_CONTENT, None),
         WriteOutcome::ConditionFailed(current_revision) => {
             return Err(Problem::precondition_failed(current_revision));
         }
@@ -320,7 +345,7 @@ pub(crate) fn write_result_body(ctx: &RequestContext<'_>, bytes: Bytes) -> Body 
 
 /// Returns the key of a request: the raw path from `key_offset` on or, if that is empty, the `key`
 /// parameter. The parameter exists because many HTTP libraries normalize `.` and `..` out of paths.
-fn requested_key(uri: &Uri, key_offset: usize) -> Result<Key, Problem> {
+pub(crate) fn requested_key(uri: &Uri, key_offset: usize) -> Result<Key, Problem> {
     match (
         &uri.path()[key_offset..],
         query::raw_value(uri.query(), "key"),

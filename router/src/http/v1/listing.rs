@@ -2,6 +2,7 @@
 //! that a truncated one cannot pass for complete. Performs no I/O.
 
 use holdfast_common::proto::kv::Row;
+use holdfast_common::types::revision::Revision;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 
@@ -14,9 +15,9 @@ pub(crate) const NDJSON: &str = "application/x-ndjson";
 /// Output format of a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListingFormat {
-    /// `{"items":[…],"next_cursor":…}`, or with `"error"` instead of the cursor.
+    /// `{"items":[…],"next_cursor":…,"revision":…}`, or `{"items":[…],"error":…}`.
     Json,
-    /// One row per line, followed by a line with `{"next_cursor":…}` or `{"error":…}`.
+    /// One row per line, followed by a line with `{"next_cursor":…,"revision":…}` or `{"error":…}`.
     Ndjson,
 }
 
@@ -72,17 +73,26 @@ impl ListingWriter {
         }
     }
 
-    /// Appends the trailer of a successful listing, with the cursor for the next page.
-    pub(crate) fn write_end(&mut self, out: &mut Vec<u8>, next_cursor: Option<&str>) {
-        // Cursors contain no characters that need escaping.
-        let cursor =
-            next_cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
-        self.write_trailer(out, "next_cursor", cursor.as_bytes());
+    /// Appends the trailer of a successful listing, with the next page's cursor and the snapshot.
+    pub(crate) fn write_end(
+        &mut self,
+        out: &mut Vec<u8>,
+        next_cursor: Option<&str>,
+        revision: Option<Revision>,
+    ) {
+        self.open_trailer(out);
+        json::write_plain(out, "next_cursor", next_cursor);
+        out.push(b',');
+        json::write_revision(out, "revision", revision);
+        out.extend_from_slice(b"}\n");
     }
 
     /// Appends the trailer of a failed listing.
     pub(crate) fn write_error(&mut self, out: &mut Vec<u8>, error: &[u8]) {
-        self.write_trailer(out, "error", error);
+        self.open_trailer(out);
+        out.extend_from_slice(b"\"error\":");
+        out.extend_from_slice(error);
+        out.extend_from_slice(b"}\n");
     }
 
     fn write_start(&mut self, out: &mut Vec<u8>) {
@@ -92,17 +102,12 @@ impl ListingWriter {
         self.is_started = true;
     }
 
-    fn write_trailer(&mut self, out: &mut Vec<u8>, member: &str, json: &[u8]) {
+    fn open_trailer(&mut self, out: &mut Vec<u8>) {
         self.write_start(out);
-        out.extend_from_slice(if self.format == ListingFormat::Json {
-            b"],\""
-        } else {
-            b"{\""
+        out.extend_from_slice(match self.format {
+            ListingFormat::Json => b"],",
+            ListingFormat::Ndjson => b"{",
         });
-        out.extend_from_slice(member.as_bytes());
-        out.extend_from_slice(b"\":");
-        out.extend_from_slice(json);
-        out.extend_from_slice(b"}\n");
     }
 }
 
@@ -111,13 +116,14 @@ mod tests {
     use bytes::Bytes;
     use holdfast_common::proto::kv::Record;
     use holdfast_common::types::key::Key;
-    use holdfast_common::types::revision::Revision;
 
     use super::*;
 
     fn row(key: &'static str) -> Row {
         let record = Record {
             revision: Revision(1),
+            create_revision: Revision(1),
+            version: 1,
             expires_ms: 0,
             value: Bytes::from_static(b"v"),
         };
@@ -125,6 +131,10 @@ mod tests {
             key: Key::new(key).expect("valid key"),
             record,
         }
+    }
+
+    fn item(key: &str) -> String {
+        format!(r#"{{"key":"{key}","revision":"1","create_revision":"1","version":1}}"#)
     }
 
     fn render(
@@ -142,18 +152,17 @@ mod tests {
             listing.write_rows(out, &[]);
             listing.write_rows(out, &[row("a"), row("b")]);
             listing.write_rows(out, &[row("c")]);
-            listing.write_end(out, Some("abc-_"));
+            listing.write_end(out, Some("abc-_"), Some(Revision(7)));
         });
-        let items =
-            r#"{"key":"a","revision":"1"},{"key":"b","revision":"1"},{"key":"c","revision":"1"}"#;
+        let items = ["a", "b", "c"].map(item).join(",");
         assert_eq!(
             output,
-            format!("{{\"items\":[{items}],\"next_cursor\":\"abc-_\"}}\n")
+            format!("{{\"items\":[{items}],\"next_cursor\":\"abc-_\",\"revision\":\"7\"}}\n")
         );
         assert_eq!(
             render(ListingFormat::Json, |listing, out| listing
-                .write_end(out, None)),
-            "{\"items\":[],\"next_cursor\":null}\n"
+                .write_end(out, None, None)),
+            "{\"items\":[],\"next_cursor\":null,\"revision\":null}\n"
         );
         let failed = render(ListingFormat::Json, |listing, out| {
             listing.write_error(out, b"{}")
@@ -165,13 +174,10 @@ mod tests {
     fn ndjson_ends_with_a_trailer_line() {
         let lines = render(ListingFormat::Ndjson, |listing, out| {
             listing.write_rows(out, &[row("a"), row("b")]);
-            listing.write_end(out, None);
+            listing.write_end(out, None, None);
         });
-        assert_eq!(
-            lines,
-            "{\"key\":\"a\",\"revision\":\"1\"}\n{\"key\":\"b\",\"revision\":\"1\"}\n\
-                {\"next_cursor\":null}\n"
-        );
+        let trailer = r#"{"next_cursor":null,"revision":null}"#;
+        assert_eq!(lines, format!("{}\n{}\n{trailer}\n", item("a"), item("b")));
         assert_eq!(
             render(ListingFormat::Ndjson, |listing, out| listing
                 .write_error(out, b"{}")),

@@ -8,7 +8,7 @@ use std::marker::PhantomData;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use holdfast_common::proto::kv::{Condition, Record};
+use holdfast_common::proto::kv::Condition;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
@@ -17,7 +17,6 @@ use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
 
 use super::kv::{MAX_TTL_SECONDS, key_from_bytes};
-use crate::http::codec::json;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::{BodyReadLimits, RequestContext};
 use crate::metrics::RequestOp;
@@ -293,21 +292,6 @@ pub(crate) async fn read_json_body<T: DeserializeOwned>(
 /// Parses a JSON body.
 pub(crate) fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     serde_json::from_slice(body).map_err(|error| invalid(error.to_string()))
-}
-
-/// Appends a record's value and revision as JSON members.
-pub(crate) fn write_record(out: &mut Vec<u8>, record: &Record) {
-    json::write_member(out, "value", &record.value);
-    out.push(b',');
-    write_revision(out, record.revision);
-}
-
-/// Appends `"revision":"…"`.
-pub(crate) fn write_revision(
-    out: &mut Vec<u8>,
-    revision: holdfast_common::types::revision::Revision,
-) {
-    out.extend_from_slice(format!("\"revision\":\"{revision}\"").as_bytes());
 }
 
 #[cfg(test)]

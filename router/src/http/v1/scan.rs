@@ -1,4 +1,4 @@
-//! `/v1/kv`: range scans in key order.
+//! `/v1/kv`: range scans in key order. Unless a scan is stale, all its pages are one snapshot.
 //!
 //! The response is either one JSON object, limited in rows and bytes, or an NDJSON stream produced
 //! no faster than the client reads it. The last line of a stream marks it as complete or gives the
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::stream;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::Row;
+use holdfast_common::proto::kv::{Consistency, Row};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
@@ -21,9 +21,10 @@ use http::header::{ACCEPT, CONTENT_ENCODING, HeaderValue, VARY};
 use http::{HeaderMap, Method, Response};
 
 use super::count_delete::{BulkOp, BulkOpKind};
-use super::kv;
 use super::listing::{ListingFormat, ListingWriter, NDJSON};
 use super::page_size::PageSizer;
+use super::{kv, revision};
+use crate::dispatch::revisions::ReadPoint;
 use crate::http::authorization::AccessGrant;
 use crate::http::codec::query::{Query, invalid};
 use crate::http::codec::request_id::RequestId;
@@ -32,9 +33,10 @@ use crate::http::transport::body::Body;
 use crate::http::transport::gzip;
 use crate::http::transport::gzip::GzipStream;
 use crate::http::{HttpService, RequestContext};
+use crate::kv::point::ReadConsistency;
 use crate::kv::scan::{ScanOptions, Scanner};
 use crate::kv::scan_cursor::ScanCursor;
-use crate::metrics::{RejectionReason, RequestOp};
+use crate::metrics::RequestOp;
 
 /// Size in bytes after which a JSON response ends with a cursor for the next page.
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
@@ -44,7 +46,7 @@ pub(crate) const ROWS_PER_CHUNK: usize = 512;
 /// Methods allowed on `/v1/kv`.
 pub(crate) const ALLOW: &str = "GET, HEAD, DELETE";
 
-const PARAMETERS: [&str; 11] = [
+const PARAMETERS: [&str; 13] = [
     "prefix",
     "start",
     "end",
@@ -53,6 +55,8 @@ const PARAMETERS: [&str; 11] = [
     "keys_only",
     "count",
     "cursor",
+    "revision",
+    "at",
     "consistency",
     "max_staleness",
     "timeout_ms",
@@ -75,11 +79,15 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     };
     let count = query.flag("count")?;
     let default_limit = if count { usize::MAX } else { default_limit };
-    let (options, timeout) = (parse_options(&query, default_limit)?, query.timeout()?);
-    ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
+    let ((options, point), timeout) = (parse_options(&query, default_limit)?, query.timeout()?);
+    let options = authorize_at(ctx, options, point, timeout).await?;
     if head.method == Method::HEAD {
         // A `HEAD` response has no body, so there is nothing to read.
-        return Ok(ListingWriter::new(listing_format(ndjson), false).response(Body::Empty));
+        let response = ListingWriter::new(listing_format(ndjson), false).response(Body::Empty);
+        return Ok(revision::with_header(
+            response,
+            options.read_consistency.revision(),
+        ));
     }
     if count {
         return run_bulk_op(ctx, BulkOpKind::Count, options, timeout, ndjson).await;
@@ -90,9 +98,25 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
             .await
     } else {
         ScanResponder::begin(ctx, options, ListingFormat::Json, timeout)?
-            .respond_buffered()
+            .respond_buffered(ctx.started + timeout)
             .await
     }
+}
+
+/// Authorizes a scan and, unless it is stale, makes it a snapshot at `point`.
+pub(crate) async fn authorize_at(
+    ctx: &RequestContext<'_>,
+    mut options: ScanOptions,
+    point: ReadPoint,
+    timeout: Duration,
+) -> Result<ScanOptions, Problem> {
+    ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
+    if options.read_consistency.consistency != Consistency::Stale {
+        let (sender, deadline) = (&ctx.service.sender, ctx.started + timeout);
+        let snapshot = sender.resolve_snapshot(point, deadline).await?;
+        options.read_consistency = ReadConsistency::snapshot(snapshot.revision);
+    }
+    Ok(options)
 }
 
 /// Deletes the keys in a span. The span must be explicit, so that a mistyped request cannot delete
@@ -109,7 +133,8 @@ async fn delete(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
             "range delete requires prefix, start or end (an empty prefix deletes all keys)",
         ));
     }
-    let (options, timeout) = (parse_options(&query, usize::MAX)?, query.timeout()?);
+    // Each page is read at a new revision, so the delete can outlast the retention time.
+    let ((options, _), timeout) = (parse_options(&query, usize::MAX)?, query.timeout()?);
     let ndjson = accepts_ndjson(&ctx.head.headers);
     run_bulk_op(ctx, BulkOpKind::Delete, options, timeout, ndjson).await
 }
@@ -125,7 +150,7 @@ async fn run_bulk_op(
     if ndjson {
         bulk_op.respond_streamed().await
     } else {
-        bulk_op.respond_buffered().await
+        bulk_op.respond_buffered(ctx.started + timeout).await
     }
 }
 
@@ -154,11 +179,14 @@ pub(crate) fn parse_query(raw: &str) -> Result<Option<Span>, Problem> {
     let query = Query::parse(Some(raw), &PARAMETERS)?;
     query.flag("count")?;
     query.timeout()?;
-    Ok(parse_options(&query, DEFAULT_SCAN_LIMIT)?.span)
+    Ok(parse_options(&query, DEFAULT_SCAN_LIMIT)?.0.span)
 }
 
-/// Builds the scan options from a query, resuming from its cursor if it has one.
-fn parse_options(query: &Query<'_>, default_limit: usize) -> Result<ScanOptions, Problem> {
+/// Builds the scan options and read point from a query, resuming from its cursor if it has one.
+fn parse_options(
+    query: &Query<'_>,
+    default_limit: usize,
+) -> Result<(ScanOptions, ReadPoint), Problem> {
     let span = parse_span(query)?;
     let (reverse, keys_only) = (query.flag("reverse")?, query.flag("keys_only")?);
     let limit = query
@@ -173,7 +201,7 @@ fn parse_options(query: &Query<'_>, default_limit: usize) -> Result<ScanOptions,
         limit,
     };
     let Some(cursor) = query.bytes("cursor") else {
-        return Ok(requested);
+        return Ok((requested, query.read_point(None)?));
     };
     let cursor =
         ScanCursor::decode(&cursor).map_err(|error| invalid(format!("cursor: {error}")))?;
@@ -187,13 +215,18 @@ fn parse_options(query: &Query<'_>, default_limit: usize) -> Result<ScanOptions,
             "cursor belongs to a scan with a different key range or direction",
         ));
     }
-    Ok(ScanOptions {
+    let point = query.read_point(cursor.revision)?;
+    if cursor.revision.is_none() && point != ReadPoint::Latest {
+        return Err(invalid(
+            "revision and at cannot be combined with the cursor of a stale scan",
+        ));
+    }
+    let resumed = ScanOptions {
         span: Some(cursor.remaining),
         reverse: cursor.reverse,
-        keys_only,
-        read_consistency,
-        limit,
-    })
+        ..requested
+    };
+    Ok((resumed, point))
 }
 
 /// Returns the span given by `prefix`, `start` and `end`: all keys if none is set, and `None` if
@@ -235,7 +268,7 @@ pub(crate) struct ScanResponder {
     page_sizer: PageSizer,
     /// Rows of a stream that were received but not yet written.
     buffered_rows: vec::IntoIter<Row>,
-    /// Applies to the whole of a buffered response, or to each page of a stream.
+    /// Applies to each page of a stream.
     timeout: Duration,
     id: RequestId,
     gzip: Option<GzipStream>,
@@ -253,13 +286,7 @@ impl ScanResponder {
     ) -> Result<Self, Problem> {
         ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
         let service = ctx.service;
-        let permit = ctx.share(&service.scans).reserve(1).ok_or_else(|| {
-            service.metrics.record_rejection(RejectionReason::Scans);
-            Problem::new(
-                ProblemCode::Overloaded,
-                "too many concurrent scans (limits.max_scans); retry later",
-            )
-        })?;
+        let permit = ctx.reserve_scan()?;
         let listing = ListingWriter::new(format, options.keys_only);
         let id = ctx.id.clone();
         Ok(Self {
@@ -279,8 +306,7 @@ impl ScanResponder {
 
     /// Responds with the rows that fit the size limit and arrive before the deadline. The time must
     /// be bounded because the client receives nothing until then, and idle connections are closed.
-    async fn respond_buffered(mut self) -> Result<Response<Body>, Problem> {
-        let deadline = clock::now() + self.timeout;
+    async fn respond_buffered(mut self, deadline: Instant) -> Result<Response<Body>, Problem> {
         let mut out = Vec::new();
         let mut reservation = self
             .memory
@@ -310,13 +336,7 @@ impl ScanResponder {
                 return Err(Problem::memory_exhausted());
             }
         }
-        self.listing.write_end(
-            &mut out,
-            self.scanner
-                .cursor()
-                .map(|cursor| cursor.encode())
-                .as_deref(),
-        );
+        self.write_end(&mut out);
         let is_compressed = self.gzip.is_some();
         let (_, out) = gzip::compress(self.gzip.take(), out.into(), true).await;
         Ok(self.response(Body::with_reservation(out, reservation), is_compressed))
@@ -406,13 +426,18 @@ impl ScanResponder {
         self.listing.write_rows(&mut out, &rows);
         let is_last = self.buffered_rows.len() == 0 && self.scanner.is_finished();
         if is_last {
-            let cursor = self.scanner.cursor().map(|cursor| cursor.encode());
-            self.listing.write_end(&mut out, cursor.as_deref());
+            self.write_end(&mut out);
         }
         ScanResponseChunk {
             bytes: out.into(),
             is_last,
         }
+    }
+
+    fn write_end(&mut self, out: &mut Vec<u8>) {
+        let cursor = self.scanner.cursor().map(|cursor| cursor.encode());
+        self.listing
+            .write_end(out, cursor.as_deref(), self.scanner.revision());
     }
 
     fn response(&self, body: Body, is_compressed: bool) -> Response<Body> {
@@ -425,7 +450,7 @@ impl ScanResponder {
         if let Some(staleness_ms) = self.scanner.staleness_ms() {
             kv::add_staleness_headers(&mut response, staleness_ms);
         }
-        response
+        revision::with_header(response, self.scanner.revision())
     }
 }
 
@@ -441,7 +466,9 @@ mod tests {
 
     fn parse(raw: &str) -> Result<ScanOptions, ProblemCode> {
         let query = Query::parse(Some(raw), &PARAMETERS).expect("valid query");
-        parse_options(&query, DEFAULT_SCAN_LIMIT).map_err(|problem| problem.code)
+        parse_options(&query, DEFAULT_SCAN_LIMIT)
+            .map(|(options, _)| options)
+            .map_err(|problem| problem.code)
     }
 
     fn span(start: &str, end: &str) -> Option<Span> {
@@ -497,6 +524,7 @@ mod tests {
         let cursor = ScanCursor {
             remaining: span("c", "x").expect("valid span"),
             reverse: true,
+            revision: None,
         }
         .encode();
         let with = |extra: &str| parse(&format!("cursor={cursor}{extra}"));
@@ -504,6 +532,7 @@ mod tests {
         assert_eq!((options.span, options.reverse), (span("c", "x"), true));
         assert!(with("&start=a&end=x&reverse=true").is_ok());
         assert_eq!(with("&reverse=false"), Err(ProblemCode::InvalidParameter));
+        assert_eq!(with("&revision=1"), Err(ProblemCode::InvalidParameter));
         assert_eq!(with("&start=d"), Err(ProblemCode::InvalidParameter));
         assert_eq!(with("&prefix=c"), Err(ProblemCode::InvalidParameter));
         assert_eq!(with("&start=c&end=c"), Err(ProblemCode::InvalidParameter));

@@ -10,6 +10,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
 use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::revision::Revision;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 use serde::Deserialize;
@@ -18,6 +19,7 @@ use utoipa::ToSchema;
 use super::kv::{value_body, write_result_body};
 use super::operations::{self, Operation, TxnCondition, ValidatedOp, invalid};
 use crate::http::RequestContext;
+use crate::http::codec::json;
 use crate::http::codec::query::Query;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::{Body, SMALL_BYTES};
@@ -192,16 +194,14 @@ fn txn_response(
     txn_result: TxnResult,
 ) -> Result<Response<Body>, Problem> {
     let mut out = format!("{{\"succeeded\":{}", txn_result.succeeded).into_bytes();
-    if let Some(revision) = txn_result.revision {
-        out.push(b',');
-        operations::write_revision(&mut out, revision);
-    }
+    out.push(b',');
+    json::write_revision(&mut out, "revision", txn_result.revision);
     out.extend_from_slice(b",\"results\":[");
     for (index, result) in txn_result.results.iter().enumerate() {
         if index > 0 {
             out.push(b',');
         }
-        write_result(&mut out, result);
+        write_result(&mut out, result, txn_result.revision);
     }
     out.extend_from_slice(b"]}\n");
     let is_read_only = txn_result
@@ -219,17 +219,16 @@ fn txn_response(
     Ok(response)
 }
 
-fn write_result(out: &mut Vec<u8>, result: &ActionResult) {
+fn write_result(out: &mut Vec<u8>, result: &ActionResult, revision: Revision) {
     match result {
-        ActionResult::Written(Some(revision)) => {
+        ActionResult::Written => {
             out.extend_from_slice(b"{\"status\":200,");
-            operations::write_revision(out, *revision);
+            json::write_revision(out, "revision", revision);
         }
-        ActionResult::Written(None) => out.extend_from_slice(b"{\"status\":200"),
         ActionResult::Deleted => out.extend_from_slice(b"{\"status\":204"),
         ActionResult::Read(Some(record)) => {
             out.extend_from_slice(b"{\"status\":200,");
-            operations::write_record(out, record);
+            json::write_record_members(out, record, false);
         }
         ActionResult::Read(None) => out.extend_from_slice(b"{\"status\":404"),
     }

@@ -1,25 +1,28 @@
 //! `GET /v1/watch`: streams changes as server-sent events (SSE).
 //!
-//! The response starts only after every range's subscription is established, so a client that has
-//! received the headers misses no later write. It ends when the client disconnects, the router
-//! shuts down, or events are evicted before they could be delivered.
+//! The start revision is fixed before the response begins, so a client that has received the
+//! headers misses no later write. The response ends when the client disconnects, the router shuts
+//! down, or the watch fails.
 
-use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::feed::Projection;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::revision::Revision;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use http::{HeaderMap, Method, Response};
 use tokio_util::sync::CancellationToken;
 
 use super::sse::EVENT_STREAM;
 use super::{scan, sse};
+use crate::dispatch::sender::RequestError;
 use crate::http::authorization::AccessGrant;
 use crate::http::codec::query::{Query, invalid};
 use crate::http::codec::request_id::RequestId;
@@ -27,12 +30,21 @@ use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::http::{HttpService, RequestContext};
 use crate::metrics::{RejectionReason, RequestOp, WatchGaugeGuard};
-use crate::watch::{Error, Watch, WatchCursor, WatchOptions};
+use crate::watch::{self, Watch, WatchEvent, WatchFilter};
 
 /// Methods allowed on `/v1/watch`.
 pub(crate) const ALLOW: &str = "GET";
 
-const PARAMETERS: [&str; 6] = ["prefix", "start", "end", "keys_only", "after", "timeout_ms"];
+const PARAMETERS: [&str; 8] = [
+    "key",
+    "prefix",
+    "start",
+    "end",
+    "keys_only",
+    "prev",
+    "from_revision",
+    "timeout_ms",
+];
 
 /// Header that browsers send when they reconnect.
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
@@ -43,9 +55,11 @@ const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering
 /// Bytes of events encoded before yielding to other requests.
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// Minimum interval between standalone cursors. An ID that covers many ranges is long and
-/// expensive to encode.
-const RESUME_ID_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between any event and a following progress event.
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
+
+/// Maximum time without data on a response.
+pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Handles a watch request.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
@@ -54,14 +68,12 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         return Err(Problem::method_not_allowed(ALLOW));
     }
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
-    let span = scan::parse_span(&query)?
-        .ok_or_else(|| invalid("the key range between start and end is empty"))?;
-    let (keys_only, timeout) = (query.flag("keys_only")?, query.timeout()?);
-    let resume_id = resume_id(&head.headers, &query);
-    let cursor = resume_id
-        .map(|resume_id| WatchCursor::decode(&resume_id, &span))
-        .transpose();
-    let cursor = cursor.map_err(|error| invalid(format!("invalid cursor: {error}")))?;
+    let (span, from) = (parse_span(&query)?, start_revision(&head.headers, &query)?);
+    let projection = Projection {
+        keys_only: query.flag("keys_only")?,
+        previous: query.flag("prev")?,
+    };
+    let deadline = ctx.started + query.timeout()?;
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
     let permit = ctx.share(&service.watches).reserve(1).ok_or_else(|| {
         service.metrics.record_rejection(RejectionReason::Watches);
@@ -70,81 +82,76 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
             "too many concurrent watches on this router (limits.max_watches); retry later",
         )
     })?;
-    let options = WatchOptions {
-        span,
-        keys_only,
-        resume_from: cursor,
-        stream_timeout: 3 * service.keepalive_interval,
-        budget: ctx.memory(),
-        stream_permits: ctx.share(&service.feeds),
-    };
-    let started = Watch::start(
-        service.sender.clone_handle(),
-        options,
-        ctx.started + timeout,
-    )
-    .await;
-    if started.as_ref().err() == Some(&Error::TooManyStreams) {
-        service.metrics.record_rejection(RejectionReason::Watches);
-    }
+    let filter = WatchFilter { span, projection };
     let responder = WatchResponder {
-        watch: started?,
-        keys_only,
+        watch: watch::start(&service.feeds, filter, from, ctx.memory(), deadline).await?,
+        projection,
+        progress: None,
+        is_ended: false,
         access: AccessGrant::for_request(ctx),
         service: service.clone(),
         shutdown: service.shutdown.child_token(),
         id: ctx.id.clone(),
         next_keepalive_at: clock::now(),
-        next_id_at: clock::now(),
+        next_progress_at: clock::now(),
         _permit: permit,
         _watch_gauge: service.metrics.track_watch(),
     };
     Ok(responder.into_response())
 }
 
-/// Returns the ID to resume from. The header takes precedence, because a reconnecting browser sends
-/// its latest ID there but keeps the original URL.
-fn resume_id(headers: &HeaderMap, query: &Query<'_>) -> Option<Bytes> {
-    let header = headers.get(LAST_EVENT_ID).map(HeaderValue::as_bytes);
-    let header = header
-        .filter(|id| !id.is_empty())
-        .map(Bytes::copy_from_slice);
-    header.or_else(|| query.bytes("after"))
+fn parse_span(query: &Query<'_>) -> Result<Span, Problem> {
+    let Some(key) = query.bytes("key") else {
+        return scan::parse_span(query)?
+            .ok_or_else(|| invalid("the key range between start and end is empty"));
+    };
+    if ["prefix", "start", "end"]
+        .iter()
+        .any(|name| query.bytes(name).is_some())
+    {
+        return Err(invalid("key cannot be combined with prefix, start or end"));
+    }
+    let key = Key::new(key).map_err(|error| invalid(format!("invalid key: {error}")))?;
+    Ok(Span::single(&key))
+}
+
+/// Returns the first revision to deliver. The header takes precedence, because a reconnecting
+/// browser sends its latest ID there but keeps the original URL.
+fn start_revision(headers: &HeaderMap, query: &Query<'_>) -> Result<Option<Revision>, Problem> {
+    let from = query.revision("from_revision")?;
+    let Some(id) = headers.get(LAST_EVENT_ID).filter(|id| !id.is_empty()) else {
+        return Ok(from);
+    };
+    let last = id.to_str().ok().and_then(|id| id.parse::<Revision>().ok());
+    let last = last.ok_or_else(|| invalid("Last-Event-ID must be a revision"))?;
+    Ok(Some(last.next()))
 }
 
 /// A running watch that produces an SSE response.
 struct WatchResponder {
     watch: Watch,
-    keys_only: bool,
+    projection: Projection,
+    /// The resolved revision, if it is above the last ID sent.
+    progress: Option<Revision>,
+    is_ended: bool,
     access: AccessGrant,
     service: Arc<HttpService>,
     shutdown: CancellationToken,
     id: RequestId,
     /// Time at which a keepalive is sent if nothing else has been.
     next_keepalive_at: Instant,
-    /// Earliest time for the next standalone cursor.
-    next_id_at: Instant,
+    /// Earliest time for the next progress event.
+    next_progress_at: Instant,
     _permit: Reservation,
     _watch_gauge: WatchGaugeGuard,
 }
 
-/// A chunk of the response.
-struct WatchChunk {
-    bytes: Bytes,
-    is_last: bool,
-}
-
 impl WatchResponder {
-    fn into_response(mut self) -> Response<Body> {
-        // Send a cursor first, so that even a client that is disconnected immediately can
-        // resume.
-        let first = self.encode_chunk();
-        let chunks = stream::unfold(Some(self), |responder| async move {
-            let mut responder = responder?;
-            let WatchChunk { bytes, is_last } = responder.next_chunk().await?;
-            Some((bytes, (!is_last).then_some(responder)))
+    fn into_response(self) -> Response<Body> {
+        let chunks = stream::unfold(self, |mut responder| async move {
+            Some((responder.next_chunk().await?, responder))
         });
-        let mut response = Response::new(Body::stream(stream::once(ready(first)).chain(chunks)));
+        let mut response = Response::new(Body::stream(chunks));
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -154,106 +161,72 @@ impl WatchResponder {
 
     /// Returns the next chunk. The stream ends when the router shuts down; the client then
     /// reconnects to another router.
-    async fn next_chunk(&mut self) -> Option<WatchChunk> {
-        if self.watch.emitter.has_pending() {
-            tokio::task::yield_now().await;
+    async fn next_chunk(&mut self) -> Option<Bytes> {
+        if self.is_ended {
+            return None;
         }
-        while !self.watch.emitter.has_pending() {
-            let next_wakeup = self.next_wakeup();
-            let received = tokio::select! {
-                biased;
-                () = self.shutdown.cancelled() => return self.shutdown_chunk(),
-                () = clock::sleep_until(next_wakeup) => break,
-                received = self.watch.recv() => received,
-            };
-            if let Err(error) = received {
-                return Some(self.error_chunk(&error.into()));
-            }
-        }
+        let mut out = Vec::new();
+        let mut result = self.fill(&mut out).await;
         if let Err(problem) = self.access.revalidate() {
-            return Some(self.error_chunk(&problem));
+            out.clear();
+            (self.progress, result) = (None, Err(problem));
         }
-        Some(WatchChunk {
-            bytes: self.encode_chunk(),
-            is_last: false,
-        })
-    }
-
-    /// Returns the time at which to send something even without new events. A newer cursor does
-    /// not wait for the next keepalive, because under heavy writes the history after the client's
-    /// ID is soon evicted.
-    fn next_wakeup(&self) -> Instant {
-        match self.watch.emitter.has_advanced() {
-            true => self.next_keepalive_at.min(self.next_id_at),
-            false => self.next_keepalive_at,
+        self.is_ended = result.is_err() || self.shutdown.is_cancelled();
+        if let Some(revision) = self.progress.take_if(|_| out.is_empty() || self.is_ended) {
+            sse::write_progress(&mut out, revision);
         }
-    }
-
-    /// Encodes up to `CHUNK_BYTES` of pending changes, or a keepalive if there are none.
-    fn encode_chunk(&mut self) -> Bytes {
-        let (mut out, mut count) = (Vec::new(), 0);
-        while out.len() < CHUNK_BYTES
-            && let Some((change, id)) = self.watch.emitter.next_change()
-        {
-            sse::write_change(&mut out, &change, id.as_deref(), self.keys_only);
-            count += 1;
+        let (now, metrics) = (clock::now(), &self.service.metrics);
+        if let Err(problem) = result {
+            metrics.record_stream_error(RequestOp::Watch, problem.code.status());
+            sse::write_end(&mut out, &problem.to_json(&self.id));
         }
-        let (now, emitter) = (clock::now(), &mut self.watch.emitter);
-        // A cursor covers all earlier changes, so send one only when none are pending.
-        let is_due = !emitter.has_pending() && (count == 0 || now >= self.next_id_at);
-        let id = is_due.then(|| emitter.take_new_id()).flatten();
-        if is_due {
-            self.next_id_at = now + RESUME_ID_INTERVAL;
-        }
-        if id.is_some() || count == 0 {
-            sse::write_keepalive(&mut out, id.as_deref());
+        match out.is_empty() {
+            true => out.extend_from_slice(sse::KEEPALIVE),
+            false => self.next_progress_at = now + PROGRESS_DELAY,
         }
         self.next_keepalive_at = now + self.service.keepalive_interval;
-        self.service.metrics.record_watch_events(count);
-        self.service
-            .metrics
-            .record_response_bytes(RequestOp::Watch, out.len());
-        out.into()
+        metrics.record_response_bytes(RequestOp::Watch, out.len());
+        Some(out.into())
     }
 
-    /// Returns the final chunk at shutdown, if there is a newer cursor to send.
-    fn shutdown_chunk(&mut self) -> Option<WatchChunk> {
-        let out = self.encode_pending_id();
-        (!out.is_empty()).then(|| WatchChunk {
-            bytes: out.into(),
-            is_last: true,
-        })
-    }
-
-    /// Encodes the current cursor, or nothing if the client already has it.
-    fn encode_pending_id(&mut self) -> Vec<u8> {
-        let mut out = Vec::new();
-        if let Some(id) = self.watch.emitter.take_new_id() {
-            sse::write_keepalive(&mut out, Some(&id));
+    /// Encodes about `CHUNK_BYTES` of the changes that are ready. If there are none, waits for one,
+    /// or until a progress event or a keepalive is due.
+    async fn fill(&mut self, out: &mut Vec<u8>) -> Result<(), Problem> {
+        while out.len() < CHUNK_BYTES {
+            let event = match out.is_empty() {
+                true => self.wait_for_event().await,
+                false => self.watch.next().now_or_never().flatten(),
+            };
+            match event.transpose()? {
+                Some(WatchEvent::Change {
+                    change,
+                    ends_revision,
+                }) => {
+                    sse::write_change(out, &change, ends_revision, self.projection);
+                    self.service.metrics.record_watch_events(1);
+                    self.progress = None;
+                }
+                Some(WatchEvent::Progress(revision)) => self.progress = Some(revision),
+                None => return Ok(()),
+            }
         }
-        out
+        tokio::task::yield_now().await;
+        Ok(())
     }
 
-    /// Returns the final chunk with the error that ended the watch.
-    fn error_chunk(&mut self, problem: &Problem) -> WatchChunk {
-        self.service
-            .metrics
-            .record_stream_error(RequestOp::Watch, problem.code.status());
-        let mut out = self.encode_pending_id();
-        sse::write_end(&mut out, &problem.to_json(&self.id));
-        WatchChunk {
-            bytes: out.into(),
-            is_last: true,
+    async fn wait_for_event(&mut self) -> Option<Result<WatchEvent, RequestError>> {
+        let mut due = self.next_keepalive_at;
+        if self.progress.is_some() {
+            due = due.min(self.next_progress_at);
+            if due <= clock::now() {
+                return None;
+            }
         }
-    }
-}
-
-impl From<Error> for Problem {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Failed(error) => error.into(),
-            Error::TooManyRanges => invalid(error.to_string()),
-            Error::TooManyStreams => Self::new(ProblemCode::Overloaded, error.to_string()),
+        tokio::select! {
+            biased;
+            event = self.watch.next() => event,
+            () = self.shutdown.cancelled() => None,
+            () = clock::sleep_until(due) => None,
         }
     }
 }

@@ -167,6 +167,7 @@ mod tests {
 
     use bytes::Bytes;
     use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
+    use holdfast_common::raft::types::LogId;
     use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
     use holdfast_common::types::key::{Key, Span};
     use holdfast_common::types::range::{Epoch, Replica, Role};
@@ -174,7 +175,7 @@ mod tests {
 
     use super::*;
     use crate::fsm::apply::{RowReader, apply};
-    use crate::fsm::command::{Command, Write};
+    use crate::fsm::command::{BatchHeader, Command, Write};
     use crate::fsm::sessions::{SessionAdmission, WriteId};
 
     fn range(id: u64, span: Span, bounds: u64) -> RangeState {
@@ -380,10 +381,21 @@ mod tests {
             idempotency_key: None,
         };
         let command = Command::Writes {
-            timestamp: Revision::at_millis(5_000),
+            header: BatchHeader {
+                first_revision: Revision(5_000),
+                term: 1,
+                bounds: 8,
+                time_ms: 5,
+            },
             writes: vec![late],
         };
-        let applied = apply(&mut past_freeze, 10, &command, &NoRows).unwrap();
+        let applied = apply(
+            &mut past_freeze,
+            LogId::new_term_index(1, 10),
+            &command,
+            &NoRows,
+        )
+        .unwrap();
         let CommandResult::Writes(results) = &applied.result else {
             panic!("{applied:?}");
         };

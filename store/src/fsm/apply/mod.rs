@@ -15,12 +15,18 @@ mod txn;
 mod txn_steps;
 mod writes;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use holdfast_common::proto::history::Change;
+use holdfast_common::raft::types::LogId;
+use holdfast_common::types::revision::Revision;
 pub use result::{
     CommandResult, MergeRejection, MergeResult, SplitRejection, SplitResult, WriteResults,
 };
 pub(crate) use split::outcomes_row as split_outcomes_row;
 pub use split::{INITIAL_LOG_INDEX, SplitChild};
+pub(crate) use writes::MAX_APPLY_BYTES;
 
 use super::command::{Command, CommitMerge};
 use super::state::RangeState;
@@ -61,19 +67,31 @@ pub enum ApplyEffect {
     /// local replica and passes it to [`merge::commit_merge`].
     CommitMerge(CommitMerge),
     /// Computes the range's checksum as of this entry, for the consistency check with this ID.
-    ConsistencyCheck(u64),
+    ConsistencyCheck(u64, Revision),
 }
 
-/// Applies the command at log index `index` to `state`.
+/// Applies the command of the entry `log_id` to `state`.
 pub fn apply(
     state: &mut RangeState,
-    index: u64,
+    log_id: LogId,
     command: &Command,
     reader: &impl RowReader,
 ) -> Result<ApplyOutput, ApplyError> {
+    apply_with_changes(state, log_id, command, reader, None)
+}
+
+/// Like [`apply`], and appends the entry's changes to `changes`, if given.
+pub(crate) fn apply_with_changes(
+    state: &mut RangeState,
+    log_id: LogId,
+    command: &Command,
+    reader: &impl RowReader,
+    changes: Option<&mut Vec<Change>>,
+) -> Result<ApplyOutput, ApplyError> {
+    let index = log_id.index;
     match command {
-        Command::Writes { timestamp, writes } => {
-            writes::apply(state, index, *timestamp, writes, reader)
+        Command::Writes { header, writes } => {
+            writes::apply(state, log_id, header, writes, reader, changes)
         }
         Command::Split(split) => Ok(split::apply(state, split)),
         Command::Freeze { bounds } => Ok(merge::freeze(state, index, *bounds)),
@@ -86,10 +104,22 @@ pub fn apply(
             },
             Err(rejection) => merge::merge_output(Err(rejection)),
         }),
-        Command::ConsistencyCheck { check_id: check } => Ok(ApplyOutput {
+        Command::Sequencer(command) => {
+            let sequencer = state.sequencer.as_mut().map(Arc::make_mut);
+            let result = sequencer.map_or(Ok(()), |sequencer| sequencer.apply(command));
+            Ok(ApplyOutput {
+                rows: WriteBatch::with_capacity(1),
+                result: CommandResult::Sequencer(result),
+                effects: Vec::new(),
+            })
+        }
+        Command::ConsistencyCheck {
+            check_id,
+            history_from,
+        } => Ok(ApplyOutput {
             rows: WriteBatch::with_capacity(1),
             result: CommandResult::ConsistencyCheck,
-            effects: vec![ApplyEffect::ConsistencyCheck(*check)],
+            effects: vec![ApplyEffect::ConsistencyCheck(*check_id, *history_from)],
         }),
     }
 }

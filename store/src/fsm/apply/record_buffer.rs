@@ -2,12 +2,44 @@
 
 use std::collections::HashMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use holdfast_common::proto::history::{Change, ChangeKind};
+use holdfast_common::proto::kv::Record;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 
 use super::{ApplyError, RowReader};
 use crate::storage::engine::WriteBatch;
+use crate::storage::expiry_index;
+use crate::storage::history::{self, UndoKind};
 use crate::storage::keys::RecordKey;
-use crate::storage::record::{Header, MAX_HEADER_BYTES};
+use crate::storage::record::Header;
+
+/// A record in its stored form, with the header decoded.
+pub(super) struct StoredRecord {
+    pub(super) header: Header,
+    header_len: usize,
+    pub(super) bytes: Bytes,
+}
+
+impl StoredRecord {
+    pub(super) fn new(header: Header, value: &[u8]) -> Self {
+        let bytes = header.encode(value);
+        Self {
+            header,
+            header_len: bytes.len() - value.len(),
+            bytes,
+        }
+    }
+
+    pub(super) fn value(&self) -> &[u8] {
+        &self.bytes[self.header_len..]
+    }
+
+    pub(super) fn to_record(&self) -> Record {
+        self.header.with_value(self.bytes.slice(self.header_len..))
+    }
+}
 
 /// Collects an entry's records, so that each of its writes sees the writes before it.
 ///
@@ -17,44 +49,79 @@ pub(super) struct RecordBuffer<'a> {
     batch: WriteBatch,
     /// The position in `batch` of the newest row of each user key.
     newest: HashMap<&'a [u8], usize>,
+    /// Receives the entry's changes if the range is watched.
+    changes: Option<&'a mut Vec<Change>>,
 }
 
 impl<'a> RecordBuffer<'a> {
-    /// Reserves space for `writes` records and for the metadata rows that follow them.
-    pub(super) fn with_capacity(writes: usize) -> Self {
+    /// Reserves space for `writes` records, their history rows and the metadata rows.
+    pub(super) fn new(writes: usize, changes: Option<&'a mut Vec<Change>>) -> Self {
         Self {
-            batch: WriteBatch::with_capacity(writes + 4),
+            batch: WriteBatch::with_capacity(2 * writes + 4),
             newest: HashMap::with_capacity(writes),
+            changes,
         }
     }
 
     /// Returns the stored record of a key, including the entry's writes so far.
     pub(super) fn current(
         &self,
-        key: &impl AsRef<[u8]>,
+        key: &Key,
         reader: &impl RowReader,
-    ) -> Result<Option<Bytes>, ApplyError> {
-        match self.newest.get(key.as_ref()) {
-            Some(&position) => Ok(self.batch.rows()[position].value.clone()),
-            None => Ok(reader.get(RecordKey::new(key.as_ref()).as_ref())?),
+    ) -> Result<Option<StoredRecord>, ApplyError> {
+        let key: &[u8] = key.as_ref();
+        let stored = match self.newest.get(key) {
+            Some(&position) => self.batch.rows()[position].value.clone(),
+            None => reader.get(RecordKey::new(key).as_ref())?,
+        };
+        let Some(bytes) = stored else {
+            return Ok(None);
+        };
+        let (header, header_len) = Header::read(&bytes)?;
+        Ok(Some(StoredRecord {
+            header,
+            header_len,
+            bytes,
+        }))
+    }
+
+    /// Replaces the `previous` record of a key, and updates the history and the expiry index.
+    pub(super) fn change(
+        &mut self,
+        key: &'a Key,
+        revision: Revision,
+        kind: UndoKind,
+        previous: Option<&StoredRecord>,
+        new: Option<StoredRecord>,
+    ) {
+        if let Some(changes) = &mut self.changes {
+            changes.push(Change {
+                key: key.clone(),
+                revision,
+                kind: match (&new, kind) {
+                    (Some(new), _) => ChangeKind::Put(new.to_record()),
+                    (None, UndoKind::Expire) => ChangeKind::Expired,
+                    (None, _) => ChangeKind::Deleted,
+                },
+                previous: previous.map(StoredRecord::to_record),
+            });
+        }
+        let undo = previous.map(|previous| &previous.bytes);
+        history::record_change(&mut self.batch, key, revision, kind, undo);
+        let key: &[u8] = key.as_ref();
+        let [old_ms, new_ms] = [previous, new.as_ref()]
+            .map(|record| record.map_or(0, |record| record.header.expires_ms));
+        expiry_index::update(&mut self.batch, key, old_ms, new_ms);
+        self.newest.insert(key, self.batch.rows().len());
+        match new {
+            Some(new) => self.batch.put(RecordKey::new(key), new.bytes),
+            None => self.batch.delete(RecordKey::new(key)),
         }
     }
 
-    /// Writes a record and returns its length in bytes.
-    pub(super) fn put(&mut self, key: &'a impl AsRef<[u8]>, header: Header, value: &[u8]) -> usize {
-        let mut record = BytesMut::with_capacity(MAX_HEADER_BYTES + value.len());
-        header.put(&mut record);
-        record.extend_from_slice(value);
-        let length = record.len();
-        self.newest.insert(key.as_ref(), self.batch.rows().len());
-        self.batch
-            .put(RecordKey::new(key.as_ref()), record.freeze());
-        length
-    }
-
-    pub(super) fn delete(&mut self, key: &'a impl AsRef<[u8]>) {
-        self.newest.insert(key.as_ref(), self.batch.rows().len());
-        self.batch.delete(RecordKey::new(key.as_ref()));
+    /// Returns the size of the rows so far, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.batch.bytes()
     }
 
     pub(super) fn into_batch(self) -> WriteBatch {

@@ -1,7 +1,7 @@
 //! Results of applied commands, as returned to the proposer.
 
 use bytes::Bytes;
-use holdfast_common::proto::{self, kv};
+use holdfast_common::proto::{self, kv, sequencer};
 use holdfast_common::raft::types::ApplyResult;
 use serde::{Deserialize, Serialize};
 
@@ -82,6 +82,8 @@ pub enum CommandResult {
     Split(SplitResult),
     /// The result of a merge command, encoded as [`MergeResult`].
     Merge(MergeResult),
+    /// The result of a sequencer command.
+    Sequencer(Result<(), sequencer::Error>),
     /// The result of a consistency check command, which changes nothing. Encoded as `()`.
     ConsistencyCheck,
 }
@@ -100,6 +102,7 @@ impl CommandResult {
         match self {
             Self::Writes(results) => proto::encode(results),
             Self::Split(result) => proto::encode(result),
+            Self::Sequencer(result) => proto::encode(result),
             Self::Merge(result) => proto::encode(result),
             Self::ConsistencyCheck => proto::encode(&()),
         }

@@ -113,6 +113,7 @@ fn try_split(
             merge: MergeState::Normal,
             idempotency,
             transactions,
+            sequencer: None,
         }),
         descriptor: child,
     };

@@ -1,8 +1,7 @@
 //! Applies transactions: conditions, reads and writes, evaluated atomically in one entry.
 //!
-//! All of a transaction's writes in this range share one revision, its commit timestamp. A key
-//! occurs at most once per branch, so reads see the state before the transaction, regardless of
-//! their order.
+//! A transaction has one revision for its reads and writes in all ranges. A key occurs at most once
+//! per branch, so reads see the state before the transaction, regardless of their order.
 //!
 //! For a cross-range transaction, this entry is the commit point. The actions on keys locked in
 //! other ranges are stored atomically with it as a decision, so that any router can finish the
@@ -15,10 +14,11 @@ use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 
-use super::writes::{ApplyContext, LiveRecord, condition_holds};
+use super::writes::{ApplyContext, condition_holds};
 use super::{ApplyError, RowReader};
 use crate::fsm::command::Write;
 use crate::fsm::state::RangeState;
+use crate::storage::history::UndoKind;
 
 pub(super) type WriteResult = Result<WriteOutcome, kv::Error>;
 
@@ -38,13 +38,17 @@ impl<'a> ApplyContext<'a> {
         if let Err(rejection) = self.check_txn(state, write, txn, prepared) {
             return Ok(Err(rejection));
         }
+        let local = txn.keys().filter(|key| is_local(write, key)).collect();
+        if let Err(rejection) = self.check_records(state, &local, reader)? {
+            return Ok(Err(rejection));
+        }
         let mut conditions_met = prepared.is_none_or(|prepared| prepared.conditions_met);
         for (key, condition) in txn
             .conditions
             .iter()
             .filter(|(key, _)| is_local(write, key))
         {
-            conditions_met &= condition_holds(condition, self.lookup(key, reader)?.live.as_ref());
+            conditions_met &= condition_holds(condition, self.lookup(key, reader)?.as_ref());
         }
         let records = match self.read_branch(write, txn, conditions_met, reader)? {
             Ok(records) => records,
@@ -60,23 +64,24 @@ impl<'a> ApplyContext<'a> {
             return Ok(Err(error));
         }
         // Nothing is modified above this line, and nothing is rejected below it.
-        let revision = if txn
-            .local_actions(&write.condition, conditions_met)
-            .any(|action| action.kind.is_write())
-        {
-            self.assign_revision(state)
-        } else {
-            state.last_revision
-        };
+        let revision = self.revision;
         for action in txn.local_actions(&write.condition, conditions_met) {
             match &action.kind {
                 ActionKind::Put { value, ttl_ms } => {
-                    let lookup = self.lookup(&action.key, reader)?;
-                    self.put(state, &action.key, &lookup, revision, value, *ttl_ms);
+                    let previous = self.lookup(&action.key, reader)?;
+                    self.put(
+                        state,
+                        &action.key,
+                        previous.as_ref(),
+                        revision,
+                        value,
+                        *ttl_ms,
+                    );
                 }
                 ActionKind::Delete => {
-                    let lookup = self.lookup(&action.key, reader)?;
-                    self.remove(state, &action.key, &lookup);
+                    if let Some(previous) = self.lookup(&action.key, reader)? {
+                        self.remove(state, &action.key, &previous, revision, UndoKind::Delete);
+                    }
                 }
                 ActionKind::Get => {}
             }
@@ -94,7 +99,7 @@ impl<'a> ApplyContext<'a> {
         Ok(Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
             conditions_met,
             revision,
-            reads: records,
+            reads: Some(records),
         }))))
     }
 
@@ -117,43 +122,6 @@ impl<'a> ApplyContext<'a> {
         state.transactions.locks().check_txn(&write.condition, txn)
     }
 
-    /// Builds the response to a duplicate of a committed transaction.
-    ///
-    /// Read results are not cached, so the keys are read again. A record is the one originally read
-    /// only if it is no newer than the commit. Any other case returns `ReadsLost`.
-    pub(super) fn repeat_txn_reads(
-        &self,
-        write: &Write,
-        txn: &Txn,
-        committed: CommittedTxn,
-        reader: &impl RowReader,
-    ) -> Result<WriteResult, ApplyError> {
-        // Never read keys outside the range (split off, or in the transaction's other ranges):
-        // those rows differ between stores.
-        let mut local = txn.local_actions(&write.condition, committed.conditions_met);
-        if local.any(|action| {
-            !action.kind.is_write() && !self.descriptor.span.contains(action.key.as_ref())
-        }) {
-            return Ok(Err(kv::Error::ReadsLost));
-        }
-        let records = match self.read_branch(write, txn, committed.conditions_met, reader)? {
-            Ok(records) => records,
-            Err(_) => return Ok(Err(kv::Error::ReadsLost)),
-        };
-        let unchanged = |record: &Option<Record>| {
-            record
-                .as_ref()
-                .is_some_and(|record| record.revision <= committed.revision)
-        };
-        if !records.iter().all(unchanged) {
-            return Ok(Err(kv::Error::ReadsLost));
-        }
-        Ok(Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
-            reads: records,
-            ..committed
-        }))))
-    }
-
     fn read_branch(
         &self,
         write: &Write,
@@ -164,7 +132,9 @@ impl<'a> ApplyContext<'a> {
         let (mut records, mut bytes) = (Vec::new(), 0);
         let local = txn.local_actions(&write.condition, conditions_met);
         for action in local.filter(|action| !action.kind.is_write()) {
-            let record = self.lookup(&action.key, reader)?.live.map(into_record);
+            let record = self
+                .lookup(&action.key, reader)?
+                .map(|stored| stored.to_record());
             bytes += record.as_ref().map_or(0, |record| record.value.len());
             if bytes > MAX_TXN_BYTES {
                 return Ok(Err(kv::Error::ResponseTooLarge));
@@ -179,12 +149,4 @@ impl<'a> ApplyContext<'a> {
 /// finished later.
 fn is_local(write: &Write, key: &Key) -> bool {
     !write.condition.is_secondary(key)
-}
-
-pub(super) fn into_record(live: LiveRecord) -> Record {
-    Record {
-        revision: live.header.revision,
-        expires_ms: live.header.expires_ms,
-        value: live.value,
-    }
 }

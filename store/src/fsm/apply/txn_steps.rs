@@ -9,8 +9,8 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::range::Descriptor;
 
-use super::txn::{WriteResult, into_record};
-use super::writes::{ApplyContext, LiveRecord, condition_holds};
+use super::txn::WriteResult;
+use super::writes::{ApplyContext, condition_holds};
 use super::{ApplyError, RowReader};
 use crate::fsm::state::RangeState;
 use crate::fsm::transactions::{Lock, format};
@@ -30,35 +30,30 @@ impl ApplyContext<'_> {
         if let Err(rejection) = self.check_lock(state, near, &request.anchor, &keys) {
             return Ok(Err(rejection));
         }
-        // Readers must wait for keys that may be written, and for keys that they could see expire
-        // before the transaction finishes.
-        let mut read_blocking: BTreeSet<&Key> = request.writes.iter().collect();
+        if let Err(rejection) = self.check_records(state, &keys, reader)? {
+            return Ok(Err(rejection));
+        }
         let mut conditions_met = true;
         for (key, condition) in &request.conditions {
-            let live = self.lookup(key, reader)?.live;
-            conditions_met &= condition_holds(condition, live.as_ref());
-            if live.is_some_and(has_ttl) {
-                read_blocking.insert(key);
-            }
+            conditions_met &= condition_holds(condition, self.lookup(key, reader)?.as_ref());
         }
         let (mut records, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
         for key in &request.reads {
-            let record = self.lookup(key, reader)?.live.map(into_record);
+            let record = self.lookup(key, reader)?.map(|stored| stored.to_record());
             bytes += record.as_ref().map_or(0, |record| record.value.len());
             if bytes > MAX_TXN_BYTES {
                 return Ok(Err(kv::Error::ResponseTooLarge));
             }
-            if record.as_ref().is_some_and(|record| record.expires_ms != 0) {
-                read_blocking.insert(key);
-            }
             records.push(record);
         }
+        let written: BTreeSet<&Key> = request.writes.iter().collect();
         let anchor = request.anchor.copied();
         for key in keys {
             let lock = Lock {
                 txn: request.txn,
                 anchor: anchor.clone(),
-                blocks_reads: read_blocking.contains(key),
+                revision: self.revision,
+                blocks_reads: written.contains(key),
             };
             state.transactions.lock(key, lock, &mut self.metadata_rows);
         }
@@ -90,10 +85,6 @@ impl ApplyContext<'_> {
     }
 }
 
-fn has_ttl(current: LiveRecord) -> bool {
-    current.header.expires_ms != 0
-}
-
 /// Returns the remaining actions of a committed transaction with this anchor. If there is no commit
 /// decision, aborts the transaction so that it can never commit.
 pub(super) fn decide(
@@ -112,8 +103,11 @@ pub(super) fn decide(
             "the transaction is being committed".to_owned(),
         )));
     };
-    let (_, actions) = format::read_decision(row)?;
+    let (decision, actions) = format::read_decision(row)?;
     Ok(Ok(WriteOutcome::Decided(Some(Box::new(
-        SecondaryActions { actions },
+        SecondaryActions {
+            revision: decision.revision,
+            actions,
+        },
     )))))
 }

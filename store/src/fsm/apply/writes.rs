@@ -1,49 +1,65 @@
 //! Applies a batch of writes: deduplication, conditions, revisions and TTL expiry.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::{Buf, Bytes};
+use holdfast_common::proto::history::Change;
 use holdfast_common::proto::kv::{
     self, CommittedTxn, Condition, IdempotencyKey, Mutation, WriteOutcome,
 };
 use holdfast_common::proto::txn::TxnStep;
+use holdfast_common::raft::types::LogId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
-use super::record_buffer::RecordBuffer;
+use super::record_buffer::{RecordBuffer, StoredRecord};
 use super::txn_steps::decide;
 use super::{ApplyError, ApplyOutput, CommandResult, RowReader, WriteResults};
 use crate::failpoint;
-use crate::fsm::command::Write;
+use crate::fsm::command::{BatchHeader, Write};
 use crate::fsm::idempotency;
 use crate::fsm::sessions::{SessionAdmission, WriteId};
 use crate::fsm::state::{MergeState, RangeState};
 use crate::fsm::transactions::TxnDecision;
 use crate::storage::engine::WriteBatch;
+use crate::storage::history::UndoKind;
 use crate::storage::keys;
 use crate::storage::record::Header;
 
 /// Retry delay returned when the range's idempotency table is full, in milliseconds.
 const IDEMPOTENCY_FULL_RETRY_MS: u32 = 1_000;
 
-/// Applies the writes of the entry at log index `index`.
+/// Size of an entry's rows at which its remaining writes are deferred to a later entry. The entry's
+/// own size is no bound, because a small delete can copy a large value into the history.
+pub(crate) const MAX_APPLY_BYTES: usize = 8 << 20;
+
+/// Maximum total size of the existing records of a transaction's keys in one range, in bytes. A
+/// transaction cannot be divided between entries.
+const MAX_TXN_STORED_BYTES: usize = 64 << 20;
+
+/// Applies the writes of the entry `log_id`.
 pub(super) fn apply(
     state: &mut RangeState,
-    index: u64,
-    timestamp: Revision,
+    log_id: LogId,
+    header: &BatchHeader,
     writes: &[Write],
     reader: &impl RowReader,
+    changes: Option<&mut Vec<Change>>,
 ) -> Result<ApplyOutput, ApplyError> {
-    if state.merge != MergeState::Normal && !failpoint::merge_fence_is_ignored() {
-        return Ok(reject_while_merging(state, writes));
+    if let Err(error) = check_header(state, log_id, header) {
+        return Ok(ApplyOutput {
+            rows: WriteBatch::default(),
+            result: CommandResult::Writes(vec![Err(error); writes.len()]),
+            effects: Vec::new(),
+        });
     }
-    let next_revision = state.last_revision.advance_to(timestamp);
+    let index = log_id.index;
     let mut ctx = ApplyContext {
         index,
-        now_ms: next_revision.millis(),
-        next_revision,
-        rows: RecordBuffer::with_capacity(writes.len()),
+        now_ms: header.time_ms,
+        revision: header.first_revision,
+        rows: RecordBuffer::new(writes.len(), changes),
         released: Vec::new(),
         metadata_rows: WriteBatch::default(),
         descriptor: state.descriptor.clone(),
@@ -51,11 +67,14 @@ pub(super) fn apply(
     state.idempotency.expire(ctx.now_ms, &mut ctx.metadata_rows);
     let mut results = WriteResults::with_capacity(writes.len());
     for write in writes {
+        if ctx.rows.bytes() >= MAX_APPLY_BYTES {
+            results.resize(writes.len(), Err(kv::Error::Deferred(Vec::new())));
+            break;
+        }
         results.push(ctx.apply_write(state, write, reader)?);
+        state.last_revision = state.last_revision.max(ctx.revision);
+        ctx.revision = ctx.revision.next();
     }
-    // Advance the range's clock even if the entry changed nothing, so that records it saw as
-    // expired stay expired.
-    state.last_revision = state.last_revision.max(next_revision);
 
     let mut rows = ctx.rows.into_batch();
     rows.append(ctx.metadata_rows);
@@ -76,26 +95,31 @@ pub(super) fn apply(
     })
 }
 
-/// Rejects all writes of an entry that follows a freeze, without changing any state.
+/// Checks that the range may apply a batch. A rejected batch must not change any state.
 ///
-/// The merge target inherits the source's state as of the freeze. A source replica that has applied
-/// more of the log must have exactly the same state, or the target's replicas would diverge.
-fn reject_while_merging(state: &RangeState, writes: &[Write]) -> ApplyOutput {
-    let mut results = WriteResults::with_capacity(writes.len());
-    for write in writes {
-        results.push(Err(if state.descriptor.span.contains(write.key.as_ref()) {
-            kv::Error::NotReady("the range is being merged".to_owned())
-        } else {
-            kv::Error::StaleEpoch {
-                current: vec![Descriptor::clone(&state.descriptor)],
-            }
-        }));
+/// Readers wait only for the batches of the leader that serves them. After a change of term or
+/// bounds, another leader may have served these keys at a revision above those of the batch.
+fn check_header(state: &RangeState, log_id: LogId, header: &BatchHeader) -> Result<(), kv::Error> {
+    if header.term != log_id.leader_id.term && !failpoint::sealed_term_is_unchecked() {
+        return Err(kv::Error::NotReady(
+            "the term changed before the write was proposed".to_owned(),
+        ));
     }
-    ApplyOutput {
-        rows: WriteBatch::default(),
-        result: CommandResult::Writes(results),
-        effects: Vec::new(),
+    // The merge target inherits the source's state as of the freeze. A source replica that has
+    // applied more of the log must have the same state, or the target's replicas would diverge.
+    if state.merge != MergeState::Normal && !failpoint::merge_fence_is_ignored() {
+        return Err(kv::Error::NotReady("the range is being merged".to_owned()));
     }
+    if header.bounds != state.descriptor.epoch.bounds
+        && !failpoint::sealed_bounds_are_unchecked()
+        && !failpoint::bounds_are_unchecked()
+        && !failpoint::merge_fence_is_ignored()
+    {
+        return Err(kv::Error::StaleEpoch {
+            current: vec![Descriptor::clone(&state.descriptor)],
+        });
+    }
+    Ok(())
 }
 
 /// Working state for applying one entry of writes.
@@ -103,9 +127,9 @@ pub(super) struct ApplyContext<'a> {
     index: u64,
     /// The timestamp of all writes in the entry. It decides TTL expiry; a replica's own clock never
     /// does.
-    pub(super) now_ms: u64,
-    /// The revision for the next write that changes data.
-    next_revision: Revision,
+    now_ms: u64,
+    /// The revision of the write being applied.
+    pub(super) revision: Revision,
     rows: RecordBuffer<'a>,
     /// Log indexes of entries with no live outcomes left, whose outcome rows must be deleted.
     released: Vec<u64>,
@@ -113,20 +137,6 @@ pub(super) struct ApplyContext<'a> {
     /// entry; the last row wins.
     pub(super) metadata_rows: WriteBatch,
     pub(super) descriptor: Arc<Descriptor>,
-}
-
-/// The result of looking up a key's current record.
-pub(super) struct RecordLookup {
-    /// The stored length of the record, even if it has expired.
-    stored_len: Option<usize>,
-    /// The record, if it exists and has not expired.
-    pub(super) live: Option<LiveRecord>,
-}
-
-/// A record that has not expired.
-pub(super) struct LiveRecord {
-    pub(super) header: Header,
-    pub(super) value: Bytes,
 }
 
 impl<'a> ApplyContext<'a> {
@@ -155,22 +165,18 @@ impl<'a> ApplyContext<'a> {
             .admit(write_id, self.index, self.now_ms, &mut self.released)
         {
             SessionAdmission::Duplicate(_) if failpoint::dedup_is_disabled() => {}
-            SessionAdmission::Duplicate(outcome) => {
-                return self.replay_outcome(write, outcome, reader);
-            }
+            SessionAdmission::Duplicate(outcome) => return Ok(Ok(outcome)),
             SessionAdmission::Retired => return Ok(Err(kv::Error::SequenceRetired)),
             SessionAdmission::New => {}
         }
-        let prior_outcome = decided_outcome(state, write);
-        let result = match (&prior_outcome, &write.idempotency_key) {
-            (Some(outcome), _) => self.replay_outcome(write, outcome.clone(), reader)?,
+        let result = match (decided_outcome(state, write), &write.idempotency_key) {
+            (Some(outcome), _) => Ok(outcome),
             (None, None) => self.execute(state, write, reader)?,
             (None, Some(idempotency_key)) => {
                 self.apply_idempotent(state, write, idempotency_key, reader)?
             }
         };
-        // Cache a committed outcome even if its reads can no longer be returned.
-        if let Some(outcome) = prior_outcome.as_ref().or(result.as_ref().ok()) {
+        if let Ok(outcome) = &result {
             let cached = without_reads(outcome);
             state
                 .sessions
@@ -203,9 +209,7 @@ impl<'a> ApplyContext<'a> {
             {
                 return Ok(Err(state.transactions.aborted_error()));
             }
-            idempotency::IdempotencyAdmission::Duplicate(outcome) => {
-                return self.replay_outcome(write, outcome, reader);
-            }
+            idempotency::IdempotencyAdmission::Duplicate(outcome) => return Ok(Ok(outcome)),
             idempotency::IdempotencyAdmission::Reused => {
                 return Ok(Err(kv::Error::IdempotencyKeyReused));
             }
@@ -218,38 +222,16 @@ impl<'a> ApplyContext<'a> {
         }
         let result = self.execute(state, write, reader)?;
         if let Ok(outcome) = &result {
-            let cached = match (&write.condition, outcome) {
-                // A cross-range transaction has no single revision for its reads and writes.
-                (Condition::Prepared(_), WriteOutcome::Committed(committed)) => {
-                    committed_without_reads(committed.conditions_met, Revision::ZERO)
-                }
-                _ => without_reads(outcome),
-            };
             state.idempotency.record(
                 key,
                 idempotency_key,
                 fingerprint,
                 self.now_ms,
-                &cached,
+                outcome,
                 &mut self.metadata_rows,
             );
         }
         Ok(result)
-    }
-
-    /// Builds the response to a duplicate write from its cached outcome.
-    fn replay_outcome(
-        &self,
-        write: &Write,
-        outcome: WriteOutcome,
-        reader: &impl RowReader,
-    ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
-        match (&write.mutation, outcome) {
-            (Mutation::Txn(txn), WriteOutcome::Committed(committed)) => {
-                self.repeat_txn_reads(write, txn, *committed, reader)
-            }
-            (_, outcome) => Ok(Ok(outcome)),
-        }
     }
 
     fn execute(
@@ -259,9 +241,10 @@ impl<'a> ApplyContext<'a> {
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         match &write.mutation {
-            Mutation::Put { .. } | Mutation::Delete | Mutation::Step(TxnStep::Unlock) => {
-                self.apply_single_key(state, write, reader)
-            }
+            Mutation::Put { .. }
+            | Mutation::Delete
+            | Mutation::Expire
+            | Mutation::Step(TxnStep::Unlock) => self.apply_single_key(state, write, reader),
             Mutation::Txn(txn) => self.apply_txn(state, write, txn, reader),
             Mutation::Step(TxnStep::Lock(lock)) => self.lock(state, &write.key, lock, reader),
             Mutation::Step(TxnStep::Decide(txn)) => decide(state, &write.key, *txn, reader),
@@ -274,55 +257,54 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Applies a put, delete or unlock of a single key.
+    /// Applies a put, delete, expiry or unlock of a single key.
     fn apply_single_key(
         &mut self,
         state: &mut RangeState,
         write: &'a Write,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
-        let lookup = self.lookup(&write.key, reader)?;
-        let current_revision = lookup.live.as_ref().map(|current| current.header.revision);
-        let unlocks = match (
-            &write.condition,
-            state.transactions.lock_on(write.key.as_ref()),
-        ) {
-            (Condition::Locked(txn), Some(lock)) if lock.txn == *txn => true,
-            (Condition::Locked(_), _) => {
-                return Ok(Ok(WriteOutcome::ConditionFailed(current_revision)));
+        let key = &write.key;
+        let current = self.lookup(key, reader)?;
+        let current = current.as_ref();
+        let failed = WriteOutcome::ConditionFailed(current.map(|current| current.header.revision));
+        let is_overdue = current.is_some_and(|current| current.header.is_expired(self.now_ms));
+        let mut revision = self.revision;
+        match (&write.condition, state.transactions.lock_on(key.as_ref())) {
+            // The transaction saw the record before it expired, so its expiry time is ignored.
+            (Condition::Locked(txn, committed), Some(lock)) if lock.txn == *txn => {
+                state.transactions.unlock(key, &mut self.metadata_rows);
+                if !failpoint::secondaries_get_new_revisions() {
+                    revision = *committed;
+                }
             }
-            (_, Some(lock)) => return Ok(Err(lock.conflict_error(&write.key))),
-            (_, None) => false,
-        };
-        if !condition_holds(&write.condition, lookup.live.as_ref()) {
-            return Ok(Ok(WriteOutcome::ConditionFailed(current_revision)));
+            (Condition::Locked(..), _) => return Ok(Ok(failed)),
+            (_, Some(lock)) => return Ok(Err(lock.conflict_error(key))),
+            _ if is_overdue && write.mutation != Mutation::Expire => {
+                return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
+            }
+            (condition, None) if !condition_holds(condition, current) => return Ok(Ok(failed)),
+            (_, None) => {}
         }
-        if unlocks {
-            state
-                .transactions
-                .unlock(&write.key, &mut self.metadata_rows);
-        }
-        Ok(Ok(match &write.mutation {
-            Mutation::Put { value, ttl_ms } => {
-                let revision = self.assign_revision(state);
-                self.put(state, &write.key, &lookup, revision, value, *ttl_ms);
-                if current_revision.is_some() {
+        Ok(Ok(match (&write.mutation, current) {
+            (Mutation::Put { value, ttl_ms }, _) => {
+                self.put(state, key, current, revision, value, *ttl_ms);
+                if current.is_some() {
                     WriteOutcome::Replaced(revision)
                 } else {
                     WriteOutcome::Created(revision)
                 }
             }
-            Mutation::Delete => {
-                self.remove(state, &write.key, &lookup);
-                // An expired record is removed too, but reported as absent.
-                if current_revision.is_some() {
-                    WriteOutcome::Deleted(self.assign_revision(state))
-                } else {
-                    WriteOutcome::WasAbsent
-                }
+            (Mutation::Delete, Some(current)) => {
+                self.remove(state, key, current, revision, UndoKind::Delete);
+                WriteOutcome::Deleted(revision)
+            }
+            (Mutation::Expire, Some(current)) if is_overdue => {
+                self.remove(state, key, current, revision, UndoKind::Expire);
+                WriteOutcome::Deleted(revision)
             }
             // The record is unchanged.
-            Mutation::Step(_) | Mutation::Txn(_) => WriteOutcome::WasAbsent,
+            _ => WriteOutcome::WasAbsent,
         }))
     }
 
@@ -331,89 +313,99 @@ impl<'a> ApplyContext<'a> {
         &self,
         key: &Key,
         reader: &impl RowReader,
-    ) -> Result<RecordLookup, ApplyError> {
-        let Some(mut stored) = self.rows.current(key, reader)? else {
-            return Ok(RecordLookup {
-                stored_len: None,
-                live: None,
-            });
-        };
-        let stored_len = Some(stored.len());
-        let (header, header_len) = Header::read(&stored)?;
-        // Advance in place: slicing would cost every write a reference count increment and
-        // decrement.
-        stored.advance(header_len);
-        let current = LiveRecord {
-            header,
-            value: stored,
-        };
-        let live = (!header.is_expired(self.now_ms)).then_some(current);
-        Ok(RecordLookup { stored_len, live })
+    ) -> Result<Option<StoredRecord>, ApplyError> {
+        self.rows.current(key, reader)
+    }
+
+    /// Returns `Deferred` with those of `keys` that are past their expiry time, if any. Returns
+    /// `Locked` instead if a lock prevents the deletion of one of them, and `ResponseTooLarge` if
+    /// their records exceed [`MAX_TXN_STORED_BYTES`].
+    pub(super) fn check_records(
+        &self,
+        state: &RangeState,
+        keys: &BTreeSet<&Key>,
+        reader: &impl RowReader,
+    ) -> Result<Result<(), kv::Error>, ApplyError> {
+        let (mut overdue, mut bytes) = (Vec::new(), 0);
+        for &key in keys {
+            let current = self.lookup(key, reader)?;
+            bytes += current.as_ref().map_or(0, |current| current.value().len());
+            if bytes > MAX_TXN_STORED_BYTES {
+                return Ok(Err(kv::Error::ResponseTooLarge));
+            }
+            if current.is_some_and(|current| current.header.is_expired(self.now_ms)) {
+                overdue.push(key.clone());
+            }
+        }
+        if overdue.is_empty() {
+            return Ok(Ok(()));
+        }
+        let unlocked = state.transactions.locks().check_unlocked(&overdue);
+        Ok(unlocked.and(Err(kv::Error::Deferred(overdue))))
     }
 
     pub(super) fn put(
         &mut self,
         state: &mut RangeState,
         key: &'a Key,
-        lookup: &RecordLookup,
+        previous: Option<&StoredRecord>,
         revision: Revision,
         value: &[u8],
         ttl_ms: u64,
     ) {
-        subtract_size(state, key, lookup);
-        let expires_ms = if ttl_ms == 0 {
-            0
-        } else {
-            self.now_ms.saturating_add(ttl_ms)
+        let mut header = Header {
+            revision,
+            create_revision: revision,
+            version: 1,
+            expires_ms: 0,
         };
-        let length = self.rows.put(
-            key,
-            Header {
-                revision,
-                expires_ms,
-            },
-            value,
-        );
-        let bytes = (key.as_bytes().len() + length) as u64;
+        if ttl_ms != 0 {
+            header.expires_ms = self.now_ms.saturating_add(ttl_ms);
+        }
+        if let Some(previous) = previous {
+            header.create_revision = previous.header.create_revision;
+            header.version = previous.header.version.saturating_add(1);
+            subtract_size(state, key, previous);
+        }
+        let new = StoredRecord::new(header, value);
+        let bytes = (key.as_bytes().len() + new.bytes.len()) as u64;
         state.size_bytes = state.size_bytes.saturating_add(bytes);
         state.keys = state.keys.saturating_add(1);
+        self.rows
+            .change(key, revision, UndoKind::Put, previous, Some(new));
     }
 
-    pub(super) fn remove(&mut self, state: &mut RangeState, key: &'a Key, lookup: &RecordLookup) {
-        subtract_size(state, key, lookup);
-        if lookup.stored_len.is_some() {
-            self.rows.delete(key);
-        }
-    }
-
-    pub(super) fn assign_revision(&mut self, state: &mut RangeState) -> Revision {
-        let revision = self.next_revision;
-        self.next_revision = revision.next();
-        state.last_revision = revision;
-        revision
+    pub(super) fn remove(
+        &mut self,
+        state: &mut RangeState,
+        key: &'a Key,
+        previous: &StoredRecord,
+        revision: Revision,
+        kind: UndoKind,
+    ) {
+        subtract_size(state, key, previous);
+        self.rows.change(key, revision, kind, Some(previous), None);
     }
 }
 
-/// Subtracts the existing record, if any, from the range's size and key count.
-fn subtract_size(state: &mut RangeState, key: &Key, lookup: &RecordLookup) {
-    if let Some(stored_len) = lookup.stored_len {
-        let length = (key.as_bytes().len() + stored_len) as u64;
-        state.size_bytes = state.size_bytes.saturating_sub(length);
-        state.keys = state.keys.saturating_sub(1);
-    }
+/// Subtracts a record from the range's size and key count.
+fn subtract_size(state: &mut RangeState, key: &Key, record: &StoredRecord) {
+    let bytes = (key.as_bytes().len() + record.bytes.len()) as u64;
+    state.size_bytes = state.size_bytes.saturating_sub(bytes);
+    state.keys = state.keys.saturating_sub(1);
 }
 
 /// Evaluates a condition against the current record. Conditions on transaction state are checked
 /// elsewhere and count as true.
-pub(super) fn condition_holds(condition: &Condition, current: Option<&LiveRecord>) -> bool {
+pub(super) fn condition_holds(condition: &Condition, current: Option<&StoredRecord>) -> bool {
     match condition {
-        Condition::None | Condition::Locked(_) | Condition::Prepared(_) => true,
+        Condition::None | Condition::Locked(..) | Condition::Prepared(_) => true,
         Condition::Absent => current.is_none(),
         Condition::Exists => current.is_some(),
         Condition::Revision(revision) => {
             current.is_some_and(|current| current.header.revision == *revision)
         }
-        Condition::Value(value) => current.is_some_and(|current| current.value == *value),
+        Condition::Value(value) => current.is_some_and(|current| current.value() == &value[..]),
     }
 }
 
@@ -447,6 +439,6 @@ fn committed_without_reads(conditions_met: bool, revision: Revision) -> WriteOut
     WriteOutcome::Committed(Box::new(CommittedTxn {
         conditions_met,
         revision,
-        reads: Vec::new(),
+        reads: None,
     }))
 }

@@ -18,7 +18,7 @@ pub(super) fn code(condition: &Condition) -> u8 {
         Condition::Exists => 2,
         Condition::Revision(_) => 3,
         Condition::Value(_) => 4,
-        Condition::Locked(_) => 5,
+        Condition::Locked(..) => 5,
         Condition::Prepared(_) => 6,
     }
 }
@@ -29,7 +29,7 @@ pub(super) fn encoded_len(condition: &Condition) -> usize {
         Condition::None | Condition::Absent | Condition::Exists => 0,
         Condition::Revision(_) => 8,
         Condition::Value(value) => 4 + value.len(),
-        Condition::Locked(_) => ID_BYTES,
+        Condition::Locked(..) => ID_BYTES + 8,
         Condition::Prepared(prepared) => ID_BYTES + 3 + prepared.first_locked_key.as_bytes().len(),
     }
 }
@@ -40,7 +40,10 @@ pub(super) fn put(buffer: &mut BytesMut, condition: &Condition) {
         Condition::None | Condition::Absent | Condition::Exists => {}
         Condition::Revision(revision) => buffer.put_u64_le(revision.0),
         Condition::Value(value) => put_bytes_u32(buffer, value),
-        Condition::Locked(txn) => put_id(buffer, *txn),
+        Condition::Locked(txn, revision) => {
+            put_id(buffer, *txn);
+            buffer.put_u64_le(revision.0);
+        }
         Condition::Prepared(prepared) => {
             put_id(buffer, prepared.txn);
             buffer.put_u8(u8::from(prepared.conditions_met));
@@ -57,18 +60,13 @@ pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruptio
         2 => Condition::Exists,
         3 => Condition::Revision(Revision(reader.u64()?)),
         4 => Condition::Value(super::read_value(reader)?),
-        5 => Condition::Locked(read_id(reader)?),
+        5 => Condition::Locked(read_id(reader)?, Revision(reader.u64()?)),
         6 => {
-            let (txn, conditions_met) = (read_id(reader)?, reader.u8()?);
-            if conditions_met > 1 {
-                return Err(reader.corruption(format!(
-                    "invalid boolean {conditions_met} in a prepare condition"
-                )));
-            }
+            let (txn, conditions_met) = (read_id(reader)?, reader.bool()?);
             Condition::Prepared(Box::new(PreparedTxn {
                 txn,
                 first_locked_key: read_key(reader)?,
-                conditions_met: conditions_met == 1,
+                conditions_met,
             }))
         }
         other => return Err(reader.corruption(format!("unknown condition code {other}"))),

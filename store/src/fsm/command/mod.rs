@@ -6,13 +6,14 @@
 //!
 //! ```text
 //! version u8 = 1 | kind u8 | body
-//! kind 1, writes: timestamp u64 | count u32 | count × write
+//! kind 1, writes: first revision u64 | term u64 | bounds u64 | time u64
+//!          | count u32 | count × write
 //!   write: session u64 | sequence u64 | finished below u64
 //!          | condition u8 | mutation u8 | key (u16 + bytes)
 //!          | condition 3: revision u64; 4: value (u32 + bytes);
 //!            5, 6: cross-range transaction state (see `condition`)
 //!          | mutation 1: ttl u64, value (u32 + bytes); 3: transaction (see `txn`);
-//!            4: transaction step (see `step`)
+//!            4: transaction step (see `step`); 2 (delete) and 5 (expire) have no payload
 //!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
 //!          | mutation flag 0x40 (requires 0x80): done below u64
 //! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
@@ -20,6 +21,7 @@
 //! kind 3, freeze; 4, unfreeze; 5, yield: bounds u64
 //! kind 6, commit merge: bounds u64 | membership u64 | source u64 | freeze index u64
 //! kind 7, consistency check: check id u64
+//! kind 8, sequencer: `SequencerCommand` (postcard)
 //! ```
 
 mod condition;
@@ -28,6 +30,7 @@ pub(crate) mod txn;
 pub(crate) mod validation;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use holdfast_common::proto;
 use holdfast_common::proto::kv::{
     Condition, IdempotencyKey, IdempotentWriteRequest, Mutation, WriteRequest,
 };
@@ -38,6 +41,7 @@ use holdfast_common::types::limits::{MAX_ENTRY_WRITES, MAX_VALUE_BYTES};
 use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::sequencer::SequencerCommand;
 use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
 use crate::storage::corruption::Corruption;
 
@@ -49,7 +53,8 @@ const KIND_UNFREEZE: u8 = 4;
 const KIND_YIELD: u8 = 5;
 const KIND_COMMIT_MERGE: u8 = 6;
 const KIND_CONSISTENCY_CHECK: u8 = 7;
-const HEADER_BYTES: usize = 14;
+const KIND_SEQUENCER: u8 = 8;
+const HEADER_BYTES: usize = 38;
 const WRITE_OVERHEAD_BYTES: usize = 28;
 /// Flag in the mutation byte: the write has an idempotency key.
 const FLAG_IDEMPOTENCY_KEY: u8 = 0x80;
@@ -61,9 +66,8 @@ const FLAG_DONE_BELOW: u8 = 0x40;
 pub enum Command {
     /// Applies a batch of independent writes.
     Writes {
-        /// The leader's wall clock time, as a revision. Revisions and TTL expiry derive from it,
-        /// never from a replica's own clock.
-        timestamp: Revision,
+        /// The batch's revisions and time.
+        header: BatchHeader,
         /// At most [`MAX_ENTRY_WRITES`] writes.
         writes: Vec<Write>,
     },
@@ -86,12 +90,30 @@ pub enum Command {
     },
     /// Merges the right neighbor into this range.
     CommitMerge(CommitMerge),
+    /// Changes the sequencer's state. Only for the system range.
+    Sequencer(SequencerCommand),
     /// Makes every replica compute a checksum of its data as of this entry
     /// ([`crate::worker::consistency_check`]). Changes nothing.
     ConsistencyCheck {
         /// The ID of the consistency check.
         check_id: u64,
+        /// The oldest revision whose history is compared.
+        history_from: Revision,
     },
+}
+
+/// The revisions of a batch of writes, and the conditions under which they are valid.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BatchHeader {
+    /// The revision of the first write. Each later write has the next one.
+    pub first_revision: Revision,
+    /// The term in which the batch was sealed. Apply rejects an entry of another term.
+    pub term: u64,
+    /// The bounds version under which the batch was sealed. Apply rejects a mismatch.
+    pub bounds: u64,
+    /// The leader's wall clock time, in milliseconds since the Unix epoch. TTLs and idempotency
+    /// windows use it, never a replica's own clock. It may be less than that of an earlier entry.
+    pub time_ms: u64,
 }
 
 /// The source range and preconditions of a merge, applied by the target (left) range.
@@ -158,13 +180,28 @@ impl Command {
 }
 
 impl Write {
+    /// Returns a write that deletes the record of `key` if its expiry time has passed.
+    pub fn expire(key: Key) -> Self {
+        Self {
+            session: SessionId::NONE,
+            sequence: 0,
+            finished_below: 0,
+            key,
+            condition: Condition::None,
+            mutation: Mutation::Expire,
+            idempotency_key: None,
+        }
+    }
+
     /// Returns every key in the write, with duplicates, except a transaction's keys that are locked
     /// in other ranges.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let (txn, lock) = match &self.mutation {
             Mutation::Txn(txn) => (Some(txn.keys()), None),
             Mutation::Step(TxnStep::Lock(lock)) => (None, Some(lock.keys())),
-            Mutation::Put { .. } | Mutation::Delete | Mutation::Step(_) => (None, None),
+            Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Step(_) => {
+                (None, None)
+            }
         };
         let txn = txn.into_iter().flatten();
         let local = txn.filter(move |key| !self.condition.is_secondary(key));
@@ -177,7 +214,7 @@ impl Write {
     pub fn encoded_len(&self) -> usize {
         let mutation = match &self.mutation {
             Mutation::Put { value, .. } => 12 + value.len(),
-            Mutation::Delete => 0,
+            Mutation::Delete | Mutation::Expire => 0,
             Mutation::Txn(txn) => txn::encoded_len(txn),
             Mutation::Step(step) => step::encoded_len(step),
         };
@@ -235,6 +272,7 @@ impl Write {
                     Mutation::Delete => 2,
                     Mutation::Txn(_) => 3,
                     Mutation::Step(_) => 4,
+                    Mutation::Expire => 5,
                 },
         );
         put_bytes_u16(buffer, self.key.as_bytes());
@@ -244,7 +282,7 @@ impl Write {
                 buffer.put_u64_le(*ttl_ms);
                 put_bytes_u32(buffer, value);
             }
-            Mutation::Delete => {}
+            Mutation::Delete | Mutation::Expire => {}
             Mutation::Txn(txn) => txn::put(buffer, txn),
             Mutation::Step(step) => step::put(buffer, step),
         }
@@ -274,6 +312,7 @@ impl Write {
             2 => Mutation::Delete,
             3 => Mutation::Txn(Box::new(txn::read(reader)?)),
             4 => Mutation::Step(step::read(reader)?),
+            5 => Mutation::Expire,
             other => return Err(reader.corruption(format!("unknown mutation code {other}"))),
         };
         let idempotency_key = if has_idempotency_key {
@@ -340,15 +379,19 @@ impl Command {
     /// Encodes the command for the Raft log.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Writes { timestamp, writes } => encode_writes(*timestamp, writes.iter()),
+            Self::Writes { header, writes } => encode_writes(*header, writes.iter()),
             Self::Split(split) => split.encode(),
             Self::Freeze { bounds } => encode_u64_fields(KIND_FREEZE, &[*bounds]),
             Self::Unfreeze { bounds } => encode_u64_fields(KIND_UNFREEZE, &[*bounds]),
             Self::Yield { bounds } => encode_u64_fields(KIND_YIELD, &[*bounds]),
             Self::CommitMerge(commit) => commit.encode(),
-            Self::ConsistencyCheck { check_id } => {
-                encode_u64_fields(KIND_CONSISTENCY_CHECK, &[*check_id])
-            }
+            Self::Sequencer(command) => [&[VERSION, KIND_SEQUENCER], &proto::encode(command)[..]]
+                .concat()
+                .into(),
+            Self::ConsistencyCheck {
+                check_id,
+                history_from,
+            } => encode_u64_fields(KIND_CONSISTENCY_CHECK, &[*check_id, history_from.0]),
         }
     }
 
@@ -373,9 +416,11 @@ impl Command {
             KIND_YIELD => Self::Yield {
                 bounds: reader.u64()?,
             },
+            KIND_SEQUENCER => Self::Sequencer(reader.message()?),
             KIND_COMMIT_MERGE => Self::CommitMerge(CommitMerge::read(&mut reader)?),
             KIND_CONSISTENCY_CHECK => Self::ConsistencyCheck {
                 check_id: reader.u64()?,
+                history_from: Revision(reader.u64()?),
             },
             other => return Err(reader.corruption(format!("unknown command kind {other}"))),
         };
@@ -386,7 +431,7 @@ impl Command {
 
 /// Encodes [`Command::Writes`] from borrowed writes.
 pub fn encode_writes<'a>(
-    timestamp: Revision,
+    header: BatchHeader,
     writes: impl Iterator<Item = &'a Write> + Clone,
 ) -> Bytes {
     let (count, bytes) = writes
@@ -398,7 +443,10 @@ pub fn encode_writes<'a>(
     let mut buffer = BytesMut::with_capacity(bytes);
     buffer.put_u8(VERSION);
     buffer.put_u8(KIND_WRITES);
-    buffer.put_u64_le(timestamp.0);
+    buffer.put_u64_le(header.first_revision.0);
+    buffer.put_u64_le(header.term);
+    buffer.put_u64_le(header.bounds);
+    buffer.put_u64_le(header.time_ms);
     buffer.put_u32_le(count);
     for write in writes {
         write.put(&mut buffer);
@@ -408,7 +456,12 @@ pub fn encode_writes<'a>(
 }
 
 fn read_writes(reader: &mut Reader) -> Result<Command, Corruption> {
-    let timestamp = Revision(reader.u64()?);
+    let header = BatchHeader {
+        first_revision: Revision(reader.u64()?),
+        term: reader.u64()?,
+        bounds: reader.u64()?,
+        time_ms: reader.u64()?,
+    };
     let count = reader.u32()? as usize;
     if count > MAX_ENTRY_WRITES {
         return Err(reader.corruption(format!("too many writes in one entry: {count}")));
@@ -417,7 +470,7 @@ fn read_writes(reader: &mut Reader) -> Result<Command, Corruption> {
     for _ in 0..count {
         writes.push(Write::read(reader)?);
     }
-    Ok(Command::Writes { timestamp, writes })
+    Ok(Command::Writes { header, writes })
 }
 
 impl Split {

@@ -2,16 +2,15 @@
 //!
 //! ```text
 //! step u8 | 1, lock: id | anchor (u16 + bytes) | conditions, as in a transaction
-//!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes)
+//!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes) | wait u8
 //!         | 2, unlock | 3, decide; 4, forget: id
 //! id: start timestamp u64 | router u64
 //! ```
 
 use bytes::{BufMut, BytesMut};
-use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep};
+use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_ITEMS;
-use holdfast_common::types::revision::Revision;
 
 use super::{read_key, txn};
 use crate::storage::codec::{Reader, put_bytes_u16};
@@ -31,7 +30,7 @@ pub(super) fn encoded_len(step: &TxnStep) -> usize {
         TxnStep::Lock(lock) => {
             let anchor = 2 + lock.anchor.as_bytes().len();
             let conditions = txn::conditions_len(&lock.conditions);
-            ID_BYTES + anchor + conditions + keys_len(&lock.reads) + keys_len(&lock.writes)
+            ID_BYTES + anchor + conditions + keys_len(&lock.reads) + keys_len(&lock.writes) + 1
         }
         TxnStep::Unlock => 0,
         TxnStep::Decide(_) | TxnStep::Forget(_) => ID_BYTES,
@@ -47,6 +46,7 @@ pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
             txn::put_conditions(buffer, &lock.conditions);
             put_keys(buffer, &lock.reads);
             put_keys(buffer, &lock.writes);
+            buffer.put_u8(u8::from(lock.wait));
         }
         TxnStep::Unlock => buffer.put_u8(UNLOCK),
         TxnStep::Decide(id) => {
@@ -77,6 +77,7 @@ fn read_lock(reader: &mut Reader) -> Result<LockKeys, Corruption> {
         conditions: txn::read_conditions(reader)?,
         reads: read_keys(reader)?,
         writes: read_keys(reader)?,
+        wait: reader.bool()?,
     };
     let longest = lock
         .conditions
@@ -96,7 +97,7 @@ pub(super) fn put_id(buffer: &mut BytesMut, id: TxnId) {
 
 pub(super) fn read_id(reader: &mut Reader) -> Result<TxnId, Corruption> {
     Ok(TxnId {
-        started_at: Revision(reader.u64()?),
+        started_at: TxnTimestamp(reader.u64()?),
         router: reader.u64()?,
     })
 }

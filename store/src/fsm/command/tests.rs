@@ -1,5 +1,5 @@
 use holdfast_common::proto::kv::{Action, ActionKind, Txn};
-use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId};
+use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnTimestamp};
 use proptest::prelude::*;
 
 use super::*;
@@ -14,7 +14,7 @@ fn any_key() -> impl Strategy<Value = Key> {
 
 fn any_id() -> impl Strategy<Value = TxnId> {
     any::<(u64, u64)>().prop_map(|(started_at, router)| TxnId {
-        started_at: Revision(started_at),
+        started_at: TxnTimestamp(started_at),
         router,
     })
 }
@@ -26,7 +26,7 @@ fn any_condition() -> impl Strategy<Value = Condition> {
         Just(Condition::Exists),
         any::<u64>().prop_map(|revision| Condition::Revision(Revision(revision))),
         any_bytes(30).prop_map(Condition::Value),
-        any_id().prop_map(Condition::Locked),
+        (any_id(), any::<u64>()).prop_map(|(txn, at)| Condition::Locked(txn, Revision(at))),
         (any_id(), any_key(), any::<bool>()).prop_map(|(txn, from, conditions_met)| {
             Condition::Prepared(Box::new(PreparedTxn {
                 txn,
@@ -41,6 +41,7 @@ fn any_mutation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
         (any_bytes(200), any::<u64>()).prop_map(|(value, ttl_ms)| Mutation::Put { value, ttl_ms }),
         Just(Mutation::Delete),
+        Just(Mutation::Expire),
         any_txn().prop_map(|txn| Mutation::Txn(Box::new(txn))),
         any_step().prop_map(Mutation::Step),
     ]
@@ -49,17 +50,24 @@ fn any_mutation() -> impl Strategy<Value = Mutation> {
 fn any_step() -> impl Strategy<Value = TxnStep> {
     let keys = || prop::collection::vec(any_key(), 0..4);
     let conditions = prop::collection::vec((any_key(), any_condition()), 0..4);
-    let lock = (any_id(), any_key(), conditions, keys(), keys()).prop_map(
-        |(txn, anchor, conditions, reads, writes)| {
+    let lock = (
+        any_id(),
+        any_key(),
+        conditions,
+        keys(),
+        keys(),
+        any::<bool>(),
+    )
+        .prop_map(|(txn, anchor, conditions, reads, writes, wait)| {
             TxnStep::Lock(Box::new(LockKeys {
                 txn,
                 anchor,
                 conditions,
                 reads,
                 writes,
+                wait,
             }))
-        },
-    );
+        });
     prop_oneof![
         lock,
         Just(TxnStep::Unlock),
@@ -141,10 +149,15 @@ fn any_split() -> impl Strategy<Value = Split> {
 
 fn any_command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        (any::<u64>(), prop::collection::vec(any_write(), 0..20)).prop_map(
-            |(timestamp, writes)| {
+        (any::<[u64; 4]>(), prop::collection::vec(any_write(), 0..20)).prop_map(
+            |([first, term, bounds, time_ms], writes)| {
                 Command::Writes {
-                    timestamp: Revision(timestamp),
+                    header: BatchHeader {
+                        first_revision: Revision(first),
+                        term,
+                        bounds,
+                        time_ms,
+                    },
                     writes,
                 }
             }
@@ -153,7 +166,10 @@ fn any_command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|bounds| Command::Freeze { bounds }),
         any::<u64>().prop_map(|bounds| Command::Unfreeze { bounds }),
         any::<u64>().prop_map(|bounds| Command::Yield { bounds }),
-        any::<u64>().prop_map(|check| Command::ConsistencyCheck { check_id: check }),
+        any::<[u64; 2]>().prop_map(|[check_id, from]| Command::ConsistencyCheck {
+            check_id,
+            history_from: Revision(from)
+        }),
         any::<[u64; 4]>().prop_map(|[bounds, membership, source, frozen]| {
             let source = RangeId(source);
             Command::CommitMerge(CommitMerge {
@@ -205,7 +221,7 @@ fn decoded_values_share_the_entry_buffer() {
         },
         idempotency_key: None,
     };
-    let entry = encode_writes(Revision(3), [write].iter());
+    let entry = encode_writes(BatchHeader::default(), [write].iter());
     let Command::Writes { writes, .. } = Command::decode(&entry).unwrap() else {
         panic!("expected writes")
     };
@@ -275,7 +291,7 @@ fn fingerprint_ignores_the_prepared_condition() {
     };
     let prepared = PreparedTxn {
         txn: TxnId {
-            started_at: Revision(9),
+            started_at: TxnTimestamp(9),
             router: 7,
         },
         first_locked_key: key,

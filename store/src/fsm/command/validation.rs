@@ -22,25 +22,17 @@ const MAX_VALUE_PAIR_BYTES: usize = MAX_BODY_BYTES - 2 * MAX_ENTRY_BYTES;
 /// The remaining writes of a committed transaction are exempt, because their keys stay locked until
 /// they are applied.
 pub(crate) fn needs_disk_space(write: &Write) -> bool {
-    if matches!(write.condition, Condition::Locked(_)) {
+    if matches!(write.condition, Condition::Locked(..)) {
         return false;
     }
     match &write.mutation {
         Mutation::Put { .. } => true,
-        Mutation::Delete => false,
+        Mutation::Delete | Mutation::Expire => false,
         Mutation::Txn(txn) => txn
             .actions()
             .any(|action| matches!(action.kind, ActionKind::Put { .. })),
         Mutation::Step(TxnStep::Lock(lock)) => !lock.writes.is_empty(),
         Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_)) => false,
-    }
-}
-
-/// Returns true for a transaction that writes nothing in either branch.
-pub(crate) fn is_read_only(write: &Write) -> bool {
-    match &write.mutation {
-        Mutation::Txn(txn) => !txn.actions().any(|action| action.kind.is_write()),
-        Mutation::Put { .. } | Mutation::Delete | Mutation::Step(_) => false,
     }
 }
 
@@ -51,12 +43,12 @@ pub(crate) fn releases_locks(write: &Write) -> bool {
         write.mutation,
         Mutation::Step(TxnStep::Decide(_) | TxnStep::Forget(_))
     );
-    resolves_txn || matches!(write.condition, Condition::Locked(_))
+    resolves_txn || matches!(write.condition, Condition::Locked(..))
 }
 
 /// Returns true if the condition is on transaction state rather than on a record.
 fn is_txn_condition(condition: &Condition) -> bool {
-    matches!(condition, Condition::Locked(_) | Condition::Prepared(_))
+    matches!(condition, Condition::Locked(..) | Condition::Prepared(_))
 }
 
 /// Checks that a write is well formed and within the size limits. The error describes the
@@ -74,6 +66,10 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
     match (&write.mutation, &write.condition) {
         (Mutation::Txn(txn), _) => check_txn(write, txn),
         (Mutation::Step(step), _) => check_step(write, step),
+        (Mutation::Expire, _) if *write == Write::expire(write.key.clone()) => Ok(()),
+        (Mutation::Expire, _) => {
+            Err("an expiry must not have a session, an idempotency key or a condition".to_owned())
+        }
         (_, Condition::Prepared(_)) => Err("only a transaction can be prepared".to_owned()),
         (Mutation::Put { value, .. }, condition) => check_values(value.len(), condition),
         (Mutation::Delete, condition) => check_values(0, condition),
@@ -129,7 +125,7 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
 fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
     if matches!(step, TxnStep::Unlock) {
         return match write.condition {
-            Condition::Locked(_) => Ok(()),
+            Condition::Locked(..) => Ok(()),
             _ => Err("an unlock step requires a lock condition".to_owned()),
         };
     }
@@ -214,7 +210,8 @@ mod tests {
 
     use bytes::Bytes;
     use holdfast_common::proto::kv::IdempotencyKey;
-    use holdfast_common::proto::txn::{PreparedTxn, TxnId};
+    use holdfast_common::proto::txn::{PreparedTxn, TxnId, TxnTimestamp};
+    use holdfast_common::raft::types::LogId;
     use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
     use holdfast_common::types::limits::MAX_KEY_BYTES;
     use holdfast_common::types::range::Descriptor;
@@ -224,12 +221,12 @@ mod tests {
 
     use super::*;
     use crate::fsm::apply::{RowReader, apply};
-    use crate::fsm::command::{Command, encode_writes};
+    use crate::fsm::command::{BatchHeader, Command, encode_writes};
     use crate::fsm::state::RangeState;
     use crate::storage::engine;
 
     const TXN: TxnId = TxnId {
-        started_at: Revision(5),
+        started_at: TxnTimestamp(5),
         router: 7,
     };
 
@@ -279,19 +276,22 @@ mod tests {
             conditions,
             reads,
             writes,
+            wait: false,
         })))
     }
 
     #[test]
     fn conditions_must_match_the_mutation() {
         let unlock = || Mutation::Step(TxnStep::Unlock);
-        let locked = || Condition::Locked(TXN);
+        let locked = || Condition::Locked(TXN, Revision(9));
         for (condition, mutation, is_valid) in [
             (prepared(), txn(Condition::Exists), true),
             (prepared(), put(), false),
             (prepared(), Mutation::Delete, false),
             (locked(), txn(Condition::Exists), false),
             (locked(), put(), true),
+            (locked(), Mutation::Expire, false),
+            (Condition::None, Mutation::Expire, true),
             (locked(), unlock(), true),
             (Condition::None, unlock(), false),
             (
@@ -368,7 +368,8 @@ mod tests {
     fn unlocking_writes_are_allowed_on_an_almost_full_disk() {
         let writes = [
             (Condition::None, put(), true),
-            (Condition::Locked(TXN), put(), false),
+            (Condition::None, Mutation::Expire, false),
+            (Condition::Locked(TXN, Revision(9)), put(), false),
             (
                 Condition::None,
                 lock(Vec::new(), Vec::new(), vec![key("k")]),
@@ -404,7 +405,7 @@ mod tests {
             (too_long, put(1), false),
         ] {
             let write = write(Condition::Value(value(expected_len)), mutation);
-            let entry = encode_writes(Revision::ZERO, std::iter::once(&write));
+            let entry = encode_writes(BatchHeader::default(), std::iter::once(&write));
             assert_eq!(
                 Command::decode(&entry).is_ok(),
                 is_decodable,
@@ -439,7 +440,7 @@ mod tests {
             1 => Condition::Absent,
             2 => Condition::Revision(Revision(u64::MAX)),
             3 => Condition::Value(zeroes(expected_len)),
-            4 => Condition::Locked(TXN),
+            4 => Condition::Locked(TXN, Revision(9)),
             _ => prepared(),
         }
     }
@@ -477,6 +478,7 @@ mod tests {
             3 => lock(vec![(key("k"), condition)], keys.clone(), keys),
             4 => Mutation::Step(TxnStep::Unlock),
             5 => Mutation::Step(TxnStep::Decide(TXN)),
+            6 => Mutation::Expire,
             _ => Mutation::Step(TxnStep::Forget(TXN)),
         }
     }
@@ -499,7 +501,7 @@ mod tests {
         /// applies. Otherwise it would stop every replica of its range, again after each restart.
         #[test]
         fn valid_writes_decode_and_apply(
-            (kind, condition, inner_condition) in (0u8..7, 0u8..6, 0u8..4),
+            (kind, condition, inner_condition) in (0u8..8, 0u8..6, 0u8..4),
             (value, expected_len) in (any_length(), any_length()),
             list in (
                 select(vec![1, MAX_TXN_ITEMS - 1, MAX_TXN_ITEMS]),
@@ -530,15 +532,15 @@ mod tests {
             if check(&request).is_err() {
                 return Ok(());
             }
-            let timestamp = Revision::at_millis(1_000);
-            let entry = encode_writes(timestamp, std::iter::once(&request));
+            let header = BatchHeader { time_ms: 1_000, ..BatchHeader::default() };
+            let entry = encode_writes(header, std::iter::once(&request));
             prop_assert!(entry.len() + MAX_ENTRY_BYTES < MAX_BODY_BYTES);
             let command = Command::decode(&entry).unwrap();
-            let round_trips = command == Command::Writes { timestamp, writes: vec![request] };
+            let round_trips = command == Command::Writes { header, writes: vec![request] };
             prop_assert!(round_trips);
             let range = Descriptor::unknown(RangeId(1));
             let mut state = RangeState::empty(range, ReplicaId(1), StoreId(1));
-            apply(&mut state, 9, &command, &NoRows).unwrap();
+            apply(&mut state, LogId::new_term_index(0, 9), &command, &NoRows).unwrap();
             state.validate().unwrap();
         }
     }

@@ -22,6 +22,9 @@
 //! before [`MIN_RETENTION_MS`]; the write is rejected instead. A client with a high write rate
 //! numbers its keys and reports which are finished ([`numbered`]), so that only those in flight are
 //! kept.
+//!
+//! Keys that were recorded more than [`MIN_RETENTION_MS`] in the future are evicted first, so a
+//! clock that was ahead does not reduce the capacity after it is corrected.
 
 mod numbered;
 
@@ -100,7 +103,7 @@ impl ScopedKey {
 #[derive(Clone, Debug, PartialEq)]
 struct IdempotencyRecord {
     fingerprint: u128,
-    /// Time at which the write was applied, in milliseconds of the range's revision clock.
+    /// Time at which the write was applied, in milliseconds by the leader's clock.
     applied_ms: u64,
     /// Time from which the key may be evicted, in milliseconds.
     expires_ms: u64,
@@ -140,9 +143,13 @@ impl IdempotencyTable {
         }
     }
 
-    /// Returns the earliest expiry time in milliseconds, or `None` if the table is empty.
-    pub fn next_expiry_ms(&self) -> Option<u64> {
-        self.first_to_expire().map(|(expires_ms, _)| *expires_ms)
+    /// Returns the latest expiry time in milliseconds, or `None` if the table is empty.
+    pub fn last_expiry_ms(&self) -> Option<u64> {
+        let last = self
+            .owners
+            .values()
+            .filter_map(|owned| owned.by_expiry.last());
+        last.map(|(expires_ms, _)| *expires_ms).max()
     }
 
     fn first_to_expire(&self) -> Option<&(u64, ScopedKey)> {
@@ -208,6 +215,10 @@ impl IdempotencyTable {
         now_ms: u64,
     ) -> Option<&ScopedKey> {
         let candidates = self.owners.iter().filter_map(|(owner, owned)| {
+            let (_, last) = owned.by_expiry.last()?;
+            if self.records.get(last)?.applied_ms.saturating_sub(now_ms) > MIN_RETENTION_MS {
+                return Some((usize::MAX, last));
+            }
             let (expires_ms, first) = owned.by_expiry.first()?;
             let may_evict = *expires_ms <= now_ms
                 || ((*owner == writer || owned.bytes > held)

@@ -133,6 +133,32 @@ fn idempotency_key_can_be_reused_after_its_window() {
 }
 
 #[test]
+fn keys_recorded_under_a_wrong_clock_do_not_reduce_the_capacity() {
+    let now_ms = 100 * MIN_RETENTION_MS;
+    for wrong_ms in [0, 2 * now_ms] {
+        let (mut table, mut rows) = (IdempotencyTable::default(), WriteBatch::default());
+        let mut fill = |ms: u64| {
+            let is_admitted = |id: &usize| {
+                let key = IdempotencyKey {
+                    bytes: format!("{ms:09}-{id:05}").into(),
+                    window_ms: 10 * MIN_RETENTION_MS,
+                    done_below: 0,
+                };
+                let user_key = &[b'k'; 4_000];
+                let is_new =
+                    table.admit(user_key, &key, 0, ms, &mut rows) == IdempotencyAdmission::New;
+                if is_new {
+                    table.record(user_key, &key, 0, ms, &WriteOutcome::WasAbsent, &mut rows);
+                }
+                is_new
+            };
+            (0..MAX_IDEMPOTENCY_KEYS).take_while(is_admitted).count()
+        };
+        assert_eq!(fill(wrong_ms), fill(now_ms));
+    }
+}
+
+#[test]
 fn full_table_evicts_old_keys_or_rejects_the_write() {
     let mut table = IdempotencyTable::default();
     let mut rows = WriteBatch::default();
@@ -452,7 +478,7 @@ fn cached_txn_outcome_matches_its_row() {
     let outcome = WriteOutcome::Committed(Box::new(CommittedTxn {
         conditions_met: true,
         revision: Revision(5),
-        reads: vec![None],
+        reads: Some(vec![None]),
     }));
     let mut rows = WriteBatch::default();
     table

@@ -83,7 +83,7 @@ pub(crate) fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcom
         WriteOutcome::Committed(Box::new(CommittedTxn {
             conditions_met,
             revision,
-            reads: Vec::new(),
+            reads: None,
         }))
     };
     Some(match kind {

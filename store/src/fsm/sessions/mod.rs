@@ -24,6 +24,7 @@
 mod format;
 mod outcome_index;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -41,8 +42,7 @@ use crate::storage::corruption::Corruption;
 pub const MAX_OUTCOMES: usize = 16_384;
 /// Maximum number of sessions per range.
 pub const MAX_SESSIONS: usize = 256;
-/// Time without writes after which a session is evicted from a full table, in milliseconds of the
-/// range's revision clock.
+/// Time without writes after which a session is evicted from a full table, in milliseconds.
 pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 
 /// A range's sessions and their cached write outcomes.
@@ -58,7 +58,7 @@ struct Session {
     /// Log index of the entry that created the session. Outcomes in earlier entries belong to an
     /// evicted session with the same ID.
     first_index: u64,
-    /// Time of the last write, in milliseconds of the range's revision clock.
+    /// Time of the last write, in milliseconds by the leader's clock.
     last_used_ms: u64,
     /// Cached outcomes by sequence number.
     outcomes: BTreeMap<u64, CachedOutcome>,
@@ -133,7 +133,7 @@ impl SessionTable {
             .sessions
             .entry(write.session)
             .or_insert_with(|| Session::new(index, now_ms));
-        session.last_used_ms = session.last_used_ms.max(now_ms);
+        session.last_used_ms = now_ms;
         let floor = write.finished_below.min(write.sequence);
         session.advance_floor(floor, &mut self.entries, released);
         match session.outcomes.get(&write.sequence) {
@@ -225,7 +225,8 @@ impl SessionTable {
             }
         }
         let over_limit = self.sessions.len() > MAX_SESSIONS;
-        while self.sessions.len() > MAX_SESSIONS && self.evict_lru_session(released) {}
+        // A merge entry has no time, so all times count as past.
+        while self.sessions.len() > MAX_SESSIONS && self.evict_lru_session(u64::MAX, released) {}
         while self.entries.live() > MAX_OUTCOMES && self.evict_oldest_entry(index, released) {}
         over_limit
     }
@@ -320,7 +321,7 @@ impl SessionTable {
             .filter(|(_, session)| session.last_used_ms.saturating_add(SESSION_IDLE_MS) <= now_ms);
         let expired: Vec<SessionId> = idle.map(|(id, _)| *id).collect();
         if expired.is_empty() {
-            self.evict_lru_session(released);
+            self.evict_lru_session(now_ms, released);
         }
         for id in expired {
             self.evict_session(id, released);
@@ -328,9 +329,10 @@ impl SessionTable {
     }
 
     /// Evicts the least recently used session. Returns false if the table is empty.
-    fn evict_lru_session(&mut self, released: &mut Vec<u64>) -> bool {
+    fn evict_lru_session(&mut self, now_ms: u64, released: &mut Vec<u64>) -> bool {
         let sessions = self.sessions.iter();
-        let Some((&id, _)) = sessions.min_by_key(|(id, session)| (session.last_used_ms, **id))
+        let Some((&id, _)) =
+            sessions.min_by_key(|(id, session)| (Reverse(session.age_ms(now_ms)), **id))
         else {
             return false;
         };
@@ -374,6 +376,12 @@ impl Session {
             last_used_ms,
             outcomes: BTreeMap::new(),
         }
+    }
+
+    /// Returns the time since the last write. A time in the future counts by its distance too.
+    /// Otherwise sessions last used under a clock that was ahead would displace the active ones.
+    fn age_ms(&self, now_ms: u64) -> u64 {
+        now_ms.abs_diff(self.last_used_ms)
     }
 
     /// Raises the floor to `floor` and evicts the outcomes below it.

@@ -15,7 +15,8 @@ use openraft::storage::RaftSnapshotBuilder;
 use super::format::{Error, SnapshotWriter};
 use crate::fsm::range_row::RangeRow;
 use crate::storage::engine::{Engine, EngineSnapshot};
-use crate::storage::keys;
+use crate::storage::history::{self, format};
+use crate::storage::keys::{self, Interval};
 
 /// Builds the snapshots that allow openraft to purge the log.
 pub struct RangeSnapshotBuilder {
@@ -86,18 +87,28 @@ impl SnapshotSpooler {
     }
 
     fn write(&self, path: &Path) -> Result<u64, Error> {
-        let mut file = SnapshotWriter::create(path, self.range, &self.row)?;
-        for interval in [
-            keys::records(&self.span),
-            keys::all_outcomes(self.range),
-            keys::idempotency_keys(&self.span),
-            keys::locks(&self.span),
-            keys::decisions(&self.span),
-        ] {
-            for row in self.view.rows(&interval) {
+        let gc_revision = self.view.gc_revision();
+        let mut file = SnapshotWriter::create(path, self.range, gc_revision, &self.row)?;
+        let mut append = |interval: &Interval| -> Result<(), Error> {
+            for row in self.view.rows(interval) {
                 let (key, value) = row.map_err(io::Error::from)?;
-                file.append_row(&key, &value)?;
+                if !format::is_below(&key, gc_revision) {
+                    file.append_row(&key, &value)?;
+                }
             }
+            Ok(())
+        };
+        let mut intervals = vec![keys::all_outcomes(self.range)];
+        intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&self.span)));
+        intervals.sort_by(|a, b| a.start.cmp(&b.start));
+        intervals.iter().try_for_each(&mut append)?;
+        let through = RangeRow::decode(self.row.clone())?.last_revision;
+        let mut after = gc_revision.previous();
+        while let Some(last) =
+            history::next_bucket(&self.view, after, through).map_err(io::Error::from)?
+        {
+            append(&format::index_entries(&self.span, last))?;
+            after = last;
         }
         file.finish()
     }

@@ -1,11 +1,12 @@
 //! The Raft snapshot file format.
 //!
 //! ```text
-//! magic "HOLDSNAP" | format version u32 = 1
+//! magic "HOLDSNAP" | format version u32 = 2
 //! block*:  length u32 | kind u8 | checksum u64 | payload
-//!   kind 1, header (first, once):  range u64 | range row
+//!   kind 1, header (first, once):  range u64 | GC revision u64 | range row
 //!   kind 2, rows:                  (key u16 + bytes, value u32 + bytes)*, by ascending engine key:
-//!                                  records, outcome rows, idempotency rows, locks, decisions
+//!                                  records, outcome rows, idempotency rows, locks, decisions,
+//!                                  history
 //!   kind 3, end (last, once):      rows u64 | bytes of keys and values u64
 //! ```
 //!
@@ -21,6 +22,7 @@ use std::path::Path;
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::fsm::range_row::RangeRow;
@@ -29,7 +31,7 @@ use crate::storage::codec::{put_bytes_u16, put_bytes_u32};
 use crate::storage::corruption::Corruption;
 
 const MAGIC: &[u8; 8] = b"HOLDSNAP";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const CONTEXT: &str = "snapshot";
 
 const HEADER: u8 = 1;
@@ -69,6 +71,8 @@ impl From<Error> for io::Error {
 pub struct SnapshotHeader {
     /// The range ID.
     pub range: RangeId,
+    /// The sender's GC revision. The snapshot has no history below it.
+    pub gc_revision: Revision,
     /// The range row of the replica that wrote the snapshot: applied index, membership, bounds and
     /// sessions.
     pub row: RangeRow,
@@ -94,7 +98,12 @@ pub struct SnapshotWriter {
 
 impl SnapshotWriter {
     /// Creates the file, which must not exist, and writes the header.
-    pub fn create(path: &Path, range: RangeId, range_row: &[u8]) -> Result<Self, Error> {
+    pub fn create(
+        path: &Path,
+        range: RangeId,
+        gc_revision: Revision,
+        range_row: &[u8],
+    ) -> Result<Self, Error> {
         let file = BufWriter::with_capacity(256 << 10, File::create_new(path)?);
         let block = BytesMut::with_capacity(BLOCK_BYTES + 4096);
         let mut writer = Self {
@@ -107,6 +116,7 @@ impl SnapshotWriter {
         writer.file.write_all(MAGIC)?;
         writer.file.write_all(&VERSION.to_le_bytes())?;
         writer.block.put_u64_le(range.0);
+        writer.block.put_u64_le(gc_revision.0);
         writer.block.put_slice(range_row);
         writer.end_block(HEADER)?;
         Ok(writer)
@@ -198,7 +208,8 @@ impl SnapshotReader {
         let range = RangeId(reader.u64()?);
         Ok(SnapshotHeader {
             range,
-            row: RangeRow::decode(payload.slice(8..))?,
+            gc_revision: Revision(reader.u64()?),
+            row: RangeRow::decode(payload.slice(16..))?,
         })
     }
 
@@ -319,7 +330,6 @@ mod tests {
     use holdfast_common::raft::types::{LogId, StoredMembership};
     use holdfast_common::types::ids::ReplicaId;
     use holdfast_common::types::key::Span;
-    use holdfast_common::types::revision::Revision;
     use tempfile::TempDir;
 
     use super::*;
@@ -340,6 +350,7 @@ mod tests {
             session_floors: Vec::new(),
             merge: MergeState::Normal,
             txn_watermarks: Default::default(),
+            sequencer: None,
         }
     }
 
@@ -355,7 +366,8 @@ mod tests {
     }
 
     fn write(path: &Path) -> u64 {
-        let mut writer = SnapshotWriter::create(path, RangeId(5), &range_row().encode()).unwrap();
+        let mut writer =
+            SnapshotWriter::create(path, RangeId(5), Revision(7), &range_row().encode()).unwrap();
         for (key, value) in rows() {
             writer.append_row(&key, &value).unwrap();
         }
@@ -373,13 +385,14 @@ mod tests {
             header,
             SnapshotHeader {
                 range: RangeId(5),
+                gc_revision: Revision(7),
                 row: range_row()
             }
         );
         assert_eq!(reader.collect::<Result<Vec<_>, _>>().unwrap(), rows());
         assert_eq!(verify(&path).unwrap().1.rows, 200);
         assert!(
-            SnapshotWriter::create(&path, RangeId(5), &[]).is_err(),
+            SnapshotWriter::create(&path, RangeId(5), Revision(7), &[]).is_err(),
             "an existing file is never overwritten"
         );
     }
@@ -436,7 +449,8 @@ mod tests {
     fn unordered_rows_are_detected() {
         let dir = TempDir::new().unwrap();
         let path = dir.path().join("snapshot");
-        let mut writer = SnapshotWriter::create(&path, RangeId(5), &range_row().encode()).unwrap();
+        let mut writer =
+            SnapshotWriter::create(&path, RangeId(5), Revision(7), &range_row().encode()).unwrap();
         writer.append_row(b"\x02b", b"").unwrap();
         writer.append_row(b"\x02a", b"").unwrap();
         writer.finish().unwrap();

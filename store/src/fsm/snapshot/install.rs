@@ -1,7 +1,7 @@
 //! Installs a received Raft snapshot in place of a replica's data.
 //!
 //! One atomic, synced operation ([`Engine::ingest`]) replaces the range row, the outcome rows, and
-//! all rows in the old and new spans (records, idempotency keys, locks and decisions). After a
+//! all rows in the old and new spans (see [`keys::SPAN_INTERVALS`] for their kinds). After a
 //! crash before it, the replica is unchanged and the leader sends the snapshot again. After a crash
 //! following it, the snapshot is applied, and openraft purges the log up to it at startup. There is
 //! no intermediate state, so no intent is recorded.
@@ -57,6 +57,8 @@ pub(crate) async fn install(
         );
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
     }
+    // Reads below this revision must fail before the rows that lack that history become visible.
+    engine.advance_gc_revision(header.gc_revision).await?;
     let replacement = build_replacement(identity, header, rows, old_span, &merged_sources);
     engine.ingest(replacement).await?;
     failpoint::reached(CrashPoint::SnapshotInstalled);
@@ -109,17 +111,13 @@ fn build_replacement(
         .chain([&header.row.span])
         .chain(&old_span)
         .collect();
-    let intervals_of =
-        |to_interval: fn(&Span) -> Interval| union(spans.iter().copied().map(to_interval));
-    let intervals = [
-        union(ranges.iter().copied().map(keys::range_row_interval)),
-        intervals_of(keys::records),
-        union(ranges.iter().copied().map(keys::all_outcomes)),
-        intervals_of(keys::idempotency_keys),
-        intervals_of(keys::locks),
-        intervals_of(keys::decisions),
-    ]
-    .concat();
+    let by_range = ranges
+        .iter()
+        .flat_map(|range| [keys::range_row_interval(*range), keys::all_outcomes(*range)]);
+    let by_span = spans
+        .iter()
+        .flat_map(|span| keys::SPAN_INTERVALS.map(|rows| rows(span)));
+    let intervals = union(by_range.chain(by_span));
 
     let row = RangeRow {
         replica: identity.replica,

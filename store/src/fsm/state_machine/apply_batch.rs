@@ -73,7 +73,16 @@ impl ApplyBatch {
         &self.entries
     }
 
-    pub(super) fn commands(&self) -> impl Iterator<Item = &Command> {
+    /// Returns true if an entry deletes many expired records.
+    pub(super) fn has_bulk_expiry(&self) -> bool {
+        let is_expiry = |write: &&Write| matches!(write.mutation, Mutation::Expire);
+        self.commands().any(|command| match command {
+            Command::Writes { writes, .. } => writes.iter().filter(is_expiry).count() > MAX_KEYS,
+            _ => false,
+        })
+    }
+
+    fn commands(&self) -> impl Iterator<Item = &Command> {
         self.entries.iter().map(|(_, command)| command)
     }
 
@@ -102,6 +111,11 @@ impl<'a, R> PendingRows<'a, R> {
     /// Adds the rows of the next entry.
     pub(super) fn add(&mut self, rows: WriteBatch) {
         self.rows.append_coalescing(rows);
+    }
+
+    /// Returns the size of the rows so far, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.rows.bytes()
     }
 
     pub(super) fn into_batch(self) -> WriteBatch {

@@ -3,11 +3,12 @@
 use std::io;
 
 use futures::future::BoxFuture;
+use holdfast_common::proto::history::Change;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 
 use crate::fsm::apply::SplitChild;
-use crate::fsm::change_feed::FeedBuffer;
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
@@ -58,14 +59,13 @@ pub trait RangeHost: Send + Sync + 'static {
     /// Called after the range's bounds or membership change. Must not block.
     fn descriptor_changed(&self, range: RangeId);
 
-    /// Holds a range's change feed until it is [taken](Self::take_feed) by the range's next state
-    /// machine on this store, or by the merge target's.
-    fn stash_feed(&self, _range: RangeId, _feed: FeedBuffer) {}
-
-    /// Takes the range's [stashed](Self::stash_feed) change feed, if any.
-    fn take_feed(&self, _range: RangeId) -> Option<FeedBuffer> {
-        None
+    /// Returns true if a router has subscribed to any key in `span`.
+    fn is_watched(&self, _span: &Span) -> bool {
+        false
     }
+
+    /// Passes committed changes to the subscriptions. Must not block.
+    fn publish_changes(&self, _changes: &[Change]) {}
 
     /// Called before a consistency check entry is published as applied. Must not block.
     fn before_consistency_check(&self, _identity: ReplicaIdentity, _check_id: u64) {}
@@ -76,6 +76,7 @@ pub trait RangeHost: Send + Sync + 'static {
         &'a self,
         _identity: ReplicaIdentity,
         _check_id: u64,
+        _history_from: Revision,
     ) -> BoxFuture<'a, ()> {
         Box::pin(std::future::ready(()))
     }

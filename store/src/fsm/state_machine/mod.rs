@@ -47,7 +47,7 @@ use super::sessions::SessionTable;
 use super::snapshot::RangeSnapshotBuilder;
 use super::state::{RangeState, ReplicaIdentity};
 use super::transactions::TxnTable;
-use super::{apply, expiry, range_row, snapshot};
+use super::{apply, range_row, snapshot};
 use crate::metrics;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, WriteBatch};
@@ -197,10 +197,6 @@ impl RangeStateMachine {
         machine.engine.persist().await?;
         let view = machine.engine.snapshot().await?;
         machine.load(view).await?;
-        if let (Some(state), Some(feed)) = (&machine.state, machine.host.take_feed(identity.range))
-        {
-            machine.shared.feed().resume(feed, state.last_revision);
-        }
         Ok(machine)
     }
 
@@ -223,6 +219,10 @@ impl RangeStateMachine {
                 found,
             });
         }
+        // The rows may have been ingested, or committed by an earlier process.
+        self.engine
+            .recent_deletes()
+            .mark_incomplete(row.last_revision);
         self.applied = row.applied;
         self.membership = row.membership.clone().into();
         let store = self.identity.store;
@@ -256,12 +256,8 @@ impl RangeStateMachine {
         }
     }
 
-    /// Consumes the state machine and returns its final state. Hands the change feed to the host,
-    /// for the range's next owner.
+    /// Consumes the state machine and returns its final state.
     pub(crate) fn into_state(self) -> Option<RangeState> {
-        if let Some(feed) = self.shared.feed().take() {
-            self.host.stash_feed(self.identity.range, feed);
-        }
         self.state
     }
 
@@ -306,18 +302,17 @@ impl RangeStateMachine {
             let completion = match self.decode_entry(entry.payload)? {
                 DecodedEntry::Writes(command, bytes) => {
                     if !batch.can_add(&command, bytes) {
-                        self.apply_batch(&mut batch).await?;
+                        self.apply_batch(&mut batch, false).await?;
                     }
                     batch.push(entry.log_id, command, bytes);
-                    // Only a batch's last entry is reported to its proposer and to watchers, so an
-                    // entry that has either ends the batch.
-                    if responder.is_none() && !self.shared.feed().is_enabled() {
+                    // Only a batch's last entry is reported to its proposer.
+                    if responder.is_none() {
                         continue;
                     }
-                    self.apply_batch(&mut batch).await?
+                    self.apply_batch(&mut batch, true).await?
                 }
                 DecodedEntry::Unbatched(unbatched) => {
-                    self.apply_batch(&mut batch).await?;
+                    self.apply_batch(&mut batch, false).await?;
                     // Boxed, so that this large future does not add to the size of the write path's
                     // future.
                     Box::pin(self.apply_unbatched(entry.log_id, unbatched)).await?
@@ -330,7 +325,7 @@ impl RangeStateMachine {
                 responder.send(types::TimedApplyResult(result, completion.elapsed));
             }
         }
-        self.apply_batch(&mut batch).await.map(drop)
+        self.apply_batch(&mut batch, false).await.map(drop)
     }
 
     fn decode_entry(&self, payload: Payload) -> io::Result<DecodedEntry> {
@@ -349,67 +344,71 @@ impl RangeStateMachine {
         })
     }
 
-    /// Applies the batch, which may be empty, and clears it.
-    async fn apply_batch(&mut self, batch: &mut ApplyBatch) -> io::Result<ApplyCompletion> {
-        let Some(&(last, _)) = batch.entries().last() else {
+    /// Applies the batch, which may be empty, and clears it. `is_proposer` is true if this replica
+    /// proposed the last entry; only then does it publish the changes to watches.
+    async fn apply_batch(
+        &mut self,
+        batch: &mut ApplyBatch,
+        is_proposer: bool,
+    ) -> io::Result<ApplyCompletion> {
+        if batch.entries().is_empty() {
             return Ok(ApplyCompletion::default());
-        };
+        }
         let started = clock::now();
         self.engine.admit().await;
-        // Always prefetch for TTL GC. Only the leader has read the expired records recently, so
-        // these lookups may all hit the disk, however fast recent reads were.
-        if self.engine.is_slow() || batch.commands().any(expiry::is_ttl_gc_command) {
+        // Always prefetch for expiry. Expired records have rarely been read recently, so these
+        // lookups may all hit the disk, however fast recent reads were.
+        if self.engine.is_slow() || batch.has_bulk_expiry() {
             let keys = batch
                 .keys()
                 .map(|key| keys::record(key.as_bytes()))
                 .collect();
             self.engine.prefetch(keys).await;
         }
-        let result = self.write_batch(batch, last)?;
+        let mut entries = batch.entries();
+        let mut result = self.write_batch(&mut entries, is_proposer)?;
+        while !entries.is_empty() {
+            self.engine.admit().await;
+            result = self.write_batch(&mut entries, is_proposer)?;
+        }
         batch.clear();
         Ok(ApplyCompletion::record(started, result))
     }
 
-    /// Applies `batch`, whose last entry is `last`, as one engine write and returns that entry's
-    /// result. Synchronous, so that nothing is awaited while the in-memory state is ahead of the
+    /// Removes and applies as many `entries` as fit in one engine write, and returns the result of
+    /// the last. Synchronous, so that nothing is awaited while the in-memory state is ahead of the
     /// rows.
     fn write_batch(
         &mut self,
-        batch: &ApplyBatch,
-        last: LogId,
+        entries: &mut &[(LogId, Command)],
+        is_proposer: bool,
     ) -> io::Result<Option<CommandResult>> {
         let state = self
             .state
             .as_mut()
             .ok_or_else(|| uninitialized_error(self.identity))?;
         let mut rows = PendingRows::new(&self.engine);
-        let (mut result, mut changes, mut first_expiry_ms) = (None, None, None);
-        for (log_id, command) in batch.entries() {
-            let before = state.last_revision;
+        let is_watched = is_proposer && self.host.is_watched(&state.descriptor.span);
+        let (mut last, mut changes) = (None, is_watched.then(Vec::new));
+        while rows.bytes() < apply::MAX_APPLY_BYTES
+            && let Some((log_id, command)) = entries.split_off_first()
+        {
             let applied =
-                apply::apply(state, log_id.index, command, &rows).map_err(io::Error::other)?;
-            let after = state.last_revision;
-            if let Some(ttl_ms) = expiry::shortest_ttl(command) {
-                let at_ms = after.millis().saturating_add(ttl_ms);
-                first_expiry_ms = Some(first_expiry_ms.unwrap_or(at_ms).min(at_ms));
-            }
-            if *log_id == last {
-                changes = self
-                    .shared
-                    .feed()
-                    .extract_changes(before, command, &applied, after);
-                result = Some(applied.result);
-            }
+                apply::apply_with_changes(state, *log_id, command, &rows, changes.as_mut())
+                    .map_err(io::Error::other)?;
+            last = Some((*log_id, applied.result));
             rows.add(applied.rows);
         }
+        let Some((last, result)) = last else {
+            return Ok(None);
+        };
+        // A reader that sees the new applied state relies on this having happened.
+        match changes {
+            Some(changes) => self.host.publish_changes(&changes),
+            None => self.shared.record_unpublished(state.last_revision),
+        }
         self.write_and_publish(last, rows.into_batch())?;
-        if let Some(changes) = changes {
-            self.shared.feed().append(changes);
-        }
-        if let Some(at_ms) = first_expiry_ms {
-            self.shared.first_expiry().record(at_ms);
-        }
-        Ok(result)
+        Ok(Some(result))
     }
 
     async fn apply_unbatched(
@@ -443,16 +442,16 @@ impl RangeStateMachine {
             .as_mut()
             .ok_or_else(|| uninitialized_error(self.identity))?;
         let applied =
-            apply::apply(state, log_id.index, command, &self.engine).map_err(io::Error::other)?;
+            apply::apply(state, log_id, command, &self.engine).map_err(io::Error::other)?;
         match applied.effects.into_iter().next() {
             None => self.write_and_publish(log_id, applied.rows)?,
             Some(ApplyEffect::Split(child)) => self.split(log_id, applied.rows, *child).await?,
             Some(ApplyEffect::CommitMerge(commit)) => self.commit_merge(log_id, &commit).await?,
-            Some(ApplyEffect::ConsistencyCheck(check_id)) => {
+            Some(ApplyEffect::ConsistencyCheck(check_id, history_from)) => {
                 self.host.before_consistency_check(self.identity, check_id);
                 self.write_and_publish(log_id, applied.rows)?;
                 self.host
-                    .run_consistency_check(self.identity, check_id)
+                    .run_consistency_check(self.identity, check_id, history_from)
                     .await;
             }
         }
@@ -499,7 +498,7 @@ impl RangeStateMachine {
                 "split reuses the ID of another local range; not creating its right half here"
             );
             self.write_and_publish(log_id, rows)?;
-            self.release_right_half(&child);
+            self.host.descriptor_changed(self.identity.range);
             return Ok(());
         }
         let replica = child
@@ -530,9 +529,6 @@ impl RangeStateMachine {
             rows.put(key, outcomes);
         }
         self.write_and_publish(log_id, rows)?;
-        if let Some(feed) = self.shared.feed().split_off(child.descriptor.span.start()) {
-            self.host.stash_feed(child.descriptor.id, feed);
-        }
         failpoint::reached(CrashPoint::SplitApplied);
         self.host.descriptor_changed(self.identity.range);
         self.host.after_split(child);
@@ -545,26 +541,15 @@ impl RangeStateMachine {
     async fn split_without_child(&mut self, log_id: LogId, child: &SplitChild) -> io::Result<()> {
         let key = Bytes::copy_from_slice(&keys::range_row(self.identity.range));
         let row = self.encode_range_row(log_id)?;
-        let intervals = vec![
-            keys::range_row_interval(self.identity.range),
-            keys::records(&child.descriptor.span),
-            keys::idempotency_keys(&child.descriptor.span),
-            keys::locks(&child.descriptor.span),
-            keys::decisions(&child.descriptor.span),
-        ];
+        let mut intervals = vec![keys::range_row_interval(self.identity.range)];
+        intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&child.descriptor.span)));
         let rows = Box::new(std::iter::once(Ok((key, row))));
         self.engine
             .ingest(IngestRequest { intervals, rows })
             .await?;
         self.publish(log_id);
-        self.release_right_half(child);
-        Ok(())
-    }
-
-    /// Announces the new bounds after a split that created no replica on this store.
-    fn release_right_half(&self, child: &SplitChild) {
-        drop(self.shared.feed().split_off(child.descriptor.span.start()));
         self.host.descriptor_changed(self.identity.range);
+        Ok(())
     }
 
     /// Completes a merge. One batch removes the source range and extends this range's bounds. The
@@ -575,7 +560,6 @@ impl RangeStateMachine {
             .state
             .as_mut()
             .ok_or_else(|| uninitialized_error(self.identity))?;
-        let last_revision = state.last_revision;
         let applied =
             apply::merge::commit_merge(state, log_id.index, &source).ok_or_else(|| {
                 let (left, right) = (&state.descriptor.span, &source.descriptor.span);
@@ -584,11 +568,8 @@ impl RangeStateMachine {
                     self.identity.range, commit.source
                 ))
             })?;
-        let feed = self.host.take_feed(commit.source);
-        self.shared.feed().merge(last_revision, &source, feed);
+        self.shared.record_unpublished(source.last_revision);
         self.write_and_publish(log_id, applied.rows)?;
-        // The expiry times of the source's records are unknown.
-        self.shared.first_expiry().record(expiry::UNKNOWN);
         failpoint::reached(CrashPoint::MergeCommitted);
         self.host.after_merge(commit.source);
         Ok(())

@@ -1,7 +1,7 @@
 //! On-disk format of locks and commit decisions (`docs/internals/disk-format.md`).
 //!
 //! ```text
-//! lock:     version u8 = 1 | start timestamp u64 | router u64 | blocks reads u8
+//! lock:     version u8 = 1 | start timestamp u64 | router u64 | revision u64 | blocks reads u8
 //!           | anchor (u16 + bytes)
 //! decision: version u8 = 1 | conditions met u8 | revision u64
 //!           | remaining u16 × action, as in a command; a get only unlocks its key
@@ -9,7 +9,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::Action;
-use holdfast_common::proto::txn::TxnId;
+use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
@@ -26,10 +26,11 @@ pub(super) const DECISION: &str = "decision";
 
 pub(super) fn encode_lock(lock: &Lock) -> Bytes {
     let anchor = lock.anchor.as_bytes();
-    let mut row = BytesMut::with_capacity(20 + anchor.len());
+    let mut row = BytesMut::with_capacity(28 + anchor.len());
     row.put_u8(VERSION);
     row.put_u64_le(lock.txn.started_at.0);
     row.put_u64_le(lock.txn.router);
+    row.put_u64_le(lock.revision.0);
     row.put_u8(u8::from(lock.blocks_reads));
     put_bytes_u16(&mut row, anchor);
     row.freeze()
@@ -39,16 +40,18 @@ pub(super) fn encode_lock(lock: &Lock) -> Bytes {
 pub(crate) fn read_lock(row: Bytes) -> Result<Lock, Corruption> {
     let mut reader = open_row(row, LOCK)?;
     let txn = TxnId {
-        started_at: Revision(reader.u64()?),
+        started_at: TxnTimestamp(reader.u64()?),
         router: reader.u64()?,
     };
-    let blocks_reads = read_bool(&mut reader)?;
+    let revision = Revision(reader.u64()?);
+    let blocks_reads = reader.bool()?;
     let anchor =
         Key::new(reader.bytes_u16()?).map_err(|error| reader.corruption(error.to_string()))?;
     reader.finish()?;
     Ok(Lock {
         txn,
         anchor,
+        revision,
         blocks_reads,
     })
 }
@@ -78,7 +81,7 @@ pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<Action>), Co
     let bytes = row.len();
     let mut reader = open_row(row, DECISION)?;
     let decision = TxnDecision {
-        conditions_met: read_bool(&mut reader)?,
+        conditions_met: reader.bool()?,
         revision: Revision(reader.u64()?),
         bytes,
     };
@@ -94,13 +97,5 @@ fn open_row(row: Bytes, context: &'static str) -> Result<Reader, Corruption> {
         version => {
             Err(reader.corruption(format!("unsupported version {version}, expected {VERSION}")))
         }
-    }
-}
-
-fn read_bool(reader: &mut Reader) -> Result<bool, Corruption> {
-    match reader.u8()? {
-        0 => Ok(false),
-        1 => Ok(true),
-        other => Err(reader.corruption(format!("invalid boolean {other}"))),
     }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use holdfast_common::proto::kv::{self, Condition, Mutation, Txn};
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
 use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::revision::Revision;
 
 use crate::fsm::command::Write;
 
@@ -24,7 +25,9 @@ pub struct Lock {
     /// The transaction's smallest key (its primary, in Percolator's terms). The range that owns it
     /// decides the outcome.
     pub anchor: Key,
-    /// True if the lock also blocks readers.
+    /// The revision of the write that took the lock. The transaction commits at a later one.
+    pub revision: Revision,
+    /// True if the transaction may write the key, so that the lock also blocks readers.
     pub blocks_reads: bool,
 }
 
@@ -84,16 +87,6 @@ impl LockTable {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Returns the first lock in `span` that blocks readers, or the last if `reverse` is set.
-    pub fn first_blocking_read(&self, span: &Span, reverse: bool) -> Option<(&Key, &Lock)> {
-        let mut blocking = self.blocking_reads(span);
-        if reverse {
-            blocking.next_back()
-        } else {
-            blocking.next()
-        }
-    }
-
     /// Iterates over the locks in `span` that block readers.
     pub fn blocking_reads(&self, span: &Span) -> impl DoubleEndedIterator<Item = (&Key, &Lock)> {
         let (end, count) = match span.end() {
@@ -117,8 +110,10 @@ impl LockTable {
     pub fn check_write(&self, write: &Write) -> Result<(), kv::Error> {
         match (&write.condition, &write.mutation) {
             // The write releases a lock; it does not wait for one.
-            (Condition::Locked(_), _) => Ok(()),
-            (_, Mutation::Put { .. } | Mutation::Delete) => self.check_unlocked([&write.key]),
+            (Condition::Locked(..), _) => Ok(()),
+            (_, Mutation::Put { .. } | Mutation::Delete | Mutation::Expire) => {
+                self.check_unlocked([&write.key])
+            }
             (condition, Mutation::Txn(txn)) => self.check_txn(condition, txn),
             (_, Mutation::Step(TxnStep::Lock(lock))) => self.check_unlocked(lock.keys()),
             (_, Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_))) => {
@@ -228,7 +223,7 @@ impl LockTable {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::types::revision::Revision;
+    use holdfast_common::proto::txn::TxnTimestamp;
     use proptest::prelude::*;
 
     use super::*;
@@ -240,10 +235,11 @@ mod tests {
     fn lock(blocks_reads: bool) -> Lock {
         Lock {
             txn: TxnId {
-                started_at: Revision(1),
+                started_at: TxnTimestamp(1),
                 router: 1,
             },
             anchor: key(0),
+            revision: Revision(1),
             blocks_reads,
         }
     }
@@ -271,8 +267,8 @@ mod tests {
             let span = Span::new(key(at), key(at + length)).unwrap();
             let mut blocking =
                 model.range(key(at)..key(at + length)).filter(|(_, lock)| lock.blocks_reads);
-            prop_assert_eq!(locks.first_blocking_read(&span, true), blocking.clone().next_back());
-            prop_assert_eq!(locks.first_blocking_read(&span, false), blocking.next());
+            prop_assert_eq!(locks.blocking_reads(&span).next_back(), blocking.clone().next_back());
+            prop_assert_eq!(locks.blocking_reads(&span).next(), blocking.next());
 
             let mut left = locks.clone();
             let right = left.split_off(&key(at));

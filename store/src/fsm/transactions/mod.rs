@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{self, Action};
-use holdfast_common::proto::txn::{LockInfo, TxnId};
+use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 pub use lock_table::{Lock, LockTable};
@@ -45,7 +45,7 @@ const OVERHEAD_BYTES: usize = 100;
 
 /// The lowest possible transaction ID.
 const MIN_TXN_ID: TxnId = TxnId {
-    started_at: Revision::ZERO,
+    started_at: TxnTimestamp(0),
     router: 0,
 };
 
@@ -63,11 +63,11 @@ pub struct TxnTable {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TxnWatermarks {
     /// Transactions that started at or before this timestamp can no longer commit.
-    pub abort_floor: Revision,
+    pub abort_floor: TxnTimestamp,
     /// The highest start timestamp of any transaction that committed here. When a session is
     /// evicted, the abort floor is raised to it, because nothing else distinguishes a late
     /// duplicate of that session's commit from a new one.
-    pub max_committed: Revision,
+    pub max_committed: TxnTimestamp,
 }
 
 /// Space used by locks and decisions, in bytes.
@@ -86,7 +86,7 @@ struct TxnTableSizes {
 pub struct TxnDecision {
     /// True if the transaction's conditions held.
     pub conditions_met: bool,
-    /// The revision of its writes in this range.
+    /// The revision of all its writes, in all ranges.
     pub revision: Revision,
     /// Size of the decision row's value, in bytes.
     pub bytes: usize,
@@ -103,8 +103,8 @@ fn decision_memory_size(anchor: &Key) -> usize {
 impl TxnTable {
     /// Returns the empty table of a new range, in which no transaction that started at or before
     /// `floor` can commit.
-    pub fn with_abort_floor(floor: Revision) -> Self {
-        let committed = Revision::ZERO;
+    pub fn with_abort_floor(floor: TxnTimestamp) -> Self {
+        let committed = TxnTimestamp(0);
         Self {
             watermarks: TxnWatermarks {
                 abort_floor: floor,

@@ -7,7 +7,7 @@ use crate::fsm::command::Write;
 
 fn id(started_at: u64) -> TxnId {
     TxnId {
-        started_at: Revision(started_at),
+        started_at: TxnTimestamp(started_at),
         router: 7,
     }
 }
@@ -19,6 +19,7 @@ fn long_key(number: usize) -> Key {
 
 fn lock(started_at: u64, anchor: &Key) -> Lock {
     Lock {
+        revision: Revision(8),
         txn: id(started_at),
         anchor: anchor.clone(),
         blocks_reads: true,
@@ -137,7 +138,12 @@ fn scan_finds_the_first_lock_that_blocks_reads() {
     }
     let first = |start: &'static str, end: &'static str, reverse| {
         let span = Span::new(start, end).unwrap();
-        let blocking = transactions.locks().first_blocking_read(&span, reverse);
+        let mut locks = transactions.locks().blocking_reads(&span);
+        let blocking = if reverse {
+            locks.next_back()
+        } else {
+            locks.next()
+        };
         blocking.map(|(key, _)| key.clone())
     };
     assert_eq!(first("", "", false), Some(key("c")));
@@ -165,7 +171,11 @@ fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
     }));
     for (condition, mutation, is_blocked) in [
         (Condition::None, Mutation::Delete, true),
-        (Condition::Locked(id(9)), Mutation::Delete, false),
+        (
+            Condition::Locked(id(9), Revision(10)),
+            Mutation::Delete,
+            false,
+        ),
         (Condition::None, txn(), true),
         (prepared, txn(), false),
         (

@@ -5,15 +5,20 @@
 //! idempotency keys, locks and decisions. The replica ID is the only field of the range row that
 //! differs between replicas, so it is hashed as zero. Expired records are included, because only
 //! log entries delete them.
+//!
+//! Undo rows follow, from the revision that the check names: below it, each store collects garbage
+//! on its own schedule. Index entries and size samples are derived data and are not hashed.
 
 use bytes::{BufMut, Bytes};
 use holdfast_common::proto::consistency_check::ReplicaChecksum;
 use holdfast_common::proto::raft::LogId;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::fsm::range_row::RangeRow;
 use crate::storage::engine::{EngineSnapshot, Error};
+use crate::storage::history::format::{self, DISCARDED};
 use crate::storage::keys;
 use crate::storage::keys::Interval;
 
@@ -26,11 +31,15 @@ pub(super) enum ChecksumError {
     /// The range row is missing or has no applied index, so there is nothing to compare.
     #[error("{0}")]
     Row(String),
+    /// The replica lacks history that the other replicas may have.
+    #[error("the store has dropped part of the history that the check covers")]
+    HistoryDropped,
 }
 
 /// Computes a range's checksum incrementally.
 pub(super) struct RangeHasher {
     view: EngineSnapshot,
+    history_from: Revision,
     sum: ReplicaChecksum,
     hash: Box<Xxh3>,
     /// Intervals still to hash, as a stack: the next one is last.
@@ -39,7 +48,14 @@ pub(super) struct RangeHasher {
 
 impl RangeHasher {
     /// Starts a checksum by hashing the range row.
-    pub(super) fn new(snapshot: EngineSnapshot, range: RangeId) -> Result<Self, ChecksumError> {
+    pub(super) fn new(
+        snapshot: EngineSnapshot,
+        range: RangeId,
+        history_from: Revision,
+    ) -> Result<Self, ChecksumError> {
+        if history_from < snapshot.gc_revision() {
+            return Err(ChecksumError::HistoryDropped);
+        }
         let key = keys::range_row(range);
         let stored = snapshot
             .get(&key)?
@@ -51,6 +67,7 @@ impl RangeHasher {
         row.replica = ReplicaId::NONE;
         let mut hasher = Self {
             view: snapshot,
+            history_from,
             sum: ReplicaChecksum {
                 applied: LogId {
                     term: applied.leader_id.term,
@@ -63,6 +80,7 @@ impl RangeHasher {
             },
             hash: Box::new(Xxh3::new()),
             remaining: vec![
+                keys::undo_rows(&row.span),
                 keys::decisions(&row.span),
                 keys::locks(&row.span),
                 keys::idempotency_keys(&row.span),
@@ -81,13 +99,18 @@ impl RangeHasher {
 
     /// Hashes about `bytes` more. Returns the checksum once all rows are hashed.
     pub(super) fn advance(&mut self, bytes: u64) -> Result<Option<ReplicaChecksum>, ChecksumError> {
-        let target_bytes = self.sum.bytes.saturating_add(bytes);
+        let mut visited = 0;
         while let Some(interval) = self.remaining.pop() {
             let rows = self.view.rows(&interval);
             for row in rows {
                 let (key, value) = row?;
-                self.hash_row(&key, &value);
-                if self.sum.bytes >= target_bytes {
+                match format::revision_of(&key) {
+                    Some(revision) if revision < self.history_from => {}
+                    Some(_) if value == DISCARDED => return Err(ChecksumError::HistoryDropped),
+                    _ => self.hash_row(&key, &value),
+                }
+                visited += (key.len() + value.len()) as u64;
+                if visited >= bytes {
                     self.remaining.push(interval_after(&key, interval));
                     return Ok(None);
                 }
@@ -122,11 +145,10 @@ fn interval_after(key: &Bytes, interval: Interval) -> Interval {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::txn::TxnId;
+    use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
     use holdfast_common::raft::types::{LogId as RaftLogId, Membership, Node, StoredMembership};
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Span;
-    use holdfast_common::types::revision::Revision;
 
     use super::*;
     use crate::fsm::state::MergeState;
@@ -155,16 +177,21 @@ mod tests {
             session_floors: Vec::new(),
             merge: MergeState::Normal,
             txn_watermarks: Default::default(),
+            sequencer: None,
         }
     }
 
     const TXN: TxnId = TxnId {
-        started_at: Revision(70),
+        started_at: TxnTimestamp(70),
         router: 8,
     };
 
     fn record(key: &str) -> Bytes {
         [&[keys::RECORD], key.as_bytes()].concat().into()
+    }
+
+    fn undo(key: &[u8], revision: u64) -> Bytes {
+        format::undo_key(key, Revision(revision), format::UndoKind::Put)
     }
 
     fn rows_of(replica: u64) -> Vec<(Bytes, Bytes)> {
@@ -194,7 +221,8 @@ mod tests {
             batch.put(key.clone(), value.clone());
         }
         engine.write(batch);
-        let mut hasher = RangeHasher::new(engine.snapshot().await.unwrap(), RANGE).unwrap();
+        let mut hasher =
+            RangeHasher::new(engine.snapshot().await.unwrap(), RANGE, Revision(50)).unwrap();
         let mut chunks = 1;
         let sum = loop {
             match hasher.advance(chunk_bytes).unwrap() {
@@ -220,12 +248,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn rows_of_other_ranges_are_ignored() {
+    async fn old_history_and_rows_of_other_ranges_are_ignored() {
         let (baseline, _) = checksum(&rows_of(1), u64::MAX).await;
         let mut rows = rows_of(1);
         let value = Bytes::from_static(b"other");
         rows.extend([
             (record("a"), value.clone()),
+            (undo(b"m", 60), value.clone()),
+            (undo(b"c", 49), value.clone()),
             (record("m"), value.clone()),
             (
                 keys::outcomes(RangeId(2), 90).to_vec().into(),
@@ -250,6 +280,7 @@ mod tests {
         let changed = [
             put(record("c"), b"walue"),
             put(record("d"), b""),
+            put(undo(b"c", 50), b""),
             put(keys::outcomes(RANGE, 90).to_vec().into(), b"walue"),
             put(keys::idempotency_key(b"c", b"name"), b"walue"),
             put(keys::idempotency_key(b"c", b"mane"), b"value"),
@@ -279,7 +310,7 @@ mod tests {
             RangeRow { keys: 6, ..row(1) },
             RangeRow {
                 txn_watermarks: TxnWatermarks {
-                    abort_floor: Revision(1),
+                    abort_floor: TxnTimestamp(1),
                     ..TxnWatermarks::default()
                 },
                 ..row(1)

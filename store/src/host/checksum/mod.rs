@@ -10,6 +10,7 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::consistency_check::{ChecksumStatus, ReplicaChecksum};
 use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::revision::Revision;
 use tokio::sync::OwnedSemaphorePermit;
 
 use self::hasher::{ChecksumError, RangeHasher};
@@ -38,7 +39,12 @@ pub(super) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check:
 /// Takes an engine snapshot and hashes it in the background. Must be called after applying the
 /// check entry and before applying any later one. A failure affects only the status that this
 /// replica reports; applying continues identically on all replicas.
-pub(crate) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIdentity, check: u64) {
+pub(crate) async fn start_checksum(
+    ctx: &Arc<StoreContext>,
+    identity: ReplicaIdentity,
+    check: u64,
+    history_from: Revision,
+) {
     let checker = ctx.consistency_checks.clone();
     let finish = |status| {
         checker
@@ -62,7 +68,7 @@ pub(crate) async fn start_checksum(ctx: &Arc<StoreContext>, identity: ReplicaIde
     let (ctx, tasks) = (ctx.clone(), checker.0.tasks.clone());
     tasks.spawn(async move {
         let status = match checker
-            .compute_checksum(identity.range, snapshot, permit)
+            .compute_checksum(identity.range, history_from, snapshot, permit)
             .await
         {
             Ok(sum) => ChecksumStatus::Ready(sum),
@@ -101,6 +107,7 @@ impl ConsistencyChecker {
     async fn compute_checksum(
         &self,
         range: RangeId,
+        history_from: Revision,
         snapshot: EngineSnapshot,
         _permit: OwnedSemaphorePermit,
     ) -> Result<ReplicaChecksum, HashError> {
@@ -112,7 +119,8 @@ impl ConsistencyChecker {
             return Err(HashError::Shutdown);
         };
         let started = clock::now();
-        let mut hasher = run_blocking(move || RangeHasher::new(snapshot, range)).await?;
+        let mut hasher =
+            run_blocking(move || RangeHasher::new(snapshot, range, history_from)).await?;
         loop {
             let before = hasher.bytes();
             let (returned, sum) = run_blocking(move || {

@@ -240,6 +240,8 @@ impl Heartbeater {
             .ctx
             .staging
             .set_bytes_per_second(response.move_bytes_per_second);
+        let retention = &self.host.ctx.received_retention_seconds;
+        retention.store(response.history_retention_seconds, Ordering::Relaxed);
         if response.needs_full {
             self.delta.force_full();
             self.host.ctx.dirty_ranges.mark_all();

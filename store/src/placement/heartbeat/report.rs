@@ -157,6 +157,7 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
     let load = load_state.rates.load();
     let leading = load_state.is_leader.then(|| LeaderStats {
         size_bytes: view.size_bytes,
+        history_bytes: replica.shared.history_bytes(),
         keys: view.keys,
         reads_per_second: load.reads,
         writes_per_second: load.writes,

@@ -281,9 +281,10 @@ impl Replica {
     }
 
     /// Returns true if this is an active leader that has been stable for `hibernate_after` and is
-    /// not backing off. Overload skips the delay and shortens the backoff.
+    /// not backing off. Overload skips the delay and shortens the backoff. The system range never
+    /// hibernates.
     pub(crate) fn is_hibernate_candidate(&self, hibernate_after: Duration, now: Instant) -> bool {
-        if self.is_hibernated() || !self.is_leader() {
+        if self.is_hibernated() || !self.is_leader() || self.is_system() {
             return false;
         }
         let inner = self.hibernation.inner.lock();

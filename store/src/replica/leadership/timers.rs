@@ -120,7 +120,8 @@ impl Replica {
     }
 
     fn should_suppress_campaign(&self, state: &CampaignGateState) -> bool {
-        if !self.ctx.hibernation.active_replicas.is_overloaded() {
+        // All writes wait for the system range's election.
+        if !self.ctx.hibernation.active_replicas.is_overloaded() || self.is_system() {
             return false;
         }
         // Fast path: nothing changes until the replica wakes, and there may be thousands.

@@ -28,7 +28,7 @@ impl LoadTotals {
                         ActionKind::Get => totals.add_read(&action.key),
                     }
                 }
-                totals.add_read_values(&committed.reads);
+                totals.add_read_values(committed.reads.as_deref().unwrap_or_default());
             }
             (Mutation::Step(TxnStep::Lock(lock)), WriteOutcome::Locked(locked)) => {
                 let conditions = lock.conditions.iter().map(|(key, _)| key);
@@ -37,7 +37,7 @@ impl LoadTotals {
                 }
                 totals.add_read_values(&locked.reads);
             }
-            (Mutation::Txn(_) | Mutation::Step(_), _) => {}
+            (Mutation::Txn(_) | Mutation::Step(_) | Mutation::Expire, _) => {}
         }
         totals
     }
@@ -95,7 +95,7 @@ mod tests {
             let outcome = WriteOutcome::Committed(Box::new(CommittedTxn {
                 conditions_met,
                 revision: Revision::ZERO,
-                reads: Vec::new(),
+                reads: None,
             }));
             let totals = LoadTotals::of_write(&write, &outcome);
             (totals.reads, totals.writes, totals.written_bytes)

@@ -9,29 +9,35 @@
 //! because a range whose bounds changed in between must not respond. Neither must a replica that
 //! lost leadership.
 //!
-//! A key that a transaction may write is blocked from the time it is locked until the lock is
-//! resolved. The transaction may already have committed, and other clients may have seen its writes
-//! in other ranges. A linearizable read must retry. A stale read succeeds and reports unknown
-//! staleness.
+//! Except for stale reads, a read also [waits](wait) for writes that may already have a revision:
+//! sealed batches and transactions that hold locks. A stale read of a locked key succeeds and
+//! reports unknown staleness.
 
+pub(crate) mod history;
 pub(crate) mod lease;
 pub(crate) mod page;
 pub(crate) mod point;
 pub(crate) mod read_index;
 pub(crate) mod scan;
 pub(crate) mod stale;
+mod wait;
 
-use holdfast_common::proto::kv::{Consistency, Error};
+use std::sync::Arc;
+
+use holdfast_common::env::clock;
 
 use super::Replica;
+use crate::metrics::{self, ReadPath};
 
-/// Checks that a linearizable read may still be returned after it waited following its leadership
-/// check. As a follower, this replica may have applied more than the new leader, and a later read
-/// there must not see older data. Call this after the rows are read, when they can no longer
-/// change.
-fn check_still_leader(replica: &Replica, consistency: Consistency) -> Result<(), Error> {
-    if consistency == Consistency::Linearizable && !replica.is_leader() {
-        return Err(replica.not_leader());
-    }
-    Ok(())
+/// Returns the staleness bound for a stale read, in milliseconds.
+pub(crate) async fn staleness_ms(replica: &Arc<Replica>) -> u64 {
+    let arrived = clock::now();
+    // Request a refresh so that the next read finds the replica fresh.
+    replica.wake_for_stale_read();
+    let staleness_ms = match replica.cached_staleness_ms() {
+        Some(staleness_ms) => staleness_ms,
+        None => replica.refresh_staleness_ms().await,
+    };
+    metrics::record_read_duration(ReadPath::Stale, arrived.elapsed());
+    staleness_ms
 }

@@ -1,52 +1,78 @@
-//! Point reads.
+//! Point reads: linearizable, at a revision, or stale.
 
 use std::sync::Arc;
 
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{
-    Consistency, Error, ExplainGetResponse, GetRequest, GetResponse, ReadPath,
+    Consistency, Error, ExplainGetResponse, GetRequest, GetResponse, ReadPath, Record, WriteOutcome,
 };
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
 
-use super::check_still_leader;
+use super::history;
 use super::stale::UNKNOWN_STALENESS_MS;
-use crate::context::StoreContext;
+use super::wait::blocks_read_at;
 use crate::failpoint;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::admission::AdmittedKey;
 use crate::replica::write::stopping_error;
 use crate::storage::keys::RecordKey;
 use crate::storage::record;
 
-/// Serves a point read on a replica that holds its lease now or is `staleness_ms` behind.
-///
-/// The read is deferred if the requester's connection is backlogged. By then the replica has
-/// applied at least as much, so the lease check still holds. If it has lost leadership or stopped,
-/// that is detected.
-pub(crate) fn serve(replica: &Arc<Replica>, request: GetRequest, staleness_ms: u64, reply: Reply) {
-    if reply.has_capacity() {
-        let result = get(replica, &request, staleness_ms);
-        return respond(replica, &request, &result, reply);
+/// Maximum number of times that one read tries to delete an expired record.
+const MAX_EXPIRY_ATTEMPTS: usize = 3;
+
+/// Serves a linearizable read on a replica that holds its lease now. Responds inline unless the
+/// read has to wait.
+pub(crate) fn serve_with_lease(replica: &Arc<Replica>, request: GetRequest, reply: Reply) {
+    let result = reply.has_capacity().then(|| try_get(replica, &request));
+    match result.and_then(Result::transpose) {
+        Some(result) => respond(replica, &request, &result, reply),
+        None => spawn(replica.clone(), request, reply),
     }
-    tokio::spawn(serve_later(replica.clone(), request, staleness_ms, reply));
 }
 
-/// Like [`serve`], for a linearizable read that has waited for a ReadIndex round.
-pub(crate) fn serve_after_read_index(replica: &Arc<Replica>, request: GetRequest, reply: Reply) {
-    if reply.has_capacity() {
-        let result = get_after_wait(replica, &request, 0);
-        return respond(replica, &request, &result, reply);
-    }
-    tokio::spawn(serve_later(replica.clone(), request, 0, reply));
+/// Serves any read on a task of its own. Not inlined, because the task's future is built on the
+/// stack, and lease reads should not pay for that.
+#[inline(never)]
+pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
+    let arrived = clock::now();
+    tokio::spawn(async move {
+        let result = get(&replica, &request, &reply)
+            .await
+            .map(|read| read.response);
+        if result.is_ok() {
+            metrics::record_op_duration(Op::Get, arrived.elapsed());
+        }
+        respond(&replica, &request, &result, reply);
+    });
 }
 
-async fn serve_later(replica: Arc<Replica>, request: GetRequest, staleness_ms: u64, reply: Reply) {
-    reply.wait_for_capacity().await;
-    let result = get_after_wait(&replica, &request, staleness_ms);
-    respond(&replica, &request, &result, reply);
+/// Serves any read, and also reports its read path and its timings since `arrived`.
+pub(crate) async fn explain(
+    replica: Arc<Replica>,
+    request: GetRequest,
+    arrived: Instant,
+    reply: Reply,
+) {
+    let read = get(&replica, &request, &reply).await;
+    record_result(&replica, &request, read.as_ref().map(|read| &read.response));
+    let explained = read.map(|read| ExplainGetResponse {
+        response: read.response,
+        path: read.path,
+        replica: replica.id,
+        applied: replica
+            .shared
+            .read()
+            .applied
+            .map_or(0, |applied| applied.index),
+        wait_us: (read.started - arrived).as_micros() as u64,
+        read_us: read.started.elapsed().as_micros() as u64,
+    });
+    reply.send(proto::encode(&explained));
 }
 
 fn respond(
@@ -55,13 +81,11 @@ fn respond(
     result: &Result<GetResponse, Error>,
     reply: Reply,
 ) {
-    record_result(replica, request, result);
-    // Encode at the exact size. A buffer that grew to fit the value would grow again for the
-    // trailing fields and copy the value.
+    record_result(replica, request, result.as_ref());
     failpoint::send_response(reply, proto::encode(result));
 }
 
-fn record_result(replica: &Replica, request: &GetRequest, result: &Result<GetResponse, Error>) {
+fn record_result(replica: &Replica, request: &GetRequest, result: Result<&GetResponse, &Error>) {
     match result {
         Ok(response) => {
             metrics::record_ops(Op::Get, OpResult::Ok, 1);
@@ -73,84 +97,162 @@ fn record_result(replica: &Replica, request: &GetRequest, result: &Result<GetRes
     }
 }
 
-/// Like [`serve`], but also reports the read path and the timings since `arrived`.
-pub(crate) fn explain(
-    replica: &Replica,
-    request: &GetRequest,
-    staleness_ms: u64,
+/// A successful read.
+struct CompletedRead {
+    response: GetResponse,
     path: ReadPath,
-    arrived: Instant,
-    reply: Reply,
-) {
-    let started = clock::now();
-    let applied = replica
-        .shared
-        .read()
-        .applied
-        .map_or(0, |applied| applied.index);
-    let read = match path {
-        ReadPath::ReadIndex => get_after_wait(replica, request, staleness_ms),
-        ReadPath::Lease | ReadPath::Stale => get(replica, request, staleness_ms),
-    };
-    record_result(replica, request, &read);
-    let explained = read.map(|response| ExplainGetResponse {
-        response,
-        path,
-        replica: replica.id,
-        applied,
-        wait_us: (started - arrived).as_micros() as u64,
-        read_us: started.elapsed().as_micros() as u64,
-    });
-    reply.send(proto::encode(&explained));
+    /// The time at which all waits were over.
+    started: Instant,
 }
 
-/// Reads the key after a wait since the leadership check, and rechecks leadership.
-pub(crate) fn get_after_wait(
-    replica: &Replica,
-    request: &GetRequest,
-    staleness_ms: u64,
-) -> Result<GetResponse, Error> {
-    let response = get(replica, request, staleness_ms)?;
-    check_still_leader(replica, request.consistency)?;
-    Ok(response)
+/// Performs a linearizable read under the lease. Returns `None` if it has to wait.
+fn try_get(replica: &Replica, request: &GetRequest) -> Result<Option<GetResponse>, Error> {
+    // A write moves from a sealed batch to a lock to the record, so check them in that order.
+    if replica.has_sealed_write(&request.key) && !failpoint::get_ignores_pending_writes()
+        || blocking_lock(replica, request, Revision::MAX)?.is_some()
+    {
+        return Ok(None);
+    }
+    let record = latest_record(replica, &request.key)?;
+    let is_live = !record.as_ref().is_some_and(is_overdue);
+    Ok(is_live.then_some(GetResponse {
+        record,
+        staleness_ms: 0,
+    }))
 }
 
-fn get(
-    replica: &Replica,
+async fn get(
+    replica: &Arc<Replica>,
     request: &GetRequest,
-    mut staleness_ms: u64,
-) -> Result<GetResponse, Error> {
-    let key = request.key.as_bytes();
-    // Read the locks before the record. If no lock is seen, the record either predates the
-    // transaction or has its resolved value.
-    let AdmittedKey {
-        last_revision_ms,
-        locks,
-        ..
-    } = replica.admit_key(request.target, key)?;
-    let lock = locks.as_ref().and_then(|locks| locks.get(key));
-    if let Some(lock) = lock.filter(|lock| lock.blocks_reads && !failpoint::locks_are_ignored()) {
-        match request.consistency {
-            Consistency::Linearizable => return Err(lock.conflict_error(&request.key)),
-            Consistency::Stale => staleness_ms = UNKNOWN_STALENESS_MS,
+    reply: &Reply,
+) -> Result<CompletedRead, Error> {
+    match request.consistency {
+        Consistency::Linearizable => get_unexpired(replica, request, reply).await,
+        Consistency::Snapshot(revision) => get_on_leader(replica, request, revision, reply).await,
+        Consistency::Stale => get_stale(replica, request, reply).await,
+    }
+}
+
+/// Reads the latest record. If it has expired, commits its deletion before reporting it as absent,
+/// because a concurrent write could otherwise still renew it.
+async fn get_unexpired(
+    replica: &Arc<Replica>,
+    request: &GetRequest,
+    reply: &Reply,
+) -> Result<CompletedRead, Error> {
+    for _ in 0..MAX_EXPIRY_ATTEMPTS {
+        let mut read = get_on_leader(replica, request, Revision::MAX, reply).await?;
+        if read
+            .response
+            .record
+            .take_if(|record| is_overdue(record))
+            .is_none()
+        {
+            return Ok(read);
+        }
+        match replica.expire(vec![request.key.clone()]).await.pop() {
+            Some(Ok(WriteOutcome::Deleted(_))) => return Ok(read),
+            Some(Err(Error::Locked(lock))) => {
+                replica.wait_for_release(replica.term(), lock).await?
+            }
+            Some(Ok(_) | Err(Error::OutcomeUnknown)) | None => {}
+            Some(Err(error)) => return Err(error),
         }
     }
+    Err(Error::NotReady(
+        "the expired key has not been deleted yet".to_owned(),
+    ))
+}
+
+/// Reads the record at `revision`, or the latest record for [`Revision::MAX`].
+async fn get_on_leader(
+    replica: &Arc<Replica>,
+    request: &GetRequest,
+    revision: Revision,
+    reply: &Reply,
+) -> Result<CompletedRead, Error> {
+    let (key, term) = (&request.key, replica.term());
+    let path = replica.confirm_leadership().await?;
+    replica.wait_for_sealed(term, Some(key), revision).await?;
+    // A transaction that locks the key later also gets its revision later, so the read precedes it.
+    if let Some(lock) = blocking_lock(replica, request, revision)? {
+        replica.wait_for_release(term, lock).await?;
+    }
+    reply.wait_for_capacity().await;
+    let started = clock::now();
+    let record = match revision {
+        Revision::MAX => latest_record(replica, key)?,
+        _ => {
+            let record = history::get_at(replica, key, revision).await?;
+            reply.wait_for_capacity().await;
+            record
+        }
+    };
+    replica.admit_key(request.target, key.as_ref())?;
+    replica.check_leads_in(term)?;
+    let response = GetResponse {
+        record,
+        staleness_ms: 0,
+    };
+    Ok(CompletedRead {
+        response,
+        path,
+        started,
+    })
+}
+
+async fn get_stale(
+    replica: &Arc<Replica>,
+    request: &GetRequest,
+    reply: &Reply,
+) -> Result<CompletedRead, Error> {
+    let mut staleness_ms = super::staleness_ms(replica).await;
+    reply.wait_for_capacity().await;
+    let started = clock::now();
+    if blocking_lock(replica, request, Revision::MAX)?.is_some() {
+        staleness_ms = UNKNOWN_STALENESS_MS;
+    }
+    let record = latest_record(replica, &request.key)?;
+    let response = GetResponse {
+        record,
+        staleness_ms,
+    };
+    Ok(CompletedRead {
+        response,
+        path: ReadPath::Stale,
+        started,
+    })
+}
+
+/// Checks that the replica owns the key, and returns the lock that blocks a read at `revision`.
+fn blocking_lock(
+    replica: &Replica,
+    request: &GetRequest,
+    revision: Revision,
+) -> Result<Option<Box<LockInfo>>, Error> {
+    let key = &request.key;
+    let locks = replica.admit_key(request.target, key.as_ref())?;
+    let lock = locks.as_ref().and_then(|locks| locks.get(key.as_ref()));
+    Ok(lock
+        .filter(|lock| blocks_read_at(lock, revision))
+        .map(|lock| lock.holder(key)))
+}
+
+fn latest_record(replica: &Replica, key: &Key) -> Result<Option<Record>, Error> {
     let stored = replica
         .ctx
         .engine
-        .get(RecordKey::new(key).as_ref())
-        .map_err(|error| replica.engine_failed(error))?;
-    let record = match stored {
+        .get(RecordKey::new(key.as_ref()).as_ref());
+    match stored.map_err(|error| replica.engine_failed(error))? {
         // A stopped replica's rows may have been deleted.
-        None if replica.is_stopped() => return Err(stopping_error()),
-        None => None,
-        Some(stored) => {
-            record::decode_live(&stored, || StoreContext::expiry_now_ms(last_revision_ms))
-                .map_err(|corruption| replica.engine_failed(corruption))?
-        }
-    };
-    Ok(GetResponse {
-        record,
-        staleness_ms,
-    })
+        None if replica.is_stopped() => Err(stopping_error()),
+        None => Ok(None),
+        Some(stored) => record::decode(&stored)
+            .map(Some)
+            .map_err(|corruption| replica.engine_failed(corruption)),
+    }
+}
+
+fn is_overdue(record: &Record) -> bool {
+    record.expires_ms != 0 && record.expires_ms <= clock::wall_ms()
 }

@@ -6,59 +6,18 @@
 
 use std::sync::Arc;
 
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
-use holdfast_common::proto;
-use holdfast_common::proto::kv::{self, Error, GetRequest, GetResponse, ScanRequest, ScanResponse};
-use holdfast_common::rpc::Reply;
-use holdfast_common::types::key::Key;
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{self, Error};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
-use super::{point, scan};
-use crate::metrics::{self, Op, OpResult, ReadPath};
+use super::lease::LeaseState;
+use crate::metrics::{self, ReadPath};
 use crate::replica::Replica;
+use crate::replica::write::stopping_error;
 
-/// Retry delay returned to a read that is rejected because the queue is full, in milliseconds.
-const BUSY_RETRY_MS: u32 = 20;
-
-/// A read waiting for a ReadIndex round.
-pub(crate) enum PendingRead {
-    /// A point read.
-    Get(GetRequest, Reply),
-    /// One page of a scan.
-    Scan(ScanRequest, Reply),
-    /// A point read for the explain API, with its arrival time.
-    Explain(GetRequest, Reply, Instant),
-}
-
-impl PendingRead {
-    /// Returns true for a point read.
-    pub(crate) fn is_get(&self) -> bool {
-        matches!(self, Self::Get(..) | Self::Explain(..))
-    }
-
-    /// Returns the key of a point read.
-    pub(crate) fn key(&self) -> Option<&Key> {
-        match self {
-            Self::Get(request, _) | Self::Explain(request, ..) => Some(&request.key),
-            Self::Scan(..) => None,
-        }
-    }
-
-    /// Responds with `error`.
-    pub(crate) fn reject(self, error: &Error) {
-        match self {
-            Self::Get(_, reply) | Self::Explain(_, reply, _) => {
-                metrics::record_ops(Op::Get, OpResult::from_error(error), 1);
-                reply.send(proto::encode(&Err::<GetResponse, _>(error)));
-            }
-            Self::Scan(_, reply) => {
-                metrics::record_ops(Op::Scan, OpResult::from_error(error), 1);
-                reply.send(proto::encode(&Err::<ScanResponse, _>(error)));
-            }
-        }
-    }
-}
+/// Error for a read that does not fit in the queue.
+const QUEUE_FULL: Error = Error::Busy { retry_after_ms: 20 };
 
 /// One replica's reads that are waiting for ReadIndex.
 #[derive(Default)]
@@ -66,7 +25,7 @@ pub(crate) struct ReadIndexQueue(Mutex<ReadIndexBatch>);
 
 #[derive(Default)]
 struct ReadIndexBatch {
-    pending: Vec<(Instant, PendingRead)>,
+    pending: Vec<(Instant, oneshot::Sender<Result<(), Error>>)>,
     /// True while a task is running rounds.
     running: bool,
 }
@@ -79,21 +38,31 @@ impl ReadIndexQueue {
 }
 
 impl Replica {
-    /// Queues a read for the next ReadIndex round. Rejects it immediately if the queue is full.
-    pub(crate) fn enqueue_read_index(self: &Arc<Self>, read: PendingRead) {
-        let mut batch = self.read_index_queue.0.lock();
-        if batch.pending.len() >= self.ctx.queue_limits.items {
-            drop(batch);
-            return read.reject(&Error::Busy {
-                retry_after_ms: BUSY_RETRY_MS,
-            });
+    /// Confirms that this replica was the leader at some time during the call, by its lease or else
+    /// with the next ReadIndex round.
+    ///
+    /// # Errors
+    /// Fails if it is not the leader, has no quorum, or too many reads are waiting.
+    pub(crate) async fn confirm_leadership(self: &Arc<Self>) -> Result<kv::ReadPath, Error> {
+        match self.lease() {
+            LeaseState::Valid => return Ok(kv::ReadPath::Lease),
+            LeaseState::NotLeader => return Err(self.redirect()),
+            LeaseState::Expired if !self.is_serving_leader() => return Err(self.not_leader()),
+            LeaseState::Expired => {}
         }
-        batch.pending.push((clock::now(), read));
-        let is_first = !std::mem::replace(&mut batch.running, true);
-        drop(batch);
-        if is_first {
-            tokio::spawn(run_rounds(self.clone()));
+        let (sender, confirmed) = oneshot::channel();
+        {
+            let mut batch = self.read_index_queue.0.lock();
+            if batch.pending.len() >= self.ctx.queue_limits.items {
+                return Err(QUEUE_FULL);
+            }
+            batch.pending.push((clock::now(), sender));
+            if !std::mem::replace(&mut batch.running, true) {
+                tokio::spawn(run_rounds(self.clone()));
+            }
         }
+        confirmed.await.map_err(|_| stopping_error())??;
+        Ok(kv::ReadPath::ReadIndex)
     }
 }
 
@@ -111,33 +80,9 @@ async fn run_rounds(replica: Arc<Replica>) {
         if let Some((oldest, _)) = reads.first() {
             metrics::record_read_duration(ReadPath::ReadIndex, oldest.elapsed());
         }
-        let first_get = reads
-            .iter()
-            .find(|(_, read)| read.is_get())
-            .map(|(since, _)| *since);
         for (_, read) in reads {
-            match (&confirmed, read) {
-                (Err(error), read) => read.reject(error),
-                (Ok(()), PendingRead::Get(request, reply)) => {
-                    point::serve_after_read_index(&replica, request, reply)
-                }
-                (Ok(()), PendingRead::Scan(request, reply)) => {
-                    scan::start(&replica, request, 0, reply)
-                }
-                (Ok(()), PendingRead::Explain(request, reply, arrived)) => {
-                    point::explain(
-                        &replica,
-                        &request,
-                        0,
-                        kv::ReadPath::ReadIndex,
-                        arrived,
-                        reply,
-                    );
-                }
-            }
-        }
-        if let Some(since) = first_get.filter(|_| confirmed.is_ok()) {
-            metrics::record_op_duration(Op::Get, since.elapsed());
+            // The read may have been cancelled.
+            let _ = read.send(confirmed.clone());
         }
     }
 }

@@ -2,48 +2,45 @@
 //!
 //! A page is read from an engine snapshot opened after the leadership check. The scan shares its
 //! thread with Raft, so it counts the [cost](ScannedKey::cost) of all that it visits, including
-//! deleted, expired and overwritten rows. That cost decides when it yields and when the page ends.
+//! deleted and overwritten rows. That cost decides when it yields and when the page ends.
 //!
 //! Only one scan per store at a time may skip a long run of such rows. The others wait and then
 //! start over on a new snapshot, in which they can seek past the tombstones that it has found.
 //!
-//! A page ends before the first key that a transaction has write-locked in that snapshot. It is
-//! therefore a point-in-time view that includes every committed transaction in full. The locked
-//! keys are usually known from memory. If locks changed while the snapshot was being opened, they
-//! are read from the snapshot instead, and only within the page's span, because each released lock
-//! may have left a tombstone that takes time to skip.
+//! A snapshot scan first waits for the pending batches that may have revisions up to its own. Its
+//! page ends before the first key that a transaction may still write at such a revision. If the
+//! page would be empty, the scan waits for that lock. A stale scan passes locks, and then reports
+//! unknown staleness.
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{Error, Row, ScanRequest, ScanResponse};
+use holdfast_common::proto::kv::{Consistency, Error, Row, ScanRequest, ScanResponse};
 use holdfast_common::rpc::Reply;
 use holdfast_common::storage::lsm::ScannedKey;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 
-use super::check_still_leader;
-use super::page::{ScanPage, VisibleSpan, resume_key};
-use crate::context::StoreContext;
-use crate::fsm::transactions::LockTable;
-use crate::fsm::transactions::format::read_lock;
+use super::history::{open_view, range_row, read_failed};
+use super::page::{ScanPage, resume_key, span_before};
+use super::stale::UNKNOWN_STALENESS_MS;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::write::stopping_error;
-use crate::storage::corruption::Corruption;
-use crate::storage::engine::{Cursor, EngineSnapshot};
-use crate::storage::keys;
+use crate::storage::engine::EngineSnapshot;
+use crate::storage::history::{DeletedKeys, ReadError, RevisionCursor};
 
 /// Cost between two yields.
 const COST_PER_YIELD: usize = 512;
 
-/// Cost of consecutive deleted or expired rows that a scan may skip without waiting for its turn.
+/// Cost of consecutive absent keys that a scan may skip without waiting for its turn.
 const SHORT_RUN_COST: usize = 4096;
 
 /// Cost at which a page ends, even if it is empty.
 const MAX_PAGE_COST: usize = 200_000;
 
-/// Starts serving a scan on a replica that holds its lease now or is `staleness_ms` behind.
+/// Starts serving a scan. `staleness_ms` is how far the replica is behind, for a stale scan.
 pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: u64, reply: Reply) {
     let replica = replica.clone();
     tokio::spawn(async move {
@@ -82,131 +79,141 @@ fn record_load(replica: &Replica, request: &ScanRequest, response: &ScanResponse
     );
 }
 
-/// Reads one page. The leadership check may have happened earlier and is repeated.
+/// Reads one page, after the waits that its consistency level requires.
 pub(crate) async fn scan(
+    replica: &Arc<Replica>,
+    request: &ScanRequest,
+    mut staleness_ms: u64,
+) -> Result<ScanResponse, Error> {
+    let span = &request.span;
+    let (rows, resume_key) = match request.consistency {
+        Consistency::Snapshot(revision) => scan_snapshot(replica, request, revision).await?,
+        Consistency::Stale => {
+            let has_lock = || {
+                replica
+                    .first_lock_before(span, Revision::MAX, false)
+                    .is_some()
+            };
+            let had_lock = has_lock();
+            let page = read_page(replica, request, span, Revision::MAX).await?;
+            if had_lock || has_lock() {
+                staleness_ms = UNKNOWN_STALENESS_MS;
+            }
+            page
+        }
+        Consistency::Linearizable => {
+            return Err(Error::Invalid(
+                "a scan must be stale or name a revision".to_owned(),
+            ));
+        }
+    };
+    Ok(ScanResponse {
+        rows,
+        resume_key,
+        staleness_ms,
+    })
+}
+
+async fn scan_snapshot(
+    replica: &Arc<Replica>,
+    request: &ScanRequest,
+    revision: Revision,
+) -> Result<(Vec<Row>, Option<Bytes>), Error> {
+    let (span, reverse) = (&request.span, request.reverse);
+    replica
+        .wait_for_batches(request.target, span, revision)
+        .await?;
+    // Locks that are taken from now on have higher revisions.
+    let mut has_waited = false;
+    while let Some((key, _)) = replica.first_lock_before(span, revision, reverse) {
+        let end = resume_key(key.as_bytes(), reverse);
+        if let Some(unlocked) = span_before(span, &end, reverse) {
+            let (rows, resume) = read_page(replica, request, &unlocked, revision).await?;
+            // One wait per page keeps the request within its deadline.
+            if has_waited || !rows.is_empty() || resume.is_some() {
+                return Ok((rows, resume.or(Some(end))));
+            }
+        }
+        replica
+            .wait_for_locks(&Span::single(&key), revision)
+            .await?;
+        has_waited = true;
+    }
+    read_page(replica, request, span, revision).await
+}
+
+/// Returns the first page of `span` at `revision`, and its resume key.
+async fn read_page(
     replica: &Replica,
     request: &ScanRequest,
-    staleness_ms: u64,
-) -> Result<ScanResponse, Error> {
+    span: &Span,
+    revision: Revision,
+) -> Result<(Vec<Row>, Option<Bytes>), Error> {
     let mut turn = None;
     loop {
-        let locks = replica.shared.read().locks.clone();
-        let view = replica.ctx.engine.snapshot().await;
-        let view = view.map_err(|error| replica.engine_failed(error))?;
-        match scan_view(replica, request, staleness_ms, &locks, view, turn.is_some()).await? {
-            Some(page) => return Ok(page),
-            None => turn = Some(replica.ctx.long_scan_turn.lock().await),
+        let view = open_view(replica).await?;
+        // Check after opening the view, to catch any earlier change of bounds. A follower may also
+        // be installing a Raft snapshot whose bounds it has not published yet.
+        replica.admit_span(request.target, &request.span)?;
+        if request.consistency != Consistency::Stale && !replica.is_leader() {
+            return Err(replica.not_leader());
         }
+        let deleted = deleted_keys(replica, &view, span, revision)?;
+        let failed = |error| read_failed(replica, error);
+        let records =
+            RevisionCursor::new(&view, span, request.reverse, revision, deleted).map_err(failed)?;
+        drop(view);
+        let mut page = ScanPage::new(request);
+        if fill(&mut page, records, turn.is_some())
+            .await
+            .map_err(failed)?
+        {
+            return Ok(page.finish());
+        }
+        turn = Some(replica.ctx.long_scan_turn.lock().await);
     }
 }
 
-/// Reads one page from `view`. `locks` are the range's locks at the time the view was requested.
-/// Returns `None` at a long run of deleted or expired rows, unless `has_turn` is set.
-pub(crate) async fn scan_view(
+/// Returns the cheapest source of the keys in `span` that were deleted after `revision`.
+fn deleted_keys(
     replica: &Replica,
-    request: &ScanRequest,
-    staleness_ms: u64,
-    locks: &LockTable,
-    view: EngineSnapshot,
-    has_turn: bool,
-) -> Result<Option<ScanResponse>, Error> {
-    // A stopped replica's rows may have been deleted.
-    if replica.is_stopped() {
-        return Err(stopping_error());
+    view: &EngineSnapshot,
+    span: &Span,
+    revision: Revision,
+) -> Result<DeletedKeys, Error> {
+    if let Some(keys) = replica.ctx.engine.recent_deletes().after(revision, span) {
+        return Ok(DeletedKeys::Listed(keys));
     }
-    // Check after opening the view, to catch any earlier change of bounds.
-    let last_revision_ms = replica.admit_span(request.target, &request.span)?;
-    check_still_leader(replica, request.consistency)?;
-    // If the locks are unchanged, they match the view, except for an entry that is just being
-    // published. That is safe: the locks it takes are not yet acknowledged, so their transaction
-    // commits later, and the locks it releases only block a moment longer.
-    let locks_changed = !replica.shared.read().locks.ptr_eq(locks);
-    let mut visible = VisibleSpan::whole(request, staleness_ms);
-    if let Some((key, lock)) = locks.first_blocking_read(&request.span, request.reverse) {
-        visible.stop_at_lock(key, lock)?;
+    if range_row(replica, view, |owned| owned.covers(span))?.last_revision <= revision {
+        return Ok(DeletedKeys::Listed(Vec::new()));
     }
-    let mut page = ScanPage::new(request, StoreContext::expiry_now_ms(last_revision_ms));
-    let records = Cursor::new(&view, keys::records(&visible.span), request.reverse);
-    if !fill(replica, &mut page, records, has_turn).await? {
-        return Ok(None);
-    }
-    let (mut rows, page_end) = page.finish();
-    if let Some(resume) = page_end {
-        visible.end_at(resume);
-    }
-    if locks_changed {
-        stop_at_stored_lock(replica, &view, &mut visible, request.reverse).await?;
-        rows.retain(|row| visible.span.contains(row.key.as_ref()));
-    }
-    Ok(Some(ScanResponse {
-        rows,
-        resume_key: visible.resume,
-        staleness_ms: visible.staleness_ms,
-    }))
+    Ok(DeletedKeys::Unknown)
 }
 
 /// Adds records to the page until it is full. Returns false if the scan must wait for its turn.
 async fn fill(
-    replica: &Replica,
     page: &mut ScanPage,
-    records: Cursor,
+    records: RevisionCursor,
     has_turn: bool,
-) -> Result<bool, Error> {
+) -> Result<bool, ReadError> {
     let (mut budget, mut run_cost) = (PageBudget::default(), 0);
     for record in records {
-        let ScannedKey { key, value, cost } =
-            record.map_err(|error| replica.engine_failed(error))?;
-        let Some(key) = keys::user_key(&key) else {
-            break;
-        };
+        let ScannedKey { key, value, cost } = record?;
         if !budget.spend(cost).await {
             page.end_before(&key);
             break;
         }
-        let rows = page.row_count();
-        if let Some(stored) = value
-            && !page
-                .offer(key, &stored)
-                .map_err(|corruption| replica.engine_failed(corruption))?
-        {
-            break;
-        }
-        run_cost = if page.row_count() > rows {
-            0
-        } else {
-            run_cost + cost
-        };
+        run_cost = if value.is_some() { 0 } else { run_cost + cost };
         if run_cost > SHORT_RUN_COST && !has_turn {
             return Ok(false);
         }
-    }
-    Ok(true)
-}
-
-/// Ends `visible` before the first lock in `view` that blocks readers, or earlier if too many
-/// released and non-blocking locks precede it.
-async fn stop_at_stored_lock(
-    replica: &Replica,
-    view: &EngineSnapshot,
-    visible: &mut VisibleSpan<'_>,
-    reverse: bool,
-) -> Result<(), Error> {
-    let mut budget = PageBudget::default();
-    for row in Cursor::new(view, keys::locks(&visible.span), reverse) {
-        let ScannedKey { key, value, cost } = row.map_err(|error| replica.engine_failed(error))?;
-        let key = keys::locked_key(&key).and_then(|key| Key::new(key).ok());
-        let key =
-            key.ok_or_else(|| replica.engine_failed(Corruption::new("lock", "invalid key")))?;
-        if !budget.spend(cost).await && visible.end_at(resume_key(key.as_bytes(), reverse)) {
+        if let Some(stored) = value
+            && !page.offer(key, &stored)?
+        {
             break;
         }
-        let Some(stored) = value else { continue };
-        let lock = read_lock(stored).map_err(|corruption| replica.engine_failed(corruption))?;
-        if lock.blocks_reads {
-            return visible.stop_at_lock(&key, &lock);
-        }
     }
-    Ok(())
+    Ok(true)
 }
 
 /// The work done for one page.

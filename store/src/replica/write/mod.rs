@@ -1,209 +1,229 @@
-//! Leader write path: from the proposal queue into the Raft log and back to the client.
+//! Leader write path: from admission into the Raft log and back to the client.
+//!
+//! A write passes the [lock queue](lock_queue) and joins the [proposal queue](proposal_queue). The
+//! leader [seals](sealed) a batch from that queue, then requests its revisions from the sequencer,
+//! and proposes it as one [`entry`] when they arrive.
 //!
 //! No task is spawned per write or per entry. The connection's task queues the writes it has read
-//! and then proposes them. An entry's result arrives on the apply task, which responds to each
-//! write and proposes the next batch.
-//!
-//! openraft's results mean the following, according to its source:
-//! - A response: the entry was applied locally, and the response has each write's outcome.
-//! - `ForwardToLeader`: nothing was appended, since it comes from a single check before the append.
-//!   Each write can safely be sent elsewhere, or proposed again if only the lease had expired.
-//! - `LogEntryDiscarded`: the entry left this log before it was applied here. Another leader may
-//!   have committed it, so the outcome is unknown.
-//! - No result, because the core stopped: the outcome is also unknown.
+//! and seals them. The sequencer client's task proposes them. The apply task responds to each write
+//! and seals the next batch.
 
-pub(crate) mod barrier;
+mod entry;
+pub(crate) mod lock_queue;
+mod pending;
 mod proposal_queue;
+mod sealed;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
-use holdfast_common::proto;
-use holdfast_common::proto::kv::{ActionKind, Error, ExplainWriteResponse, Mutation, WriteOutcome};
-use holdfast_common::proto::txn::TxnStep;
-use holdfast_common::raft::types::{ApplyResult, Callback, Command as EncodedCommand, TypeConfig};
-use holdfast_common::rpc::Reply;
-use holdfast_common::types::limits::MAX_ENTRY_BYTES;
+use futures::future::join_all;
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{Condition, Error, WriteOutcome};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_ENTRY_WRITES;
 use holdfast_common::types::revision::Revision;
-use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
-use openraft::raft::ClientWriteResult;
+use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use tokio::task::unconstrained;
 
-use self::proposal_queue::QueueFull;
+use self::entry::InFlightEntry;
+use self::lock_queue::{Dequeued, LockQueue};
+pub(crate) use self::pending::{PendingWrite, Responder};
+use self::proposal_queue::{ProposalQueue, QueueFull};
+use self::sealed::SealedBatches;
 use super::Replica;
-use super::load::LoadTotals;
-use crate::context::write_limits::MemoryPermit;
-use crate::fsm::command::{Write, encode_writes};
-use crate::metrics::{Op, OpResult, ProposalResult};
-use crate::{failpoint, metrics};
+use crate::context::write_limits::QueueLimits;
+use crate::failpoint;
 
-/// Retry delay returned to a write that is rejected because the queue is full, in milliseconds.
-const BUSY_RETRY_MS: u32 = 20;
+/// Error for a write that does not fit in a queue.
+const QUEUE_FULL: Error = Error::Busy { retry_after_ms: 20 };
 
-/// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
-/// a thousand times larger than the request, and all values read by one entry are in memory
-/// together.
-const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
+/// Resolution of the timeouts of lock waiters.
+const LOCK_TIMER_INTERVAL: Duration = Duration::from_millis(25);
 
-/// A write that is waiting for its outcome.
-pub(crate) struct PendingWrite {
-    /// The write to propose.
-    pub write: Write,
-    /// True if the response includes timings for the explain API.
-    pub is_explained: bool,
-    /// Handle for sending the response.
-    pub reply: Reply,
-    /// Time after which the client no longer waits.
-    pub deadline: Option<Instant>,
-    /// Arrival time.
-    pub arrived: Instant,
-    /// Share of the store's write memory budget, held until the response is sent.
-    pub reservation: MemoryPermit,
+/// A leader's unfinished writes.
+pub(crate) struct WriteState {
+    lock_queue: LockQueue,
+    /// True while a task enforces the timeouts of lock waiters.
+    has_lock_timer: bool,
+    proposals: ProposalQueue<PendingWrite>,
+    /// The batches that reads must wait for.
+    pub(super) sealed: SealedBatches,
+    /// Only for [`failpoint::revisions_are_prefetched`].
+    prefetched: Option<Revision>,
 }
 
-impl PendingWrite {
-    /// Sends the response. Defers it if it carries values, the router's connection is backlogged
-    /// and the memory budget can hold it meanwhile.
-    fn respond(mut self, result: Result<WriteOutcome, Error>) {
-        let value_bytes = read_bytes(&result);
-        if value_bytes == 0 || self.reply.has_capacity() || !self.reservation.try_grow(value_bytes)
-        {
-            return failpoint::send_response(self.reply, proto::encode(&result));
+impl WriteState {
+    /// Creates the state of a replica without writes.
+    pub(super) fn new(limits: QueueLimits) -> Self {
+        Self {
+            lock_queue: LockQueue::default(),
+            has_lock_timer: false,
+            proposals: ProposalQueue::new(limits),
+            sealed: SealedBatches::default(),
+            prefetched: None,
         }
-        tokio::spawn(async move {
-            self.reply.wait_for_capacity().await;
-            // After the deadline the router has retried, and the retry gets the outcome.
-            let result = match self.is_expired(clock::now()) {
-                true => Err(Error::OutcomeUnknown),
-                false => result,
-            };
-            failpoint::send_response(self.reply, proto::encode(&result));
-        });
     }
 
-    fn is_expired(&self, now: Instant) -> bool {
-        self.deadline.is_some_and(|deadline| deadline <= now)
+    /// Returns true if no write is waiting for replication.
+    pub(super) fn is_idle(&self) -> bool {
+        self.proposals.is_idle()
     }
-}
 
-/// Returns true if the response may carry values: those that a transaction reads or has yet to
-/// write.
-fn returns_values(write: &Write) -> bool {
-    match &write.mutation {
-        Mutation::Txn(txn) => txn.actions().any(|action| !action.kind.is_write()),
-        Mutation::Step(TxnStep::Lock(lock)) => !lock.reads.is_empty(),
-        Mutation::Step(TxnStep::Decide(_)) => true,
-        Mutation::Put { .. }
-        | Mutation::Delete
-        | Mutation::Step(TxnStep::Unlock | TxnStep::Forget(_)) => false,
-    }
-}
-
-/// Returns the total size of the values in a response.
-fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
-    let records = match result {
-        Ok(WriteOutcome::Committed(committed)) => &committed.reads,
-        Ok(WriteOutcome::Locked(locked)) => &locked.reads,
-        Ok(WriteOutcome::Decided(Some(remaining))) => {
-            let values = remaining.actions.iter().map(|action| match &action.kind {
-                ActionKind::Put { value, .. } => value.len(),
-                ActionKind::Delete | ActionKind::Get => 0,
-            });
-            return values.sum();
+    fn push(&mut self, (pending, admitted): Dequeued) {
+        if let Err(error) = admitted {
+            pending.reject(&error);
+        } else if let Err(QueueFull(pending)) = self.proposals.push(pending.size(), pending) {
+            pending.reject(&QUEUE_FULL);
         }
-        _ => return 0,
-    };
-    let records = records.iter().flatten();
-    records.map(|record| record.value.len()).sum()
+    }
 }
-
-/// The writes of one entry, each with its size in the entry.
-type ProposalBatch = Vec<(usize, PendingWrite)>;
 
 impl Replica {
-    /// Queues an admitted write for the next [`propose`](Self::propose). Rejects it immediately if
-    /// the queue is full.
-    pub(crate) fn enqueue(&self, pending: PendingWrite) {
-        let min_size = if returns_values(&pending.write) {
-            MIN_READING_TXN_BYTES
-        } else {
-            0
-        };
-        let size = pending.write.encoded_len().max(min_size);
-        let pushed = self.writes.lock().push(size, pending);
-        if let Err(QueueFull(rejected)) = pushed {
-            fail_all(
-                [rejected],
-                &Error::Busy {
-                    retry_after_ms: BUSY_RETRY_MS,
-                },
-            );
+    /// Queues an admitted write for the next [`propose`](Self::propose), or behind a conflicting
+    /// lock. Rejects it immediately if the queue is full.
+    pub(crate) fn enqueue(self: &Arc<Self>, pending: PendingWrite) {
+        let mut writes = self.writes.lock();
+        if failpoint::secondaries_overtake() {
+            // The lock queue would hide the bug, except after its timeout.
+            return writes.push((pending, Ok(())));
+        }
+        let dequeued = writes.lock_queue.offer(pending, &self.shared.read().locks);
+        if let Some(dequeued) = dequeued {
+            writes.push(dequeued);
+        } else if !std::mem::replace(&mut writes.has_lock_timer, true) {
+            tokio::spawn(self.clone().time_out_lock_waiters());
         }
     }
 
-    /// Proposes queued writes up to the in-flight limit. Rejects them instead if the log is stalled
-    /// and another replica should take over.
+    /// Commits the deletion of those `keys` that have expired. Returns one result per key:
+    /// `Deleted`, `WasAbsent` if there was nothing to do, or an error such as `Locked`.
+    pub(crate) async fn expire(
+        self: &Arc<Self>,
+        keys: Vec<Key>,
+    ) -> Vec<Result<WriteOutcome, Error>> {
+        let mut outcomes = Vec::with_capacity(keys.len());
+        for (pending, outcome) in keys.into_iter().map(PendingWrite::expire) {
+            self.enqueue(pending);
+            outcomes.push(async { outcome.await.unwrap_or(Err(Error::OutcomeUnknown)) });
+        }
+        self.propose();
+        join_all(outcomes).await
+    }
+
+    /// Seals queued writes up to the in-flight limit and requests their revisions. Rejects them
+    /// instead if this replica cannot commit them.
     pub(crate) fn propose(self: &Arc<Self>) {
         if self.rejects_writes_for_log_stall() {
             return self.reject_pending(&Error::NotReady(
                 "the range leader's Raft log disk is stalled".to_owned(),
             ));
         }
-        loop {
-            let Some(batch) = self.writes.lock().take_entry() else {
-                return;
-            };
-            let now = clock::now();
-            let mut in_flight = InFlightEntry {
-                replica: self.clone(),
-                batch,
-                proposed: now,
-            };
-            in_flight.drop_expired(now);
-            if in_flight.batch.is_empty() {
-                continue;
+        while self.writes.lock().proposals.can_take_entry() {
+            // The election and the last change of bounds must precede the request for revisions.
+            let status = self.leader_status();
+            match self.descriptor() {
+                _ if self.is_stopped() => self.reject_pending(&stopping_error()),
+                Some(range) if status.is_leader => self.seal(status.term, range.epoch.bounds),
+                _ => self.reject_pending(&self.not_leader()),
             }
-            self.send(in_flight);
         }
     }
 
-    /// Rejects all queued writes with `error`. In-flight entries are unaffected.
+    fn seal(self: &Arc<Self>, term: u64, bounds: u64) {
+        let mut writes = self.writes.lock();
+        let Some(batch) = writes.proposals.take_entry() else {
+            return;
+        };
+        let keys = batch.iter().flat_map(|(_, pending)| pending.write.keys());
+        let entry = InFlightEntry {
+            replica: self.clone(),
+            id: writes.sealed.seal(term, keys),
+            term,
+            bounds,
+            batch,
+            proposed: clock::now(),
+        };
+        if let [(_, only)] = &entry.batch[..]
+            && let Condition::Locked(_, revision) = only.write.condition
+            && failpoint::secondaries_overtake()
+        {
+            drop(writes);
+            return entry.propose(revision);
+        }
+        let prefetches = failpoint::revisions_are_prefetched();
+        let count = if prefetches {
+            2 * MAX_ENTRY_WRITES
+        } else {
+            entry.batch.len()
+        };
+        // The lock is still held, so batches get their revisions and are proposed in sealing order.
+        self.ctx
+            .sequencer
+            .allocate(count as u32, move |allocated| match allocated {
+                Ok(first) if prefetches => {
+                    let spare = Revision(first.0 + MAX_ENTRY_WRITES as u64);
+                    let earlier = entry.replica.writes.lock().prefetched.replace(spare);
+                    entry.propose(earlier.unwrap_or(first));
+                }
+                Ok(first) => entry.propose(first),
+                Err(error) => entry.reject(&Error::NotReady(error.to_string())),
+            });
+    }
+
+    /// Admits the lock waiters whose turn has come, and proposes all queued writes.
+    fn wake_lock_waiters(self: &Arc<Self>) {
+        {
+            let mut writes = self.writes.lock();
+            let dequeued = writes
+                .lock_queue
+                .wake(&self.shared.read().locks, clock::now());
+            dequeued.into_iter().for_each(|write| writes.push(write));
+        }
+        self.propose();
+    }
+
+    /// Runs while writes wait for locks. The release of a lock wakes them without this timer.
+    async fn time_out_lock_waiters(self: Arc<Self>) {
+        loop {
+            clock::sleep(LOCK_TIMER_INTERVAL).await;
+            self.wake_lock_waiters();
+            let mut writes = self.writes.lock();
+            if writes.lock_queue.len() == 0 {
+                writes.has_lock_timer = false;
+                return;
+            }
+        }
+    }
+
+    /// Rejects all queued writes with `error`. Sealed batches are unaffected.
     pub(crate) fn reject_pending(&self, error: &Error) {
-        let all = self.writes.lock().remove(|_| true);
-        fail_all(all, error);
+        let mut writes = self.writes.lock();
+        let all = writes
+            .lock_queue
+            .drain()
+            .chain(writes.proposals.remove(|_| true));
+        drop(writes);
+        all.for_each(|pending| pending.reject(error));
+        self.write_progress.notify_waiters();
     }
 
     /// Rejects queued writes whose deadline has passed.
     pub(crate) fn reject_expired(&self, now: Instant) {
-        let expired = self.writes.lock().remove(|pending| pending.is_expired(now));
-        if !expired.is_empty() {
-            fail_all(expired, &deadline_error());
+        let expired = self
+            .writes
+            .lock()
+            .proposals
+            .remove(|pending| pending.is_expired(now));
+        for pending in expired {
+            pending.reject(&deadline_error());
         }
     }
 
-    /// Returns the number of queued writes.
+    /// Returns the number of queued writes, including those that wait for locks.
     pub(crate) fn pending_writes(&self) -> usize {
-        self.writes.lock().len()
-    }
-
-    fn send(&self, in_flight: InFlightEntry) {
-        let first = in_flight.batch.first().map(|(_, pending)| pending.arrived);
-        metrics::record_proposal(
-            in_flight.batch.len(),
-            in_flight.proposed - first.unwrap_or(in_flight.proposed),
-        );
-        let writes = in_flight.batch.iter().map(|(_, pending)| &pending.write);
-        let entry = EncodedCommand(encode_writes(Revision::at_millis(clock::wall_ms()), writes));
-        let callback =
-            Callback::timed(move |result, committed| in_flight.complete(result, committed));
-        // The core's queue always has capacity, since each range has at most two entries in flight.
-        // If it were full or the core has stopped, the callback is dropped, which responds to the
-        // writes. Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
-        let _ = unconstrained(self.raft.client_write_ff(entry, Some(callback))).now_or_never();
+        let writes = self.writes.lock();
+        writes.proposals.len() + writes.lock_queue.len()
     }
 
     /// Renews the lease that openraft requires for appends with a quorum round, then resumes the
@@ -225,158 +245,8 @@ impl Replica {
             }
             Err(RaftError::Fatal(_)) => self.reject_pending(&stopping_error()),
         }
-        self.writes.lock().resume();
+        self.writes.lock().proposals.resume();
         self.propose();
-    }
-}
-
-/// A proposed entry that has not completed. If dropped without a result, it responds with
-/// `OutcomeUnknown`.
-struct InFlightEntry {
-    replica: Arc<Replica>,
-    batch: ProposalBatch,
-    proposed: Instant,
-}
-
-impl InFlightEntry {
-    fn drop_expired(&mut self, now: Instant) {
-        if !self
-            .batch
-            .iter()
-            .any(|(_, pending)| pending.is_expired(now))
-        {
-            return;
-        }
-        let (expired, kept): (ProposalBatch, ProposalBatch) = self
-            .batch
-            .drain(..)
-            .partition(|(_, pending)| pending.is_expired(now));
-        self.batch = kept;
-        fail_all(
-            expired.into_iter().map(|(_, pending)| pending),
-            &deadline_error(),
-        );
-    }
-
-    fn complete(mut self, result: ClientWriteResult<TypeConfig>, committed: Option<Instant>) {
-        let replica = self.replica.clone();
-        match result {
-            Ok(response) => {
-                let now = clock::now();
-                self.record_latency(committed, response.data.1, now);
-                self.respond(response.data.0, now);
-            }
-            Err(ClientWriteError::ForwardToLeader(forward)) => {
-                self.on_not_appended(&forward.reason)
-            }
-            // Dropping the entry reports an unknown outcome. The last two errors only occur for
-            // membership changes.
-            Err(ClientWriteError::LogEntryDiscarded(_))
-            | Err(
-                ClientWriteError::ChangeMembershipError(_)
-                | ClientWriteError::PreconditionFailed(_),
-            ) => {}
-        }
-        drop(self);
-        replica.propose();
-    }
-
-    /// Records the commit latency and the wait between commit and apply. The apply took
-    /// `apply_time` and ended at `now`.
-    fn record_latency(&self, committed: Option<Instant>, apply_time: Duration, now: Instant) {
-        if let Some(committed) = committed {
-            metrics::record_commit_duration(committed.saturating_duration_since(self.proposed));
-            let since = now.saturating_duration_since(committed);
-            metrics::record_apply_wait(since.saturating_sub(apply_time));
-        }
-    }
-
-    fn respond(&mut self, result: ApplyResult, now: Instant) {
-        let outcomes = match result {
-            ApplyResult::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,
-            other => {
-                tracing::error!(range = %self.replica.range, result = ?other, "apply result does \
-                    not match the entry's writes");
-                return;
-            }
-        };
-        metrics::record_proposal_result(ProposalResult::Applied);
-        if let Some((_, first)) = self.batch.first() {
-            metrics::record_op_duration(Op::Write, now.saturating_duration_since(first.arrived));
-        }
-        let writes = self.batch.iter().map(|(_, pending)| &pending.write);
-        let applied = writes.zip(&outcomes).filter_map(|(write, outcome)| {
-            let accesses = LoadTotals::of_write(write, outcome.as_ref().ok()?);
-            Some((write.key.as_bytes().as_ref(), accesses))
-        });
-        metrics::record_key_writes(self.replica.load.record_entry(applied).writes);
-        let mut ok = 0;
-        let (replica, proposed, writes_in_entry) =
-            (self.replica.id, self.proposed, outcomes.len() as u32);
-        for ((_, pending), outcome) in self.batch.drain(..).zip(outcomes) {
-            match &outcome {
-                Ok(_) => ok += 1,
-                Err(error) => {
-                    let lock_conflicts = &self.replica.ctx.lock_conflicts;
-                    lock_conflicts.record_rejection(self.replica.range, &pending.write, error);
-                    metrics::record_ops(Op::Write, OpResult::from_error(error), 1);
-                }
-            }
-            if !pending.is_explained {
-                pending.respond(outcome);
-                continue;
-            }
-            let explained = outcome.map(|outcome| ExplainWriteResponse {
-                outcome,
-                replica,
-                writes_in_entry,
-                queue_us: (proposed - pending.arrived).as_micros() as u64,
-                commit_us: (now - proposed).as_micros() as u64,
-            });
-            pending.reply.send(proto::encode(&explained));
-        }
-        metrics::record_ops(Op::Write, OpResult::Ok, ok);
-    }
-
-    fn on_not_appended(&mut self, reason: &ForwardReason) {
-        metrics::record_proposal_result(ProposalResult::Rejected);
-        let batch = std::mem::take(&mut self.batch);
-        if *reason == ForwardReason::LeaseExpired {
-            let mut queue = self.replica.writes.lock();
-            queue.put_back(batch);
-            if queue.pause() {
-                tokio::spawn(self.replica.clone().renew_lease());
-            }
-            return;
-        }
-        let error = self.replica.not_leader();
-        fail_all(batch.into_iter().map(|(_, pending)| pending), &error);
-        self.replica.reject_pending(&error);
-    }
-}
-
-impl Drop for InFlightEntry {
-    fn drop(&mut self) {
-        if !self.batch.is_empty() {
-            metrics::record_proposal_result(ProposalResult::Unknown);
-            fail_all(
-                self.batch.drain(..).map(|(_, pending)| pending),
-                &Error::OutcomeUnknown,
-            );
-        }
-        self.replica.writes.finish_entry();
-    }
-}
-
-fn fail_all(pending: impl IntoIterator<Item = PendingWrite>, error: &Error) {
-    let body = proto::encode(&Err::<WriteOutcome, _>(error.clone()));
-    let mut count = 0;
-    for pending in pending {
-        pending.reply.send(body.clone());
-        count += 1;
-    }
-    if count > 0 {
-        metrics::record_ops(Op::Write, OpResult::from_error(error), count);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Proposal queue: batches a leader's pending writes into Raft entries. Performs no I/O.
 //!
-//! At most [`MAX_IN_FLIGHT`] entries per range are proposed but not completed. Writes that arrive
+//! At most [`MAX_IN_FLIGHT`] entries per range are sealed but not completed. Writes that arrive
 //! meanwhile wait here, and the next entry takes all of them up to the entry size limit, so batches
 //! grow with load. A second in-flight entry hides the fsync latency of the first. In measurements,
 //! more than two only increased tail latency.
@@ -11,7 +11,7 @@ use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
 
 use crate::context::write_limits::QueueLimits;
 
-/// Maximum number of proposed but uncompleted entries per range.
+/// Maximum number of sealed but uncompleted entries per range.
 pub(crate) const MAX_IN_FLIGHT: u8 = 2;
 
 /// Error for a full queue. Contains the rejected item.
@@ -25,8 +25,6 @@ pub(crate) struct ProposalQueue<T> {
     bytes: usize,
     in_flight: u8,
     paused: bool,
-    /// Number of write barriers that pause the queue.
-    barriers: usize,
     limits: QueueLimits,
 }
 
@@ -38,7 +36,6 @@ impl<T> ProposalQueue<T> {
             bytes: 0,
             in_flight: 0,
             paused: false,
-            barriers: 0,
             limits,
         }
     }
@@ -59,14 +56,15 @@ impl<T> ProposalQueue<T> {
         self.pending.is_empty() && self.in_flight == 0
     }
 
+    /// Returns true if [`take_entry`](Self::take_entry) would return a batch.
+    pub(crate) fn can_take_entry(&self) -> bool {
+        !self.paused && self.in_flight < MAX_IN_FLIGHT && !self.pending.is_empty()
+    }
+
     /// Takes the batch for the next entry, if one may be proposed now. The entry is in flight until
     /// [`finish_entry`](Self::finish_entry).
     pub(crate) fn take_entry(&mut self) -> Option<Vec<(usize, T)>> {
-        if self.paused
-            || self.barriers > 0
-            || self.in_flight >= MAX_IN_FLIGHT
-            || self.pending.is_empty()
-        {
+        if !self.can_take_entry() {
             return None;
         }
         let mut bytes = 0;
@@ -92,8 +90,8 @@ impl<T> ProposalQueue<T> {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Returns a batch from [`take_entry`](Self::take_entry) that was never appended to the front
-    /// of the queue.
+    /// Inserts items that must be proposed again at the front of the queue, regardless of its
+    /// limits.
     pub(crate) fn put_back(&mut self, items: Vec<(usize, T)>) {
         for (size, item) in items.into_iter().rev() {
             self.bytes += size;
@@ -109,24 +107,6 @@ impl<T> ProposalQueue<T> {
     /// Ends a [`pause`](Self::pause).
     pub(crate) fn resume(&mut self) {
         self.paused = false;
-    }
-
-    /// Pauses the queue for an [export snapshot](crate::worker::export_snapshot) until
-    /// [`remove_barrier`](Self::remove_barrier), independently of other pauses.
-    pub(crate) fn add_barrier(&mut self) {
-        self.barriers += 1;
-    }
-
-    /// Undoes one [`add_barrier`](Self::add_barrier).
-    pub(crate) fn remove_barrier(&mut self) {
-        debug_assert!(self.barriers > 0, "no barrier to remove");
-        self.barriers = self.barriers.saturating_sub(1);
-    }
-
-    /// Returns true if a barrier is set and nothing is in flight. This stays true until the barrier
-    /// is removed.
-    pub(crate) fn is_drained(&self) -> bool {
-        self.barriers > 0 && self.in_flight == 0
     }
 
     /// Removes and returns all items that match `predicate`.
@@ -238,33 +218,5 @@ mod tests {
         assert_eq!(items(queue.take_entry()), None);
         queue.resume();
         assert_eq!(items(queue.take_entry()), Some(vec![1, 2, 3]));
-    }
-
-    #[test]
-    fn barriers_and_lease_renewal_pause_independently() {
-        let mut queue = queue();
-        queue.push(1, 1).unwrap();
-        let entry = queue.take_entry().unwrap();
-        queue.add_barrier();
-        assert!(!queue.is_drained(), "an entry is in flight");
-        queue.pause();
-        queue.put_back(entry);
-        queue.finish_entry();
-        assert!(queue.is_drained());
-        queue.add_barrier();
-        queue.resume();
-        assert_eq!(items(queue.take_entry()), None);
-        queue.remove_barrier();
-        assert_eq!(items(queue.take_entry()), None, "the other barrier remains");
-        queue.pause();
-        queue.remove_barrier();
-        assert!(!queue.is_drained(), "no barrier is set");
-        assert_eq!(
-            items(queue.take_entry()),
-            None,
-            "still paused for lease renewal"
-        );
-        queue.resume();
-        assert_eq!(items(queue.take_entry()), Some(vec![1]));
     }
 }

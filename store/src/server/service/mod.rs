@@ -4,7 +4,6 @@
 //! socket read. Requests are batched between flushes, so writes to one range share a Raft entry and
 //! reads of one range share a lease check.
 
-mod export;
 mod reads;
 mod writes;
 
@@ -16,12 +15,10 @@ use holdfast_common::proto::compaction::CompactionRequest;
 use holdfast_common::proto::consistency_check::{
     CheckReport, ChecksumRequest, ConsistencyCheckRequest,
 };
-use holdfast_common::proto::feed::{
-    FeedBatch, FeedCatchUpRequest, FeedError, FeedRequest, FeedRetainRequest,
-};
 use holdfast_common::proto::hibernation::{
     HibernateRequest, PingRequest, SupportRequest, WakeRequest,
 };
+use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
     Consistency, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest, ScanRequest,
     TargetRange, WriteRequest,
@@ -36,15 +33,16 @@ use holdfast_common::types::ids::{IdHash, StoreId};
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
-use self::reads::{serve_linearizable, serve_stale};
+use self::reads::{PendingGet, serve_linearizable, serve_scan};
 use crate::context::peer_status::PeerStatus;
 use crate::feed;
 use crate::fsm::command::Write;
 use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
+use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::read_index::PendingRead;
-use crate::worker::export_snapshot::ExportSnapshots;
+use crate::replica::read::{history, point};
+use crate::sequencer::Sequencer;
 use crate::worker::full_compaction;
 
 /// Maximum number of read slots preallocated per connection. A batch is usually about as large as
@@ -54,7 +52,7 @@ const MAX_PREALLOCATED_READS: usize = 64;
 /// Requests collected from one socket read.
 #[derive(Default)]
 struct RequestBatch {
-    reads: Vec<(Arc<Replica>, PendingRead)>,
+    reads: Vec<PendingGet>,
     /// Replicas with newly queued writes; usually few.
     proposers: SmallVec<[Arc<Replica>; 4]>,
 }
@@ -62,7 +60,7 @@ struct RequestBatch {
 /// RPC request handler of one store.
 pub(crate) struct StoreService {
     host: Arc<Host>,
-    exports: ExportSnapshots,
+    sequencer: Arc<Sequencer>,
     raft: Inbound<RangeStateMachine>,
     batches: DashMap<ConnId, RequestBatch, IdHash>,
 }
@@ -71,71 +69,72 @@ impl StoreService {
     /// Creates the service for the replicas of `host`. Raft messages are passed to `raft`.
     pub(crate) fn new(
         host: Arc<Host>,
-        exports: ExportSnapshots,
+        sequencer: Arc<Sequencer>,
         raft: Inbound<RangeStateMachine>,
     ) -> Self {
         Self {
             host,
-            exports,
+            sequencer,
             raft,
             batches: DashMap::default(),
         }
     }
 
+    /// Returns the replica that a read addresses, or rejects the read.
+    fn find_reader(
+        &self,
+        op: Op,
+        target: TargetRange,
+        key: &[u8],
+        reply: Reply,
+    ) -> Option<(Arc<Replica>, Reply)> {
+        if let Some(replica) = self.host.replica(target.range) {
+            return Some((replica, reply));
+        }
+        let error = range_not_found(&self.host, target, key);
+        metrics::record_ops(op, OpResult::from_error(&error), 1);
+        reply.send(proto::encode(&Err::<(), _>(error)));
+        None
+    }
+
     fn get(&self, request: &Request, reply: Reply) {
-        let Some((get, reply)) = decode::<GetRequest>(request, reply) else {
-            return;
-        };
-        let Some(replica) = self.host.replica(get.target.range) else {
-            let error = range_not_found(&self.host, get.target, get.key.as_bytes());
-            return PendingRead::Get(get, reply).reject(&error);
-        };
-        match get.consistency {
-            Consistency::Linearizable => {
-                self.batch_read(request.conn, replica, PendingRead::Get(get, reply))
+        if let Some((get, reply)) = decode::<GetRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Get, get.target, get.key.as_ref(), reply)
+        {
+            if get.consistency != Consistency::Linearizable {
+                return point::spawn(replica, get, reply);
             }
-            Consistency::Stale => serve_stale(replica, PendingRead::Get(get, reply)),
+            let mut batch = self.batches.entry(request.conn).or_default();
+            batch.reads.push((replica, get, reply));
         }
     }
 
     fn explain_get(&self, request: &Request, reply: Reply) {
-        let Some((get, reply)) = decode::<GetRequest>(request, reply) else {
-            return;
-        };
-        let Some(replica) = self.host.replica(get.target.range) else {
-            let error = range_not_found(&self.host, get.target, get.key.as_bytes());
-            return PendingRead::Explain(get, reply, request.arrived).reject(&error);
-        };
-        let consistency = get.consistency;
-        let read = PendingRead::Explain(get, reply, request.arrived);
-        match consistency {
-            Consistency::Linearizable => self.batch_read(request.conn, replica, read),
-            Consistency::Stale => serve_stale(replica, read),
+        if let Some((get, reply)) = decode::<GetRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Get, get.target, get.key.as_ref(), reply)
+        {
+            tokio::spawn(point::explain(replica, get, request.arrived, reply));
         }
     }
 
     fn scan(&self, request: &Request, reply: Reply) {
-        let Some((scan, reply)) = decode::<ScanRequest>(request, reply) else {
-            return;
-        };
-        let Some(replica) = self.host.replica(scan.target.range) else {
-            let error = range_not_found(&self.host, scan.target, scan.span.start());
-            return PendingRead::Scan(scan, reply).reject(&error);
-        };
-        match scan.consistency {
-            Consistency::Linearizable => {
-                self.batch_read(request.conn, replica, PendingRead::Scan(scan, reply))
-            }
-            Consistency::Stale => serve_stale(replica, PendingRead::Scan(scan, reply)),
+        if let Some((scan, reply)) = decode::<ScanRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Scan, scan.target, scan.span.start(), reply)
+        {
+            serve_scan(replica, scan, reply);
         }
     }
 
-    fn batch_read(&self, conn: ConnId, replica: Arc<Replica>, read: PendingRead) {
-        self.batches
-            .entry(conn)
-            .or_default()
-            .reads
-            .push((replica, read));
+    fn history(&self, request: &Request, reply: Reply) {
+        if let Some((query, reply)) = decode::<HistoryRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Scan, query.target, query.key.as_ref(), reply)
+        {
+            history::start(&replica, query, reply);
+        }
     }
 
     fn write(&self, request: &Request, reply: Reply) {
@@ -190,6 +189,17 @@ impl StoreService {
         }
     }
 
+    fn sequence(&self, request: &Request, reply: Reply) {
+        let Some((call, reply)) = decode::<proto::sequencer::Request>(request, reply) else {
+            return;
+        };
+        // The caller was authorized by method number.
+        if call.method() != request.method {
+            return reply.fail(ErrorCode::BadRequest, "wrong method for this request");
+        }
+        self.sequencer.serve(call, reply);
+    }
+
     fn step(&self, request: &Request, reply: Reply) {
         let Some((step, reply)) = decode::<Step>(request, reply) else {
             return;
@@ -219,7 +229,10 @@ impl StoreService {
         let host = self.host.clone();
         tokio::spawn(async move {
             match host.survey(&survey.ranges).await {
-                Ok(replicas) => reply.send(proto::encode(&RecoveryStatusResponse { replicas })),
+                Ok(replicas) => reply.send(proto::encode(&RecoveryStatusResponse {
+                    replicas,
+                    last_revision: host.last_revision(),
+                })),
                 Err(error) => reply.fail(ErrorCode::Unavailable, &error.to_string()),
             }
         });
@@ -295,35 +308,14 @@ impl StoreService {
     }
 
     fn feed(&self, request: &Request, reply: Reply) {
-        let Some((watch, reply)) = decode::<FeedRequest>(request, reply) else {
-            return;
-        };
-        match self.host.replica(watch.target.range) {
-            Some(replica) => feed::serve(replica, watch, reply),
-            None => {
-                let error = range_not_found(&self.host, watch.target, watch.span.start());
-                // The error is the stream's only item.
-                reply.send(proto::encode(&Err::<FeedBatch, FeedError>(error.into())));
-            }
+        if let Some((read, reply)) = decode(request, reply) {
+            feed::read(self.host.clone(), read, range_not_found, reply);
         }
     }
 
-    fn retain_feed(&self, request: &Request, reply: Reply) {
-        if let Some((retain_feed, reply)) = decode::<FeedRetainRequest>(request, reply) {
-            self.host.enable_feeds(&retain_feed);
-            reply.send(proto::encode(&()));
-        }
-    }
-
-    fn catch_up_feed(&self, request: &Request, reply: Reply) {
-        let Some((catch_up_feed, reply)) = decode::<FeedCatchUpRequest>(request, reply) else {
-            return;
-        };
-        match self.host.replica(catch_up_feed.request.target.range) {
-            Some(replica) => feed::serve_catch_up(replica, catch_up_feed, reply),
-            None => reply.send(proto::encode(&Err::<FeedBatch, FeedError>(
-                Error::NoSuchRange.into(),
-            ))),
+    fn subscribe(&self, request: &Request, reply: Reply) {
+        if let Some((subscribe, reply)) = decode(request, reply) {
+            feed::subscribe(&self.host, subscribe, reply);
         }
     }
 
@@ -336,9 +328,9 @@ impl StoreService {
             method::KV_EXPLAIN_GET => self.explain_get(request, reply),
             method::KV_EXPLAIN_WRITE => self.explain_write(request, reply),
             method::KV_FEED => self.feed(request, reply),
-            method::EXPORT_PAUSE_WRITES..=method::EXPORT_TXN_STATUS => {
-                export::serve(&self.host, &self.exports, request, reply)
-            }
+            method::KV_SUBSCRIBE => self.subscribe(request, reply),
+            method::KV_SCAN => self.scan(request, reply),
+            method::KV_HISTORY => self.history(request, reply),
             method::STORE_STEP => self.step(request, reply),
             method::STORE_COMMIT_MERGE => self.commit_merge(request, reply),
             method::STORE_RECOVERY_STATUS => self.survey(request, reply),
@@ -350,12 +342,13 @@ impl StoreService {
             method::STORE_COMPACT => self.compact(request, reply),
             method::STORE_CHECKSUM => self.checksum(request, reply),
             method::STORE_CHECK_REPORT => self.check_report(request, reply),
-            method::STORE_FEED_RETAIN => self.retain_feed(request, reply),
-            method::STORE_FEED_CATCH_UP => self.catch_up_feed(request, reply),
             method::STORE_DISK_ALMOST_FULL => {
                 update_peer_status(&self.host.ctx.almost_full_stores, request, reply)
             }
-            method::STORE_PROBE => reply.send(proto::encode(&())),
+            method::STORE_PROBE => {
+                let locks = std::mem::take(&mut *self.host.ctx.locks_blocking_expiry.lock());
+                reply.send(proto::encode(&locks));
+            }
             method::STORE_DISK_SLOW => {
                 update_peer_status(&self.host.ctx.slow_disks.peers, request, reply)
             }
@@ -381,7 +374,7 @@ impl Service for StoreService {
             method::KV_GET => self.get(&request, reply),
             method::KV_WRITE => self.write(&request, reply),
             method::KV_WRITE_IDEMPOTENT => self.idempotent_write(&request, reply),
-            method::KV_SCAN => self.scan(&request, reply),
+            method::SEQUENCER | method::SEQUENCER_ADVANCE => self.sequence(&request, reply),
             raft if is_raft(raft) => self.raft.handle(request, reply),
             _ => self.call_rare(&request, reply),
         }

@@ -16,8 +16,7 @@ use crate::host::Host;
 use crate::metrics;
 use crate::metrics::{Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::lease::LeaseState;
-use crate::replica::write::PendingWrite;
+use crate::replica::write::{PendingWrite, Responder};
 
 /// Error for a write that exceeds the memory budget or is rejected by flow control.
 const BUSY: Error = Error::Busy {
@@ -30,14 +29,10 @@ pub(super) fn enqueue(
     host: &Arc<Host>,
     request: &Request,
     target: TargetRange,
-    mut write: Write,
+    write: Write,
     is_explained: bool,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
-    if validation::is_read_only(&write) {
-        // A retry executes again, because read results are not stored and may have changed.
-        write.idempotency_key = None;
-    }
     let (replica, permit, not_before) = match admit(host, request, target, &write) {
         Ok(admitted) => admitted,
         Err(error) => {
@@ -47,11 +42,14 @@ pub(super) fn enqueue(
     };
     let pending = PendingWrite {
         write,
-        is_explained,
-        reply,
+        responder: Responder::Rpc {
+            reply,
+            is_explained,
+            reservation: permit,
+        },
         deadline: request.deadline,
         arrived: request.arrived,
-        reservation: permit,
+        claim: None,
     };
     if let Some(not_before) = not_before {
         tokio::spawn(enqueue_after_delay(
@@ -75,6 +73,10 @@ fn admit(
     write: &Write,
 ) -> Result<(Arc<Replica>, MemoryPermit, Option<Instant>), Error> {
     let replica = find_proposer(host, target, write)?;
+    if let Some(deadline) = request.deadline {
+        let available = host.ctx.sequencer.check_available(deadline);
+        available.map_err(|error| Error::NotReady(error.to_string()))?;
+    }
     let bytes = write.encoded_len();
     let permit = host.ctx.write_budget.try_acquire(bytes).ok_or(BUSY)?;
     if validation::releases_locks(write) {
@@ -105,7 +107,7 @@ async fn enqueue_after_delay(
             replica.enqueue(pending);
             replica.propose();
         }
-        Err(error) => reject(pending.reply, error),
+        Err(error) => pending.reject(&error),
     }
 }
 
@@ -119,21 +121,11 @@ fn find_proposer(host: &Host, target: TargetRange, write: &Write) -> Result<Arc<
 }
 
 fn check_can_propose(replica: &Replica, target: TargetRange, write: &Write) -> Result<(), Error> {
-    let admitted = replica.admit_key(target, write.key.as_bytes())?;
+    replica.admit_key(target, write.key.as_bytes())?;
     if !replica.is_serving_leader() {
         return Err(replica.redirect());
     }
     validation::check(write).map_err(Error::Invalid)?;
-    // Without a lease, the lock may already have been released.
-    if let Some(Err(Error::Locked(holder))) = admitted.locks.map(|locks| locks.check_write(write))
-        && replica.lease() == LeaseState::Valid
-        && replica
-            .ctx
-            .lock_conflicts
-            .can_reject_early(replica.range, write, holder.txn)
-    {
-        return Err(Error::Locked(holder));
-    }
     if validation::needs_disk_space(write) && replica.is_disk_full() {
         return Err(Error::DiskFull);
     }

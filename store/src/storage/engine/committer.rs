@@ -25,6 +25,7 @@ use tokio::sync::{Notify, watch};
 use super::batch::WriteBatch;
 use super::empty_spans::EmptySpanCache;
 use super::error::Error;
+use super::history::HistoryState;
 use super::pending::{DrainedBatches, PendingWrites, Sequence};
 use super::read_pool::{ReadLatency, ReadPool};
 use super::snapshot::EngineSnapshot;
@@ -46,6 +47,7 @@ const RETIRE_ROWS: usize = 64;
 /// State shared between the data thread and the engine handles.
 pub(super) struct EngineShared {
     pub(super) db: Arc<dyn Database>,
+    pub(super) history: Arc<HistoryState>,
     pub(super) pending: RwLock<PendingWrites>,
     pub(super) empty_spans: Arc<Mutex<EmptySpanCache>>,
     pub(super) sst_stats: Mutex<SstStatsTracker>,
@@ -54,6 +56,8 @@ pub(super) struct EngineShared {
     pub(super) failure: watch::Sender<Option<Error>>,
     /// Number of records deleted so far.
     pub(super) deleted_records: AtomicU64,
+    /// See [`Engine::take_earliest_expiry`](super::Engine::take_earliest_expiry).
+    pub(super) earliest_expiry_ms: AtomicU64,
     requests: Mutex<RequestQueue>,
     /// Bytes in `pending`.
     bytes: AtomicUsize,
@@ -90,16 +94,22 @@ pub(super) enum CommitterRequest {
 pub(super) struct Committer(DataThread);
 
 impl EngineShared {
-    pub(super) fn new(db: Arc<dyn Database>, options: &Options) -> Self {
+    pub(super) fn new(
+        db: Arc<dyn Database>,
+        history: Arc<HistoryState>,
+        options: &Options,
+    ) -> Self {
         Self {
             sst_stats: Mutex::new(SstStatsTracker::new(&db.stats(DATA))),
             read_latency: ReadLatency::default(),
             read_pool: ReadPool::default(),
             db,
+            history,
             empty_spans: Arc::default(),
             pending: RwLock::new(PendingWrites::new(options.row_cache_bytes)),
             failure: watch::Sender::new(None),
             deleted_records: AtomicU64::new(0),
+            earliest_expiry_ms: AtomicU64::new(0),
             requests: Mutex::default(),
             bytes: AtomicUsize::new(0),
             commit_threshold: COMMIT_THRESHOLD_BYTES.min(options.overlay_bytes / 4),
@@ -295,8 +305,12 @@ impl CommitWorker {
         let split_commit = crate::failpoint::applied_index_is_written_early();
         let mut rest = Vec::new();
         let mut puts = vec![MARKER_KEY.into()];
+        let mut derived = Vec::new();
         for row in coalesced.rows() {
-            if row.value.is_some() {
+            // Empty spans never cover history, so `puts` omits it.
+            if row.key.first() == Some(&keys::UNDO) {
+                shared.history.prepare_undo_row(row, &mut derived);
+            } else if row.value.is_some() {
                 puts.push(row.key[..].into());
             }
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
@@ -310,6 +324,8 @@ impl CommitWorker {
             };
             batch.push(change(Bytes::copy_from_slice(&row.key), row.value.take()));
         }
+        bytes += derived.iter().map(|row| row.key.len()).sum::<usize>();
+        batch.append(&mut derived);
         shared.empty_spans.lock().record_commit(puts);
         shared.db.commit(batch)?;
         if split_commit {
@@ -397,6 +413,7 @@ impl CommitWorker {
                     let snapshot = snapshot.get_or_insert_with(|| {
                         EngineSnapshot::new(
                             db.snapshot(DATA),
+                            self.shared.history.gc_revision(),
                             failure.clone(),
                             &self.shared.empty_spans,
                         )

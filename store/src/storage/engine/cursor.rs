@@ -1,8 +1,7 @@
 //! The scan for async tasks. Each step does bounded work, and runs of tombstones are visited only
 //! once, because they are recorded as [empty spans](super::empty_spans).
 
-use std::ops::Bound::{Excluded, Included};
-use std::{iter, mem};
+use std::mem;
 
 use bytes::Bytes;
 use holdfast_common::storage::lsm::{SEEK_COST, Scan, ScannedKey};
@@ -14,6 +13,7 @@ use crate::storage::keys::{self, Interval};
 const MIN_RUN_COST: usize = 4 * SEEK_COST;
 
 /// Iterator over all rows of an interval, and over the deleted keys that it visits between them.
+/// Not for history rows, whose puts the empty spans do not track.
 pub(crate) struct Cursor {
     snapshot: EngineSnapshot,
     keys: Scan,
@@ -28,7 +28,7 @@ impl Cursor {
     /// Creates a cursor at the start of `interval`, or at its end if `reverse` is set.
     pub(crate) fn new(snapshot: &EngineSnapshot, interval: Interval, reverse: bool) -> Self {
         Self {
-            keys: seek(snapshot, &interval, reverse),
+            keys: snapshot.scan(&interval, reverse),
             snapshot: snapshot.clone(),
             interval,
             reverse,
@@ -45,7 +45,7 @@ impl Cursor {
             } else {
                 self.interval.start = empty.end.clone();
             }
-            self.keys = seek(&self.snapshot, &self.interval, self.reverse);
+            self.keys = self.snapshot.scan(&self.interval, self.reverse);
             deleted.cost += SEEK_COST;
         }
         let first = self
@@ -70,15 +70,6 @@ impl Cursor {
             cache.record_empty(&self.snapshot.empty_spans, empty);
         }
     }
-}
-
-fn seek(snapshot: &EngineSnapshot, Interval { start, end }: &Interval, reverse: bool) -> Scan {
-    if start >= end {
-        return Box::new(iter::empty());
-    }
-    snapshot
-        .inner
-        .scan((Included(start), Excluded(end)), reverse)
 }
 
 impl Iterator for Cursor {

@@ -3,6 +3,7 @@
 //! The rows are written directly to new SSTs, with tombstones for the existing rows that they do
 //! not overwrite. The SSTs are then added to the manifest in one synced step. A crash therefore
 //! leaves either all old rows or all new ones, and no intent record is needed.
+//! The same SSTs update the [expiry index](expiry_index).
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -19,7 +20,8 @@ use super::error::Error;
 use super::snapshot::EngineSnapshot;
 use super::{DATA, Engine};
 use crate::storage::corruption::Corruption;
-use crate::storage::keys::Interval;
+use crate::storage::expiry_index::{self, IndexChanges};
+use crate::storage::keys::{Interval, REVISION_INDEX};
 
 /// Rows that replace the entire contents of some intervals.
 ///
@@ -28,7 +30,8 @@ use crate::storage::keys::Interval;
 pub struct IngestRequest {
     /// The intervals to replace, ascending and disjoint.
     pub intervals: Vec<Interval>,
-    /// The new rows, ascending and each within one of the intervals. An error from the iterator
+    /// The new rows, ascending and each within one of the intervals. Entries of the revision index
+    /// need no interval: they are added to the existing ones. An error from the iterator
     /// leaves the database unchanged.
     pub rows: Box<dyn Iterator<Item = Result<(Bytes, Bytes), Error>> + Send>,
 }
@@ -45,13 +48,20 @@ pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), E
 
 fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> Result<(), Error> {
     let shared = &engine.0.shared;
-    let intervals = request.intervals.clone();
+    let mut intervals = request.intervals.clone();
     let mut ingestion = shared.db.ingest(DATA)?;
-    for row in merge_rows(&snapshot, request)? {
+    let mut rows = merge_rows(&snapshot, request)?;
+    for row in &mut rows {
         let (key, value) = row?;
         ingestion.write(&key, value)?;
     }
-    drop(snapshot);
+    let mut earliest_ms = None;
+    for (key, value) in rows.index.sorted() {
+        earliest_ms = earliest_ms.or(expiry_index::decode_key(key).map(|(ms, _)| ms));
+        ingestion.write(key, value)?;
+    }
+    intervals.extend(earliest_ms.map(|_| expiry_index::all()));
+    drop((rows, snapshot));
     failpoint::reached(CrashPoint::SnapshotStaged);
 
     let _paused = pause(engine)?;
@@ -60,6 +70,7 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
     shared.pending.write().invalidate(&intervals);
     shared.empty_spans.lock().record_ingestion(&intervals);
     ingestion.finish()?;
+    engine.announce_expiry(earliest_ms);
     Ok(())
 }
 
@@ -98,14 +109,14 @@ fn merge_rows(snapshot: &EngineSnapshot, request: IngestRequest) -> Result<Inges
     let existing = intervals
         .into_iter()
         .flat_map(move |interval| snapshot.rows(&interval));
-    let existing: Box<dyn Iterator<Item = _> + Send> =
-        Box::new(existing.map(|row| row.map(|(key, _)| key)));
+    let existing: Box<dyn Iterator<Item = _> + Send> = Box::new(existing);
     let rows = request.rows.peekable();
     Ok(IngestRows {
         intervals: request.intervals,
         existing: existing.peekable(),
         rows,
         last_key: None,
+        index: IndexChanges::default(),
     })
 }
 
@@ -113,9 +124,10 @@ type Fallible<T> = Box<dyn Iterator<Item = Result<T, Error>> + Send>;
 
 struct IngestRows {
     intervals: Vec<Interval>,
-    existing: Peekable<Fallible<Bytes>>,
+    existing: Peekable<Fallible<(Bytes, Bytes)>>,
     rows: Peekable<Fallible<(Bytes, Bytes)>>,
     last_key: Option<Bytes>,
+    index: IndexChanges,
 }
 
 impl Iterator for IngestRows {
@@ -124,15 +136,25 @@ impl Iterator for IngestRows {
     fn next(&mut self) -> Option<Self::Item> {
         let order = match (self.existing.peek(), self.rows.peek()) {
             (None, None) => return None,
-            (Some(Ok(existing)), Some(Ok((key, _)))) => existing.cmp(key),
+            (Some(Ok((existing, _))), Some(Ok((key, _)))) => existing.cmp(key),
             (_, None) | (Some(Err(_)), _) => Ordering::Less,
             (_, Some(_)) => Ordering::Greater,
         };
+        if order != Ordering::Greater
+            && let Some(Ok(replaced)) = self.existing.peek()
+        {
+            self.index.record(replaced, false);
+        }
+        if order != Ordering::Less
+            && let Some(Ok(added)) = self.rows.peek()
+        {
+            self.index.record(added, true);
+        }
         if order == Ordering::Less {
             return self
                 .existing
                 .next()
-                .map(|existing| existing.map(|key| (key, None)));
+                .map(|existing| existing.map(|(key, _)| (key, None)));
         }
         if order == Ordering::Equal {
             self.existing.next();
@@ -155,10 +177,11 @@ impl IngestRows {
                 Corruption::new("ingest request", "rows are not in ascending order").into(),
             );
         }
-        if !self
-            .intervals
-            .iter()
-            .any(|interval| interval.contains(&key))
+        if key.first() != Some(&REVISION_INDEX)
+            && !self
+                .intervals
+                .iter()
+                .any(|interval| interval.contains(&key))
         {
             return Err(Corruption::new("ingest request", "a row is outside the intervals").into());
         }

@@ -18,6 +18,7 @@ mod committer;
 mod cursor;
 mod empty_spans;
 mod error;
+mod history;
 mod ingest;
 mod open;
 mod overlay;
@@ -43,6 +44,7 @@ pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
 
 use crate::metrics::{self, Cache};
+use crate::storage::expiry_index;
 
 /// The only keyspace of the database.
 const DATA: KeyspaceId = 0;
@@ -129,7 +131,7 @@ impl Engine {
     /// Raft log replay restores those writes. Blocks while it reads the WAL.
     pub fn open(dir: &Path, options: Options) -> Result<Engine, OpenError> {
         let opened = open::open(dir, &options)?;
-        let shared = Arc::new(EngineShared::new(opened.db, &options));
+        let shared = Arc::new(EngineShared::new(opened.db, opened.history, &options));
         let committer = Committer::start(
             shared.clone(),
             &options,
@@ -145,8 +147,8 @@ impl Engine {
         })))
     }
 
-    /// Returns the newest value of `key`. For [range
-    /// metadata](crate::storage::keys::is_range_metadata) it returns only the last committed value,
+    /// Returns the newest value of `key`. For [range metadata and
+    /// history](crate::storage::keys::bypasses_overlay) it returns only the last committed value,
     /// so read those rows through an [`EngineSnapshot`].
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let shared = &self.0.shared;
@@ -182,7 +184,23 @@ impl Engine {
     /// [`Engine::failure`]) writes stay in memory.
     pub fn write(&self, batch: WriteBatch) {
         if !batch.is_empty() {
+            let expiry_ms = expiry_index::earliest_added(&batch);
             self.0.committer.write(&self.0.shared, batch);
+            self.announce_expiry(expiry_ms);
+        }
+    }
+
+    /// Returns a lower bound for the times added to the expiry index since the last call, or
+    /// `u64::MAX` if there are none. The first call returns 0. Later snapshots have those rows.
+    pub(crate) fn take_earliest_expiry(&self) -> u64 {
+        let earliest = &self.0.shared.earliest_expiry_ms;
+        earliest.swap(u64::MAX, Ordering::AcqRel)
+    }
+
+    fn announce_expiry(&self, expiry_ms: Option<u64>) {
+        if let Some(expiry_ms) = expiry_ms {
+            let earliest = &self.0.shared.earliest_expiry_ms;
+            earliest.fetch_min(expiry_ms, Ordering::AcqRel);
         }
     }
 

@@ -7,10 +7,14 @@ use std::sync::Arc;
 use holdfast_common::storage::lsm::Database;
 use holdfast_common::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_common::storage::{lsm, wal};
+use holdfast_common::types::revision::Revision;
 
 use super::error::OpenError;
+use super::history::HistoryState;
 use super::{DATA, Options};
 use crate::storage::corruption::Corruption;
+use crate::storage::history::format::decode_u64;
+use crate::storage::keys;
 
 /// Name of the keyspace.
 const KEYSPACE: &str = "data";
@@ -18,6 +22,7 @@ const KEYSPACE: &str = "data";
 /// An open database.
 pub(super) struct OpenedDatabase {
     pub(super) db: Arc<dyn Database>,
+    pub(super) history: Arc<HistoryState>,
     /// Number of batches committed over the life of the directory. All that survived are durable.
     pub(super) commits: u64,
     /// The file that records how many batches were known to be durable.
@@ -42,11 +47,13 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
             error,
         },
     };
+    let history = HistoryState::new();
     let options = lsm::Options {
-        keyspaces: vec![(KEYSPACE, None)],
+        keyspaces: vec![(KEYSPACE, Some(history.clone().garbage_filter()))],
         cache_bytes: options.cache_bytes,
         memtable_bytes: options.memtable_bytes.max(1 << 20),
         compression: true,
+        is_mostly_garbage: false,
     };
     let db = lsm::open(dir, &options).map_err(map_error)?;
     let commits = match db.get(DATA, MARKER_KEY).map_err(map_error)? {
@@ -58,8 +65,12 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
         }
     };
     let acknowledged = AckFile::open(dir, commits)?;
+    if let Some(stored) = db.get(DATA, keys::GC_REVISION).map_err(map_error)? {
+        history.set_gc_revision(Revision(decode_u64(&stored, "GC revision")?));
+    }
     Ok(OpenedDatabase {
         db,
+        history,
         commits,
         acknowledged,
     })

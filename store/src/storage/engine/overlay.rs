@@ -3,8 +3,8 @@
 //! A row enters when it is written and stays at least until it is committed. A committed record may
 //! stay longer as a cache entry, which serves point reads, including the read before every write,
 //! without an LSM lookup. Only writes insert rows, so the overlay is never older than the database.
-//! Range metadata, several rows per log entry, bypasses the overlay: it is read only through engine
-//! snapshots, which see committed data.
+//! Range metadata and history bypass the overlay: they are read only through engine snapshots,
+//! which see committed data.
 //!
 //! The overlay serves hundreds of thousands of lookups per second while other work evicts the CPU
 //! caches, so touching an entry costs a cache miss. Entries therefore have no committed flag; that
@@ -83,7 +83,7 @@ impl Overlay {
         if row
             .key
             .first()
-            .is_some_and(|tag| keys::is_range_metadata(*tag))
+            .is_some_and(|tag| keys::bypasses_overlay(*tag))
         {
             return;
         }

@@ -153,7 +153,7 @@ impl DrainedBatches {
                     && !row
                         .key
                         .first()
-                        .is_some_and(|tag| keys::is_range_metadata(*tag)),
+                        .is_some_and(|tag| keys::bypasses_overlay(*tag)),
                 row,
             }
         });

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::storage::lsm;
 use holdfast_common::storage::lsm::Snapshot;
+use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -19,29 +20,46 @@ use crate::storage::keys::Interval;
 ///
 /// A snapshot pins memtables, up to [`Options::memtable_bytes`](super::Options::memtable_bytes)
 /// each, and SSTs, even after they are compacted. Hold it for seconds at most, and never across
-/// network calls. Export snapshots live longer, so they are limited in number and released when
-/// disk space is low.
+/// network calls.
 #[derive(Clone)]
 pub struct EngineSnapshot {
-    pub(super) inner: Arc<dyn Snapshot>,
+    inner: Arc<dyn Snapshot>,
+    gc_revision: Revision,
     pub(super) failure: watch::Sender<Option<Error>>,
     pub(super) empty_spans: EmptySpans,
     pub(super) empty_span_cache: Arc<Mutex<EmptySpanCache>>,
 }
 
 impl EngineSnapshot {
-    /// Wraps a snapshot of the latest commit that `cache` has recorded.
+    /// Wraps a snapshot of the latest commit that `cache` has recorded. `gc_revision` must be read
+    /// after `inner` was opened.
     pub(super) fn new(
         inner: Arc<dyn Snapshot>,
+        gc_revision: Revision,
         failure: watch::Sender<Option<Error>>,
         cache: &Arc<Mutex<EmptySpanCache>>,
     ) -> Self {
         Self {
             inner,
+            gc_revision,
             failure,
             empty_spans: cache.lock().snapshot(),
             empty_span_cache: cache.clone(),
         }
+    }
+
+    /// Returns the revision below which this snapshot may lack history rows.
+    pub(crate) fn gc_revision(&self) -> Revision {
+        self.gc_revision
+    }
+
+    /// Returns the keys of an interval, including deleted ones. The caller must report errors.
+    pub(crate) fn scan(&self, Interval { start, end }: &Interval, reverse: bool) -> lsm::Scan {
+        if start >= end {
+            return Box::new(std::iter::empty());
+        }
+        self.inner
+            .scan((Bound::Included(start), Bound::Excluded(end)), reverse)
     }
 
     /// Returns the value of `key`.

@@ -77,6 +77,11 @@ impl Host {
         let Some(Ok(_permit)) = permit.await else {
             return Err(busy(stopping_reason()));
         };
+        // Stores collect garbage behind the compact revision. If the sequencer is unavailable, they
+        // all stop at about the same GC revision.
+        let bounds = self.ctx.sequencer.current(clock::now() + RPC_TIMEOUT).await;
+        let gc_revision = self.ctx.engine.gc_revision();
+        let history_from = bounds.map_or(gc_revision, |bounds| bounds.compact.max(gc_revision));
         if !replica.is_leader() {
             return Err(StepError::NotLeader(range));
         }
@@ -84,7 +89,10 @@ impl Host {
             return Err(busy("the range is being merged".to_owned()));
         }
         let (term, check_id) = (replica.leader_status().term, clock::random_id());
-        let command = Command::ConsistencyCheck { check_id };
+        let command = Command::ConsistencyCheck {
+            check_id,
+            history_from,
+        };
         let proposed = clock::timeout(
             PROPOSE_TIMEOUT,
             replica.propose_in_term::<()>(term, &command, || {}),
@@ -114,12 +122,8 @@ impl Host {
         index: u64,
     ) -> Vec<ChecksumPollResult> {
         let rate = self.ctx.consistency_checks.0.config.bytes_per_second.max(1);
-        let hash_seconds = replica
-            .shared
-            .read()
-            .size_bytes
-            .saturating_mul(2 + MAX_QUEUED_AHEAD)
-            / rate;
+        let bytes = replica.shared.read().size_bytes + replica.shared.history_bytes();
+        let hash_seconds = bytes.saturating_mul(2 + MAX_QUEUED_AHEAD) / rate;
         let deadline = clock::now() + CHECKSUM_TIMEOUT + Duration::from_secs(hash_seconds);
         let requests = range.replicas.iter().map(|member| {
             let request = ChecksumRequest {

@@ -219,6 +219,7 @@ fn store_fingerprint(store: &StoreRecord, leader_count: usize, view: &ClusterVie
         (
             view.move_count(store.id),
             report.map(|report| report.replicas.len()),
+            view.state.map.system().map(|range| range.epoch.membership),
         ),
         report.map(|report| {
             (

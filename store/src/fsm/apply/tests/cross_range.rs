@@ -5,10 +5,8 @@
 //! must be consistent with a single map to which each transaction is applied atomically at its
 //! commit point.
 
-use std::collections::BTreeSet;
-
 use holdfast_common::proto::kv::{Action, ActionKind, CommittedTxn, Txn};
-use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep};
+use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep, TxnTimestamp};
 use proptest::prelude::*;
 
 use super::splits::split_at;
@@ -66,11 +64,13 @@ struct Attempt {
 struct PendingFinish {
     id: TxnId,
     anchor: Key,
+    revision: Revision,
     remaining: Vec<Action>,
 }
 
 /// A record as every reader should see it.
 struct ExpectedRecord {
+    revision: Revision,
     value: Bytes,
     expires_ms: u64,
 }
@@ -79,8 +79,8 @@ struct Simulation {
     /// Sorted by key.
     ranges: Vec<TestRange>,
     records: BTreeMap<Key, ExpectedRecord>,
-    /// The branch that each committed transaction took, by start timestamp.
-    committed: BTreeMap<u64, bool>,
+    /// The branch and revision of each committed transaction, by start timestamp.
+    committed: BTreeMap<u64, (bool, Revision)>,
     /// The values that each transaction read while locking.
     locked_reads: BTreeMap<u64, Vec<(Key, Option<Bytes>)>>,
     routers: [Option<Attempt>; ROUTERS],
@@ -89,6 +89,7 @@ struct Simulation {
     /// Start timestamp of the latest transaction.
     last_started_at: u64,
     now_ms: u64,
+    last_revision: Revision,
     last_range: u64,
     last_session: u64,
     /// True once any range has evicted the routers' session.
@@ -109,13 +110,11 @@ impl TestRange {
         };
         let state = child.state.expect("child has a replica on this store");
         let span = &state.descriptor.span;
-        let intervals = [
-            keys::records(span),
-            keys::idempotency_keys(span),
-            keys::locks(span),
-            keys::decisions(span),
-        ];
-        let is_right = |key: &Bytes| intervals.iter().any(|interval| interval.contains(key));
+        let intervals = keys::SPAN_INTERVALS.map(|interval| interval(span));
+        let is_right = |key: &Bytes| match expiry_index::decode_key(key) {
+            Some((_, user_key)) => span.contains(user_key),
+            None => intervals.iter().any(|interval| interval.contains(key)),
+        };
         let rows = self.rows.0.take().into_iter();
         let (right_rows, left_rows) = rows.partition(|(key, _)| is_right(key));
         self.rows = MemoryRows(RefCell::new(left_rows));
@@ -194,11 +193,12 @@ impl Attempt {
         with_session(1, self.id.started_at.0, write(anchor, condition, mutation))
     }
 
-    fn pending_finish(&self, conditions_met: bool) -> Option<PendingFinish> {
+    fn pending_finish(&self, conditions_met: bool, revision: Revision) -> Option<PendingFinish> {
         let from = self.locked_from.as_ref()?;
         Some(PendingFinish {
             id: self.id,
             anchor: self.txn.keys().min().expect("at least one key").clone(),
+            revision,
             remaining: self.txn.secondary_actions(from, conditions_met),
         })
     }
@@ -216,6 +216,7 @@ impl Simulation {
             sent: Vec::new(),
             last_started_at: 0,
             now_ms: 5,
+            last_revision: Revision::ZERO,
             last_range: 5,
             last_session: 1,
             session_evicted: false,
@@ -294,11 +295,7 @@ impl Simulation {
                 sessionless(name, never.clone(), Mutation::Delete),
             )
         };
-        let (now_ms, writes) = (
-            self.now_ms,
-            (first..=self.last_session).map(write).collect(),
-        );
-        self.range_of(&key(name)).writes(now_ms, writes);
+        let _ = self.propose((first..=self.last_session).map(write).collect());
         self.session_evicted = true;
     }
 
@@ -327,7 +324,7 @@ impl Simulation {
         let keys: BTreeSet<Key> = txn.keys().cloned().collect();
         Attempt {
             id: TxnId {
-                started_at: Revision(self.last_started_at),
+                started_at: TxnTimestamp(self.last_started_at),
                 router: 1,
             },
             txn,
@@ -364,7 +361,7 @@ impl Simulation {
         match self.deliver(&commit) {
             Ok(WriteOutcome::Committed(committed)) => {
                 self.pending
-                    .extend(attempt.pending_finish(committed.conditions_met));
+                    .extend(attempt.pending_finish(committed.conditions_met, committed.revision));
                 None
             }
             Err(kv::Error::Locked(_)) => {
@@ -375,10 +372,8 @@ impl Simulation {
                 }
                 Some(attempt)
             }
-            // A duplicate committed first. Lock resolution finishes the remaining keys.
-            Err(kv::Error::ReadsLost) => None,
             Err(kv::Error::TxnAborted { .. }) => {
-                let mut rollback = attempt.pending_finish(true);
+                let mut rollback = attempt.pending_finish(true, Revision::ZERO);
                 for action in rollback
                     .iter_mut()
                     .flat_map(|finishing| &mut finishing.remaining)
@@ -416,6 +411,7 @@ impl Simulation {
             conditions: conditions.cloned().collect(),
             reads: keys_of_actions(false),
             writes: keys_of_actions(true),
+            wait: false,
         };
         let (first, reads) = (
             attempt.unlocked.partition_point(|key| !in_span(key)),
@@ -442,9 +438,25 @@ impl Simulation {
         }
     }
 
+    /// Applies one entry at the next cluster-wide revisions. Returns the result of its last write.
+    fn propose(&mut self, writes: Vec<Write>) -> Result<WriteOutcome, kv::Error> {
+        let (now_ms, first_revision) = (self.now_ms, self.last_revision.next());
+        self.last_revision.0 += writes.len() as u64;
+        let range = self.range_of(&writes[0].key);
+        let header = BatchHeader {
+            first_revision,
+            ..range.header(now_ms)
+        };
+        range.batch(header, writes).pop().unwrap()
+    }
+
     fn deliver(&mut self, write: &Write) -> Result<WriteOutcome, kv::Error> {
-        let now_ms = self.now_ms;
-        let result = self.range_of(&write.key).write(now_ms, write.clone());
+        let mut result = self.propose(vec![write.clone()]);
+        if let Err(kv::Error::Deferred(keys)) = result {
+            let expiries = keys.into_iter().map(Write::expire);
+            result = self.propose(expiries.chain([write.clone()]).collect());
+            assert!(!matches!(result, Err(kv::Error::Deferred(_))));
+        }
         match (&write.mutation, &result) {
             (Mutation::Txn(txn), Ok(WriteOutcome::Committed(committed))) => {
                 self.record_commit(write, txn, committed);
@@ -473,8 +485,9 @@ impl Simulation {
     /// match the model at this point.
     fn record_commit(&mut self, write: &Write, txn: &Txn, committed: &CommittedTxn) {
         let conditions_met = committed.conditions_met;
-        if let Some(before) = self.committed.insert(write.sequence, conditions_met) {
-            assert_eq!(conditions_met, before);
+        let outcome = (conditions_met, committed.revision);
+        if let Some(before) = self.committed.insert(write.sequence, outcome) {
+            assert_eq!(outcome, before);
             return;
         }
         let holds = |(key, condition): &(Key, Condition)| {
@@ -484,10 +497,12 @@ impl Simulation {
         let gets = txn
             .local_actions(&write.condition, conditions_met)
             .filter(|action| !action.kind.is_write());
-        let own = gets.zip(&committed.reads).map(|(action, read)| {
-            let value = read.as_ref().map(|record| record.value.clone());
-            (action.key.clone(), value)
-        });
+        let own = gets
+            .zip(committed.reads.as_ref().unwrap())
+            .map(|(action, read)| {
+                let value = read.as_ref().map(|record| record.value.clone());
+                (action.key.clone(), value)
+            });
         let remote_reads = self
             .locked_reads
             .remove(&write.sequence)
@@ -500,6 +515,7 @@ impl Simulation {
                 ActionKind::Put { value, ttl_ms } => {
                     let is_finished_later = write.condition.is_secondary(&action.key);
                     let expected = ExpectedRecord {
+                        revision: committed.revision,
                         value: value.clone(),
                         expires_ms: self.expiry(if is_finished_later { 0 } else { *ttl_ms }),
                     };
@@ -526,7 +542,11 @@ impl Simulation {
             ActionKind::Delete => Mutation::Delete,
             ActionKind::Get => Mutation::Step(TxnStep::Unlock),
         };
-        let last = write(&action.key, Condition::Locked(id), mutation);
+        let last = write(
+            &action.key,
+            Condition::Locked(id, pending.revision),
+            mutation,
+        );
         self.sent.push(last.clone());
         self.deliver(&last).unwrap();
     }
@@ -543,14 +563,15 @@ impl Simulation {
             return;
         };
         let decide = Mutation::Step(TxnStep::Decide(txn));
-        let remaining = match self.deliver(&write(&anchor, Condition::None, decide)) {
-            Ok(WriteOutcome::Decided(Some(remaining))) => remaining.actions,
-            Ok(WriteOutcome::Decided(None)) => vec![get(name)],
+        let (revision, remaining) = match self.deliver(&write(&anchor, Condition::None, decide)) {
+            Ok(WriteOutcome::Decided(Some(remaining))) => (remaining.revision, remaining.actions),
+            Ok(WriteOutcome::Decided(None)) => (Revision::ZERO, vec![get(name)]),
             other => panic!("{other:?}"),
         };
         self.pending.push(PendingFinish {
             id: txn,
             anchor,
+            revision,
             remaining,
         });
     }
@@ -560,15 +581,20 @@ impl Simulation {
     }
 
     fn read(&mut self, name: &str) {
-        let (key, now_ms) = (key(name), self.now_ms);
+        let key = key(name);
+        // A locked record does not expire, in the model either.
+        let _ = self.deliver(&expire(name));
         let range = self.range_of(&key);
         let lock = range.state.transactions.lock_on(name.as_bytes());
         if lock.is_none_or(|lock| !lock.blocks_reads) {
-            let is_live =
-                |record: &kv::Record| record.expires_ms == 0 || record.expires_ms > now_ms;
-            let record = range.record(name).filter(is_live);
-            let value = record.map(|record| record.value);
-            assert_eq!(value.as_ref(), self.value(&key), "{name}");
+            let found = range
+                .record(name)
+                .map(|record| (record.value, record.revision));
+            let expected = self
+                .records
+                .get(&key)
+                .map(|record| (record.value.clone(), record.revision));
+            assert_eq!(found, expected, "{name}");
         }
     }
 
@@ -576,6 +602,7 @@ impl Simulation {
         let write = sessionless(name, Condition::None, put_ttl("plain", ttl_ms));
         if self.deliver(&write).is_ok() {
             let expected = ExpectedRecord {
+                revision: self.last_revision,
                 value: Bytes::from_static(b"plain"),
                 expires_ms: self.expiry(ttl_ms),
             };

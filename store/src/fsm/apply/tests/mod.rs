@@ -1,5 +1,5 @@
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
@@ -9,10 +9,10 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 
 use super::*;
-use crate::fsm::command::Write;
+use crate::fsm::command::{BatchHeader, Write};
 use crate::fsm::sessions::SessionTable;
 use crate::fsm::transactions::TxnTable;
-use crate::storage::{keys, record};
+use crate::storage::{expiry_index, keys, record};
 
 /// A range with in-memory rows.
 pub(super) struct TestRange {
@@ -63,7 +63,13 @@ impl TestRange {
 
     pub(super) fn apply(&mut self, command: &Command) -> ApplyOutput {
         self.index += 1;
-        let applied = apply(&mut self.state, self.index, command, &self.rows).unwrap();
+        let applied = apply(
+            &mut self.state,
+            LogId::new_term_index(1, self.index),
+            command,
+            &self.rows,
+        )
+        .unwrap();
         self.persist(&applied);
         applied
     }
@@ -82,6 +88,18 @@ impl TestRange {
                 None => drop(rows.remove(&row.key[..])),
             }
         }
+        let indexed = rows
+            .keys()
+            .filter(|key| key[0] == keys::EXPIRY)
+            .map(|key| key.to_vec());
+        let expected = rows
+            .iter()
+            .filter_map(|(key, row)| Some(expiry_index::key_for_row(key, row)?.to_vec()));
+        assert_eq!(
+            BTreeSet::from_iter(indexed),
+            BTreeSet::from_iter(expected),
+            "the expiry index matches the records"
+        );
         drop(rows);
         self.state.validate().unwrap();
         assert_eq!(
@@ -106,14 +124,22 @@ impl TestRange {
         TxnTable::rebuild(mark, locks, decisions).unwrap()
     }
 
+    /// Returns a valid header for the next entry.
+    fn header(&self, time_ms: u64) -> BatchHeader {
+        BatchHeader {
+            first_revision: at(time_ms, 0).max(self.state.last_revision.next()),
+            term: 1,
+            bounds: self.state.descriptor.epoch.bounds,
+            time_ms,
+        }
+    }
+
     fn writes(&mut self, ms: u64, writes: Vec<Write>) -> WriteResults {
-        match self
-            .apply(&Command::Writes {
-                timestamp: Revision::at_millis(ms),
-                writes,
-            })
-            .result
-        {
+        self.batch(self.header(ms), writes)
+    }
+
+    fn batch(&mut self, header: BatchHeader, writes: Vec<Write>) -> WriteResults {
+        match self.apply(&Command::Writes { header, writes }).result {
             CommandResult::Writes(results) => results,
             other => panic!("{other:?}"),
         }
@@ -171,6 +197,10 @@ fn delete(key: &str) -> Write {
     sessionless(key, Condition::None, Mutation::Delete)
 }
 
+fn expire(key: &str) -> Write {
+    sessionless(key, Condition::None, Mutation::Expire)
+}
+
 fn with_session(session: u64, sequence: u64, write: Write) -> Write {
     Write {
         session: SessionId(session),
@@ -179,8 +209,9 @@ fn with_session(session: u64, sequence: u64, write: Write) -> Write {
     }
 }
 
+/// Returns the revision of a write in the first entry at time `ms`.
 fn at(ms: u64, counter: u64) -> Revision {
-    Revision(Revision::at_millis(ms).0 + counter)
+    Revision(ms * 1_000 + counter)
 }
 
 #[test]
@@ -275,10 +306,10 @@ fn writes_see_earlier_writes_in_the_same_entry() {
     let expected = [
         WriteOutcome::Created(at(5, 0)),
         WriteOutcome::ConditionFailed(Some(at(5, 0))),
-        WriteOutcome::Replaced(at(5, 1)),
-        WriteOutcome::Deleted(at(5, 2)),
-        WriteOutcome::Created(at(5, 3)),
+        WriteOutcome::Replaced(at(5, 2)),
+        WriteOutcome::Deleted(at(5, 3)),
         WriteOutcome::Created(at(5, 4)),
+        WriteOutcome::Created(at(5, 5)),
     ];
     assert_eq!(results, expected.map(Ok));
     assert_eq!(range.record("k").unwrap().value, "4");
@@ -286,53 +317,48 @@ fn writes_see_earlier_writes_in_the_same_entry() {
 }
 
 #[test]
-fn revisions_increase_when_the_clock_goes_backwards() {
+fn batch_of_another_term_or_bounds_changes_nothing() {
     let mut range = TestRange::new(Span::everything());
-    range.write(1_000, put("k", "1")).unwrap();
-    assert_eq!(
-        range.write(500, put("k", "2")),
-        Ok(WriteOutcome::Replaced(at(1_000, 1)))
-    );
-    assert_eq!(
-        range.write(1_000, delete("k")),
-        Ok(WriteOutcome::Deleted(at(1_000, 2)))
-    );
-    assert_eq!(
-        range.write(1_001, put("k", "3")),
-        Ok(WriteOutcome::Created(at(1_001, 0)))
-    );
+    let (valid, before) = (range.header(5), range.state.clone());
+    let writes = || vec![with_session(7, 1, put("k", "1"))];
+    let results = range.batch(BatchHeader { term: 0, ..valid }, writes());
+    assert!(matches!(results[..], [Err(kv::Error::NotReady(_))]));
+    let results = range.batch(BatchHeader { bounds: 2, ..valid }, writes());
+    assert!(matches!(results[..], [Err(kv::Error::StaleEpoch { .. })]));
+    assert_eq!(range.state, before);
+    assert!(range.rows.0.borrow().is_empty());
 }
 
 #[test]
-fn expired_record_counts_as_absent_and_stays_expired() {
+fn ttl_is_unaffected_by_an_earlier_wrong_clock() {
+    for wrong_ms in [1, 1_000_000] {
+        let mut range = TestRange::new(Span::everything());
+        range.write(wrong_ms, put("k", "1")).unwrap();
+        range
+            .write(1_000, sessionless("k", Condition::None, put_ttl("2", 500)))
+            .unwrap();
+        assert_eq!(range.write(1_499, expire("k")), Ok(WriteOutcome::WasAbsent));
+        range.write(1_500, expire("k")).unwrap();
+        assert_eq!(range.record("k"), None);
+    }
+}
+
+#[test]
+fn write_to_an_overdue_key_is_applied_after_its_expiry() {
     let mut range = TestRange::new(Span::everything());
     range
         .write(1_000, sessionless("k", Condition::None, put_ttl("1", 500)))
         .unwrap();
-    assert_eq!(range.record("k").unwrap().expires_ms, 1_500);
-    let exists = || sessionless("k", Condition::Exists, put_ttl("2", 500));
+    let create = sessionless("k", Condition::Absent, put_value("2"));
+    let create = with_session(7, 1, txns::idempotent("t", 1_000, create));
     assert_eq!(
-        range.write(1_499, exists()),
-        Ok(WriteOutcome::Replaced(at(1_499, 0)))
+        range.writes(1_500, vec![create.clone(), expire("k"), create]),
+        [
+            Err(kv::Error::Deferred(vec![txns::key("k")])),
+            Ok(WriteOutcome::Deleted(at(1_500, 1))),
+            Ok(WriteOutcome::Created(at(1_500, 2)))
+        ]
     );
-    assert_eq!(
-        range.write(1_999, exists()),
-        Ok(WriteOutcome::ConditionFailed(None))
-    );
-    assert_eq!(
-        range.write(1_000, exists()),
-        Ok(WriteOutcome::ConditionFailed(None)),
-        "an older timestamp does not revive the record"
-    );
-    assert_eq!(range.write(2_000, delete("k")), Ok(WriteOutcome::WasAbsent));
-    assert_eq!(range.record("k"), None, "the expired row is still removed");
-    assert_eq!((range.state.keys, range.state.size_bytes), (0, 0));
-    range
-        .write(3_000, sessionless("k", Condition::None, put_ttl("1", 1)))
-        .unwrap();
-    let again = range.write(3_001, sessionless("k", Condition::Absent, put_value("2")));
-    assert_eq!(again, Ok(WriteOutcome::Created(at(3_001, 0))));
-    assert_eq!(range.state.keys, 1);
 }
 
 #[test]
@@ -354,7 +380,7 @@ fn key_outside_the_range_returns_stale_epoch() {
         results,
         [
             outside.clone(),
-            Ok(WriteOutcome::Created(at(5, 0))),
+            Ok(WriteOutcome::Created(at(5, 1))),
             outside.clone(),
             outside
         ]

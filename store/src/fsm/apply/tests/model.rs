@@ -5,76 +5,68 @@ use super::*;
 /// A minimal reference model of the behavior that clients rely on.
 #[derive(Default)]
 struct Model {
-    records: BTreeMap<Bytes, (Revision, u64, Bytes)>,
+    records: BTreeMap<Bytes, kv::Record>,
     last: Revision,
     outcomes: BTreeMap<(u64, u64), WriteOutcome>,
+    /// Number of changes to records.
+    changes: usize,
 }
 
 impl Model {
-    fn entry(&mut self, ms: u64, writes: &[Write]) -> Vec<WriteOutcome> {
-        self.last = Revision(self.last.0 + 1).max(Revision::at_millis(ms));
-        let (now, mut assigned) = (self.last.millis(), 0);
-        let mut outcomes = Vec::new();
-        for write in writes {
-            let write_id = (write.session.0, write.sequence);
-            if let Some(outcome) = self
-                .outcomes
-                .get(&write_id)
-                .filter(|_| write.session.is_some())
-            {
-                outcomes.push(outcome.clone());
-                continue;
-            }
-            let key = write.key.as_bytes();
-            let current = self
-                .records
-                .get(key)
-                .filter(|(_, expires, _)| *expires == 0 || *expires > now)
-                .cloned();
-            let holds = match &write.condition {
-                Condition::None => true,
-                Condition::Absent => current.is_none(),
-                Condition::Exists => current.is_some(),
-                Condition::Revision(revision) => {
-                    current.as_ref().is_some_and(|(at, ..)| at == revision)
-                }
-                Condition::Value(value) => current.as_ref().is_some_and(|(.., at)| at == value),
-                Condition::Locked(_) | Condition::Prepared(_) => unreachable!("not generated"),
-            };
-            let mut next = || {
-                assigned += 1;
-                Revision(self.last.0 + assigned - 1)
-            };
-            let outcome = match (&write.mutation, current) {
-                (Mutation::Txn(_) | Mutation::Step(_), _) => unreachable!("not generated"),
-                (_, current) if !holds => {
-                    WriteOutcome::ConditionFailed(current.map(|(revision, ..)| revision))
-                }
-                (Mutation::Put { value, ttl_ms }, current) => {
-                    let revision = next();
-                    let expires = if *ttl_ms == 0 { 0 } else { now + ttl_ms };
-                    self.records
-                        .insert(key.clone(), (revision, expires, value.clone()));
-                    if current.is_some() {
-                        WriteOutcome::Replaced(revision)
-                    } else {
-                        WriteOutcome::Created(revision)
-                    }
-                }
-                (Mutation::Delete, current) => {
-                    self.records.remove(key);
-                    if current.is_some() {
-                        WriteOutcome::Deleted(next())
-                    } else {
-                        WriteOutcome::WasAbsent
-                    }
-                }
-            };
-            self.outcomes.insert(write_id, outcome.clone());
-            outcomes.push(outcome);
+    fn entry(&mut self, ms: u64, writes: &[Write]) -> WriteResults {
+        writes.iter().map(|write| self.write(ms, write)).collect()
+    }
+
+    fn write(&mut self, ms: u64, write: &Write) -> Result<WriteOutcome, kv::Error> {
+        self.last = self.last.next().max(at(ms, 0));
+        let write_id = (write.session.0, write.sequence);
+        if let Some(outcome) = self
+            .outcomes
+            .get(&write_id)
+            .filter(|_| write.session.is_some())
+        {
+            return Ok(outcome.clone());
         }
-        self.last = Revision(self.last.0 + assigned.saturating_sub(1));
-        outcomes
+        let (key, revision) = (write.key.as_bytes(), self.last);
+        let current = self.records.get(key).cloned();
+        let current = current.as_ref();
+        let is_overdue = current.is_some_and(|old| (1..=ms).contains(&old.expires_ms));
+        if is_overdue && write.mutation != Mutation::Expire {
+            return Err(kv::Error::Deferred(vec![write.key.clone()]));
+        }
+        let holds = match &write.condition {
+            Condition::None => true,
+            Condition::Absent => current.is_none(),
+            Condition::Exists => current.is_some(),
+            Condition::Revision(revision) => current.is_some_and(|old| old.revision == *revision),
+            Condition::Value(value) => current.is_some_and(|old| old.value == *value),
+            Condition::Locked(..) | Condition::Prepared(_) => unreachable!("not generated"),
+        };
+        let outcome = match &write.mutation {
+            Mutation::Txn(_) | Mutation::Step(_) => unreachable!("not generated"),
+            _ if !holds => WriteOutcome::ConditionFailed(current.map(|old| old.revision)),
+            Mutation::Put { value, ttl_ms } => {
+                let record = kv::Record {
+                    revision,
+                    create_revision: current.map_or(revision, |old| old.create_revision),
+                    version: current.map_or(1, |old| old.version + 1),
+                    expires_ms: if *ttl_ms == 0 { 0 } else { ms + ttl_ms },
+                    value: value.clone(),
+                };
+                match self.records.insert(key.clone(), record) {
+                    Some(_) => WriteOutcome::Replaced(revision),
+                    None => WriteOutcome::Created(revision),
+                }
+            }
+            Mutation::Expire if !is_overdue => WriteOutcome::WasAbsent,
+            Mutation::Delete | Mutation::Expire => match self.records.remove(key) {
+                Some(_) => WriteOutcome::Deleted(revision),
+                None => WriteOutcome::WasAbsent,
+            },
+        };
+        self.changes += usize::from(self.records.get(key) != current);
+        self.outcomes.insert(write_id, outcome.clone());
+        Ok(outcome)
     }
 }
 
@@ -90,6 +82,7 @@ fn any_write() -> impl Strategy<Value = Write> {
         3 => (0u8..3, prop_oneof![Just(0u64), 1u64..20])
             .prop_map(|(value, ttl_ms)| Mutation::Put { value: vec![value; 3].into(), ttl_ms }),
         1 => Just(Mutation::Delete),
+        1 => Just(Mutation::Expire),
     ];
     (0u8..5, 0u64..3, 0u64..40, condition, mutation).prop_map(
         |(key, session, sequence, condition, mutation)| {
@@ -119,13 +112,14 @@ proptest! {
         for (ms, writes) in entries {
             let expected = model.entry(ms, &writes);
             let results = range.writes(ms, writes);
-            prop_assert_eq!(results, expected.into_iter().map(Ok).collect::<Vec<_>>());
+            prop_assert_eq!(results, expected);
+            let undo_rows = range.rows.0.borrow().keys().filter(|key| key[0] == keys::UNDO).count();
+            prop_assert_eq!(undo_rows, model.changes);
             prop_assert_eq!(range.state.last_revision, model.last);
             let records = range.records();
             let decoded: BTreeMap<_, _> = records
                 .iter()
                 .map(|(key, stored)| (key.clone(), record::decode(stored).unwrap()))
-                .map(|(key, record)| (key, (record.revision, record.expires_ms, record.value)))
                 .collect();
             prop_assert_eq!(&decoded, &model.records);
             let size: usize = records.iter().map(|(key, stored)| key.len() + stored.len()).sum();
@@ -148,7 +142,7 @@ proptest! {
         let (mut one, mut two) =
             (TestRange::new(Span::everything()), TestRange::new(Span::everything()));
         for (ms, writes) in entries {
-            let command = Command::Writes { timestamp: Revision::at_millis(ms), writes };
+            let command = Command::Writes { header: one.header(ms), writes };
             let copy = Command::decode(&command.encode()).unwrap();
             prop_assert_eq!(one.apply(&command).result, two.apply(&copy).result);
             // The second replica restarts after each entry.

@@ -89,7 +89,6 @@ fn split_produces_two_ranges() {
     assert_eq!(
         child.write(1, put("p", "2")),
         Ok(WriteOutcome::Replaced(at(6, 1))),
-        "revisions continue from the parent's"
     );
 }
 

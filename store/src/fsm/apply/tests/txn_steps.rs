@@ -1,15 +1,18 @@
 use holdfast_common::proto::txn::{
-    LockInfo, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep,
+    LockInfo, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
 };
 
 use super::splits::split_at;
-use super::txns::{committed, delete_key, get, idempotent, key, set, txn};
+use super::txns::{as_duplicate, committed, delete_key, get, idempotent, key, set, txn};
 use super::*;
 use crate::fsm::sessions::MAX_SESSIONS;
 
+/// The revision at which [`finish`] writes.
+const COMMITTED: Revision = Revision(7_500);
+
 fn id(started_at: u64) -> TxnId {
     TxnId {
-        started_at: Revision(started_at),
+        started_at: TxnTimestamp(started_at),
         router: 7,
     }
 }
@@ -25,6 +28,7 @@ fn lock(txn: TxnId, conditions: &[(&str, Condition)], reads: &[&str], writes: &[
         conditions: conditions.collect(),
         reads: keys(reads),
         writes: keys(writes),
+        wait: false,
     };
     let first = request.keys().next().expect("at least one key").clone();
     Write {
@@ -38,7 +42,7 @@ fn step(name: &str, step: TxnStep) -> Write {
 }
 
 fn finish(txn: TxnId, name: &str, mutation: Mutation) -> Write {
-    sessionless(name, Condition::Locked(txn), mutation)
+    sessionless(name, Condition::Locked(txn, COMMITTED), mutation)
 }
 
 /// Marks a transaction as prepared: all its keys at or after `from` are locked in other ranges.
@@ -111,9 +115,9 @@ fn lock_excludes_other_writers_until_released() {
     let finish_put = || finish(id(100), "m", put_value("2"));
     assert_eq!(
         range.write(8, finish_put()),
-        Ok(WriteOutcome::Replaced(at(8, 0)))
+        Ok(WriteOutcome::Replaced(COMMITTED))
     );
-    let late = WriteOutcome::ConditionFailed(Some(at(8, 0)));
+    let late = WriteOutcome::ConditionFailed(Some(COMMITTED));
     assert_eq!(
         range.write(9, finish_put()),
         Ok(late),
@@ -128,24 +132,48 @@ fn lock_excludes_other_writers_until_released() {
     );
 }
 
+fn range_with_ttls() -> TestRange {
+    let mut range = TestRange::new(Span::everything());
+    let put = |name| sessionless(name, Condition::None, put_ttl("1", 50));
+    range.writes(5, vec![put("m"), put("n")]);
+    range
+}
+
+#[test]
+fn txn_and_lock_report_all_overdue_keys() {
+    let mut range = range_with_ttls();
+    let (conditions, before) = ([("m", Condition::Exists)], range.records());
+    for write in [
+        lock(id(100), &conditions, &["m"], &["n", "o"]),
+        txn(&conditions, vec![set("o", "1")], vec![get("m"), get("n")]),
+    ] {
+        assert_eq!(
+            range.write(55, write),
+            Err(kv::Error::Deferred(vec![key("m"), key("n")]))
+        );
+    }
+    assert_eq!(range.records(), before);
+    assert_eq!(range.state.transactions, TxnTable::default());
+}
+
 /// Otherwise readers could see a record expire before the end of a transaction that saw it exist.
 #[test]
-fn read_lock_on_a_ttl_record_blocks_reads() {
-    let mut range = TestRange::new(Span::everything());
-    for name in ["m", "n"] {
-        range
-            .write(5, sessionless(name, Condition::None, put_ttl("1", 50)))
-            .unwrap();
-    }
-    let request = lock(id(100), &[("m", Condition::Exists)], &["n"], &[]);
-    assert!(range.write(6, request).is_ok());
+fn locked_record_does_not_expire() {
+    let mut range = range_with_ttls();
+    range.write(6, lock(id(100), &[], &["m"], &["n"])).unwrap();
+    let read_lock = range.state.transactions.lock_on(b"m").unwrap();
     assert_eq!(
-        ["m", "n"].map(|name| blocks_reads(&range, name)),
-        [Some(true); 2]
+        (read_lock.revision, read_lock.blocks_reads),
+        (at(6, 0), false)
     );
-    // TTL GC cannot remove it either.
-    let removal = range.write(60, sessionless("m", Condition::Absent, Mutation::Delete));
-    assert!(matches!(removal, Err(kv::Error::Locked(_))), "{removal:?}");
+    for write in [expire("m"), expire("n"), txn(&[], vec![get("m")], vec![])] {
+        assert!(matches!(range.write(60, write), Err(kv::Error::Locked(_))));
+    }
+    range
+        .write(61, finish(id(100), "n", put_value("2")))
+        .unwrap();
+    let record = range.record("n").unwrap();
+    assert_eq!((record.revision, record.version), (COMMITTED, 2));
 }
 
 #[test]
@@ -159,7 +187,7 @@ fn key_can_be_locked_and_unlocked_in_one_entry() {
             put("m", "2"),
         ],
     );
-    assert_eq!(results[2], Ok(WriteOutcome::Replaced(at(5, 1))));
+    assert_eq!(results[2], Ok(WriteOutcome::Replaced(at(5, 2))));
     assert_eq!(range.state.transactions, TxnTable::default());
 }
 
@@ -188,13 +216,14 @@ fn commit_decision_is_kept_until_the_txn_finishes() {
         matches!(results[1], Err(kv::Error::NotReady(_))),
         "the decision row is not written yet"
     );
-    let first = results.swap_remove(0);
+    let first = as_duplicate(results.swap_remove(0));
     assert!(committed(first.clone()).conditions_met);
     assert_eq!(range.record("x"), None, "x belongs to another range");
     let actions = vec![set("x", "2"), delete_key("y"), get("z")];
     assert_eq!(
         range.write(7, decide()),
         Ok(WriteOutcome::Decided(Some(Box::new(SecondaryActions {
+            revision: at(6, 0),
             actions
         }))))
     );
@@ -202,13 +231,13 @@ fn commit_decision_is_kept_until_the_txn_finishes() {
     // The commit is retried without its session, as after an eviction.
     assert_eq!(range.write(8, commit(2)), first);
     range.write(9, put("b", "2")).unwrap();
-    assert_eq!(range.write(9, commit(3)), Err(kv::Error::ReadsLost));
+    assert_eq!(range.write(9, commit(3)), first);
     range
         .write(10, step("a", TxnStep::Forget(id(100))))
         .unwrap();
     range.write(10, delete("a")).unwrap();
     for session in 1..=3 {
-        assert_eq!(range.write(11, commit(session)), Err(kv::Error::ReadsLost));
+        assert_eq!(range.write(11, commit(session)), first);
     }
     assert_eq!(range.record("a"), None, "the commit was applied only once");
     assert_eq!(range.write(12, decide()), Ok(WriteOutcome::Decided(None)));
@@ -229,7 +258,7 @@ fn late_commit_is_not_reapplied_after_session_eviction() {
     let others =
         (0..MAX_SESSIONS as u64).map(|other| with_session(1_000 + other, 1, put("b", "1")));
     range.writes(8, others.collect());
-    let floor = Revision(100);
+    let floor = TxnTimestamp(100);
     assert_eq!(
         range.write(9, commit(1, 100)),
         Err(kv::Error::TxnAborted { floor })
@@ -275,7 +304,7 @@ fn rejected_commit_writes_nothing() {
         Err(kv::Error::CrossRange)
     );
     let aborted = kv::Error::TxnAborted {
-        floor: Revision(100),
+        floor: TxnTimestamp(100),
     };
     assert_eq!(
         range.write(6, step("a", TxnStep::Decide(id(100)))),
@@ -359,10 +388,7 @@ fn idempotency_key_covers_a_cross_range_txn() {
         "{retry:?}"
     );
     let outcome = committed(range.write(9, request()));
-    assert_eq!(
-        (outcome.conditions_met, outcome.revision),
-        (true, Revision::ZERO)
-    );
+    assert_eq!((outcome.conditions_met, outcome.revision), (true, at(6, 0)));
     assert_eq!(range.record("a"), None);
 }
 
@@ -373,15 +399,12 @@ fn duplicate_txn_does_not_read_outside_the_range() {
     let replica = |has_both_halves: bool| {
         let mut range = TestRange::new(Span::everything());
         range.write(5, put("x", "1")).unwrap();
-        committed(range.write(6, request()));
+        let first = as_duplicate(range.write(6, request()));
         range.apply(&Command::Split(split_at("m")));
         if !has_both_halves {
             range.rows.0.borrow_mut().remove(&keys::record(b"x"));
         }
-        assert_eq!(
-            range.write(7, with_session(3, 1, request())),
-            Err(kv::Error::ReadsLost)
-        );
+        assert_eq!(range.write(7, with_session(3, 1, request())), first);
         range.state
     };
     assert_eq!(replica(true), replica(false));
@@ -393,6 +416,6 @@ fn commit_without_remote_writes_stores_no_decision() {
     let otherwise = vec![set("a", "1"), get("x")];
     let write = txn(&[("x", Condition::Exists)], vec![set("x", "1")], otherwise);
     let done = committed(range.write(5, prepared(id(100), "x", false, write)));
-    assert_eq!((done.conditions_met, done.reads.len()), (false, 0));
+    assert_eq!((done.conditions_met, done.reads), (false, Some(Vec::new())));
     assert_eq!(range.state.transactions.decision(&key("a"), id(100)), None);
 }

@@ -70,10 +70,21 @@ pub(super) fn committed(result: Result<WriteOutcome, kv::Error>) -> CommittedTxn
     }
 }
 
+/// Returns the response to a duplicate of the transaction that had this result.
+pub(super) fn as_duplicate(
+    result: Result<WriteOutcome, kv::Error>,
+) -> Result<WriteOutcome, kv::Error> {
+    Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
+        reads: None,
+        ..committed(result)
+    })))
+}
+
 fn values(committed: &CommittedTxn) -> Vec<Option<&[u8]>> {
     committed
         .reads
         .iter()
+        .flatten()
         .map(|read| read.as_ref().map(|record| &record.value[..]))
         .collect()
 }
@@ -98,7 +109,10 @@ fn branch_is_applied_atomically_with_one_revision() {
         )
     };
     let declined = committed(range.write(6, pay("11")));
-    assert!(!declined.conditions_met);
+    assert_eq!(
+        (declined.conditions_met, declined.revision),
+        (false, at(6, 0))
+    );
     assert_eq!(values(&declined), [Some(&b"10"[..]), None]);
     assert_eq!(range.record("to"), None);
 
@@ -140,7 +154,7 @@ fn small_row_does_not_pin_a_large_row_of_the_same_entry() {
         };
         let mut range = TestRange::new(Span::everything());
         let applied = range.apply(&Command::Writes {
-            timestamp: at(5, 0),
+            header: range.header(5),
             writes: vec![txn(&[], names.map(set).into(), Vec::new())],
         });
         let key = keys::record(b"event");
@@ -211,7 +225,7 @@ fn txn_with_an_oversized_response_is_rejected() {
 }
 
 #[test]
-fn duplicate_txn_returns_its_reads_while_unchanged() {
+fn duplicate_txn_returns_its_revision_without_reads() {
     let mut range = TestRange::new(Span::everything());
     range.write(5, put("a", "1")).unwrap();
     let write = with_session(
@@ -223,15 +237,15 @@ fn duplicate_txn_returns_its_reads_while_unchanged() {
             vec![],
         ),
     );
-    let first = range.write(6, write.clone());
+    let first = as_duplicate(range.write(6, write.clone()));
     assert_eq!(range.write(7, write.clone()), first);
     // The key it wrote has changed since, but the duplicate still gets the original outcome.
     range.write(8, put("b", "other")).unwrap();
     assert_eq!(range.write(9, write.clone()), first);
     range.write(10, put("a", "other")).unwrap();
-    assert_eq!(range.write(11, write.clone()), Err(kv::Error::ReadsLost));
+    assert_eq!(range.write(11, write.clone()), first);
     range.write(12, delete("a")).unwrap();
-    assert_eq!(range.write(13, write), Err(kv::Error::ReadsLost));
+    assert_eq!(range.write(13, write), first);
     assert_eq!(range.record("b").expect("record exists").value, "other");
 }
 
@@ -303,5 +317,20 @@ fn txn_supports_idempotency_keys() {
     };
     let first = range.write(5, write(1));
     assert!(committed(first.clone()).conditions_met);
-    assert_eq!(range.write(6, write(2)), first);
+    assert_eq!(range.write(6, write(2)), as_duplicate(first));
+}
+
+#[test]
+fn deletes_of_large_values_are_bounded_per_entry() {
+    let mut range = TestRange::new(Span::everything());
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
+    let value = "v".repeat(MAX_APPLY_BYTES);
+    for name in names {
+        range.write(1, put(name, &value)).unwrap();
+    }
+    let atomic = txn(&[], names.map(delete_key).into(), Vec::new());
+    assert_eq!(range.write(2, atomic), Err(kv::Error::ResponseTooLarge));
+    let results = range.writes(3, names.map(delete).into());
+    assert_eq!(results[1..], vec![Err(kv::Error::Deferred(Vec::new())); 8]);
+    assert_eq!(range.records().len(), 8);
 }

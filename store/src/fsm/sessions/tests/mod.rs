@@ -186,6 +186,24 @@ fn outcome_limit_evicts_and_retires_the_oldest_writes() {
 }
 
 #[test]
+fn sessions_last_used_under_a_wrong_clock_do_not_displace_active_ones() {
+    let now_ms = 10 * SESSION_IDLE_MS;
+    for wrong_ms in [0, now_ms + 60_000, 2 * now_ms] {
+        let mut fixture = Fixture::default();
+        let old: Vec<_> = (1..=MAX_SESSIONS as u64)
+            .map(|id| write_id(id, 1, 0))
+            .collect();
+        fixture.apply_entry(1, wrong_ms, &old);
+        let active = [1, 1_000, 1_001].map(|id| write_id(id, 2, 0));
+        fixture.apply_entry(2, now_ms, &active);
+        assert_eq!(
+            fixture.apply_entry(3, now_ms, &active),
+            vec![SessionAdmission::Duplicate(created(2, 2)); 3]
+        );
+    }
+}
+
+#[test]
 fn session_limit_evicts_the_least_recently_used() {
     let mut fixture = Fixture::default();
     for session in 1..=MAX_SESSIONS as u64 {

@@ -35,7 +35,7 @@ impl Model {
             self.sessions.insert(write.session, floor);
         }
         let session = self.sessions.get_mut(&write.session).unwrap();
-        session.last_used_ms = session.last_used_ms.max(now_ms);
+        session.last_used_ms = now_ms;
         session.floor = session.floor.max(write.finished_below.min(write.sequence));
         let floor = session.floor;
         self.evict_below(write.session, floor);
@@ -73,7 +73,7 @@ impl Model {
         }
         let over_limit = self.sessions.len() > MAX_SESSIONS;
         while self.sessions.len() > MAX_SESSIONS {
-            self.evict_lru_session();
+            self.evict_lru_session(u64::MAX);
         }
         self.evict_excess_outcomes(index);
         over_limit
@@ -87,7 +87,7 @@ impl Model {
         let idle = metas.filter(|floor| floor.last_used_ms + SESSION_IDLE_MS <= now_ms);
         let expired: Vec<_> = idle.map(|floor| floor.session).collect();
         if expired.is_empty() {
-            self.evict_lru_session();
+            self.evict_lru_session(now_ms);
         }
         for id in expired {
             self.evict_session(id);
@@ -110,9 +110,10 @@ impl Model {
         }
     }
 
-    fn evict_lru_session(&mut self) {
+    fn evict_lru_session(&mut self, now_ms: u64) {
         let metas = self.sessions.values();
-        let lru = metas.min_by_key(|floor| (floor.last_used_ms, floor.session));
+        let lru =
+            metas.min_by_key(|floor| (Reverse(now_ms.abs_diff(floor.last_used_ms)), floor.session));
         let id = lru.unwrap().session;
         self.evict_session(id);
     }

@@ -3,8 +3,8 @@ use super::*;
 
 /// Returns an entry with one write.
 fn single_write(index: u64, at_ms: u64, write: Write) -> Entry {
-    let (timestamp, writes) = (Revision::at_millis(at_ms), vec![write]);
-    command(index, &Command::Writes { timestamp, writes })
+    let (header, writes) = (header(index, at_ms), vec![write]);
+    command(index, &Command::Writes { header, writes })
 }
 
 fn value(index: u64, ttl_ms: u64) -> Mutation {
@@ -21,6 +21,7 @@ fn interdependent_entries() -> Vec<Entry> {
         }
         let mutation = match index % 5 {
             0 => Mutation::Delete,
+            1 if index % 2 == 1 => Mutation::Expire,
             ttl_ms => value(index, ttl_ms - 1),
         };
         let sequence = index - u64::from(index.is_multiple_of(7));
@@ -61,32 +62,18 @@ async fn state_is_independent_of_batch_boundaries() {
 async fn ttl_starts_at_the_timestamp_of_its_own_entry() {
     let dir = TempDir::new().unwrap();
     let mut machine = bootstrap(&dir, Arc::default()).await;
-    machine.shared.first_expiry().reset();
+    machine.engine.take_earliest_expiry();
     let early = single_write(INITIAL_LOG_INDEX + 1, 1_000, write(1, "a", value(1, 500)));
     let late = single_write(INITIAL_LOG_INDEX + 2, 9_000, write(2, "b", value(2, 100)));
     apply_all(&mut machine, [early, late]).await;
-    assert_eq!(machine.shared.first_expiry().get(), 1_500);
-}
-
-#[tokio::test]
-async fn watched_follower_buffers_every_change() {
-    let dir = TempDir::new().unwrap();
-    let mut machine = bootstrap(&dir, Arc::default()).await;
-    let shared = machine.shared();
-    let changes = shared.feed().count_changes();
-    apply_all(
-        &mut machine,
-        (1..=5).map(|at| put(INITIAL_LOG_INDEX + at, "a", "1")),
-    )
-    .await;
-    assert_eq!(changes(), Some(5));
+    assert_eq!(machine.engine.take_earliest_expiry(), 1_500);
 }
 
 #[test]
 fn batch_is_bounded_in_keys_and_bytes() {
     let entries_of = |writes: usize, bytes: usize| {
-        let (timestamp, writes) = (Revision(1), vec![write(1, "k", Mutation::Delete); writes]);
-        let (mut batch, command) = (ApplyBatch::default(), Command::Writes { timestamp, writes });
+        let (header, writes) = (header(1, 1), vec![write(1, "k", Mutation::Delete); writes]);
+        let (mut batch, command) = (ApplyBatch::default(), Command::Writes { header, writes });
         while batch.can_add(&command, bytes) {
             batch.push(initial_log_id(), command.clone(), bytes);
         }

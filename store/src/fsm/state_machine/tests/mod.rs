@@ -14,8 +14,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::fsm::apply::SplitChild;
-use crate::fsm::change_feed::FeedBuffer;
-use crate::fsm::command::{Command, CommitMerge, Split, Write};
+use crate::fsm::command::{BatchHeader, Command, CommitMerge, Split, Write};
 use crate::storage::engine::Options;
 use crate::tests::kill::crash_image;
 
@@ -27,8 +26,6 @@ struct MockHost {
     superseded: HashSet<RangeId>,
     overlapping: Mutex<Option<RangeId>>,
     neighbor: Mutex<Option<RangeState>>,
-    /// A range's published state, used to record its bounds version when it takes a feed.
-    applied_state: Mutex<Option<SharedAppliedState>>,
     events: Mutex<Vec<String>>,
 }
 
@@ -74,13 +71,6 @@ impl RangeHost for MockHost {
 
     fn descriptor_changed(&self, range: RangeId) {
         self.events.lock().push(format!("changed {range}"));
-    }
-
-    fn take_feed(&self, range: RangeId) -> Option<FeedBuffer> {
-        let applied_state = self.applied_state.lock().as_ref()?.descriptor()?;
-        let event = format!("feed of {range}, at bounds {}", applied_state.epoch.bounds);
-        self.events.lock().push(event);
-        None
     }
 }
 
@@ -202,7 +192,21 @@ fn write(sequence: u64, key: &str, mutation: Mutation) -> Write {
     }
 }
 
+/// Returns the header of the entry at `index`, under the initial bounds.
+fn header(index: u64, time_ms: u64) -> BatchHeader {
+    BatchHeader {
+        first_revision: Revision(10 * index),
+        term: 1,
+        bounds: 1,
+        time_ms,
+    }
+}
+
 fn put(index: u64, key: &str, value: &str) -> Entry {
+    put_with_bounds(1, index, key, value)
+}
+
+fn put_with_bounds(bounds: u64, index: u64, key: &str, value: &str) -> Entry {
     let mutation = Mutation::Put {
         value: value.to_owned().into(),
         ttl_ms: 0,
@@ -210,7 +214,10 @@ fn put(index: u64, key: &str, value: &str) -> Entry {
     command(
         index,
         &Command::Writes {
-            timestamp: Revision::at_millis(index),
+            header: BatchHeader {
+                bounds,
+                ..header(index, index)
+            },
             writes: vec![write(index, key, mutation)],
         },
     )
@@ -220,9 +227,9 @@ fn put(index: u64, key: &str, value: &str) -> Entry {
 fn workload(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
     let make_entry = |index: u64| {
         let key = |salt: u64| format!("key/{:02}", (index * 7 + salt * 13) % 40);
-        let put = |salt| Mutation::Put {
+        let put = |salt: u64| Mutation::Put {
             value: format!("{index}.{salt}").into(),
-            ttl_ms: 0,
+            ttl_ms: salt * 1_000,
         };
         let writes = vec![
             write(3 * index, &key(0), put(0)),
@@ -240,7 +247,7 @@ fn workload(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
         command(
             index,
             &Command::Writes {
-                timestamp: Revision::at_millis(index / 2),
+                header: header(index, index / 2),
                 writes,
             },
         )
@@ -294,10 +301,7 @@ async fn applied_state_survives_a_restart() {
 
     let view = shared.get();
     assert_eq!(view.applied, Some(LogId::new_term_index(1, 10)));
-    assert_eq!(
-        (view.last_revision, view.keys),
-        (Revision::at_millis(10), 2)
-    );
+    assert_eq!((view.last_revision, view.keys), (Revision(100), 2));
     let descriptor = view.descriptor.unwrap();
     assert_eq!(
         descriptor.epoch,
@@ -411,7 +415,7 @@ async fn split_produces_two_ranges_covering_the_parent() {
             put(6, "a", "1"),
             put(7, "x", "1"),
             split(8, "m"),
-            put(9, "b", "1"),
+            put_with_bounds(2, 9, "b", "1"),
         ],
     )
     .await;
@@ -452,7 +456,14 @@ async fn split_produces_two_ranges_covering_the_parent() {
     assert_eq!((parent.epoch.bounds, child_range.epoch.bounds), (2, 2));
 
     // Use new sequence numbers, since the child inherits the parent's sessions.
-    apply_all(&mut child, [put(26, "y", "1"), put(27, "z", "1")]).await;
+    apply_all(
+        &mut child,
+        [
+            put_with_bounds(2, 26, "y", "1"),
+            put_with_bounds(2, 27, "z", "1"),
+        ],
+    )
+    .await;
     assert_eq!(user_keys(&engine).await, ["a", "b", "x", "y", "z"]);
     let reopened = RangeStateMachine::open(identity, engine, Arc::new(MockHost::default()))
         .await
@@ -474,7 +485,7 @@ async fn split_does_not_recreate_a_tombstoned_child() {
             put(6, "a", "1"),
             put(7, "x", "1"),
             split(8, "m"),
-            put(9, "b", "1"),
+            put_with_bounds(2, 9, "b", "1"),
         ],
     )
     .await;
@@ -512,9 +523,9 @@ async fn split_does_not_create_a_superseded_child() {
     );
 }
 
-/// A watcher that uses the new bounds must see the changes of both halves, not an empty feed.
+/// A watcher that uses the new bounds must read the source's earlier changes from disk.
 #[tokio::test]
-async fn merge_joins_feeds_before_publishing_new_bounds() {
+async fn merge_marks_the_changes_of_the_source_as_unpublished() {
     let dir = TempDir::new().unwrap();
     let host = Arc::new(MockHost {
         superseded: HashSet::from([RangeId(6)]),
@@ -527,8 +538,8 @@ async fn merge_joins_feeds_before_publishing_new_bounds() {
         ..identity(21, 1)
     });
     Arc::make_mut(&mut neighbor.descriptor).span = Span::new("m", "").unwrap();
+    neighbor.last_revision = Revision(77);
     *host.neighbor.lock() = Some(neighbor);
-    *host.applied_state.lock() = Some(machine.shared());
     host.events.lock().clear();
     let commit = Command::CommitMerge(CommitMerge {
         bounds: 2,
@@ -541,11 +552,11 @@ async fn merge_joins_feeds_before_publishing_new_bounds() {
         *host.events.lock(),
         [
             "before merge of 6 frozen at 9",
-            "feed of 6, at bounds 2",
             "after merge of 6",
             "changed 5"
         ]
     );
+    assert_eq!(machine.shared().unpublished_revision(), Revision(77));
     assert_eq!(machine.shared().descriptor().unwrap().epoch.bounds, 3);
 }
 

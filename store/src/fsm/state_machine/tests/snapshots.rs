@@ -1,8 +1,9 @@
 use holdfast_common::proto::kv::{Action, ActionKind, Txn};
-use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep};
+use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep, TxnTimestamp};
 use openraft::storage::RaftSnapshotBuilder;
 
 use super::*;
+use crate::storage::expiry_index;
 
 /// Writes the state machine's current snapshot to a file.
 async fn spool_snapshot(
@@ -101,6 +102,15 @@ async fn assert_same_range(a: &RangeStateMachine, b: &RangeStateMachine) {
         a.engine.snapshot().await.unwrap(),
         b.engine.snapshot().await.unwrap(),
     );
+    let records = b_view
+        .rows(&keys::records(&Span::everything()))
+        .map(Result::unwrap);
+    let expected =
+        records.filter_map(|(key, row)| Some(expiry_index::key_for_row(&key, &row)?.to_vec()));
+    let indexed = b_view
+        .rows(&expiry_index::all())
+        .map(|row| row.unwrap().0.to_vec());
+    assert_eq!(BTreeSet::from_iter(indexed), BTreeSet::from_iter(expected));
     for interval in [
         keys::records(&one.descriptor.span),
         keys::all_outcomes(RANGE),
@@ -239,7 +249,7 @@ async fn snapshot_install_survives_a_crash() {
 pub(super) fn lock_and_commit_entry(index: u64) -> Entry {
     let key = |name: &str| Key::new(name.to_owned()).unwrap();
     let id = |router| TxnId {
-        started_at: Revision(1),
+        started_at: TxnTimestamp(1),
         router,
     };
     let lock = LockKeys {
@@ -248,6 +258,7 @@ pub(super) fn lock_and_commit_entry(index: u64) -> Entry {
         conditions: Vec::new(),
         reads: Vec::new(),
         writes: vec![key("m")],
+        wait: false,
     };
     let prepared = PreparedTxn {
         txn: id(2),
@@ -273,8 +284,8 @@ pub(super) fn lock_and_commit_entry(index: u64) -> Entry {
             ..write(1, "n", Mutation::Txn(Box::new(txn)))
         },
     ];
-    let timestamp = Revision::at_millis(index);
-    command(index, &Command::Writes { timestamp, writes })
+    let header = header(index, index);
+    command(index, &Command::Writes { header, writes })
 }
 
 async fn count_txn_rows(engine: &Engine) -> usize {

@@ -1,0 +1,164 @@
+//! Revisions and the history of a key.
+
+use bytes::Bytes;
+use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use serde_json::Value;
+
+use crate::client::{Client, Record};
+use crate::error::Error;
+use crate::transport::encoding::{self, append_query, key_path, url_encode};
+
+/// The snapshot that a read uses. A `u64` converts to a revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadAt {
+    /// The state after all writes up to and including this revision.
+    Revision(u64),
+    /// The state at an RFC 3339 time, such as `2026-05-04T12:00:00Z`, to about one second.
+    Time(String),
+}
+
+impl From<u64> for ReadAt {
+    fn from(revision: u64) -> Self {
+        Self::Revision(revision)
+    }
+}
+
+impl ReadAt {
+    pub(crate) fn to_query(&self) -> String {
+        match self {
+            Self::Revision(revision) => format!("revision={revision}"),
+            Self::Time(time) => format!("at={}", url_encode(time.as_bytes())),
+        }
+    }
+}
+
+/// The readable revisions, `compact..=current`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Revisions {
+    /// A revision that includes every write acknowledged before the request started.
+    pub current: u64,
+    /// The oldest revision that can be read or watched from.
+    pub compact: u64,
+}
+
+/// A change to a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The key.
+    pub key: Bytes,
+    /// Revision of the change. Only the changes of one transaction share a revision.
+    pub revision: u64,
+    /// The kind of change.
+    pub kind: ChangeKind,
+    /// The record before the change, if the key existed and a watch
+    /// [requested it](crate::Watch::with_previous).
+    pub previous: Option<Record>,
+}
+
+/// The kind of a [`Change`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    /// The key was created or updated.
+    Put(Record),
+    /// The key was deleted.
+    Deleted,
+    /// The key was deleted because its TTL expired.
+    Expired,
+}
+
+impl Change {
+    /// Parses a history item or the data of a watch event.
+    pub(crate) fn parse(kind: &str, item: &Value) -> Result<Self, Error> {
+        let kind = match kind {
+            "put" => ChangeKind::Put(encoding::record(item)?),
+            "delete" => ChangeKind::Deleted,
+            "expire" => ChangeKind::Expired,
+            _ => return Err(Error::InvalidResponse(format!("unknown change {kind:?}"))),
+        };
+        let previous = item.get("prev").filter(|previous| !previous.is_null());
+        Ok(Self {
+            key: encoding::key(item)?,
+            revision: encoding::revision(item)?,
+            kind,
+            previous: previous.map(encoding::record).transpose()?,
+        })
+    }
+}
+
+impl Client {
+    /// Returns the cluster's current and compact revisions.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn revision(&self) -> Result<Revisions, Error> {
+        let response = self.get_json("/v1/revision").await?;
+        Ok(Revisions {
+            current: encoding::revision(&response)?,
+            compact: encoding::decimal(&response, "compact_revision")?,
+        })
+    }
+
+    /// Streams the retained changes to a key, newest first, up to and including the revision
+    /// `through`, or the current one. The stream ends after the first error.
+    pub fn history<K: AsRef<[u8]>>(
+        &self,
+        key: K,
+        through: Option<u64>,
+    ) -> impl Stream<Item = Result<Change, Error>> + Send + use<K> {
+        let (client, path) = (self.clone(), key_path("history", key.as_ref()));
+        let first = match through {
+            Some(revision) => append_query(&path, &format!("revision={revision}")),
+            None => path.clone(),
+        };
+        let pages = stream::try_unfold(Some(first), move |request| {
+            let (client, path) = (client.clone(), path.clone());
+            async move {
+                let Some(request) = request else {
+                    return Ok::<_, Error>(None);
+                };
+                let page = client.get_json(&request).await?;
+                let cursor = page["next_cursor"].as_str();
+                let next = cursor.map(|cursor| append_query(&path, &format!("cursor={cursor}")));
+                let items = page["items"].as_array();
+                let changes: Vec<_> = items
+                    .ok_or_else(|| encoding::missing("items"))?
+                    .iter()
+                    .map(|item| Change::parse(item["type"].as_str().unwrap_or_default(), item))
+                    .collect::<Result<_, _>>()?;
+                Ok(Some((stream::iter(changes).map(Ok), next)))
+            }
+        });
+        pages.try_flatten()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::mock_router::{MockRouter, item, record, reply};
+
+    #[tokio::test]
+    async fn history_follows_cursors() {
+        let expire = json!({"type": "expire", "key": "..", "revision": "9"});
+        let mut put = item("..", 7, "v");
+        put["type"] = "put".into();
+        let pages = [
+            json!({"items": [expire], "next_cursor": "c"}),
+            json!({"items": [put], "next_cursor": null}),
+        ];
+        let replies = pages.map(|page| reply(200, "", &page.to_string()));
+        let router = MockRouter::start(replies.to_vec()).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let kinds = client.history("..", Some(9)).map_ok(|change| change.kind);
+        let kinds: Vec<_> = kinds.try_collect().await.expect("read the history");
+        assert_eq!(
+            kinds,
+            [ChangeKind::Expired, ChangeKind::Put(record(7, "v"))]
+        );
+        let requests = router.requests();
+        assert!(requests[0].starts_with("GET /v1/history/?key=..&revision=9&"));
+        assert!(requests[1].starts_with("GET /v1/history/?key=..&cursor=c&"));
+    }
+}

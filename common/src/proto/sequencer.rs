@@ -1,0 +1,136 @@
+//! Messages for the sequencer, which allocates revisions and decides how much history is readable
+//! (`docs/internals/sequencer.md`).
+
+use serde::{Deserialize, Serialize};
+
+use super::method;
+use crate::security::fair_share::PrincipalId;
+use crate::types::revision::Revision;
+
+/// History retention until the placement driver sends its setting, in seconds.
+pub const DEFAULT_RETENTION_SECONDS: u64 = 600;
+
+/// Minimum history retention in seconds. It also applies to [`Request::Compact`].
+pub const MIN_RETENTION_SECONDS: u64 = 10;
+
+/// Maximum [`Hold::ttl_ms`]. The sequencer reduces a larger value to this one.
+pub const MAX_HOLD_TTL_MS: u64 = 3_600_000;
+
+/// Each [generation](crate::types::range::Epoch::generation) of the system range has 2^50
+/// revisions, which last 35 years at a million writes per second.
+const GENERATION_BITS: u32 = 50;
+
+/// The last generation whose revisions are below 2^63.
+pub const MAX_GENERATION: u64 = (1 << (63 - GENERATION_BITS)) - 1;
+
+/// Returns the generation of the system range that allocates `revision`.
+pub fn generation_of(revision: Revision) -> u64 {
+    revision.0 >> GENERATION_BITS
+}
+
+/// Returns the current revision of a sequencer that has just started `generation`. It exceeds every
+/// revision of earlier generations by more than one, so no watch can resume across the gap.
+pub fn initial_revision(generation: u64) -> Revision {
+    Revision(generation.saturating_mul(1 << GENERATION_BITS)).next()
+}
+
+/// The readable revisions: `compact..=current`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevisionBounds {
+    /// No higher revision is allocated yet, and all later allocations are higher.
+    pub current: Revision,
+    /// The oldest revision at which a read or a watch can start.
+    pub compact: Revision,
+}
+
+impl RevisionBounds {
+    /// Fails with [`Error::Compacted`] or [`Error::Future`] unless `revision` is readable.
+    pub fn check(self, revision: Revision) -> Result<(), Error> {
+        if revision < self.compact {
+            Err(Error::Compacted(self.compact))
+        } else if revision > self.current {
+            Err(Error::Future(self.current))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Keeps a revision readable beyond the retention time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hold {
+    /// Chosen by the holder. A hold replaces an earlier one with the same ID.
+    pub id: u64,
+    /// The principal to which the hold is charged.
+    pub owner: PrincipalId,
+    /// The compact revision does not advance beyond this revision.
+    pub revision: Revision,
+    /// Time after which the hold expires unless it is renewed, in milliseconds.
+    pub ttl_ms: u64,
+}
+
+/// A request to the sequencer's leader. Every request is safe to repeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Returns the bounds.
+    Current,
+    /// Allocates this many consecutive revisions. `current` in the response is the last of them.
+    Allocate(u32),
+    /// Looks up a time in milliseconds since the Unix epoch. `current` in the response is the
+    /// revision that was current then.
+    RevisionAt(u64),
+    /// Creates or renews a hold.
+    Hold(Hold),
+    /// Removes the hold with this ID, if it exists.
+    Release(u64),
+    /// Advances the compact revision toward this one, as far as holds and
+    /// [`MIN_RETENTION_SECONDS`] allow.
+    Compact(Revision),
+    /// Advances the current revision and compacts up to it, regardless of holds.
+    InvalidateHistory,
+}
+
+impl Request {
+    /// Returns the RPC method that carries this request, which determines who may send it.
+    pub fn method(&self) -> u16 {
+        match self {
+            Self::Allocate(_) | Self::InvalidateHistory => method::SEQUENCER_ADVANCE,
+            _ => method::SEQUENCER,
+        }
+    }
+}
+
+/// The response to a [`Request`].
+pub type Response = Result<RevisionBounds, Rejection>;
+
+/// The reason why a store did not serve a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rejection {
+    /// The store does not lead the sequencer. Contains the likely leader's RPC address, if known.
+    NotLeader(Option<String>),
+    /// The request failed. The client retries only [`Error::Unavailable`].
+    Failed(Error),
+}
+
+impl From<Error> for Rejection {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// An error from the sequencer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum Error {
+    /// No leader served the request in time. The request may have taken effect.
+    #[error("the sequencer is unavailable: {0}")]
+    Unavailable(String),
+    /// The revision or time precedes this compact revision.
+    #[error("the revision is compacted: the oldest readable revision is {0}")]
+    Compacted(Revision),
+    /// The revision or time is later than this current revision.
+    #[error("the revision is in the future: the current revision is {0}")]
+    Future(Revision),
+    /// The principal has used its share of the holds.
+    #[error("too many exports are holding history: retry when one has finished")]
+    TooManyHolds,
+}

@@ -1,0 +1,515 @@
+//! The sequencer client for stores and routers (`docs/internals/sequencer.md`).
+//!
+//! Allocations and reads of the current revision are batched, with one batch outstanding. A caller
+//! never joins a batch that was already sent, because the response could then be older than the
+//! call. The client has its own connections, so its requests do not queue behind data.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::future::{BoxFuture, OptionFuture};
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::env::clock::{self, Instant};
+use crate::proto::sequencer::{
+    Error, Hold, Rejection, Request, Response, RevisionBounds, generation_of,
+};
+use crate::telemetry::catalogue::{Metric, describe};
+use crate::types::revision::Revision;
+use crate::{proto, rpc};
+
+const BATCH_DURATION: &str = "holdfast_sequencer_batch_duration_seconds";
+const BATCH_FAILURES: &str = "holdfast_sequencer_batch_failures_total";
+
+/// The client's metrics.
+pub const METRICS: &[Metric] = &[
+    Metric::histogram(
+        BATCH_DURATION,
+        &[],
+        "Latency of batched requests to the sequencer. Every write waits for one.",
+    ),
+    Metric::counter(
+        BATCH_FAILURES,
+        &[],
+        "Batched requests that no sequencer leader served in time.",
+    ),
+];
+
+/// Time after which a batch fails.
+const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Maximum number of callers in a batch.
+const MAX_BATCH_CALLERS: usize = 65_536;
+
+/// Time without a response from the known leader after which other stores are tried as well.
+const HEDGE_DELAY: Duration = Duration::from_millis(100);
+
+/// Bounds of the interval between rounds of the search for a leader. It doubles after each round.
+const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(4);
+const MAX_SEARCH_INTERVAL: Duration = Duration::from_millis(64);
+
+/// A round tries this many stores from the start of the list, and as many of the others.
+const SEARCH_STORES: usize = 4;
+
+/// The sequencer as seen from the process that uses the client.
+pub trait Locator: Send + Sync + 'static {
+    /// Returns the RPC addresses of the stores to try, likely leaders first.
+    fn addresses(&self) -> Vec<Arc<str>>;
+
+    /// Serves `request` without RPC, or returns `None` if this process does not lead the sequencer.
+    fn call_local(self: Arc<Self>, _request: Request) -> Option<BoxFuture<'static, Response>> {
+        None
+    }
+}
+
+impl<F: Fn() -> Vec<Arc<str>> + Send + Sync + 'static> Locator for F {
+    fn addresses(&self) -> Vec<Arc<str>> {
+        self()
+    }
+}
+
+/// A sequencer client. Clones share their batches and connections.
+///
+/// Methods with a deadline retry until then, and fail with [`Error::Unavailable`].
+#[derive(Clone)]
+pub struct SequencerClient {
+    transport: Arc<Transport>,
+    /// Drained at least once per [`BATCH_TIMEOUT`]. Callers bound their own outstanding calls.
+    callers: mpsc::UnboundedSender<Caller>,
+}
+
+enum Caller {
+    Allocate(u32, Box<dyn FnOnce(Result<Revision, Error>) + Send>),
+    Current(oneshot::Sender<Result<RevisionBounds, Error>>),
+}
+
+impl SequencerClient {
+    /// Creates a client that runs on the runtime of `client`. `addresses` returns the stores to
+    /// try, likely leaders first.
+    pub fn new(
+        client: rpc::Client,
+        addresses: impl Fn() -> Vec<Arc<str>> + Send + Sync + 'static,
+    ) -> Self {
+        Self::with_locator(client, Arc::new(addresses))
+    }
+
+    /// Like [`new`](Self::new), for a process that may lead the sequencer itself.
+    pub fn with_locator(client: rpc::Client, locator: Arc<dyn Locator>) -> Self {
+        let runtime = client.runtime().clone();
+        let transport = Arc::new(Transport {
+            client: client.on_runtime(runtime.clone()),
+            _parent: client,
+            locator,
+            leader: Mutex::default(),
+            last_batch_failed: AtomicBool::new(false),
+        });
+        let (callers, queue) = mpsc::unbounded_channel();
+        runtime.spawn(run_batches(transport.clone(), queue));
+        Self { transport, callers }
+    }
+
+    /// Allocates `count` consecutive revisions and passes the first to `done`, or an error after
+    /// about 500 ms.
+    ///
+    /// This method never calls or drops `done`, so the caller may hold a lock. Callbacks run one at
+    /// a time in call order. They may call this method, and must not block.
+    pub fn allocate(
+        &self,
+        count: u32,
+        done: impl FnOnce(Result<Revision, Error>) + Send + 'static,
+    ) {
+        if let Err(unsent) = self.callers.send(Caller::Allocate(count, Box::new(done))) {
+            // The runtime is shutting down, and the destructor might need the caller's lock.
+            std::mem::forget(unsent);
+        }
+    }
+
+    /// Fails if the last batch failed and the next might not end before `deadline`. A write with a
+    /// short timeout can then be rejected in time, instead of ending with an unknown outcome.
+    pub fn check_available(&self, deadline: Instant) -> Result<(), Error> {
+        if self.transport.last_batch_failed.load(Ordering::Relaxed)
+            && deadline < clock::now() + BATCH_TIMEOUT + HEDGE_DELAY
+        {
+            // Keep searching for the leader, even if all callers are rejected here.
+            self.allocate(0, drop);
+            return Err(no_leader());
+        }
+        Ok(())
+    }
+
+    /// Returns the readable revisions as of some instant during the call.
+    pub async fn current(&self, deadline: Instant) -> Result<RevisionBounds, Error> {
+        let mut last_error = no_leader();
+        loop {
+            let (sender, response) = oneshot::channel();
+            let _ = self.callers.send(Caller::Current(sender));
+            match clock::timeout_at(deadline, response).await {
+                Ok(Ok(Ok(bounds))) => return Ok(bounds),
+                Ok(Ok(Err(error))) => last_error = error,
+                Ok(Err(_)) | Err(_) => return Err(last_error),
+            }
+        }
+    }
+
+    /// Returns a revision that was current at, or shortly before, `unix_ms` by the sequencer's
+    /// clock. Fails with [`Error::Compacted`] or [`Error::Future`] if there is none.
+    pub async fn revision_at(&self, unix_ms: u64, deadline: Instant) -> Result<Revision, Error> {
+        let request = Request::RevisionAt(unix_ms);
+        Ok(self.transport.call(request, deadline).await?.current)
+    }
+
+    /// Creates or renews a hold. Fails if its revision is not readable, or with
+    /// [`Error::TooManyHolds`].
+    pub async fn hold(&self, hold: Hold, deadline: Instant) -> Result<(), Error> {
+        let request = Request::Hold(hold);
+        self.transport.call(request, deadline).await.map(drop)
+    }
+
+    /// Removes a hold, which need not exist.
+    pub async fn release(&self, id: u64, deadline: Instant) -> Result<(), Error> {
+        let request = Request::Release(id);
+        self.transport.call(request, deadline).await.map(drop)
+    }
+
+    /// Advances the compact revision toward `revision`, as far as holds and the minimum retention
+    /// allow. Returns the resulting bounds.
+    pub async fn compact(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, Error> {
+        let request = Request::Compact(revision);
+        self.transport.call(request, deadline).await
+    }
+
+    /// Makes every revision allocated so far unreadable, regardless of holds. For unsafe recovery.
+    pub async fn invalidate_history(&self, deadline: Instant) -> Result<(), Error> {
+        let request = Request::InvalidateHistory;
+        self.transport.call(request, deadline).await.map(drop)
+    }
+
+    /// Returns the address of the last store that served a request, unless that was this process.
+    pub fn leader_hint(&self) -> Option<Arc<str>> {
+        self.transport.leader.lock().address.clone()
+    }
+}
+
+impl std::fmt::Debug for SequencerClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SequencerClient").finish_non_exhaustive()
+    }
+}
+
+/// Sends one batch at a time until all clones of the client are dropped.
+async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiver<Caller>) {
+    describe(METRICS);
+    let duration = metrics::histogram!(BATCH_DURATION);
+    let failures = metrics::counter!(BATCH_FAILURES);
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, MAX_BATCH_CALLERS).await > 0 {
+        let counts = batch.iter().map(|caller| match caller {
+            Caller::Allocate(count, _) => u64::from(*count),
+            Caller::Current(_) => 0,
+        });
+        let mut remaining: u64 = counts.sum();
+        let started = clock::now();
+        let deadline = started + BATCH_TIMEOUT;
+        let result = match u32::try_from(remaining) {
+            Ok(0) => transport.call(Request::Current, deadline).await,
+            Ok(count) => transport.call(Request::Allocate(count), deadline).await,
+            Err(_) => Err(Error::Unavailable("too many revisions requested".into())),
+        };
+        duration.record(started.elapsed());
+        #[cfg(feature = "simulation")]
+        if remaining > 0 && result.is_ok() {
+            crate::testing::simulation::delay_allocation().await;
+        }
+        transport
+            .last_batch_failed
+            .store(result.is_err(), Ordering::Relaxed);
+        if result.is_err() {
+            failures.increment(1);
+            // Later callers fail too, so that none waits for two timeouts.
+            batch.extend(std::iter::from_fn(|| queue.try_recv().ok()));
+        }
+        for caller in batch.drain(..) {
+            match caller {
+                Caller::Current(sender) => drop(sender.send(result.clone())),
+                Caller::Allocate(count, done) => done(result.clone().map(|bounds| {
+                    let first = Revision(bounds.current.0.saturating_sub(remaining)).next();
+                    remaining -= u64::from(count);
+                    first
+                })),
+            }
+        }
+    }
+}
+
+/// The RPC address of a store, or `None` for this process.
+type Target = Option<Arc<str>>;
+
+/// Delivers requests to the sequencer's leader.
+struct Transport {
+    client: rpc::Client,
+    /// Dropping the last clone of the parent would close `client`.
+    _parent: rpc::Client,
+    locator: Arc<dyn Locator>,
+    leader: Mutex<KnownLeader>,
+    last_batch_failed: AtomicBool,
+}
+
+/// The source of the last successful response.
+#[derive(Default)]
+struct KnownLeader {
+    address: Target,
+    generation: u64,
+}
+
+impl Transport {
+    /// Sends `request` to the known leader. If that fails or is slow, searches for the leader in
+    /// rounds. Earlier attempts stay open: a slow leader can still respond, and a paused store
+    /// delays no other attempt.
+    async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
+        let known = self.leader.lock().address.clone();
+        let mut attempts = FuturesUnordered::new();
+        attempts.push(self.attempt(known.clone(), request, deadline));
+        let (mut in_flight, mut failed_in_round) = (vec![known], Vec::new());
+        let (mut next_round, mut interval) = (clock::now() + HEDGE_DELAY, MIN_SEARCH_INTERVAL);
+        let mut last_error = None;
+        loop {
+            let targets = tokio::select! {
+                biased;
+                Some((target, response)) = attempts.next() => {
+                    let mut hints = Vec::new();
+                    match response {
+                        Ok(bounds) if self.accept(&target, bounds) => return Ok(bounds),
+                        Ok(_) | Err(Rejection::NotLeader(None)) => {}
+                        // The hint may name this store, which needs no RPC.
+                        Err(Rejection::NotLeader(Some(hint))) => {
+                            hints = vec![None, Some(hint.into())];
+                        }
+                        Err(Rejection::Failed(error @ Error::Unavailable(_))) => {
+                            last_error = Some(error);
+                        }
+                        Err(Rejection::Failed(error)) => return Err(error),
+                    }
+                    in_flight.retain(|other| *other != target);
+                    failed_in_round.push(target);
+                    next_round = next_round.min(clock::now() + interval);
+                    hints
+                }
+                () = clock::sleep_until(next_round.min(deadline)) => {
+                    if clock::now() >= deadline {
+                        return Err(last_error.unwrap_or_else(no_leader));
+                    }
+                    interval = (2 * interval).min(MAX_SEARCH_INTERVAL);
+                    next_round = clock::now() + interval;
+                    failed_in_round.clear();
+                    self.candidates()
+                }
+            };
+            for target in targets {
+                if !in_flight.contains(&target) && !failed_in_round.contains(&target) {
+                    in_flight.push(target.clone());
+                    attempts.push(self.attempt(target, request, deadline));
+                }
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        target: Target,
+        request: Request,
+        deadline: Instant,
+    ) -> (Target, Response) {
+        let response = match &target {
+            None => OptionFuture::from(self.locator.clone().call_local(request)).await,
+            Some(address) => {
+                let (lane, body) = (rpc::Lane::Fast, proto::encode(&request));
+                let call = self
+                    .client
+                    .call(address, lane, request.method(), body, deadline);
+                call.await.ok().and_then(|body| proto::decode(&body).ok())
+            }
+        };
+        (target, response.unwrap_or(Err(Rejection::NotLeader(None))))
+    }
+
+    /// Records the leader. Returns false if it leads a group that unsafe recovery has replaced.
+    fn accept(&self, target: &Target, bounds: RevisionBounds) -> bool {
+        let (mut leader, generation) = (self.leader.lock(), generation_of(bounds.current));
+        if generation < leader.generation {
+            return false;
+        }
+        let address = target.clone();
+        *leader = KnownLeader {
+            address,
+            generation,
+        };
+        true
+    }
+
+    /// Returns the targets of one round of the search.
+    fn candidates(&self) -> Vec<Target> {
+        let mut addresses = self.locator.addresses();
+        if let Some(others) = addresses.get_mut(SEARCH_STORES..) {
+            others.rotate_left(clock::random_below(others.len() as u64) as usize);
+        }
+        let stores = addresses.into_iter().take(2 * SEARCH_STORES).map(Some);
+        let known = self.leader.lock().address.clone();
+        [None, known].into_iter().chain(stores).collect()
+    }
+}
+
+fn no_leader() -> Error {
+    Error::Unavailable("no leader responded; a majority of its replicas must be running".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::proto::sequencer::initial_revision;
+    use crate::rpc::{ClusterIdCell, PeerInfo, Reply, Role, Server, ServerConfig, Service};
+    use crate::types::ids::ClusterId;
+
+    fn rpc_client() -> rpc::Client {
+        let identity = PeerInfo::new(Role::Store, 1, "client");
+        rpc::Client::new(
+            Default::default(),
+            ClusterIdCell::known(ClusterId(7)),
+            identity,
+        )
+    }
+
+    fn bounds(current: u64) -> RevisionBounds {
+        RevisionBounds {
+            current: Revision(current),
+            compact: Revision(1),
+        }
+    }
+
+    type Call = (Request, oneshot::Sender<Response>);
+
+    /// A local sequencer whose responses the test supplies.
+    struct Scripted(mpsc::UnboundedSender<Call>);
+
+    impl Locator for Scripted {
+        fn addresses(&self) -> Vec<Arc<str>> {
+            Vec::new()
+        }
+
+        fn call_local(self: Arc<Self>, request: Request) -> Option<BoxFuture<'static, Response>> {
+            let (sender, response) = oneshot::channel();
+            self.0.send((request, sender)).unwrap();
+            Some(Box::pin(async { response.await.unwrap() }))
+        }
+    }
+
+    fn scripted() -> (SequencerClient, mpsc::UnboundedReceiver<Call>) {
+        let (sender, calls) = mpsc::unbounded_channel();
+        (
+            SequencerClient::with_locator(rpc_client(), Arc::new(Scripted(sender))),
+            calls,
+        )
+    }
+
+    fn allocate(client: &SequencerClient, count: u32) -> oneshot::Receiver<Option<u64>> {
+        let (sender, first) = oneshot::channel();
+        client.allocate(count, |first| {
+            sender.send(first.ok().map(|first| first.0)).unwrap()
+        });
+        first
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_share_only_the_next_request() {
+        let (client, mut calls) = scripted();
+        let first = allocate(&client, 1);
+        let (request, reply) = calls.recv().await.unwrap();
+        assert_eq!(request, Request::Allocate(1));
+        let (second, third) = (allocate(&client, 2), allocate(&client, 3));
+        let mut current = Box::pin(client.current(clock::now() + BATCH_TIMEOUT));
+        assert!(futures::poll!(&mut current).is_pending());
+        reply.send(Ok(bounds(2))).unwrap();
+        let (request, reply) = calls.recv().await.unwrap();
+        assert_eq!(request, Request::Allocate(5));
+        reply.send(Ok(bounds(14))).unwrap();
+        assert_eq!(
+            [first.await, second.await, third.await],
+            [2, 10, 12].map(|n| Ok(Some(n)))
+        );
+        assert_eq!(current.await, Ok(bounds(14)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_fails_queued_allocations_too() {
+        let (client, mut calls) = scripted();
+        let sent = allocate(&client, 1);
+        let _unanswered = calls.recv().await;
+        assert_eq!(
+            (allocate(&client, 1).await, sent.await),
+            (Ok(None), Ok(None))
+        );
+        assert!(calls.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replaced_generation_is_ignored() {
+        let (client, mut calls) = scripted();
+        let recovered = initial_revision(1).0;
+        for responses in [vec![recovered + 1], vec![9, recovered + 2]] {
+            let allocated = allocate(&client, 1);
+            for current in &responses {
+                calls
+                    .recv()
+                    .await
+                    .unwrap()
+                    .1
+                    .send(Ok(bounds(*current)))
+                    .unwrap();
+            }
+            assert_eq!(allocated.await, Ok(responses.last().copied()));
+        }
+    }
+
+    /// A store that always sends the same response, or none.
+    struct MockStore(Option<Response>, Mutex<Vec<Reply>>);
+
+    impl Service for MockStore {
+        fn call(&self, _: rpc::Request, reply: Reply) {
+            match &self.0 {
+                Some(response) => reply.send(proto::encode(response)),
+                None => self.1.lock().push(reply),
+            }
+        }
+    }
+
+    async fn serve(response: Option<Response>) -> Arc<str> {
+        let identity = PeerInfo::new(Role::Store, 2, "store");
+        let config = ServerConfig::new(identity, ClusterIdCell::known(ClusterId(7)));
+        let store = Arc::new(MockStore(response, Mutex::default()));
+        let server = Server::bind("127.0.0.1:0", config, store).await.unwrap();
+        let address = server.local_addr().unwrap().to_string();
+        tokio::spawn(server.serve(CancellationToken::new()));
+        address.into()
+    }
+
+    #[tokio::test]
+    async fn search_passes_a_paused_leader_and_follows_hints() {
+        let (paused, leader) = (serve(None).await, serve(Some(Ok(bounds(5)))).await);
+        let follower = serve(Some(Err(Rejection::NotLeader(Some(leader.to_string()))))).await;
+        let stores = vec![paused.clone(), follower];
+        let client = SequencerClient::new(rpc_client(), move || stores.clone());
+        client.transport.leader.lock().address = Some(paused);
+        let deadline = clock::now() + Duration::from_secs(30);
+        assert_eq!(client.current(deadline).await, Ok(bounds(5)));
+        assert_eq!(client.leader_hint(), Some(leader));
+    }
+}

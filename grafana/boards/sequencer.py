@@ -1,0 +1,54 @@
+"""The sequencer row of the overview dashboard."""
+
+from model import Panel, quantile, rate
+
+PANELS = [
+    Panel(
+        "Sequencer voters",
+        "Voters that are not down, and the number that the schedulers aim for. All writes need a "
+        "majority of the voters.",
+        "none",
+        [("{{kind}}", "max by (kind) (holdfast_placement_sequencer_voters{#})")],
+    ),
+    Panel(
+        "Sequencer leader",
+        "ID of the store that leads the sequencer, or 0. Each change delays all writes briefly.",
+        "none",
+        [("store", "max(holdfast_placement_sequencer_leader_store{#})")],
+    ),
+    Panel(
+        "Sequencer latency p99",
+        "p99 time of a batched request from each store and router. Every write waits for one.",
+        "s",
+        [("{{instance}}", quantile(0.99, "holdfast_sequencer_batch_duration_seconds", "instance"))],
+    ),
+    Panel(
+        "Sequencer requests",
+        "Requests by result, the revisions allocated, and batches that no leader served in time.",
+        "ops",
+        [
+            ("{{result}}", rate("holdfast_sequencer_requests_total", "result")),
+            ("revisions", rate("holdfast_sequencer_revisions_total")),
+            ("failed batches", rate("holdfast_sequencer_batch_failures_total")),
+        ],
+    ),
+    Panel(
+        "Revisions",
+        "Revisions from the compact to the current one are readable. Every store may drop the "
+        "history below the GC revision.",
+        "short",
+        [
+            ("current", "max(holdfast_sequencer_revision{#})"),
+            ("compact", "max(holdfast_sequencer_compact_revision{#})"),
+            ("GC", "min(holdfast_history_gc_revision{#})"),
+        ],
+    ),
+    Panel(
+        "History holds",
+        "Exports that keep their revision readable beyond the retention time.",
+        "none",
+        [("holds", "max(holdfast_sequencer_holds{#})")],
+    ),
+]
+
+SEQUENCER = ("Sequencer", PANELS)

@@ -1,0 +1,143 @@
+//! Snapshot revisions: turns "now", a time or a client's revision into a revision that is safe to
+//! read at (`docs/internals/mvcc.md`).
+//!
+//! A store trusts that a snapshot revision has been allocated. Otherwise a later write could appear
+//! below it, so every revision that comes from a client is checked here.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::sequencer::{self, RevisionBounds};
+use holdfast_common::types::revision::Revision;
+
+use super::retry::{AttemptFailure, FailureCode};
+use super::sender::{RequestError, RequestSender};
+
+/// Maximum wait for the sequencer by a request that can proceed without its response.
+const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The point in the history that a client wants to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadPoint {
+    /// The current revision.
+    Latest,
+    /// A revision that has not been validated.
+    Revision(Revision),
+    /// A time in milliseconds since the Unix epoch.
+    Time(u64),
+}
+
+/// A validated read point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Snapshot {
+    /// The revision to read at.
+    pub revision: Revision,
+    /// The compact revision at the time of validation.
+    pub compact: Revision,
+}
+
+/// The highest allocated and compact revisions that any worker has seen.
+#[derive(Debug, Default)]
+pub(super) struct KnownRevisions {
+    allocated: AtomicU64,
+    compact: AtomicU64,
+}
+
+impl KnownRevisions {
+    /// Records that the sequencer has allocated `revision`.
+    pub(super) fn observe_allocated(&self, revision: Revision) {
+        // Most reads return an older revision, and then need not write to the shared cache line.
+        if revision.0 > self.allocated.load(Relaxed) {
+            self.allocated.fetch_max(revision.0, Relaxed);
+        }
+    }
+
+    fn bounds(&self) -> RevisionBounds {
+        RevisionBounds {
+            current: Revision(self.allocated.load(Relaxed)),
+            compact: Revision(self.compact.load(Relaxed)),
+        }
+    }
+}
+
+impl RequestSender {
+    /// Returns the current and compact revisions as of some instant during this call.
+    ///
+    /// # Errors
+    /// The sequencer did not respond by `deadline`.
+    pub(crate) async fn revision_bounds(
+        &self,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, RequestError> {
+        let bounds = self.sequencer.current(deadline).await?;
+        self.known_revisions.observe_allocated(bounds.current);
+        self.known_revisions
+            .compact
+            .fetch_max(bounds.compact.0, Relaxed);
+        Ok(bounds)
+    }
+
+    /// Returns the revision to read at for `point`.
+    ///
+    /// # Errors
+    /// The point is compacted or in the future, or the sequencer is needed and unavailable.
+    pub(crate) async fn resolve_snapshot(
+        &self,
+        point: ReadPoint,
+        deadline: Instant,
+    ) -> Result<Snapshot, RequestError> {
+        let revision = match point {
+            ReadPoint::Latest => {
+                let RevisionBounds { current, compact } = self.revision_bounds(deadline).await?;
+                return Ok(Snapshot {
+                    revision: current,
+                    compact,
+                });
+            }
+            ReadPoint::Revision(revision) => revision,
+            ReadPoint::Time(unix_ms) => self.sequencer.revision_at(unix_ms, deadline).await?,
+        };
+        let known = self.known_revisions.bounds();
+        let bounds = if revision <= known.current {
+            // The call only makes the `compacted` error exact. Without it the read is still
+            // correct, because a store rejects a revision for which it may lack history.
+            let bounds = self.revision_bounds(optional_call_deadline(deadline));
+            bounds.await.unwrap_or(known)
+        } else {
+            self.revision_bounds(deadline).await?
+        };
+        bounds.check(revision)?;
+        Ok(Snapshot {
+            revision,
+            compact: bounds.compact,
+        })
+    }
+}
+
+/// Returns the deadline for a sequencer call whose failure must leave time for the request.
+pub(super) fn optional_call_deadline(deadline: Instant) -> Instant {
+    let now = clock::now();
+    now + OPTIONAL_CALL_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)
+}
+
+impl From<sequencer::Error> for RequestError {
+    fn from(error: sequencer::Error) -> Self {
+        match error {
+            sequencer::Error::Compacted(compact) => Self::compacted(compact),
+            sequencer::Error::Future(current) => Self::future_revision(current),
+            sequencer::Error::TooManyHolds => {
+                Self::new(FailureCode::Overloaded, AttemptFailure::TooManyHolds)
+            }
+            sequencer::Error::Unavailable(reason) => {
+                tracing::debug!(reason, "sequencer call failed");
+                Self::new(
+                    FailureCode::Unavailable,
+                    AttemptFailure::SequencerUnavailable,
+                )
+            }
+        }
+    }
+}

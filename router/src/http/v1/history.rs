@@ -1,0 +1,108 @@
+//! `GET /v1/history/{key}`: the retained versions of a key, newest first.
+
+use std::time::Duration;
+
+use holdfast_common::proto::history::{Change, ChangeKind};
+use holdfast_common::security::acl::AccessAction;
+use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_SCAN_LIMIT, MAX_SCAN_PAGE_ROWS};
+use http::{Method, Response};
+
+use super::{kv, revision};
+use crate::dispatch::revisions::{ReadPoint, Snapshot};
+use crate::http::RequestContext;
+use crate::http::codec::json;
+use crate::http::codec::query::{Query, invalid};
+use crate::http::problem::Problem;
+use crate::http::transport::body::Body;
+use crate::kv::history::{HistoryCursor, HistoryOp};
+
+/// Methods allowed on `/v1/history/{key}`.
+pub(crate) const ALLOW: &str = "GET, HEAD";
+
+const PARAMETERS: [&str; 6] = ["key", "limit", "cursor", "revision", "at", "timeout_ms"];
+
+/// The parameters of a history request.
+pub(crate) struct HistoryQuery {
+    point: ReadPoint,
+    cursor: Option<HistoryCursor>,
+    limit: u32,
+    timeout: Duration,
+}
+
+impl HistoryQuery {
+    /// Parses and validates a raw query.
+    pub(crate) fn parse(raw: Option<&str>) -> Result<Self, Problem> {
+        let query = Query::parse(raw, &PARAMETERS)?;
+        let cursor = query.bytes("cursor").map(|text| {
+            HistoryCursor::decode(&text).ok_or_else(|| invalid("cursor: invalid history cursor"))
+        });
+        let cursor = cursor.transpose()?;
+        let limit = query.number("limit", 1..=MAX_SCAN_LIMIT)?;
+        Ok(Self {
+            point: query.read_point(cursor.map(|cursor| cursor.revision))?,
+            cursor,
+            limit: limit.unwrap_or(DEFAULT_SCAN_LIMIT).min(MAX_SCAN_PAGE_ROWS) as u32,
+            timeout: query.timeout()?,
+        })
+    }
+}
+
+/// Responds with one page of the history of the key that starts at `key_offset` in the path.
+pub(crate) async fn handle(
+    ctx: &RequestContext<'_>,
+    key_offset: usize,
+) -> Result<Response<Body>, Problem> {
+    if !matches!(ctx.head.method, Method::GET | Method::HEAD) {
+        return Err(Problem::method_not_allowed(ALLOW));
+    }
+    let key = kv::requested_key(&ctx.head.uri, key_offset)?;
+    ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
+    let query = HistoryQuery::parse(ctx.head.uri.query())?;
+    let _permit = ctx.reserve_scan()?;
+    let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout);
+    let snapshot = sender.resolve_snapshot(query.point, deadline).await?;
+    let mut op = HistoryOp {
+        key,
+        through: query
+            .cursor
+            .map_or(snapshot.revision, |cursor| cursor.through),
+        compact: snapshot.compact,
+        limit: query.limit,
+    };
+    let json = if op.through < op.compact {
+        // The earlier pages contain all versions that are still retained.
+        page_json(&[], None, snapshot)
+    } else {
+        let page = sender.send(&mut op, deadline).await?;
+        let cursor = HistoryCursor::after(&page, snapshot.revision);
+        page_json(&page.changes, cursor, snapshot)
+    };
+    let body = kv::value_body(ctx, json.into())?;
+    Ok(revision::json_response(body, snapshot.revision))
+}
+
+fn page_json(changes: &[Change], cursor: Option<HistoryCursor>, snapshot: Snapshot) -> Vec<u8> {
+    let mut out = b"{\"items\":[".to_vec();
+    for (index, change) in changes.iter().enumerate() {
+        out.extend_from_slice(if index == 0 { b"{" } else { b",{" });
+        json::write_plain(&mut out, "type", Some(json::change_type(&change.kind)));
+        out.push(b',');
+        if let ChangeKind::Put(record) = &change.kind {
+            json::write_item_members(&mut out, &change.key, record, false);
+        } else {
+            json::write_member(&mut out, "key", change.key.as_bytes());
+            out.push(b',');
+            json::write_revision(&mut out, "revision", change.revision);
+        }
+        out.push(b'}');
+    }
+    out.extend_from_slice(b"],");
+    let cursor = cursor.map(HistoryCursor::encode);
+    json::write_plain(&mut out, "next_cursor", cursor.as_deref());
+    out.push(b',');
+    json::write_revision(&mut out, "revision", snapshot.revision);
+    out.push(b',');
+    json::write_revision(&mut out, "compact_revision", snapshot.compact);
+    out.extend_from_slice(b"}\n");
+    out
+}

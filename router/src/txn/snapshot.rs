@@ -1,0 +1,107 @@
+//! Transaction reads at a revision, which take no locks and write no log entries.
+
+use std::collections::BTreeMap;
+
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::{Condition, Consistency, Record};
+use holdfast_common::types::key::Key;
+use holdfast_common::types::revision::Revision;
+
+use super::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
+use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::kv::point::GetOp;
+
+/// Maximum number of concurrent reads per transaction. Each can return a value of the maximum size.
+const MAX_CONCURRENT_READS: usize = 16;
+
+/// Executes a transaction that has no write in either branch, at the current revision.
+pub(super) async fn execute_read_only(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    mut reserve_reads: ReserveReadBytes,
+) -> Result<TxnOutcome, RequestError> {
+    let TxnContext { txn, deadline, .. } = ctx;
+    let revision = sender.revision_bounds(*deadline).await?.current;
+    let mut outcome = TxnOutcome {
+        succeeded: true,
+        revision,
+        reads: BTreeMap::new(),
+    };
+    let keys = txn.conditions.iter().map(|(key, _)| key.clone()).collect();
+    let mut records = read_at(sender, keys, revision, *deadline);
+    while let Some((key, record)) = records.try_next().await? {
+        let mut on_key = txn.conditions.iter().filter(|(other, _)| *other == key);
+        outcome.succeeded &= on_key.all(|(_, condition)| holds(condition, record.as_ref()));
+    }
+    let mut records = read_at(sender, outcome.missing_reads(txn), revision, *deadline);
+    let mut read_bytes = 0;
+    while let Some((key, record)) = records.try_next().await? {
+        read_bytes += record.as_ref().map_or(0, |record| record.value.len());
+        charge_reads(&mut reserve_reads, read_bytes)?;
+        outcome.reads.insert(key, record);
+    }
+    Ok(outcome)
+}
+
+/// Completes the outcome of a duplicate, for which the range remembers only the branch and the
+/// revision. A branch does not write the keys that it reads, so their records at that revision are
+/// the ones that it saw.
+///
+/// # Errors
+/// Always [`FailureCode::OutcomeUnknown`], because every other code means "not applied".
+pub(super) async fn repeat_missing_reads(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    outcome: &mut TxnOutcome,
+) -> Result<(), RequestError> {
+    let (keys, revision) = (outcome.missing_reads(&ctx.txn), outcome.revision);
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let records = read_at(sender, keys, revision, ctx.deadline).try_collect::<Vec<_>>();
+    let records = records.await.map_err(|error| RequestError {
+        code: FailureCode::OutcomeUnknown,
+        failure: AttemptFailure::RereadFailed(revision),
+        ..error
+    })?;
+    outcome.reads.extend(records);
+    Ok(())
+}
+
+/// Reads `keys` at an allocated revision, in any order.
+fn read_at(
+    sender: &RequestSender,
+    keys: Vec<Key>,
+    revision: Revision,
+    deadline: Instant,
+) -> impl Stream<Item = Result<(Key, Option<Record>), RequestError>> + Unpin {
+    let read = move |key: Key| async move {
+        let mut get = GetOp::new(sender, key.clone(), Consistency::Snapshot(revision));
+        match sender.send(&mut get, deadline).await {
+            Ok(response) => Ok((key, response.record)),
+            // The client did not choose the revision, so its retry can succeed.
+            Err(error) if error.code == FailureCode::Compacted => Err(RequestError {
+                code: FailureCode::Unavailable,
+                ..error
+            }),
+            Err(error) => Err(error),
+        }
+    };
+    stream::iter(keys)
+        .map(read)
+        .buffer_unordered(MAX_CONCURRENT_READS)
+}
+
+/// Evaluates a client's condition on a key's record.
+fn holds(condition: &Condition, record: Option<&Record>) -> bool {
+    match condition {
+        Condition::None => true,
+        Condition::Absent => record.is_none(),
+        Condition::Exists => record.is_some(),
+        Condition::Revision(revision) => record.is_some_and(|record| record.revision == *revision),
+        Condition::Value(value) => record.is_some_and(|record| record.value == *value),
+        Condition::Locked(..) | Condition::Prepared(_) => false,
+    }
+}

@@ -1,0 +1,129 @@
+//! A bounded queue of batches from a feed to one watcher. The feed never waits for a watcher.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use holdfast_common::proto::feed::FeedPage;
+use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::types::revision::Revision;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// Size of a page or an inbox that needs no memory budget, in bytes. The limit on the number of
+/// watches bounds the total.
+pub(super) const UNRESERVED_BYTES: usize = 128 * 1024;
+
+/// Maximum size of an inbox while the budget has spare memory, in bytes.
+const MAX_INBOX_BYTES: usize = 8 * 1024 * 1024;
+
+/// Reserves memory that a watch can do without, if half of the budget stays free for requests.
+pub(super) fn reserve_spare(budget: &Budget, bytes: usize) -> Option<Reservation> {
+    let is_spare = budget.has_capacity_for(bytes + budget.limit() / 2);
+    is_spare.then(|| budget.reserve(bytes))?
+}
+
+/// A page of changes with its start.
+pub(super) struct Batch {
+    after: Revision,
+    pub page: FeedPage,
+    bytes: usize,
+    memory: Option<Reservation>,
+}
+
+impl Batch {
+    /// Wraps a page that starts after `after`, and charges it to `budget` if there is spare memory.
+    pub(super) fn new(after: Revision, mut page: FeedPage, budget: &Budget) -> Self {
+        page.changes.shrink_to_fit();
+        let sizes = page.changes.iter().map(|item| item.change.size());
+        let bytes = size_of::<Self>() + sizes.sum::<usize>();
+        let memory = reserve_spare(budget, bytes);
+        Self {
+            after,
+            page,
+            bytes,
+            memory,
+        }
+    }
+}
+
+/// The batches that a watcher has not started to deliver.
+#[derive(Default)]
+pub(super) struct Inbox {
+    queue: Mutex<Queue>,
+    pushed: Notify,
+}
+
+#[derive(Default)]
+struct Queue {
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+}
+
+impl Inbox {
+    /// Appends a batch. If the inbox is full, drops all earlier ones.
+    pub(super) fn push(&self, batch: Arc<Batch>) {
+        let limit = match batch.memory {
+            Some(_) => MAX_INBOX_BYTES,
+            None => UNRESERVED_BYTES,
+        };
+        let mut queue = self.queue.lock();
+        if queue.bytes + batch.bytes > limit {
+            *queue = Queue::default();
+        }
+        queue.bytes += batch.bytes;
+        queue.batches.push_back(batch);
+        self.pushed.notify_one();
+    }
+
+    /// Waits for the batch that covers the revision after `position`.
+    ///
+    /// # Errors
+    /// The inbox lacks the changes up to the returned revision.
+    pub(super) async fn next(&self, position: Revision) -> Result<Arc<Batch>, Revision> {
+        loop {
+            if let Some(next) = self.try_next(position) {
+                return next;
+            }
+            self.pushed.notified().await;
+        }
+    }
+
+    fn try_next(&self, position: Revision) -> Option<Result<Arc<Batch>, Revision>> {
+        let mut queue = self.queue.lock();
+        loop {
+            let after = queue.batches.front()?.after;
+            if after > position {
+                return Some(Err(after));
+            }
+            let batch = queue.batches.pop_front()?;
+            queue.bytes -= batch.bytes;
+            if batch.page.through > position {
+                return Some(Ok(batch));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_inbox_reports_a_gap_and_frees_its_memory() {
+        let (inbox, budget) = (Inbox::default(), Budget::new(4 * UNRESERVED_BYTES));
+        for after in (0..10_000).map(Revision) {
+            inbox.push(Arc::new(Batch::new(
+                after,
+                FeedPage::empty(after.next()),
+                &budget,
+            )));
+            assert!(budget.held() <= budget.limit() / 2);
+        }
+        let gap_end = inbox.try_next(Revision(0)).unwrap().err().unwrap();
+        let batch = inbox.try_next(gap_end).unwrap().unwrap();
+        assert_eq!(batch.page.through, gap_end.next());
+        drop(batch);
+        assert!(inbox.try_next(Revision(10_000)).is_none());
+        assert_eq!(budget.held(), 0);
+    }
+}

@@ -1,0 +1,286 @@
+//! Reads a page of changes from all ranges of a span, with one request per store.
+//!
+//! The reader tracks the keys that it still has to read, not ranges. A split, a merge or a new
+//! leader only changes where it sends the next attempt.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::feed::{
+    FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES, SubscriptionId,
+};
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::Lane;
+use holdfast_common::security::budget::Budget;
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::MAX_DEADLINE;
+use holdfast_common::types::revision::Revision;
+
+use super::WatchFilter;
+use super::inbox::{Batch, UNRESERVED_BYTES, reserve_spare};
+use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
+use crate::dispatch::sender::{RequestError, RequestSender, transport_failure};
+use crate::routing::directory::{Destination, ReplicaSelector, RouteKey, remaining_span};
+use crate::txn;
+
+/// Maximum number of concurrent requests of one read.
+const MAX_IN_FLIGHT: usize = 8;
+
+/// Timeout of a request. It doubles after each timeout of the same keys, at most three times.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum age of the last check of the compact revision when a page is returned.
+const COMPACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Reads consecutive pages for one feed or watcher.
+pub(super) struct Reader {
+    pub sender: Arc<RequestSender>,
+    pub budget: Budget,
+    /// Number of ranges that served the last read.
+    pub ranges: u32,
+    filter: WatchFilter,
+    subscription: Option<SubscriptionId>,
+    /// Number of revisions to request while there is a backlog. Without this limit, ranges with few
+    /// changes would read far beyond the end of every page.
+    window: Option<u64>,
+    compact_checked_at: Instant,
+}
+
+/// Keys that have not been read yet.
+struct Part {
+    span: Span,
+    /// Stores that have failed for these keys.
+    tried: Vec<StoreId>,
+    timeouts: u32,
+}
+
+impl Part {
+    fn new(span: Span) -> Self {
+        Self {
+            span,
+            tried: Vec::new(),
+            timeouts: 0,
+        }
+    }
+}
+
+/// The parts of one request. Never empty.
+type Group = Vec<(Part, Destination)>;
+
+impl Reader {
+    /// Creates a reader. The caller has just checked its start against the compact revision.
+    pub(super) fn new(
+        sender: Arc<RequestSender>,
+        filter: WatchFilter,
+        budget: Budget,
+        subscription: Option<SubscriptionId>,
+    ) -> Self {
+        Self {
+            sender,
+            budget,
+            ranges: 0,
+            filter,
+            subscription,
+            window: None,
+            compact_checked_at: clock::now(),
+        }
+    }
+
+    /// Returns the changes after `after`, through at least the next revision and at most `through`.
+    /// Retries for as long as the changes are retained.
+    ///
+    /// # Errors
+    /// The changes are compacted, a store rejects the request as invalid, or the sequencer is
+    /// unavailable for a minute.
+    pub(super) async fn read(
+        &mut self,
+        after: Revision,
+        through: Revision,
+    ) -> Result<Batch, RequestError> {
+        let memory = self
+            .window
+            .and_then(|_| reserve_spare(&self.budget, MAX_FEED_PAGE_BYTES));
+        let max_bytes = memory.as_ref().map_or(UNRESERVED_BYTES, |it| it.amount());
+        let window_end = Revision(after.0.saturating_add(self.window.unwrap_or(u64::MAX)));
+        let mut page = FeedPage::empty(through.min(window_end));
+        let (mut parts, mut failures) = (vec![Part::new(self.filter.span.clone())], 0);
+        self.ranges = 0;
+        while !parts.is_empty() {
+            if failures > 1 {
+                clock::sleep(clock::jittered(restart_backoff(failures - 1))).await;
+            }
+            let served = self.ranges;
+            parts = self.attempt(parts, after, &mut page, max_bytes).await?;
+            // Only the sequencer knows if an unsafe recovery has lost changes. A feed can skip most
+            // checks, because it notices that a range was unavailable.
+            if (parts.is_empty() && (failures > 0 || self.subscription.is_none()))
+                || self.compact_checked_at.elapsed() >= COMPACT_CHECK_INTERVAL
+            {
+                self.check_retained(after).await?;
+            }
+            failures = if self.ranges > served {
+                1
+            } else {
+                failures + 1
+            };
+        }
+        self.window =
+            (page.through < through).then(|| (page.through.0 - after.0).saturating_mul(2));
+        drop(memory);
+        Ok(Batch::new(after, page, &self.budget))
+    }
+
+    async fn check_retained(&mut self, after: Revision) -> Result<(), RequestError> {
+        let now = clock::now();
+        let bounds = self.sender.revision_bounds(now + MAX_DEADLINE).await?;
+        if after.next() < bounds.compact {
+            return Err(RequestError::compacted(bounds.compact));
+        }
+        self.compact_checked_at = now;
+        Ok(())
+    }
+
+    /// Requests each part once, merges the changes into `page` and returns the parts that failed.
+    async fn attempt(
+        &mut self,
+        parts: Vec<Part>,
+        after: Revision,
+        page: &mut FeedPage,
+        max_bytes: usize,
+    ) -> Result<Vec<Part>, RequestError> {
+        let (sender, through) = (&*self.sender, page.through);
+        let (projection, subscription) = (self.filter.projection, self.subscription);
+        let (groups, mut failed) = route(sender, parts);
+        let calls = stream::iter(groups).map(|group: Group| async move {
+            let ranges = group
+                .iter()
+                .map(|(part, to)| (to.route.target(), part.span.clone()));
+            let request = FeedRequest {
+                ranges: ranges.collect(),
+                after,
+                through,
+                projection,
+                max_bytes: max_bytes as u32,
+                subscription,
+            };
+            (call(sender, &group, request).await, group)
+        });
+        let mut responses = calls.buffer_unordered(MAX_IN_FLIGHT);
+        while let Some((response, group)) = responses.next().await {
+            let mut failures = vec![response.as_ref().err().copied(); group.len()];
+            if let Ok(response) = response {
+                page.merge(response.page, max_bytes);
+                for lock in &response.locks {
+                    txn::on_lock_conflict(sender, lock);
+                }
+                for (index, error) in response.failures {
+                    failures[index] = Some(sender.on_rejection(&group[index].1, &error));
+                }
+            }
+            for ((part, destination), failure) in group.into_iter().zip(failures) {
+                if let Some(failure) = failure {
+                    failed.push(prepare_retry(sender, part, &destination, failure)?);
+                } else {
+                    sender.routing().confirm_leader(&destination);
+                    self.ranges += 1;
+                }
+            }
+        }
+        Ok(failed)
+    }
+}
+
+/// Divides `parts` at range bounds and groups them by store. Also returns those without a route.
+fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>, Vec<Part>) {
+    let (mut groups, mut unrouted) = (Vec::new(), Vec::new());
+    let mut by_store = BTreeMap::<StoreId, Group>::new();
+    while let Some(mut part) = parts.pop() {
+        let key = RouteKey::At(part.span.start());
+        let selected = sender
+            .routing()
+            .select(key, ReplicaSelector::Leader, &part.tried);
+        let routed = selected
+            .ok()
+            .and_then(|to| Some((part.span.intersection(&to.route.span)?, to)));
+        let Some((span, destination)) = routed else {
+            part.tried.clear();
+            unrouted.push(part);
+            continue;
+        };
+        parts.extend(remaining_span(&part.span, &span, false).map(Part::new));
+        let group = by_store.entry(destination.store).or_default();
+        if group.len() == MAX_FEED_RANGES {
+            groups.push(std::mem::take(group));
+        }
+        group.push((Part { span, ..part }, destination));
+    }
+    groups.extend(by_store.into_values());
+    (groups, unrouted)
+}
+
+async fn call(
+    sender: &RequestSender,
+    group: &Group,
+    request: FeedRequest,
+) -> Result<FeedResponse, AttemptFailure> {
+    let (part, destination) = &group[0];
+    let is_live = request.subscription.is_some() && request.max_bytes as usize <= UNRESERVED_BYTES;
+    let lane = if is_live { Lane::Fast } else { Lane::Bulk };
+    let deadline = clock::now() + REQUEST_TIMEOUT * (1 << part.timeouts.min(3));
+    let body = sender
+        .peer(&destination.connections, lane)
+        .call(method::KV_FEED, proto::encode(&request), deadline)
+        .await
+        .map_err(|error| transport_failure(destination, &error))?;
+    let response = proto::decode(&body).ok();
+    response
+        .filter(|response| is_valid(&request, response))
+        .ok_or(AttemptFailure::InvalidResponse)
+}
+
+fn is_valid(request: &FeedRequest, FeedResponse { page, failures, .. }: &FeedResponse) -> bool {
+    page.through > request.after
+        && page
+            .changes
+            .iter()
+            .all(|item| item.change.revision > request.after)
+        && failures
+            .iter()
+            .all(|(index, _)| *index < request.ranges.len())
+}
+
+/// Records a failure of `part`, or returns the error that ends the read.
+fn prepare_retry(
+    sender: &RequestSender,
+    mut part: Part,
+    destination: &Destination,
+    failure: AttemptFailure,
+) -> Result<Part, RequestError> {
+    use AttemptFailure as F;
+    match failure {
+        F::Compacted(compact) => return Err(RequestError::compacted(compact)),
+        F::Unsupported => return Err(RequestError::new(FailureCode::Unsupported, failure)),
+        F::InvalidRequest | F::InvalidResponse => {
+            return Err(RequestError::new(FailureCode::Internal, failure));
+        }
+        F::Unreachable | F::SendTimeout | F::ResponseTimeout | F::ConnectionLost => {
+            sender.routing().invalidate_leader(destination);
+        }
+        _ => {}
+    }
+    let key = RouteKey::At(part.span.start());
+    let next = sender.routing().select(key, ReplicaSelector::Leader, &[]);
+    if next.is_ok_and(|next| next.route.target() != destination.route.target()) {
+        part.tried.clear();
+    } else if failure.should_try_another_store() {
+        part.tried.push(destination.store);
+    }
+    part.timeouts += u32::from(failure == F::ResponseTimeout);
+    sender.metrics().record_retry(failure.retry_reason());
+    Ok(part)
+}

@@ -1,0 +1,344 @@
+//! Subscriptions: buffers of the changes that this store has applied as a leader and that routers
+//! have not read yet (`docs/internals/watches.md`). Performs no I/O.
+//!
+//! A buffer is a cache of the history on disk. It holds every *published* change to its span above
+//! some revision. Each replica separately tracks the highest revision that it applied without
+//! publishing, for example as a follower. A read that starts below either goes to disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_common::proto::feed::{FeedChange, FeedNotice, FeedPage, FeedRequest, SubscriptionId};
+use holdfast_common::proto::history::Change;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::revision::Revision;
+use tokio::sync::Notify;
+
+/// Number of subscriptions that a lookup skips with one comparison.
+const BLOCK_LEN: usize = 32;
+
+/// All subscriptions of a store.
+#[derive(Default)]
+pub(crate) struct Subscriptions {
+    by_id: BTreeMap<SubscriptionId, Subscription>,
+    index: SpanIndex,
+    /// The highest revision published so far, to any subscription.
+    published: Revision,
+    bytes: usize,
+    max_bytes: usize,
+}
+
+struct Subscription {
+    span: Span,
+    /// Sorted, because a transaction's secondary writes are applied out of revision order.
+    changes: BTreeMap<(Revision, Key), Arc<Change>>,
+    /// `changes` holds every published change above this revision.
+    complete_after: Revision,
+    bytes: usize,
+    /// The notice that has not been sent yet.
+    notice: Option<FeedNotice>,
+    signal: Arc<Notify>,
+}
+
+impl Subscription {
+    fn notify(&mut self, notice: FeedNotice) {
+        use FeedNotice::{Changed, Refresh};
+        self.notice = Some(match (self.notice, notice) {
+            (None, _) => notice,
+            (Some(Changed(unsent)), Changed(new)) => Changed(unsent.max(new)),
+            _ => Refresh,
+        });
+        self.signal.notify_one();
+    }
+
+    /// Discards the changes up to `through` and returns their size in bytes.
+    fn discard(&mut self, through: Revision) -> usize {
+        self.complete_after = self.complete_after.max(through);
+        let before = self.bytes;
+        while let Some(oldest) = self
+            .changes
+            .first_entry()
+            .filter(|it| it.key().0 <= through)
+        {
+            self.bytes -= oldest.remove().size();
+        }
+        before - self.bytes
+    }
+}
+
+impl Subscriptions {
+    /// Creates an empty set that buffers at most `max_bytes` in total.
+    pub(crate) fn new(max_bytes: usize) -> Self {
+        Self {
+            max_bytes,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the buffered bytes and the number of subscriptions.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        (self.bytes, self.by_id.len())
+    }
+
+    /// Adds or replaces a subscription. The returned signal fires when it has a notice.
+    pub(crate) fn add(&mut self, id: SubscriptionId, span: Span) -> Arc<Notify> {
+        let signal = Arc::new(Notify::new());
+        self.index.set(id, Some(span.clone()));
+        let mut subscription = Subscription {
+            span,
+            changes: BTreeMap::new(),
+            complete_after: self.published,
+            bytes: 0,
+            notice: None,
+            signal: signal.clone(),
+        };
+        subscription.notify(FeedNotice::Refresh);
+        self.bytes -= self
+            .by_id
+            .insert(id, subscription)
+            .map_or(0, |old| old.bytes);
+        signal
+    }
+
+    /// Removes the subscription that was added with `signal`, unless it has been replaced.
+    pub(crate) fn remove(&mut self, id: SubscriptionId, signal: &Arc<Notify>) {
+        if self
+            .by_id
+            .get(&id)
+            .is_some_and(|it| Arc::ptr_eq(&it.signal, signal))
+        {
+            self.bytes -= self.by_id.remove(&id).map_or(0, |old| old.bytes);
+            self.index.set(id, None);
+        }
+    }
+
+    /// Takes a subscription's unsent notice.
+    pub(crate) fn take_notice(&mut self, id: SubscriptionId) -> Option<FeedNotice> {
+        self.by_id.get_mut(&id)?.notice.take()
+    }
+
+    /// Returns true if any subscription overlaps `span`.
+    pub(crate) fn is_watched(&self, span: &Span) -> bool {
+        self.index.overlapping(span).next().is_some()
+    }
+
+    /// Notifies the subscribers of `span` that its leader changed.
+    pub(crate) fn refresh(&mut self, span: &Span) {
+        for id in self.index.overlapping(span) {
+            if let Some(subscription) = self.by_id.get_mut(&id) {
+                subscription.notify(FeedNotice::Refresh);
+            }
+        }
+    }
+
+    /// Buffers a change for the subscriptions that contain its key, and notifies them.
+    pub(crate) fn publish(&mut self, change: &Change) {
+        self.published = self.published.max(change.revision);
+        let equal_share = self.max_bytes / 2 / self.by_id.len().max(1);
+        let mut shared = None;
+        for id in self.index.containing(change.key.as_bytes()) {
+            let Some(subscription) = self.by_id.get_mut(&id) else {
+                continue;
+            };
+            subscription.notify(FeedNotice::Changed(change.revision));
+            // Half of the memory is reserved for subscriptions within their equal share.
+            let limit = match subscription.bytes + change.size() <= equal_share {
+                true => self.max_bytes,
+                false => self.max_bytes / 2,
+            };
+            if self.bytes + change.size() > limit {
+                self.bytes -= subscription.discard(change.revision);
+            }
+            if change.revision > subscription.complete_after {
+                let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
+                let position = (change.revision, change.key.clone());
+                if subscription
+                    .changes
+                    .insert(position, change.clone())
+                    .is_none()
+                {
+                    subscription.bytes += change.size();
+                    self.bytes += change.size();
+                }
+            }
+        }
+    }
+
+    /// Serves `request` for the sorted, disjoint `spans`. The page ends with the revision that
+    /// exceeds the size limit. Returns `None` if the buffer may lack published changes.
+    pub(crate) fn read(&mut self, request: &FeedRequest, spans: &[&Span]) -> Option<FeedPage> {
+        let subscription = self.by_id.get_mut(&request.subscription?)?;
+        self.bytes -= subscription.discard(request.after);
+        if subscription.complete_after > request.after
+            || !spans.iter().all(|span| subscription.span.covers(span))
+        {
+            return None;
+        }
+        let (mut page, mut bytes) = (FeedPage::empty(request.through), 0);
+        for change in subscription.changes.values() {
+            if change.revision > page.through {
+                break;
+            }
+            let key = change.key.as_bytes();
+            let started = &spans[..spans.partition_point(|span| span.start() <= key)];
+            if started.last().is_some_and(|span| span.contains(key)) {
+                let item = FeedChange::new(Change::clone(change), request.projection);
+                bytes += item.change.size();
+                page.changes.push(item);
+                if bytes > request.max_bytes as usize {
+                    page.through = change.revision;
+                }
+            }
+        }
+        Some(page)
+    }
+}
+
+/// Finds subscriptions by key.
+#[derive(Default)]
+struct SpanIndex {
+    /// Sorted by start key.
+    spans: Vec<(Span, SubscriptionId)>,
+    /// The greatest end key in each block of `spans`.
+    block_ends: Vec<Bytes>,
+}
+
+impl SpanIndex {
+    fn set(&mut self, id: SubscriptionId, span: Option<Span>) {
+        self.spans.retain(|(_, other)| *other != id);
+        if let Some(span) = span {
+            let at = self
+                .spans
+                .partition_point(|(other, _)| other.start() <= span.start());
+            self.spans.insert(at, (span, id));
+        }
+        let ends = self.spans.chunks(BLOCK_LEN).filter_map(|block| {
+            let ends = block.iter().map(|(span, _)| span.end());
+            ends.max_by_key(|end| (end.is_empty(), *end)).cloned()
+        });
+        self.block_ends = ends.collect();
+    }
+
+    fn containing(&self, key: &Bytes) -> impl Iterator<Item = SubscriptionId> {
+        let started = self.spans.partition_point(|(span, _)| span.start() <= key);
+        self.ending_after(started, key)
+    }
+
+    fn overlapping(&self, span: &Span) -> impl Iterator<Item = SubscriptionId> {
+        let started = self.spans.partition_point(|(other, _)| {
+            !span.is_system() && is_before(other.start(), span.end())
+        });
+        self.ending_after(started, span.start())
+    }
+
+    /// Returns those of the first `count` subscriptions that end after `key`.
+    fn ending_after(&self, count: usize, key: &Bytes) -> impl Iterator<Item = SubscriptionId> {
+        let blocks = self.spans[..count].chunks(BLOCK_LEN).zip(&self.block_ends);
+        blocks
+            .filter(move |(_, end)| is_before(key, end))
+            .flat_map(|(block, _)| block)
+            .filter(move |(span, _)| is_before(key, span.end()))
+            .map(|(_, id)| *id)
+    }
+}
+
+fn is_before(key: &Bytes, end: &Bytes) -> bool {
+    end.is_empty() || key < end
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::proto::feed::Projection;
+    use holdfast_common::proto::history::ChangeKind;
+
+    use super::*;
+
+    const ID: SubscriptionId = SubscriptionId(1);
+
+    fn change(key: &'static str, revision: u64) -> Change {
+        Change {
+            key: Key::new(key).unwrap(),
+            revision: Revision(revision),
+            kind: ChangeKind::Deleted,
+            previous: None,
+        }
+    }
+
+    /// Returns the revisions after `after` and up to 100 of the keys with prefix `a`.
+    fn read(subscriptions: &mut Subscriptions, after: u64) -> Option<Vec<u64>> {
+        let request = FeedRequest {
+            ranges: Vec::new(),
+            after: Revision(after),
+            through: Revision(100),
+            projection: Projection::default(),
+            max_bytes: u32::MAX,
+            subscription: Some(ID),
+        };
+        let page = subscriptions.read(&request, &[&Span::prefix("a")])?;
+        Some(page.changes.iter().map(|it| it.change.revision.0).collect())
+    }
+
+    #[test]
+    fn buffer_serves_only_reads_that_it_covers() {
+        let mut subscriptions = Subscriptions::new(1 << 20);
+        subscriptions.publish(&change("a", 3));
+        subscriptions.add(ID, Span::everything());
+        assert_eq!(subscriptions.take_notice(ID), Some(FeedNotice::Refresh));
+        for (key, revision) in [("a1", 9), ("a2", 101), ("b", 7), ("a3", 5), ("a4", 2)] {
+            subscriptions.publish(&change(key, revision));
+        }
+        assert_eq!(
+            subscriptions.take_notice(ID),
+            Some(FeedNotice::Changed(Revision(101)))
+        );
+        assert_eq!(read(&mut subscriptions, 2), None);
+        assert_eq!(read(&mut subscriptions, 3), Some(vec![5, 9]));
+        assert_eq!(read(&mut subscriptions, 5), Some(vec![9]));
+        assert_eq!(read(&mut subscriptions, 3), None);
+    }
+
+    #[test]
+    fn overflow_discards_only_the_buffer_above_its_share() {
+        let max_bytes = 8 * change("a", 1).size();
+        let mut subscriptions = Subscriptions::new(max_bytes);
+        subscriptions.add(ID, Span::prefix("a"));
+        subscriptions.add(SubscriptionId(2), Span::prefix("b"));
+        for revision in 1..50 {
+            subscriptions.publish(&change(if revision == 5 { "a" } else { "b" }, revision));
+            assert!(subscriptions.usage().0 <= max_bytes);
+        }
+        assert_eq!(read(&mut subscriptions, 0), Some(vec![5]));
+        (50..60).for_each(|revision| subscriptions.publish(&change("a", revision)));
+        assert_eq!(read(&mut subscriptions, 5), None);
+    }
+
+    #[test]
+    fn replaced_subscription_does_not_remove_its_successor() {
+        let mut subscriptions = Subscriptions::new(1 << 20);
+        let [old, new] = [(); 2].map(|()| subscriptions.add(ID, Span::prefix("a")));
+        subscriptions.remove(ID, &old);
+        subscriptions.publish(&change("a", 1));
+        assert_eq!(read(&mut subscriptions, 0), Some(vec![1]));
+        subscriptions.remove(ID, &new);
+        assert_eq!(subscriptions.usage(), (0, 0));
+        assert!(!subscriptions.is_watched(&Span::everything()));
+    }
+
+    #[test]
+    fn index_agrees_with_a_linear_search() {
+        let span = |n: u8| match n % 70 {
+            69 => Span::new(vec![n], "").unwrap(),
+            _ => Span::new(vec![n], vec![n + 1 + n % 7 * 5]).unwrap(),
+        };
+        let id = |n: u8| SubscriptionId(n.into());
+        let mut index = SpanIndex::default();
+        (0..200).rev().for_each(|n| index.set(id(n), Some(span(n))));
+        for probe in (0..220).map(span) {
+            let overlapping = (0..200).filter(|n| span(*n).overlaps(&probe));
+            assert!(index.overlapping(&probe).eq(overlapping.map(id)));
+            let containing = (0..200).filter(|n| span(*n).contains(probe.start()));
+            assert!(index.containing(probe.start()).eq(containing.map(id)));
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The sequencer's replicated state and its Raft command (`docs/internals/sequencer.md`). Performs
+//! no I/O.
+//!
+//! Durations are measured on the *sequencer clock*, which counts milliseconds of monotonic time.
+//! Each leader continues it from the last entry. It can lose time, but it never gains any.
+
+mod time_index;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use holdfast_common::proto::sequencer::{
+    DEFAULT_RETENTION_SECONDS, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS, generation_of,
+    initial_revision,
+};
+use holdfast_common::security::fair_share::{self, PrincipalId};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::Epoch;
+use holdfast_common::types::revision::Revision;
+use serde::{Deserialize, Serialize};
+
+pub use self::time_index::Sample;
+use self::time_index::TimeIndex;
+
+/// Maximum number of holds, across all principals.
+const MAX_HOLDS: usize = 512;
+
+/// Maximum time by which a tenant's hold extends the retention, however often it is renewed.
+const MAX_TENANT_EXTENSION_MS: u64 = 3_600_000;
+
+const MIN_RETENTION_MS: u64 = MIN_RETENTION_SECONDS * 1_000;
+
+/// A change to the sequencer's state. Every command also expires holds and compacts history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SequencerCommand {
+    /// The sequencer clock when the leader proposed the command.
+    pub clock_ms: u64,
+    /// The change.
+    pub op: SequencerOp,
+}
+
+/// The operation of a [`SequencerCommand`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SequencerOp {
+    /// Raises the ceiling to this revision.
+    Reserve(Revision),
+    /// Adds the current revision to the time index, unless it is already there.
+    Tick(Sample),
+    /// Sets the retention time, in milliseconds.
+    SetRetention(u64),
+    /// Creates or renews a hold.
+    Hold(Hold),
+    /// Removes the hold with this ID.
+    Release(u64),
+    /// Advances the compact revision toward this one.
+    Compact(Revision),
+    /// Moves the compact revision above every allocated revision, and removes all holds.
+    InvalidateHistory,
+}
+
+/// The sequencer's replicated state. It is part of the system range's row.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SequencerState {
+    /// Upper bound on all allocated revisions.
+    pub(crate) ceiling: Revision,
+    /// The oldest readable revision.
+    pub(crate) compact: Revision,
+    /// The sequencer clock as of the last command.
+    pub(crate) clock_ms: u64,
+    pub(crate) retention_ms: u64,
+    pub(crate) index: TimeIndex,
+    holds: BTreeMap<u64, ActiveHold>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct ActiveHold {
+    owner: PrincipalId,
+    revision: Revision,
+    expires_ms: u64,
+}
+
+impl SequencerState {
+    /// Returns the state at the start of a generation of the system range.
+    pub(crate) fn new(generation: u64) -> Self {
+        Self {
+            ceiling: initial_revision(generation),
+            compact: initial_revision(generation),
+            clock_ms: 0,
+            retention_ms: DEFAULT_RETENTION_SECONDS * 1_000,
+            index: TimeIndex::default(),
+            holds: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the state of a range that is created or recovered, if it is the system range.
+    pub(crate) fn initial(span: &Span, epoch: Epoch) -> Option<Arc<Self>> {
+        span.is_system()
+            .then(|| Arc::new(Self::new(epoch.generation())))
+    }
+
+    /// Returns the number of holds.
+    pub(crate) fn holds(&self) -> usize {
+        self.holds.len()
+    }
+
+    /// Applies a committed command. An error is the result for the proposer.
+    pub(crate) fn apply(&mut self, command: &SequencerCommand) -> Result<(), Error> {
+        let now_ms = self.clock_ms.max(command.clock_ms);
+        self.clock_ms = now_ms;
+        let tenant_limit = self.tenant_limit();
+        self.holds.retain(|_, hold| {
+            hold.expires_ms > now_ms && (!hold.owner.is_tenant() || hold.revision >= tenant_limit)
+        });
+        let result = self.apply_op(command.op);
+        let expired = self.index.revision_before(now_ms, self.retention_ms);
+        self.compact = self.compactable(expired, now_ms);
+        self.index.truncate(self.compact);
+        result
+    }
+
+    /// Returns the compact revision that a request to compact up to `target` would produce.
+    pub(crate) fn compactable(&self, target: Revision, now_ms: u64) -> Revision {
+        let limit = target.min(self.index.revision_before(now_ms, MIN_RETENTION_MS));
+        let live = self.holds.values().filter(|hold| hold.expires_ms > now_ms);
+        live.map(|hold| hold.revision)
+            .fold(limit, Ord::min)
+            .max(self.compact)
+    }
+
+    fn apply_op(&mut self, op: SequencerOp) -> Result<(), Error> {
+        match op {
+            SequencerOp::Reserve(ceiling) => self.reserve(ceiling)?,
+            SequencerOp::Tick(sample) => self.index.push(sample),
+            SequencerOp::SetRetention(ms) => self.retention_ms = ms,
+            SequencerOp::Hold(hold) => self.hold(hold)?,
+            SequencerOp::Release(id) => {
+                self.holds.remove(&id);
+            }
+            SequencerOp::Compact(target) => self.compact = self.compactable(target, self.clock_ms),
+            SequencerOp::InvalidateHistory => {
+                // A watch that has reached the ceiling resumes one above it, and must fail too.
+                self.reserve(self.ceiling.next().next())?;
+                self.compact = self.ceiling;
+                self.holds.clear();
+            }
+        }
+        Ok(())
+    }
+
+    fn reserve(&mut self, ceiling: Revision) -> Result<(), Error> {
+        if generation_of(ceiling) > generation_of(self.ceiling) {
+            return Err(Error::Unavailable("all revisions are used".to_owned()));
+        }
+        self.ceiling = self.ceiling.max(ceiling);
+        Ok(())
+    }
+
+    fn hold(&mut self, hold: Hold) -> Result<(), Error> {
+        let Hold {
+            id,
+            owner,
+            revision,
+            ttl_ms,
+        } = hold;
+        let oldest = if owner.is_tenant() {
+            self.tenant_limit()
+        } else {
+            self.compact
+        };
+        if revision < oldest {
+            return Err(Error::Compacted(oldest));
+        }
+        let is_own = |other: &ActiveHold| other.owner == owner;
+        let held = self.holds.values().filter(|other| is_own(other)).count();
+        let is_renewal = self.holds.get(&id).is_some_and(is_own);
+        if !is_renewal && fair_share::available(owner, MAX_HOLDS, self.holds.len(), held) == 0 {
+            return Err(Error::TooManyHolds);
+        }
+        let expires_ms = self.clock_ms.saturating_add(ttl_ms.min(MAX_HOLD_TTL_MS));
+        self.holds.insert(
+            id,
+            ActiveHold {
+                owner,
+                revision,
+                expires_ms,
+            },
+        );
+        Ok(())
+    }
+
+    /// Returns the oldest revision that a tenant may hold.
+    fn tenant_limit(&self) -> Revision {
+        let age_ms = self.retention_ms.saturating_add(MAX_TENANT_EXTENSION_MS);
+        self.index
+            .revision_before(self.clock_ms, age_ms)
+            .max(self.compact)
+    }
+}
+
+#[cfg(test)]
+mod tests;

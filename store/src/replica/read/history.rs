@@ -1,0 +1,146 @@
+//! Reads of a replica's [history](crate::storage::history): a key at a revision, a key's versions,
+//! and the changes to a span.
+
+use std::sync::Arc;
+
+use holdfast_common::env::blocking;
+use holdfast_common::proto;
+use holdfast_common::proto::history::{Change, HistoryRequest, HistoryResponse};
+use holdfast_common::proto::kv::{Error, Record};
+use holdfast_common::rpc::Reply;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::revision::Revision;
+
+use crate::fsm::range_row::RangeRow;
+use crate::metrics::{self, Op, OpResult};
+use crate::replica::Replica;
+use crate::replica::write::stopping_error;
+use crate::storage::engine::EngineSnapshot;
+use crate::storage::history::{self, ReadError};
+use crate::storage::keys::{self, RecordKey};
+use crate::storage::record;
+
+/// Returns the record of `key` at `revision`. The caller must have waited for the writes up to that
+/// revision, and must check the range's bounds afterwards.
+pub(crate) async fn get_at(
+    replica: &Replica,
+    key: &Key,
+    revision: Revision,
+) -> Result<Option<Record>, Error> {
+    let (engine, key) = (&replica.ctx.engine, key.as_bytes());
+    if revision.next() < engine.gc_revision() {
+        return Err(Error::Compacted(engine.gc_revision()));
+    }
+    // An unchanged record needs no engine snapshot, which would force a commit.
+    let newest = engine.get(RecordKey::new(key).as_ref());
+    if let Some(stored) = newest.map_err(|error| replica.engine_failed(error))? {
+        let record = record::decode(&stored).map_err(|error| replica.engine_failed(error))?;
+        if record.revision <= revision {
+            return Ok(Some(record));
+        }
+    }
+    let view = open_view(replica).await?;
+    range_row(replica, &view, |owned| owned.contains(key))?;
+    history::record_at(&view, key, revision).map_err(|error| read_failed(replica, error))
+}
+
+/// Returns one page of [`history::changes`], under the same conditions as [`get_at`].
+pub(crate) async fn changes(
+    replica: &Replica,
+    span: &Span,
+    after: Revision,
+    through: Revision,
+    max_bytes: usize,
+    with_previous: bool,
+) -> Result<(Vec<Change>, Revision), Error> {
+    let last = replica.shared.read().last_revision.min(through);
+    if last <= after {
+        return Ok((Vec::new(), through));
+    }
+    let owned = span.clone();
+    let read = move |view: &EngineSnapshot| {
+        history::changes(view, &owned, after, last, max_bytes, with_previous)
+    };
+    let (changes, complete) = read_blocking(replica, span, read).await?;
+    Ok((changes, if complete == last { through } else { complete }))
+}
+
+/// Starts serving a request for a key's versions.
+pub(crate) fn start(replica: &Arc<Replica>, request: HistoryRequest, reply: Reply) {
+    let replica = replica.clone();
+    tokio::spawn(async move {
+        reply.wait_for_capacity().await;
+        let result = key_history(&replica, request).await;
+        let outcome = result
+            .as_ref()
+            .map_or_else(OpResult::from_error, |_| OpResult::Ok);
+        metrics::record_ops(Op::Scan, outcome, 1);
+        reply.wait_for_capacity().await;
+        reply.send(proto::encode(&result));
+    });
+}
+
+async fn key_history(
+    replica: &Arc<Replica>,
+    request: HistoryRequest,
+) -> Result<HistoryResponse, Error> {
+    let span = Span::single(&request.key);
+    replica
+        .resolve(request.target, &span, request.through)
+        .await?;
+    read_blocking(replica, &span, move |view| {
+        history::key_history(view, &request)
+    })
+    .await
+}
+
+/// Runs `read` on a blocking thread, with an engine snapshot in which the replica owns `span`.
+async fn read_blocking<T: Send + 'static>(
+    replica: &Replica,
+    span: &Span,
+    read: impl FnOnce(&EngineSnapshot) -> Result<T, ReadError> + Send + 'static,
+) -> Result<T, Error> {
+    let permit = replica.ctx.history_reads.clone().acquire_owned().await;
+    let view = open_view(replica).await?;
+    range_row(replica, &view, |owned| owned.covers(span))?;
+    let result = blocking::run(move || {
+        // The read continues even if the caller is dropped.
+        let _permit = permit;
+        read(&view)
+    });
+    result
+        .await
+        .map_err(|_| stopping_error())?
+        .map_err(|error| read_failed(replica, error))
+}
+
+/// Opens an engine snapshot. Fails if the replica has stopped, because its rows may be deleted.
+pub(super) async fn open_view(replica: &Replica) -> Result<EngineSnapshot, Error> {
+    let view = replica.ctx.engine.snapshot().await;
+    if replica.is_stopped() {
+        return Err(stopping_error());
+    }
+    view.map_err(|error| replica.engine_failed(error))
+}
+
+/// Returns the replica's range row in `view`, which can be ahead of the published state. Fails
+/// unless `has_keys` accepts its span.
+pub(super) fn range_row(
+    replica: &Replica,
+    view: &EngineSnapshot,
+    has_keys: impl FnOnce(&Span) -> bool,
+) -> Result<RangeRow, Error> {
+    let stored = view.get(&keys::range_row(replica.range));
+    let row = stored.and_then(|stored| Ok(stored.map(RangeRow::decode).transpose()?));
+    row.map_err(|error| replica.engine_failed(error))?
+        .filter(|row| has_keys(&row.span))
+        .ok_or_else(|| Error::NotReady("the range's bounds changed during the read".to_owned()))
+}
+
+/// Converts an error for the requester. An engine error also stops the store.
+pub(super) fn read_failed(replica: &Replica, error: ReadError) -> Error {
+    match error {
+        ReadError::Compacted(revision) => Error::Compacted(revision),
+        ReadError::Engine(error) => replica.engine_failed(error),
+    }
+}

@@ -1,0 +1,234 @@
+//! A batch of writes from the moment it is sealed until its entry completes.
+//!
+//! openraft's results mean the following, according to its source:
+//! - A response: the entry was applied locally, and the response has each write's outcome.
+//! - `ForwardToLeader`: nothing was appended, since it comes from a single check before the append.
+//!   Each write can safely be sent elsewhere, or proposed again if only the lease had expired.
+//! - `LogEntryDiscarded`: the entry left this log before it was applied here. Another leader may
+//!   have committed it, so the outcome is unknown.
+//! - No result, because the core stopped: the outcome is also unknown.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{Error, ExplainWriteResponse, WriteOutcome};
+use holdfast_common::raft::types::{ApplyResult, Callback, Command as EncodedCommand, TypeConfig};
+use holdfast_common::types::revision::Revision;
+use openraft::errors::{ClientWriteError, ForwardReason};
+use openraft::raft::ClientWriteResult;
+use tokio::task::unconstrained;
+
+use super::deadline_error;
+use super::pending::PendingWrite;
+use super::sealed::BatchId;
+use crate::fsm::apply::WriteResults;
+use crate::fsm::command::{BatchHeader, encode_writes};
+use crate::metrics::{self, Op, OpResult, ProposalResult};
+use crate::replica::Replica;
+use crate::replica::load::LoadTotals;
+
+/// A sealed batch. If it is dropped with writes left, it responds with `OutcomeUnknown`.
+pub(super) struct InFlightEntry {
+    pub(super) replica: Arc<Replica>,
+    pub(super) id: BatchId,
+    /// The leader's term when the batch was sealed.
+    pub(super) term: u64,
+    /// The range's bounds version when the batch was sealed.
+    pub(super) bounds: u64,
+    /// The writes, each with its size in the entry.
+    pub(super) batch: Vec<(usize, PendingWrite)>,
+    /// Time of the proposal, or of sealing until then.
+    pub(super) proposed: Instant,
+}
+
+impl InFlightEntry {
+    /// Proposes the batch with the revisions from `first_revision` on.
+    pub(super) fn propose(mut self, first_revision: Revision) {
+        let (replica, id, now) = (self.replica.clone(), self.id, clock::now());
+        for (_, expired) in self
+            .batch
+            .extract_if(.., |(_, pending)| pending.is_expired(now))
+        {
+            expired.reject(&deadline_error());
+        }
+        let Some((_, first)) = self.batch.first() else {
+            return self.finish();
+        };
+        metrics::record_proposal(self.batch.len(), now - first.arrived);
+        self.proposed = now;
+        replica
+            .writes
+            .lock()
+            .sealed
+            .set_revision(id, first_revision);
+        replica.write_progress.notify_waiters();
+        let header = BatchHeader {
+            first_revision,
+            term: self.term,
+            bounds: self.bounds,
+            time_ms: clock::wall_ms(),
+        };
+        let writes = self.batch.iter().map(|(_, pending)| &pending.write);
+        let entry = EncodedCommand(encode_writes(header, writes));
+        let callback = Callback::timed(move |result, committed| self.complete(result, committed));
+        // The core's queue always has capacity, since each range has at most two entries in flight.
+        // If it were full or the core has stopped, the callback is dropped, which responds to the
+        // writes. Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
+        let send = pin!(unconstrained(
+            replica.raft.client_write_ff(entry, Some(callback))
+        ));
+        if send.now_or_never().is_none() {
+            replica.writes.lock().sealed.finish(id, true);
+        }
+    }
+
+    /// Rejects the batch, which was not appended, and all queued writes.
+    pub(super) fn reject(mut self, error: &Error) {
+        metrics::record_proposal_result(ProposalResult::Rejected);
+        for (_, pending) in self.batch.drain(..) {
+            pending.reject(error);
+        }
+        self.replica.reject_pending(error);
+        self.finish();
+    }
+
+    /// Ends the batch and proposes the next one.
+    fn finish(self) {
+        let replica = self.replica.clone();
+        drop(self);
+        replica.wake_lock_waiters();
+    }
+
+    fn complete(mut self, result: ClientWriteResult<TypeConfig>, committed: Option<Instant>) {
+        match result {
+            Ok(response) => {
+                let now = clock::now();
+                self.record_latency(committed, response.data.1, now);
+                self.respond(response.data.0, now);
+            }
+            Err(ClientWriteError::ForwardToLeader(forward)) => {
+                if forward.reason != ForwardReason::LeaseExpired {
+                    let error = self.replica.not_leader();
+                    return self.reject(&error);
+                }
+                // The writes are sealed again later, and get new revisions.
+                metrics::record_proposal_result(ProposalResult::Rejected);
+                let proposals = &mut self.replica.writes.lock().proposals;
+                proposals.put_back(std::mem::take(&mut self.batch));
+                if proposals.pause() {
+                    tokio::spawn(self.replica.clone().renew_lease());
+                }
+            }
+            // Dropping the entry reports an unknown outcome. The last two errors only occur for
+            // membership changes.
+            Err(
+                ClientWriteError::LogEntryDiscarded(_)
+                | ClientWriteError::ChangeMembershipError(_)
+                | ClientWriteError::PreconditionFailed(_),
+            ) => {}
+        }
+        self.finish();
+    }
+
+    /// Records the commit latency and the wait between commit and apply. The apply took
+    /// `apply_time` and ended at `now`.
+    fn record_latency(&self, committed: Option<Instant>, apply_time: Duration, now: Instant) {
+        if let Some(committed) = committed {
+            metrics::record_commit_duration(committed.saturating_duration_since(self.proposed));
+            let since = now.saturating_duration_since(committed);
+            metrics::record_apply_wait(since.saturating_sub(apply_time));
+        }
+    }
+
+    /// Responds to each write. A deferred write returns to the front of the queue instead, behind
+    /// the deletes of the expired records that it found.
+    fn respond(&mut self, result: ApplyResult, now: Instant) {
+        let outcomes = match result {
+            ApplyResult::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,
+            other => {
+                tracing::error!(range = %self.replica.range, result = ?other, "apply result does \
+                    not match the entry's writes");
+                return;
+            }
+        };
+        self.record_outcomes(&outcomes, now);
+        let (mut retries, mut overdue) = (Vec::new(), BTreeSet::new());
+        let (replica, proposed, writes_in_entry) =
+            (self.replica.id, self.proposed, outcomes.len() as u32);
+        for ((size, pending), outcome) in self.batch.drain(..).zip(outcomes) {
+            if let Err(Error::Deferred(keys)) = outcome {
+                overdue.extend(keys);
+                retries.push((size, pending));
+                continue;
+            }
+            let arrived = pending.arrived;
+            pending.respond(outcome, |outcome| ExplainWriteResponse {
+                outcome,
+                replica,
+                writes_in_entry,
+                queue_us: (proposed - arrived).as_micros() as u64,
+                commit_us: (now - proposed).as_micros() as u64,
+            });
+        }
+        if !retries.is_empty() {
+            let deletes = overdue.into_iter().map(|key| PendingWrite::expire(key).0);
+            let writes = deletes.map(|delete| (delete.size(), delete)).chain(retries);
+            self.replica
+                .writes
+                .lock()
+                .proposals
+                .put_back(writes.collect());
+        }
+    }
+
+    /// Records the metrics and the load of the clients' writes.
+    fn record_outcomes(&self, outcomes: &WriteResults, now: Instant) {
+        metrics::record_proposal_result(ProposalResult::Applied);
+        let writes = self.batch.iter().map(|(_, pending)| pending).zip(outcomes);
+        let expired = writes.clone().filter(|(pending, outcome)| {
+            !pending.is_from_client() && matches!(outcome, Ok(WriteOutcome::Deleted(_)))
+        });
+        metrics::record_expired(expired.count());
+        let writes = writes.filter(|(pending, _)| pending.is_from_client());
+        let Some((first, _)) = writes.clone().next() else {
+            return;
+        };
+        metrics::record_op_duration(Op::Write, now.saturating_duration_since(first.arrived));
+        let applied = writes.clone().filter_map(|(pending, outcome)| {
+            let accesses = LoadTotals::of_write(&pending.write, outcome.as_ref().ok()?);
+            Some((pending.write.key.as_bytes().as_ref(), accesses))
+        });
+        metrics::record_key_writes(self.replica.load.record_entry(applied).writes);
+        let mut ok = 0;
+        for (_, outcome) in writes {
+            match outcome {
+                Ok(_) => ok += 1,
+                Err(Error::Deferred(_)) => {}
+                Err(error) => metrics::record_ops(Op::Write, OpResult::from_error(error), 1),
+            }
+        }
+        metrics::record_ops(Op::Write, OpResult::Ok, ok);
+    }
+}
+
+impl Drop for InFlightEntry {
+    fn drop(&mut self) {
+        let is_outcome_known = self.batch.is_empty();
+        if !is_outcome_known {
+            metrics::record_proposal_result(ProposalResult::Unknown);
+        }
+        for (_, pending) in self.batch.drain(..) {
+            pending.reject(&Error::OutcomeUnknown);
+        }
+        {
+            let mut writes = self.replica.writes.lock();
+            writes.sealed.finish(self.id, is_outcome_known);
+            writes.proposals.finish_entry();
+        }
+        self.replica.write_progress.notify_waiters();
+    }
+}

@@ -1,0 +1,228 @@
+//! Lock wait queue: holds writes that conflict with a transaction's locks, and admits them in
+//! arrival order (like TiKV's `LockWaitQueues`). Performs no I/O.
+//!
+//! A write waits if one of its keys is locked, is claimed by a lock request that is being
+//! replicated, or is needed by an earlier waiter. Waiters are not sealed, so they block no reads.
+//! The queue only provides fairness: apply checks the locks again.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::{Error, Mutation};
+use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
+use holdfast_common::types::key::Key;
+
+use super::pending::PendingWrite;
+use crate::fsm::command::{Write, validation};
+use crate::fsm::transactions::LockTable;
+
+/// Maximum time that a request waits for one transaction. The router is then informed, so that it
+/// can resolve the lock if the transaction was abandoned.
+pub(crate) const MAX_LOCK_WAIT: Duration = Duration::from_millis(500);
+
+/// A waiter is rejected this long before its deadline, so that the router learns that the write was
+/// not applied.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+
+/// Maximum number of keys of all waiters. It bounds the work per completed entry.
+const MAX_WAITING_KEYS: usize = 8_192;
+
+/// A write that leaves the queue, with an error if it must be rejected rather than proposed.
+pub(super) type Dequeued = (PendingWrite, Result<(), Error>);
+
+/// The transaction that a write waits for, and since when.
+type Wait = (TxnId, Instant);
+
+/// One leader's waiting writes.
+#[derive(Default)]
+pub(super) struct LockQueue {
+    /// In arrival order.
+    waiters: Vec<(PendingWrite, Wait)>,
+    key_count: usize,
+    /// The keys of all waiters, each with the lock that its last waiter waits for.
+    needed: BTreeMap<Key, Arc<LockInfo>>,
+    /// The keys of admitted lock requests. A claim ends when its request is dropped.
+    claimed: BTreeMap<Key, Weak<LockInfo>>,
+}
+
+impl LockQueue {
+    /// Offers a new write. Returns `None` if it waits.
+    pub(super) fn offer(&mut self, pending: PendingWrite, locks: &LockTable) -> Option<Dequeued> {
+        let now = pending.arrived;
+        self.evaluate(pending, None, locks, now)
+    }
+
+    /// Returns the waiters that no longer wait, in arrival order.
+    pub(super) fn wake(&mut self, locks: &LockTable, now: Instant) -> Vec<Dequeued> {
+        self.claimed.retain(|_, claim| claim.strong_count() > 0);
+        let waiters = self.take_waiters().into_iter();
+        waiters
+            .filter_map(|(pending, wait)| self.evaluate(pending, Some(wait), locks, now))
+            .collect()
+    }
+
+    /// Removes all waiters.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = PendingWrite> + use<> {
+        self.take_waiters().into_iter().map(|(pending, _)| pending)
+    }
+
+    /// Returns the number of waiters.
+    pub(super) fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
+    fn take_waiters(&mut self) -> Vec<(PendingWrite, Wait)> {
+        self.needed.clear();
+        self.key_count = 0;
+        std::mem::take(&mut self.waiters)
+    }
+
+    fn evaluate(
+        &mut self,
+        pending: PendingWrite,
+        wait: Option<Wait>,
+        locks: &LockTable,
+        now: Instant,
+    ) -> Option<Dequeued> {
+        let Some(blocker) = self.blocker(&pending.write, locks) else {
+            return Some(self.admit(pending));
+        };
+        let may_wait = match &pending.write.mutation {
+            Mutation::Step(TxnStep::Lock(lock)) => lock.wait,
+            Mutation::Expire => false,
+            _ => true,
+        };
+        if !may_wait || pending.is_expired(now + DEADLINE_MARGIN) {
+            let blocker = Box::new(Arc::unwrap_or_clone(blocker));
+            return Some((pending, Err(Error::Locked(blocker))));
+        }
+        let (txn, since) = wait
+            .filter(|(txn, _)| *txn == blocker.txn)
+            .unwrap_or((blocker.txn, now));
+        if now >= since + MAX_LOCK_WAIT {
+            // The write may be the duplicate of one that was applied before the key was locked.
+            // Only apply can tell, and it returns either that outcome or `Locked`.
+            return Some((pending, Ok(())));
+        }
+        if self.key_count >= MAX_WAITING_KEYS {
+            return Some((pending, Err(super::QUEUE_FULL)));
+        }
+        for key in pending.write.keys() {
+            self.key_count += 1;
+            self.needed.insert(key.clone(), blocker.clone());
+        }
+        self.waiters.push((pending, (txn, since)));
+        None
+    }
+
+    fn admit(&mut self, mut pending: PendingWrite) -> Dequeued {
+        if let Mutation::Step(TxnStep::Lock(lock)) = &pending.write.mutation {
+            let claim = pending.claim.insert(Arc::new(LockInfo {
+                key: pending.write.key.clone(),
+                txn: lock.txn,
+                anchor: lock.anchor.clone(),
+            }));
+            self.claimed
+                .extend(lock.keys().map(|key| (key.clone(), Arc::downgrade(claim))));
+        }
+        (pending, Ok(()))
+    }
+
+    /// Returns the lock that `write` must wait for, directly or behind another waiter.
+    fn blocker(&self, write: &Write, locks: &LockTable) -> Option<Arc<LockInfo>> {
+        let is_uncontended = locks.is_empty() && self.claimed.is_empty() && self.needed.is_empty();
+        if is_uncontended || validation::releases_locks(write) {
+            return None;
+        }
+        if let Err(Error::Locked(holder)) = locks.check_write(write) {
+            return Some(holder.into());
+        }
+        write.keys().find_map(|key| {
+            let claim = self.claimed.get(key).and_then(Weak::upgrade);
+            // Copy it, because another reference would keep the claim alive.
+            let claim = claim.map(|claim| Arc::new(LockInfo::clone(&claim)));
+            // Reads depend on an expiry, and the waiter would have to commit it first anyway.
+            let waiter = self
+                .needed
+                .get(key)
+                .filter(|_| write.mutation != Mutation::Expire);
+            claim.or_else(|| waiter.cloned())
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::env::clock;
+    use holdfast_common::proto::txn::{LockKeys, TxnTimestamp};
+
+    use super::*;
+
+    /// Returns the lock request of transaction `number`.
+    fn lock(number: u64, keys: &[&'static str], wait: bool) -> PendingWrite {
+        let writes: Vec<_> = keys.iter().map(|key| Key::new(*key).unwrap()).collect();
+        let (mut pending, _) = PendingWrite::expire(writes[0].clone());
+        pending.write.sequence = number;
+        pending.write.mutation = Mutation::Step(TxnStep::Lock(Box::new(LockKeys {
+            txn: TxnId {
+                started_at: TxnTimestamp(number),
+                router: 1,
+            },
+            anchor: writes[0].clone(),
+            conditions: Vec::new(),
+            reads: Vec::new(),
+            writes,
+            wait,
+        })));
+        pending
+    }
+
+    fn admitted(dequeued: &[Dequeued]) -> Vec<u64> {
+        let admitted = dequeued.iter().filter(|(_, result)| result.is_ok());
+        admitted
+            .map(|(pending, _)| pending.write.sequence)
+            .collect()
+    }
+
+    #[test]
+    fn later_request_does_not_overtake_a_waiter_for_several_keys() {
+        let (mut queue, locks, now) = (LockQueue::default(), LockTable::default(), clock::now());
+        let first = queue.offer(lock(1, &["a"], true), &locks);
+        assert!(queue.offer(lock(2, &["a", "b"], true), &locks).is_none());
+        assert!(queue.offer(lock(3, &["b"], true), &locks).is_none());
+        let impatient = queue.offer(lock(4, &["b"], false), &locks);
+        assert!(matches!(impatient, Some((_, Err(Error::Locked(_))))));
+        let expiry = queue.offer(PendingWrite::expire(Key::new("b").unwrap()).0, &locks);
+        assert!(matches!(expiry, Some((_, Ok(())))));
+        let unrelated = queue.offer(lock(5, &["c"], false), &locks);
+        assert!(matches!(unrelated, Some((_, Ok(())))));
+        assert!(queue.wake(&locks, now).is_empty());
+        drop(first);
+        assert_eq!(admitted(&queue.wake(&locks, now)), [2]);
+        assert_eq!(admitted(&queue.wake(&locks, now)), [3]);
+    }
+
+    #[test]
+    fn wait_is_limited_per_holder() {
+        let (mut queue, locks) = (LockQueue::default(), LockTable::default());
+        drop([1, 2, 3].map(|number| queue.offer(lock(number, &["a"], true), &locks)));
+        let later = clock::now() + MAX_LOCK_WAIT;
+        let second = queue.wake(&locks, later);
+        assert_eq!(admitted(&second), [2]);
+        assert_eq!(admitted(&queue.wake(&locks, later + MAX_LOCK_WAIT)), [3]);
+    }
+
+    #[test]
+    fn waiter_is_rejected_before_its_deadline() {
+        let (mut queue, locks) = (LockQueue::default(), LockTable::default());
+        let _holder = queue.offer(lock(1, &["a"], true), &locks);
+        let mut waiter = lock(2, &["a"], true);
+        let arrived = waiter.arrived;
+        waiter.deadline = Some(arrived + 2 * DEADLINE_MARGIN);
+        assert!(queue.offer(waiter, &locks).is_none());
+        let dequeued = queue.wake(&locks, arrived + DEADLINE_MARGIN);
+        assert!(matches!(dequeued[..], [(_, Err(Error::Locked(_)))]));
+    }
+}

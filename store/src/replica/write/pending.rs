@@ -1,0 +1,164 @@
+//! A write between its admission and its response.
+
+use std::sync::Arc;
+
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto;
+use holdfast_common::proto::kv::{ActionKind, Error, ExplainWriteResponse, Mutation, WriteOutcome};
+use holdfast_common::proto::txn::{LockInfo, TxnStep};
+use holdfast_common::rpc::Reply;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_ENTRY_BYTES;
+use tokio::sync::oneshot;
+
+use crate::context::write_limits::MemoryPermit;
+use crate::failpoint;
+use crate::fsm::command::Write;
+use crate::metrics::{self, Op, OpResult};
+
+/// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
+/// a thousand times larger than the request, and all values read by one entry are in memory
+/// together.
+const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
+
+/// A write that is waiting for its outcome.
+pub(crate) struct PendingWrite {
+    /// The write to propose.
+    pub write: Write,
+    /// Recipient of the outcome.
+    pub responder: Responder,
+    /// Time after which the client no longer waits.
+    pub deadline: Option<Instant>,
+    /// Arrival time.
+    pub arrived: Instant,
+    /// For a lock request that has left the [lock queue](super::lock_queue), keeps later writes to
+    /// its keys queued until it completes.
+    pub claim: Option<Arc<LockInfo>>,
+}
+
+/// The recipient of a write's outcome.
+pub(crate) enum Responder {
+    /// A router.
+    Rpc {
+        reply: Reply,
+        /// True if the response includes timings for the explain API.
+        is_explained: bool,
+        /// Share of the store's write memory budget, held until the response is sent.
+        reservation: MemoryPermit,
+    },
+    /// A task of this store.
+    Local(oneshot::Sender<Result<WriteOutcome, Error>>),
+}
+
+impl PendingWrite {
+    /// Creates a write that deletes `key` if it has expired, and the receiver of its outcome.
+    pub(super) fn expire(key: Key) -> (Self, oneshot::Receiver<Result<WriteOutcome, Error>>) {
+        let (sender, receiver) = oneshot::channel();
+        let pending = Self {
+            write: Write::expire(key),
+            responder: Responder::Local(sender),
+            deadline: None,
+            arrived: clock::now(),
+            claim: None,
+        };
+        (pending, receiver)
+    }
+
+    /// Returns the size that the write counts for in an entry, in bytes.
+    pub(super) fn size(&self) -> usize {
+        match returns_values(&self.write) {
+            true => self.write.encoded_len().max(MIN_READING_TXN_BYTES),
+            false => self.write.encoded_len(),
+        }
+    }
+
+    /// Returns true if the write comes from a client.
+    pub(super) fn is_from_client(&self) -> bool {
+        matches!(self.responder, Responder::Rpc { .. })
+    }
+
+    /// Returns true if the client no longer waits.
+    pub(super) fn is_expired(&self, now: Instant) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Responds with an error that did not come from apply.
+    pub(crate) fn reject(self, error: &Error) {
+        match self.responder {
+            Responder::Rpc { reply, .. } => {
+                metrics::record_ops(Op::Write, OpResult::from_error(error), 1);
+                reply.send(proto::encode(&Err::<WriteOutcome, _>(error)));
+            }
+            Responder::Local(sender) => drop(sender.send(Err(error.clone()))),
+        }
+    }
+
+    /// Responds with the result of apply. Defers the response if it carries values, the router's
+    /// connection is backlogged and the memory budget can hold it meanwhile.
+    pub(super) fn respond(
+        self,
+        result: Result<WriteOutcome, Error>,
+        explain: impl FnOnce(WriteOutcome) -> ExplainWriteResponse,
+    ) {
+        let (reply, mut reservation) = match self.responder {
+            Responder::Local(sender) => return drop(sender.send(result)),
+            Responder::Rpc {
+                reply,
+                is_explained: true,
+                ..
+            } => {
+                return reply.send(proto::encode(&result.map(explain)));
+            }
+            Responder::Rpc {
+                reply, reservation, ..
+            } => (reply, reservation),
+        };
+        let value_bytes = read_bytes(&result);
+        if value_bytes == 0 || reply.has_capacity() || !reservation.try_grow(value_bytes) {
+            return failpoint::send_response(reply, proto::encode(&result));
+        }
+        let deadline = self.deadline;
+        tokio::spawn(async move {
+            reply.wait_for_capacity().await;
+            // After the deadline the router has retried, and the retry gets the outcome.
+            let result = match deadline.is_some_and(|deadline| deadline <= clock::now()) {
+                true => Err(Error::OutcomeUnknown),
+                false => result,
+            };
+            failpoint::send_response(reply, proto::encode(&result));
+            drop(reservation);
+        });
+    }
+}
+
+/// Returns true if the response may carry values: those that a transaction reads or has yet to
+/// write.
+fn returns_values(write: &Write) -> bool {
+    match &write.mutation {
+        Mutation::Txn(txn) => txn.actions().any(|action| !action.kind.is_write()),
+        Mutation::Step(TxnStep::Lock(lock)) => !lock.reads.is_empty(),
+        Mutation::Step(TxnStep::Decide(_)) => true,
+        Mutation::Put { .. }
+        | Mutation::Delete
+        | Mutation::Expire
+        | Mutation::Step(TxnStep::Unlock | TxnStep::Forget(_)) => false,
+    }
+}
+
+/// Returns the total size of the values in a response.
+fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
+    let records = match result {
+        Ok(WriteOutcome::Committed(committed)) => committed.reads.as_deref().unwrap_or_default(),
+        Ok(WriteOutcome::Locked(locked)) => &locked.reads,
+        Ok(WriteOutcome::Decided(Some(remaining))) => {
+            let values = remaining.actions.iter().map(|action| match &action.kind {
+                ActionKind::Put { value, .. } => value.len(),
+                ActionKind::Delete | ActionKind::Get => 0,
+            });
+            return values.sum();
+        }
+        _ => return 0,
+    };
+    let records = records.iter().flatten();
+    records.map(|record| record.value.len()).sum()
+}

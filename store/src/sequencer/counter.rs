@@ -1,0 +1,246 @@
+//! The in-memory state of the sequencer's leader during one term. Performs no I/O.
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::sequencer::{Error, RevisionBounds};
+use holdfast_common::types::revision::Revision;
+
+use crate::fsm::sequencer::{Sample, SequencerOp, SequencerState};
+
+/// Number of revisions that the leader reserves ahead. A leader change skips the unused ones.
+const RESERVED_REVISIONS: u64 = 1_000_000;
+
+/// Age of the last sample at which the next is due. The next tick takes it, after about a second.
+const SAMPLE_INTERVAL_MS: u64 = 900;
+
+/// Maximum interval between entries while there is history to compact.
+const MAX_IDLE_INTERVAL_MS: u64 = 60_000;
+
+/// A time up to this far ahead of the leader's wall clock is treated as the present.
+const MAX_FUTURE_MS: u64 = 1_000;
+
+/// The revision counter and the sequencer clock of one term.
+#[derive(Debug)]
+pub(super) struct Counter {
+    pub term: u64,
+    /// The sequencer clock as of the last call to [`refresh`](Self::refresh).
+    pub clock_ms: u64,
+    current: Revision,
+    /// The sequencer clock when `current` last changed.
+    changed_ms: u64,
+    /// The sequencer clock read `base_ms` no later than `base`.
+    base: Instant,
+    base_ms: u64,
+    /// Nothing is reserved before the first allocation, so idle terms skip no revisions.
+    has_allocated: bool,
+}
+
+impl Counter {
+    /// Starts a term at the ceiling. `state` must include all entries of earlier terms, and was
+    /// applied or loaded at `applied_at`.
+    pub(super) fn new(
+        term: u64,
+        state: &SequencerState,
+        applied_at: Instant,
+        now: Instant,
+    ) -> Self {
+        let mut counter = Self {
+            term,
+            clock_ms: 0,
+            current: state.ceiling,
+            changed_ms: 0,
+            base: applied_at,
+            base_ms: state.clock_ms,
+            has_allocated: false,
+        };
+        counter.refresh(state, now);
+        counter.changed_ms = counter.clock_ms;
+        counter
+    }
+
+    /// Advances the clock, and skips revisions that were invalidated. Call before each use.
+    pub(super) fn refresh(&mut self, state: &SequencerState, now: Instant) {
+        let elapsed_ms = now.saturating_duration_since(self.base).as_millis() as u64;
+        self.clock_ms = self.base_ms.saturating_add(elapsed_ms);
+        if self.current < state.compact {
+            (self.current, self.changed_ms) = (state.compact, self.clock_ms);
+        }
+    }
+
+    /// Returns the readable revisions.
+    pub(super) fn bounds(&self, state: &SequencerState) -> RevisionBounds {
+        RevisionBounds {
+            current: self.current,
+            compact: state.compact,
+        }
+    }
+
+    /// Allocates `count` revisions, or returns the operation that must be committed first.
+    pub(super) fn allocate(
+        &mut self,
+        state: &SequencerState,
+        count: u32,
+    ) -> Result<RevisionBounds, SequencerOp> {
+        let last = self.ahead(count.into());
+        if last > state.ceiling {
+            return Err(SequencerOp::Reserve(
+                self.ahead(u64::from(count) + RESERVED_REVISIONS),
+            ));
+        }
+        (self.current, self.changed_ms, self.has_allocated) = (last, self.clock_ms, true);
+        Ok(self.bounds(state))
+    }
+
+    /// Returns the bounds with the revision that was current at `unix_ms`. `wall_ms` is the present
+    /// time.
+    pub(super) fn bounds_at(
+        &self,
+        state: &SequencerState,
+        unix_ms: u64,
+        wall_ms: u64,
+    ) -> Result<RevisionBounds, Error> {
+        if unix_ms > wall_ms.saturating_add(MAX_FUTURE_MS) {
+            return Err(Error::Future(self.current));
+        }
+        let (found, compact) = (
+            state.index.revision_at(unix_ms, &self.sample(wall_ms)),
+            state.compact,
+        );
+        let current = found.ok_or(Error::Compacted(compact))?;
+        Ok(RevisionBounds { current, compact })
+    }
+
+    /// Returns the periodic operation that is due, if any.
+    pub(super) fn due(&self, state: &SequencerState, wall_ms: u64) -> Option<SequencerOp> {
+        if self.has_allocated && self.ahead(RESERVED_REVISIONS / 2) > state.ceiling {
+            return Some(SequencerOp::Reserve(self.ahead(RESERVED_REVISIONS)));
+        }
+        let since = |ms| self.clock_ms.saturating_sub(ms);
+        let needs_sample = state.index.last().is_none_or(|last| {
+            last.revision < self.current && since(last.clock_ms) >= SAMPLE_INTERVAL_MS
+        });
+        // A restart loses the time since the last entry. The interval starts short in each term and
+        // doubles, so that the clock advances even if restarts are frequent.
+        let interval_ms = (state.retention_ms / 60)
+            .min(state.clock_ms.saturating_sub(self.base_ms))
+            .clamp(SAMPLE_INTERVAL_MS, MAX_IDLE_INTERVAL_MS);
+        let can_expire = state.compact < self.current || state.holds() > 0;
+        let is_due = needs_sample || (can_expire && since(state.clock_ms) >= interval_ms);
+        is_due.then(|| SequencerOp::Tick(self.sample(wall_ms)))
+    }
+
+    fn ahead(&self, revisions: u64) -> Revision {
+        Revision(self.current.0.saturating_add(revisions))
+    }
+
+    fn sample(&self, wall_ms: u64) -> Sample {
+        Sample {
+            revision: self.current,
+            clock_ms: self.changed_ms,
+            wall_ms: wall_ms.saturating_sub(self.clock_ms - self.changed_ms),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use holdfast_common::env::clock;
+
+    use super::*;
+    use crate::fsm::sequencer::SequencerCommand;
+
+    /// A leader whose wall clock equals the sequencer clock.
+    struct Leader {
+        state: SequencerState,
+        counter: Counter,
+        now: Instant,
+        entries: usize,
+    }
+
+    impl Leader {
+        fn start(state: SequencerState) -> Self {
+            let now = clock::now();
+            Self {
+                counter: Counter::new(1, &state, now, now),
+                state,
+                now,
+                entries: 0,
+            }
+        }
+
+        fn commit(&mut self, op: SequencerOp) {
+            let clock_ms = self.counter.clock_ms;
+            self.state
+                .apply(&SequencerCommand { clock_ms, op })
+                .unwrap();
+            self.entries += 1;
+        }
+
+        fn allocate(&mut self, count: u32) -> Revision {
+            while let Err(op) = self.counter.allocate(&self.state, count) {
+                self.commit(op);
+            }
+            self.counter.current
+        }
+
+        fn idle(&mut self, seconds: u64) {
+            for _ in 0..seconds {
+                self.now += Duration::from_secs(1);
+                self.counter.refresh(&self.state, self.now);
+                if let Some(op) = self.counter.due(&self.state, self.counter.clock_ms) {
+                    self.commit(op);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn ceiling_is_committed_ahead() {
+        let mut leader = Leader::start(SequencerState::new(0));
+        assert_eq!(leader.allocate(1), Revision(2));
+        leader.allocate(900_000);
+        leader.idle(1);
+        let last = leader
+            .counter
+            .allocate(&leader.state, 900_000)
+            .unwrap()
+            .current;
+        assert!(Leader::start(leader.state).counter.current >= last);
+    }
+
+    #[test]
+    fn idle_revision_is_retained_and_entries_stop() {
+        let mut leader = Leader::start(SequencerState::new(0));
+        let old = leader.allocate(1);
+        leader.idle(10_000);
+        assert!(leader.entries < 70, "{}", leader.entries);
+        let new = leader.allocate(1);
+        leader.idle(599);
+        assert_eq!(leader.state.compact, old);
+        let at = |ms| {
+            leader
+                .counter
+                .bounds_at(&leader.state, ms, 10_599_000)
+                .map(|at| at.current)
+        };
+        assert_eq!(
+            [9_999_999, 10_000_000, 11_000_000].map(at),
+            [Ok(old), Ok(new), Err(Error::Future(new))]
+        );
+        leader.idle(11);
+        assert_eq!(leader.state.compact, new);
+    }
+
+    #[test]
+    fn frequent_restarts_only_delay_compaction() {
+        let mut leader = Leader::start(SequencerState::new(0));
+        let written = leader.allocate(1);
+        for elapsed in (0..1_200).step_by(3) {
+            assert!(elapsed >= 600 || leader.state.compact < written);
+            leader = Leader::start(leader.state);
+            leader.idle(3);
+        }
+        assert!(leader.state.compact >= written);
+    }
+}

@@ -1,0 +1,266 @@
+//! The sequencer service, which runs on the leader of the system range
+//! (`docs/internals/sequencer.md`). Other stores only redirect.
+//!
+//! The leader confirms its leadership after each request arrives, and then serves it from the
+//! [`Counter`]. An allocation needs no log entry while it stays below the committed ceiling.
+
+mod counter;
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use holdfast_common::env::clock;
+use holdfast_common::proto;
+use holdfast_common::proto::sequencer::{Error, Rejection, Request, Response};
+use holdfast_common::rpc::Reply;
+use holdfast_common::sequencer_client::Locator;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use self::counter::Counter;
+use crate::fsm::command::Command;
+use crate::fsm::sequencer::{SequencerCommand, SequencerOp, SequencerState};
+use crate::host::Host;
+use crate::metrics::sequencer as metrics;
+use crate::replica::Replica;
+use crate::replica::read::lease::LeaseState;
+
+/// Interval between checks for periodic work.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Maximum time for which a request or a tick waits for the Raft group.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of holds, releases and compactions in flight. Allocations are exempt, because
+/// each store has only one outstanding.
+const MAX_PROPOSALS: usize = 64;
+
+/// One store's part of the sequencer.
+pub(crate) struct Sequencer {
+    /// Set after creation, because the host's context contains a client of this service.
+    host: OnceLock<Weak<Host>>,
+    /// The counter of the last term in which this store led, and the replica that led.
+    counter: Mutex<Option<(Weak<Replica>, Counter)>>,
+    proposals: Semaphore,
+}
+
+impl Sequencer {
+    /// Creates a service that serves nothing until [`attach`](Self::attach) is called.
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            host: OnceLock::new(),
+            counter: Mutex::default(),
+            proposals: Semaphore::new(MAX_PROPOSALS),
+        })
+    }
+
+    /// Gives the service access to the store's replicas.
+    pub(crate) fn attach(&self, host: &Arc<Host>) {
+        self.host.get_or_init(|| Arc::downgrade(host));
+    }
+
+    /// Serves a request from another process. Spawns a task only if the request must wait.
+    pub(crate) fn serve(self: &Arc<Self>, request: Request, reply: Reply) {
+        let Some(mut response) = self.clone().call_local(request) else {
+            let hint = self.leader_hint().map(|address| address.to_string());
+            let response = Err(Rejection::NotLeader(hint));
+            metrics::record_response(request, &response);
+            return reply.send(proto::encode(&response));
+        };
+        if let Some(response) = (&mut response).now_or_never() {
+            return reply.send(proto::encode(&response));
+        }
+        tokio::spawn(async move {
+            let response = clock::timeout(TIMEOUT, response).await;
+            reply.send(proto::encode(
+                &response.unwrap_or_else(|error| Err(unavailable(error))),
+            ));
+        });
+    }
+
+    /// Proposes the leader's periodic entries until `shutdown` is cancelled.
+    pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
+        let mut ticks = clock::every(TICK_INTERVAL);
+        let work = async {
+            loop {
+                ticks.tick().await;
+                if !matches!(clock::timeout(TIMEOUT, self.tick()).await, Ok(Some(()))) {
+                    metrics::set_leader_state(None);
+                }
+            }
+        };
+        shutdown.run_until_cancelled(work).await;
+    }
+
+    /// Returns `None` unless this store is a working leader.
+    async fn tick(&self) -> Option<()> {
+        // Followers discard the setting, which may be outdated by the time they lead.
+        let seconds = self
+            .host()?
+            .ctx
+            .received_retention_seconds
+            .swap(0, Ordering::Relaxed);
+        let replica = self
+            .replica()
+            .filter(|replica| replica.lease() == LeaseState::Valid)?;
+        let leader = self.confirm(replica).await.ok()?;
+        let due = leader.with_counter(|counter, state| {
+            metrics::set_leader_state(Some((counter.bounds(state), state.holds())));
+            match seconds.saturating_mul(1_000) {
+                ms if ms != 0 && ms != state.retention_ms => Some(SequencerOp::SetRetention(ms)),
+                _ => counter.due(state, clock::wall_ms()),
+            }
+        });
+        match due.ok()? {
+            Some(op) => leader.commit(op).await.ok(),
+            None => Some(()),
+        }
+    }
+
+    async fn execute(&self, replica: Arc<Replica>, request: Request) -> Response {
+        let leader = self.confirm(replica).await?;
+        let op = match request {
+            Request::Current => return leader.bounds(),
+            Request::Allocate(count) => loop {
+                match leader.with_counter(|counter, state| counter.allocate(state, count))? {
+                    Ok(bounds) => return Ok(bounds),
+                    Err(reserve) => leader.commit(reserve).await?,
+                }
+            },
+            Request::RevisionAt(unix_ms) => {
+                return leader.with_counter(|counter, state| {
+                    Ok(counter.bounds_at(state, unix_ms, clock::wall_ms())?)
+                })?;
+            }
+            Request::Hold(hold) => {
+                leader.bounds()?.check(hold.revision)?;
+                SequencerOp::Hold(hold)
+            }
+            Request::Release(id) => SequencerOp::Release(id),
+            Request::Compact(target) => {
+                // Stores repeat this request for as long as their disks are full.
+                let has_effect = leader.with_counter(|counter, state| {
+                    state.compactable(target, counter.clock_ms) > state.compact
+                })?;
+                if !has_effect {
+                    return leader.bounds();
+                }
+                SequencerOp::Compact(target)
+            }
+            Request::InvalidateHistory => SequencerOp::InvalidateHistory,
+        };
+        let _permit = self.proposals.acquire().await;
+        leader.commit(op).await?;
+        leader.bounds()
+    }
+
+    /// Confirms that `replica` leads and has applied the entries of all earlier terms.
+    async fn confirm(&self, replica: Arc<Replica>) -> Result<Leader<'_>, Rejection> {
+        let term = replica.term();
+        replica.confirm_leadership().await.map_err(unavailable)?;
+        Ok(Leader {
+            service: self,
+            replica,
+            term,
+        })
+    }
+
+    fn host(&self) -> Option<Arc<Host>> {
+        self.host.get()?.upgrade()
+    }
+
+    fn replica(&self) -> Option<Arc<Replica>> {
+        let host = self.host()?;
+        host.replica(host.ctx.ranges.system()?)
+    }
+
+    fn leader_hint(&self) -> Option<Arc<str>> {
+        match self.replica() {
+            Some(replica) => replica.ctx.addresses.get(replica.leader_store()?),
+            None => self.host()?.ctx.sequencer.leader_hint(),
+        }
+    }
+}
+
+impl Locator for Sequencer {
+    fn addresses(&self) -> Vec<Arc<str>> {
+        let peers = self
+            .host()
+            .map(|host| host.ctx.addresses.peers_of(host.ctx.store));
+        let (mut peers, leader) = (peers.unwrap_or_default(), self.leader_hint());
+        peers.sort_by_key(|address| Some(address) != leader.as_ref());
+        peers
+    }
+
+    fn call_local(self: Arc<Self>, request: Request) -> Option<BoxFuture<'static, Response>> {
+        let replica = self.replica().filter(|replica| replica.is_leader())?;
+        Some(Box::pin(async move {
+            let response = self.execute(replica, request).await;
+            metrics::record_response(request, &response);
+            response
+        }))
+    }
+}
+
+/// A replica whose leadership was confirmed after the current request arrived.
+struct Leader<'a> {
+    service: &'a Sequencer,
+    replica: Arc<Replica>,
+    /// The term before the confirmation. It is the confirmed term if it is still current.
+    term: u64,
+}
+
+impl Leader<'_> {
+    /// Calls `f` with this term's counter and the applied state. Fails if the term has ended.
+    fn with_counter<T>(
+        &self,
+        f: impl FnOnce(&mut Counter, &SequencerState) -> T,
+    ) -> Result<T, Rejection> {
+        let mut slot = self.service.counter.lock();
+        let applied = self.replica.shared.read().sequencer.clone();
+        // Checked under the lock, so that a late request cannot replace a newer counter.
+        let is_current = self.replica.term() == self.term && !self.replica.is_stopped();
+        let (state, applied_at) = applied
+            .filter(|_| is_current)
+            .ok_or(Rejection::NotLeader(None))?;
+        slot.take_if(|(replica, counter)| {
+            counter.term != self.term || replica.as_ptr() != Arc::as_ptr(&self.replica)
+        });
+        let now = clock::now();
+        let (_, counter) = slot.get_or_insert_with(|| {
+            (
+                Arc::downgrade(&self.replica),
+                Counter::new(self.term, &state, applied_at, now),
+            )
+        });
+        counter.refresh(&state, now);
+        Ok(f(counter, &state))
+    }
+
+    fn bounds(&self) -> Response {
+        self.with_counter(|counter, state| counter.bounds(state))
+    }
+
+    /// Proposes `op` in this term and waits until it is applied. Disk guards do not apply, because
+    /// the deletes that free space need revisions.
+    async fn commit(&self, op: SequencerOp) -> Result<(), Rejection> {
+        // Appends would keep the followers from electing a leader with a working disk.
+        if self.replica.rejects_writes_for_log_stall() {
+            return Err(unavailable("the leader's Raft log is stalled"));
+        }
+        let clock_ms = self.with_counter(|counter, _| counter.clock_ms)?;
+        let command = Command::Sequencer(SequencerCommand { clock_ms, op });
+        // Boxed to keep the future of an allocation small.
+        let proposal = Box::pin(self.replica.propose_in_term(self.term, &command, || ()));
+        let (_, result): (_, Result<(), Error>) = proposal.await.map_err(unavailable)?;
+        Ok(result?)
+    }
+}
+
+fn unavailable(reason: impl ToString) -> Rejection {
+    Error::Unavailable(reason.to_string()).into()
+}

@@ -1,0 +1,151 @@
+//! The engine's part in [MVCC history](crate::storage::history): it indexes undo rows when it
+//! commits them, and drops those below the GC revision when it compacts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use holdfast_common::storage::lsm::{GarbageFilter, KeyspaceWrite};
+use holdfast_common::types::revision::Revision;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::{DATA, Engine, Error, Row, WriteBatch};
+use crate::metrics;
+use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
+use crate::storage::history::recent_deletes::RecentDeletes;
+use crate::storage::keys;
+
+/// Previous records up to this size are never discarded, because that would save little.
+const SMALL_RECORD_BYTES: u64 = 64;
+
+/// History state that the engine handles, the data thread and the compaction filter share.
+pub(super) struct HistoryState {
+    /// Never above the durable GC revision.
+    gc_revision: AtomicU64,
+    /// Held while the GC revision is written, so that a lower one cannot replace it.
+    advancing: tokio::sync::Mutex<()>,
+    /// See [`Engine::set_history_budget`].
+    budget_bytes: AtomicU64,
+    recent_deletes: Mutex<RecentDeletes>,
+}
+
+impl HistoryState {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self {
+            gc_revision: AtomicU64::new(0),
+            advancing: tokio::sync::Mutex::default(),
+            budget_bytes: AtomicU64::new(u64::MAX),
+            recent_deletes: Mutex::default(),
+        })
+    }
+
+    pub(super) fn gc_revision(&self) -> Revision {
+        Revision(self.gc_revision.load(Ordering::SeqCst))
+    }
+
+    /// Publishes a GC revision that is durable.
+    pub(super) fn set_gc_revision(&self, revision: Revision) {
+        self.gc_revision.store(revision.0, Ordering::SeqCst);
+    }
+
+    pub(super) fn garbage_filter(self: Arc<Self>) -> GarbageFilter {
+        Arc::new(move |key| format::is_below(key, self.gc_revision()))
+    }
+
+    /// Prepares the put or delete of an undo row for its commit, and adds the rows that follow from
+    /// it to `derived`. They need no place in the commit queue, and no sorting.
+    pub(super) fn prepare_undo_row(&self, row: &mut Row, derived: &mut Vec<KeyspaceWrite>) {
+        let Some(revision) = format::revision_of(&row.key) else {
+            return;
+        };
+        let mut add = |key, value| {
+            derived.push(KeyspaceWrite {
+                keyspace: DATA,
+                key,
+                value,
+            })
+        };
+        add(
+            format::index_key(&row.key, revision),
+            row.value.is_some().then(Bytes::new),
+        );
+        let Some(value) = &mut row.value else { return };
+        if !self.try_spend(value.len() as u64) {
+            *value = Bytes::from_static(DISCARDED);
+            metrics::record_history_value_discarded();
+        }
+        if let Some((key, weight)) = format::size_sample(&row.key, value) {
+            add(key, Some(weight));
+        }
+        if row.key.last() != Some(&(UndoKind::Put as u8))
+            && let Ok(undo) = UndoKey::decode(&row.key)
+        {
+            self.recent_deletes
+                .lock()
+                .push(undo.key.into_bytes(), revision);
+        }
+    }
+
+    fn try_spend(&self, bytes: u64) -> bool {
+        let spend = |budget: u64| budget.checked_sub(bytes);
+        bytes <= SMALL_RECORD_BYTES
+            || self
+                .budget_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend)
+                .is_ok()
+    }
+}
+
+impl Engine {
+    /// Returns the revision below which history rows may be missing.
+    pub(crate) fn gc_revision(&self) -> Revision {
+        self.0.shared.history.gc_revision()
+    }
+
+    /// Raises the GC revision durably, and only then lets compactions drop the rows below it.
+    /// `revision` must not exceed the cluster's compact revision.
+    pub(crate) async fn advance_gc_revision(&self, revision: Revision) -> Result<(), Error> {
+        let history = &self.0.shared.history;
+        let _advancing = history.advancing.lock().await;
+        if revision <= history.gc_revision() {
+            return Ok(());
+        }
+        let mut batch = WriteBatch::with_capacity(1);
+        batch.put(keys::GC_REVISION, format::encode_u64(revision.0));
+        self.write(batch);
+        self.persist().await?;
+        history.set_gc_revision(revision);
+        // A simulated disk has no compactions.
+        #[cfg(feature = "simulation")]
+        if holdfast_common::testing::simulation::is_active() {
+            let mut garbage = WriteBatch::default();
+            for row in self
+                .snapshot()
+                .await?
+                .range(&[keys::UNDO], keys::GC_REVISION)
+            {
+                let (key, _) = row?;
+                if format::is_below(&key, revision) {
+                    garbage.delete(key);
+                }
+            }
+            self.write(garbage);
+        }
+        Ok(())
+    }
+
+    /// Limits the bytes of previous records that are committed until the next call. Further undo
+    /// rows are marked as [`DISCARDED`] instead, so that deletes cannot fill the disk.
+    pub(crate) fn set_history_budget(&self, bytes: u64) {
+        self.0
+            .shared
+            .history
+            .budget_bytes
+            .store(bytes, Ordering::Relaxed);
+    }
+
+    /// Locks the list of recent deletes. It accounts for every snapshot that is already open.
+    pub(crate) fn recent_deletes(&self) -> MutexGuard<'_, RecentDeletes> {
+        self.0.shared.history.recent_deletes.lock()
+    }
+}

@@ -1,0 +1,136 @@
+//! Encoding of history rows. Performs no I/O.
+//!
+//! ```text
+//! undo row:    0x10 | escaped user key | revision u64 | kind u8  →  the previous record, if any
+//! size sample: 0x11 | undo key                                   →  weight u64, in bytes
+//! index entry: 0x12 | revision / 1024 u64 | undo key             →  nothing
+//! ```
+//!
+//! All three keys end with the revision and the kind, so the compaction filter needs no value.
+
+use bytes::Bytes;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::revision::Revision;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::storage::corruption::Corruption;
+use crate::storage::keys::{self, Interval, REVISION_INDEX, SIZE_SAMPLE, UNDO};
+
+/// Revisions per bucket of the index. A reader seeks once per bucket and sorts its entries.
+pub(super) const BUCKET_REVISIONS: u64 = 1024;
+
+/// Length of the tag and the bucket in an index key.
+pub(super) const INDEX_PREFIX_BYTES: usize = 9;
+
+/// Average bytes of history per size sample.
+const SAMPLE_BYTES: u64 = 128 << 10;
+
+/// The value of an undo row whose previous record was not stored, because the disk was almost full.
+pub(crate) const DISCARDED: &[u8] = &[0];
+
+/// The kind of change that an undo row reverts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UndoKind {
+    /// The record was created or replaced.
+    Put = 1,
+    /// The record was deleted.
+    Delete = 2,
+    /// The record was deleted because its TTL had expired.
+    Expire = 3,
+}
+
+/// The decoded key of an undo row.
+pub(crate) struct UndoKey {
+    pub(crate) key: Key,
+    pub(crate) revision: Revision,
+    pub(crate) kind: UndoKind,
+}
+
+impl UndoKey {
+    pub(crate) fn decode(stored: &[u8]) -> Result<Self, Corruption> {
+        let decoded = keys::unescape(UNDO, stored).and_then(|(key, suffix)| {
+            let (revision, kind) = suffix.split_first_chunk()?;
+            Some(Self {
+                key: Key::new(key).ok()?,
+                revision: Revision(u64::from_be_bytes(*revision)),
+                kind: match kind {
+                    [1] => UndoKind::Put,
+                    [2] => UndoKind::Delete,
+                    [3] => UndoKind::Expire,
+                    _ => return None,
+                },
+            })
+        });
+        decoded.ok_or_else(|| Corruption::new("undo row", "malformed key"))
+    }
+}
+
+fn position(user_key: &[u8], revision: Revision, kind: u8) -> Bytes {
+    let mut suffix = [kind; 9];
+    suffix[..8].copy_from_slice(&revision.0.to_be_bytes());
+    keys::escape_with_suffix(UNDO, user_key, &suffix)
+}
+
+/// Returns the key of the undo row for a change.
+pub(crate) fn undo_key(user_key: &[u8], revision: Revision, kind: UndoKind) -> Bytes {
+    position(user_key, revision, kind as u8)
+}
+
+/// Returns the interval of a key's undo rows from revision `first` to `last`, inclusive.
+pub(super) fn versions(user_key: &[u8], first: Revision, last: Revision) -> Interval {
+    Interval {
+        start: position(user_key, first, 0),
+        end: position(user_key, last, u8::MAX),
+    }
+}
+
+/// Returns the revision in the key of a history row, or `None` for any other key.
+pub(crate) fn revision_of(key: &[u8]) -> Option<Revision> {
+    let [UNDO | SIZE_SAMPLE | REVISION_INDEX, rest @ .., _kind] = key else {
+        return None;
+    };
+    Some(Revision(u64::from_be_bytes(*rest.last_chunk()?)))
+}
+
+/// Returns true for the key of a history row whose revision is less than `revision`.
+pub fn is_below(key: &[u8], revision: Revision) -> bool {
+    revision_of(key).is_some_and(|own| own < revision)
+}
+
+/// Returns the start of the index keys in the bucket that contains `revision`.
+pub(super) fn index_prefix(revision: Revision) -> [u8; INDEX_PREFIX_BYTES] {
+    let mut prefix = [REVISION_INDEX; INDEX_PREFIX_BYTES];
+    prefix[1..].copy_from_slice(&(revision.0 / BUCKET_REVISIONS).to_be_bytes());
+    prefix
+}
+
+/// Returns the key of the index entry for an undo row at `revision`.
+pub(crate) fn index_key(undo_key: &[u8], revision: Revision) -> Bytes {
+    [&index_prefix(revision), undo_key].concat().into()
+}
+
+/// Returns the interval of the index entries for `span` in the bucket that contains `revision`.
+pub(crate) fn index_entries(span: &Span, revision: Revision) -> Interval {
+    keys::undo_rows(span).prefixed(&index_prefix(revision))
+}
+
+/// Returns the size sample of an undo row, if it has one. As in FoundationDB's byte sample, the
+/// probability is proportional to the size, so the weights add up to an estimate of all rows.
+pub(crate) fn size_sample(undo_key: &[u8], value: &[u8]) -> Option<(Bytes, Bytes)> {
+    let bytes = (2 * undo_key.len() + INDEX_PREFIX_BYTES + value.len()) as u64;
+    (xxh3_64(undo_key) % SAMPLE_BYTES < bytes).then(|| {
+        let key = [&[SIZE_SAMPLE], undo_key].concat();
+        (key.into(), encode_u64(bytes.max(SAMPLE_BYTES)))
+    })
+}
+
+/// Encodes the weight of a size sample, or the GC revision.
+pub(crate) fn encode_u64(number: u64) -> Bytes {
+    Bytes::copy_from_slice(&number.to_le_bytes())
+}
+
+/// Reverses [`encode_u64`]. `object` names the value in the error.
+pub(crate) fn decode_u64(stored: &[u8], object: &'static str) -> Result<u64, Corruption> {
+    let number = stored.try_into().map(u64::from_le_bytes);
+    number.map_err(|_| Corruption::new(object, "not 8 bytes long"))
+}

@@ -1,0 +1,180 @@
+//! Reads of one key's history from an engine snapshot.
+
+use bytes::Bytes;
+use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
+use holdfast_common::proto::kv::Record;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
+use holdfast_common::types::revision::Revision;
+
+use super::format::{self, DISCARDED, UndoKey, UndoKind};
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::{self, EngineSnapshot};
+use crate::storage::keys::{self, RecordKey};
+use crate::storage::record::{self, Header};
+
+/// A failed read of history.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error("the history before revision {0} is compacted")]
+    Compacted(Revision),
+    #[error(transparent)]
+    Engine(#[from] engine::Error),
+}
+
+impl From<Corruption> for ReadError {
+    fn from(corruption: Corruption) -> Self {
+        Self::Engine(corruption.into())
+    }
+}
+
+/// Fails if `view` may lack history rows at or above `revision`.
+pub(super) fn check_retained(view: &EngineSnapshot, revision: Revision) -> Result<(), ReadError> {
+    if revision < view.gc_revision() {
+        return Err(ReadError::Compacted(view.gc_revision()));
+    }
+    Ok(())
+}
+
+/// Returns the record of `key` at `revision`, with one lookup and at most one seek.
+pub(crate) fn record_at(
+    view: &EngineSnapshot,
+    key: &[u8],
+    revision: Revision,
+) -> Result<Option<Record>, ReadError> {
+    // Only later changes are needed. A watch reads the record before a change at the GC revision.
+    check_retained(view, revision.next())?;
+    let stored = match view.get(RecordKey::new(key).as_ref())? {
+        Some(newest) if Header::read(&newest)?.0.revision <= revision => Some(newest),
+        _ => replaced_after(view, key, revision)?,
+    };
+    Ok(stored.as_ref().map(record::decode).transpose()?)
+}
+
+/// Returns the stored record that the key's first change after `revision` replaced, if any.
+pub(super) fn replaced_after(
+    view: &EngineSnapshot,
+    key: &[u8],
+    revision: Revision,
+) -> Result<Option<Bytes>, ReadError> {
+    let later = format::versions(key, revision.next(), Revision::MAX);
+    match view.rows(&later).next().transpose()? {
+        Some((undo_key, value)) => previous(&undo_key, value),
+        None => Ok(None),
+    }
+}
+
+/// Returns the stored record in an undo row, or `None` if the key was absent.
+pub(super) fn previous(undo_key: &[u8], value: Bytes) -> Result<Option<Bytes>, ReadError> {
+    if value == DISCARDED {
+        return Err(ReadError::Compacted(
+            UndoKey::decode(undo_key)?.revision.next(),
+        ));
+    }
+    Ok((!value.is_empty()).then_some(value))
+}
+
+/// Copies a record's value, so that it does not pin its SST block.
+pub(super) fn detach(record: Record) -> Record {
+    Record {
+        value: Bytes::copy_from_slice(&record.value),
+        ..record
+    }
+}
+
+/// Returns the change that an undo row reverts, without the previous record.
+pub(super) fn read_change(view: &EngineSnapshot, undo_key: &[u8]) -> Result<Change, ReadError> {
+    let UndoKey {
+        key,
+        revision,
+        kind,
+    } = UndoKey::decode(undo_key)?;
+    let kind = match kind {
+        UndoKind::Delete => ChangeKind::Deleted,
+        UndoKind::Expire => ChangeKind::Expired,
+        // The record is missing only while its replica is being destroyed.
+        UndoKind::Put => match record_at(view, key.as_bytes(), revision)? {
+            Some(record) => ChangeKind::Put(detach(record)),
+            None => return Err(ReadError::Compacted(revision.next())),
+        },
+    };
+    Ok(Change {
+        key,
+        revision,
+        kind,
+        previous: None,
+    })
+}
+
+/// Returns the approximate memory that a change uses, in bytes.
+pub(super) fn change_bytes(change: &Change) -> usize {
+    let new = match &change.kind {
+        ChangeKind::Put(record) => record.value.len(),
+        ChangeKind::Deleted | ChangeKind::Expired => 0,
+    };
+    let old = change
+        .previous
+        .as_ref()
+        .map_or(0, |record| record.value.len());
+    size_of::<Change>() + change.key.as_bytes().len() + new + old
+}
+
+/// Returns one page of a key's versions, newest first. Blocks.
+pub(crate) fn key_history(
+    view: &EngineSnapshot,
+    request: &HistoryRequest,
+) -> Result<HistoryResponse, ReadError> {
+    let (key, compact) = (request.key.as_bytes(), request.compact);
+    check_retained(view, compact)?;
+    if request.through < compact {
+        return Err(ReadError::Compacted(compact));
+    }
+    let rows = view.rows(&format::versions(key, compact, request.through));
+    let retained = rows.rev().map(|row| read_change(view, &row?.0));
+    let oldest = std::iter::once_with(|| -> Result<_, ReadError> {
+        let record = record_at(view, key, compact)?.filter(|record| record.revision < compact);
+        Ok(record.map(|record| Change {
+            key: request.key.clone(),
+            revision: record.revision,
+            kind: ChangeKind::Put(record),
+            previous: None,
+        }))
+    });
+    let limit = (request.limit as usize).clamp(1, MAX_SCAN_PAGE_ROWS);
+    let max_bytes = (request.max_bytes as usize).clamp(1, MAX_SCAN_PAGE_BYTES);
+    let (mut changes, mut bytes, mut resume) = (Vec::new(), 0, None);
+    for change in retained.chain(oldest.filter_map(Result::transpose)) {
+        let change = change?;
+        if changes.len() >= limit || bytes >= max_bytes {
+            resume = Some(change.revision.max(compact));
+            break;
+        }
+        bytes += change_bytes(&change);
+        changes.push(change);
+    }
+    Ok(HistoryResponse { changes, resume })
+}
+
+/// Estimates the uncompressed bytes of history in each of the sorted, disjoint `spans`, from the GC
+/// revision on. Blocks.
+pub(crate) fn retained_bytes(
+    view: &EngineSnapshot,
+    spans: &[Span],
+) -> Result<Vec<u64>, engine::Error> {
+    let mut sizes = vec![0; spans.len()];
+    for row in view.rows(&keys::size_samples(&Span::everything())) {
+        let (key, weight) = row?;
+        if format::is_below(&key, view.gc_revision()) {
+            continue;
+        }
+        let key = UndoKey::decode(&key[1..])?.key.into_bytes();
+        if let Some(index) = spans
+            .partition_point(|span| *span.start() <= key)
+            .checked_sub(1)
+            && spans[index].contains(&key)
+        {
+            sizes[index] += format::decode_u64(&weight, "size sample")?;
+        }
+    }
+    Ok(sizes)
+}

@@ -1,0 +1,351 @@
+//! Tests of history on a real engine, against a model that keeps every change.
+
+use std::collections::BTreeMap;
+
+use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
+use holdfast_common::proto::kv::{Record, TargetRange};
+use holdfast_common::storage::lsm::SEEK_COST;
+use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::key::Span;
+use rand::prelude::*;
+use tempfile::TempDir;
+
+use super::recent_deletes::RecentDeletes;
+use super::*;
+use crate::storage::engine::{Engine, EngineSnapshot, Options};
+use crate::storage::keys;
+use crate::storage::record::{self, Header};
+
+/// An engine and all changes that were written to it.
+struct Model {
+    engine: Engine,
+    changes: BTreeMap<(Revision, Key), Change>,
+    dir: TempDir,
+}
+
+fn key(name: &str) -> Key {
+    Key::new(name.to_owned()).unwrap()
+}
+
+impl Model {
+    fn new() -> Self {
+        let dir = TempDir::new().unwrap();
+        let engine = Engine::open(dir.path(), Options::default()).unwrap();
+        Self {
+            engine,
+            changes: BTreeMap::new(),
+            dir,
+        }
+    }
+
+    fn write(&mut self, name: &str, revision: u64, kind: UndoKind, value: &[u8]) {
+        let (key, row, revision) = (key(name), keys::record(name.as_bytes()), Revision(revision));
+        let (previous, mut batch) = (self.engine.get(&row).unwrap(), WriteBatch::default());
+        record_change(&mut batch, &key, revision, kind, previous.as_ref());
+        let stored = Header {
+            revision,
+            create_revision: revision,
+            version: 1,
+            expires_ms: 0,
+        }
+        .encode(value);
+        let kind = match kind {
+            UndoKind::Put => ChangeKind::Put(record::decode(&stored).unwrap()),
+            _ if previous.is_none() => return,
+            UndoKind::Delete => ChangeKind::Deleted,
+            UndoKind::Expire => ChangeKind::Expired,
+        };
+        match kind {
+            ChangeKind::Put(_) => batch.put(row, stored),
+            _ => batch.delete(row),
+        }
+        self.engine.write(batch);
+        let previous = previous.map(|stored| record::decode(&stored).unwrap());
+        self.changes.insert(
+            (revision, key.clone()),
+            Change {
+                key,
+                revision,
+                kind,
+                previous,
+            },
+        );
+    }
+
+    async fn view(&self) -> EngineSnapshot {
+        self.engine.snapshot().await.unwrap()
+    }
+
+    async fn collect_garbage(&self, below: u64) {
+        self.engine
+            .advance_gc_revision(Revision(below))
+            .await
+            .unwrap();
+        assert!(self.engine.reclaim_space().await);
+    }
+
+    fn records_at(&self, revision: Revision) -> BTreeMap<Bytes, Record> {
+        let mut records = BTreeMap::new();
+        for change in self
+            .changes
+            .values()
+            .filter(|change| change.revision <= revision)
+        {
+            match &change.kind {
+                ChangeKind::Put(record) => {
+                    records.insert(change.key.as_bytes().clone(), record.clone())
+                }
+                _ => records.remove(change.key.as_bytes()),
+            };
+        }
+        records
+    }
+
+    fn check_scans(&self, view: &EngineSnapshot, span: &Span, revision: Revision) {
+        let mut expected = Vec::from_iter(self.records_at(revision));
+        expected.retain(|(key, _)| span.contains(key));
+        for reverse in [false, true] {
+            let listed = self.engine.recent_deletes().after(revision, span).unwrap();
+            for deleted in [DeletedKeys::Listed(listed), DeletedKeys::Unknown] {
+                let rows = RevisionCursor::new(view, span, reverse, revision, deleted).unwrap();
+                let rows = rows
+                    .map(Result::unwrap)
+                    .filter_map(|row| Some((row.key, record::decode(&row.value?).unwrap())));
+                assert_eq!(Vec::from_iter(rows), expected, "{span} at {revision}");
+            }
+            expected.reverse();
+        }
+    }
+
+    /// Returns the number of pages.
+    fn check_changes(
+        &self,
+        view: &EngineSnapshot,
+        span: &Span,
+        mut after: Revision,
+        through: Revision,
+        max_bytes: usize,
+    ) -> usize {
+        let mut pages = 0;
+        while after < through {
+            let (page, complete) = changes(view, span, after, through, max_bytes, true).unwrap();
+            assert!(after < complete && complete <= through);
+            let expected = self.changes.values().filter(|change| {
+                span.contains(change.key.as_bytes())
+                    && (after.next()..=complete).contains(&change.revision)
+            });
+            assert_eq!(
+                page,
+                Vec::from_iter(expected.cloned()),
+                "{span} after {after}"
+            );
+            (after, pages) = (complete, pages + 1);
+        }
+        pages
+    }
+
+    fn check_key(&self, view: &EngineSnapshot, key: Key, compact: Revision, through: Revision) {
+        let oldest = self.records_at(compact).remove(key.as_bytes());
+        assert_eq!(record_at(view, key.as_bytes(), compact).unwrap(), oldest);
+        let revisions = oldest.map_or(compact, |record| record.revision)..=through;
+        let all = self.changes.values().rev().cloned();
+        let expected: Vec<_> = all
+            .filter(|change| change.key == key && revisions.contains(&change.revision))
+            .map(|change| Change {
+                previous: None,
+                ..change
+            })
+            .collect();
+        let target = TargetRange {
+            range: RangeId(1),
+            bounds: 1,
+        };
+        let mut request = HistoryRequest {
+            target,
+            key,
+            through,
+            compact,
+            limit: 2,
+            max_bytes: 1 << 20,
+        };
+        let mut found = Vec::new();
+        loop {
+            let page = key_history(view, &request).unwrap();
+            assert!(page.changes.len() <= 2);
+            found.extend(page.changes);
+            let Some(resume) = page.resume else { break };
+            request.through = resume;
+        }
+        assert_eq!(found, expected);
+    }
+}
+
+#[tokio::test]
+async fn reads_match_the_model() {
+    use UndoKind::{Delete, Expire, Put};
+    const KEYS: [&str; 8] = ["\0", "\0\0", "a", "a\0", "a\0\x01", "a\x01", "b", "c"];
+    for seed in 0..4 {
+        let (mut model, rng) = (Model::new(), &mut SmallRng::seed_from_u64(seed));
+        let (mut revision, mut readable) = (1, vec![1]);
+        for round in 0..4 {
+            let mut writes = Vec::new();
+            for _ in 0..80 {
+                revision += [1, 1, 1, 2, 300, 1024 - revision % 1024, 1 << 40]
+                    .choose(rng)
+                    .unwrap();
+                readable.extend([revision - 1, revision]);
+                let count = rng.random_range(1..4);
+                writes.extend(
+                    KEYS.choose_multiple(rng, count)
+                        .map(|name| (*name, revision)),
+                );
+            }
+            if round % 2 == 1 {
+                // Like secondary writes, these are in revision order only for each key.
+                writes.sort_unstable();
+            }
+            for (name, revision) in writes {
+                let kind = *[Put, Put, Put, Delete, Expire].choose(rng).unwrap();
+                model.write(name, revision, kind, &vec![7; rng.random_range(0..3)]);
+            }
+            if round == 2 {
+                readable.drain(..201);
+                model.collect_garbage(readable[0]).await;
+            }
+            let view = model.view().await;
+            let before_gc = Revision(readable[0] - 1);
+            model.check_changes(
+                &view,
+                &Span::everything(),
+                before_gc,
+                Revision::MAX,
+                1 << 20,
+            );
+            for _ in 0..30 {
+                let [start, end] = [(); 2].map(|()| *KEYS.choose(rng).unwrap());
+                let span = Span::new(start, end).or(Span::new(end, "")).unwrap();
+                let [a, b] = [(); 2].map(|()| Revision(*readable.choose(rng).unwrap()));
+                model.check_scans(&view, &span, a);
+                model.check_changes(&view, &span, a.min(b), a.max(b), rng.random_range(0..3_000));
+                model.check_key(&view, key(start), a.min(b), a.max(b));
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn gc_is_durable_and_keeps_rows_at_its_revision() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    for revision in 1..=5 {
+        model.write("a", revision, UndoKind::Put, &vec![7; 200_000]);
+    }
+    let earlier = model.view().await;
+    model.collect_garbage(5).await;
+    model.collect_garbage(2).await;
+    model.check_scans(&earlier, &all, Revision(1));
+    drop(earlier);
+    model.engine.close().await;
+    model.engine = Engine::open(model.dir.path(), Options::default()).unwrap();
+    assert!(model.engine.reclaim_space().await);
+
+    let view = model.view().await;
+    assert_eq!(view.range(&[keys::UNDO], keys::GC_REVISION).count(), 3);
+    model.check_changes(&view, &all, Revision(4), Revision(9), 1);
+    assert!(record_at(&view, b"a", Revision(4)).unwrap().is_some());
+    for error in [
+        record_at(&view, b"a", Revision(3)).err(),
+        changes(&view, &all, Revision(3), Revision(9), 1, true).err(),
+        RevisionCursor::new(&view, &all, false, Revision(4), DeletedKeys::Unknown).err(),
+    ] {
+        assert!(
+            matches!(error, Some(ReadError::Compacted(Revision(5)))),
+            "{error:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn scan_seeks_past_the_versions_of_a_hot_key() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    for revision in 1..3_000 {
+        model.write("hot", revision, UndoKind::Put, b"v");
+    }
+    let view = model.view().await;
+    for reverse in [false, true] {
+        let rows = RevisionCursor::new(&view, &all, reverse, Revision(1_500), DeletedKeys::Unknown);
+        assert!(rows.unwrap().map(|row| row.unwrap().cost).sum::<usize>() < 6 * SEEK_COST);
+    }
+}
+
+#[tokio::test]
+async fn change_list_is_complete_beyond_its_work_limits() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    for n in 0..600 {
+        model.write(
+            &format!("{:04000}", n * 7 % 600),
+            1 + n / 3,
+            UndoKind::Put,
+            b"",
+        );
+    }
+    for n in 1..1_100 {
+        model.write("sparse", n << 20, UndoKind::Put, b"");
+    }
+    let view = model.view().await;
+    assert_eq!(
+        model.check_changes(&view, &all, Revision::ZERO, Revision::MAX, usize::MAX),
+        2
+    );
+}
+
+#[tokio::test]
+async fn discarded_value_fails_only_the_reads_that_need_it() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    model.engine.set_history_budget(1_500);
+    for (name, deleted) in [("a", 2), ("b", 3)] {
+        model.write(name, 1, UndoKind::Put, &[7; 1_000]);
+        model.write(name, deleted, UndoKind::Delete, b"");
+    }
+    let view = model.view().await;
+    model.check_scans(&view, &Span::prefix("a"), Revision(1));
+    model.check_scans(&view, &all, Revision(3));
+    assert!(changes(&view, &all, Revision(2), Revision(3), 1, false).is_ok());
+    let scan = RevisionCursor::new(&view, &all, false, Revision(1), DeletedKeys::Unknown);
+    for error in [
+        record_at(&view, b"b", Revision(2)).err(),
+        changes(&view, &all, Revision(2), Revision(3), 1, true).err(),
+        scan.unwrap().find_map(Result::err),
+    ] {
+        assert!(matches!(error, Some(ReadError::Compacted(_))), "{error:?}");
+    }
+}
+
+#[tokio::test]
+async fn samples_estimate_the_retained_bytes_of_each_span() {
+    let mut model = Model::new();
+    for revision in 1..=2_000 {
+        model.write("b", revision, UndoKind::Put, &[7; 10_000]);
+    }
+    for (gc_revision, expected) in [(0, 20_000_000), (1_000, 10_000_000), (2_001, 0)] {
+        model
+            .engine
+            .advance_gc_revision(Revision(gc_revision))
+            .await
+            .unwrap();
+        let sizes = retained_bytes(&model.view().await, &["a", "b"].map(Span::prefix)).unwrap();
+        assert!(
+            sizes[0] == 0 && sizes[1].abs_diff(expected) <= expected / 4,
+            "{sizes:?}"
+        );
+    }
+}
+
+#[test]
+fn recent_deletes_do_not_cover_evicted_revisions() {
+    let (mut deletes, all) = (RecentDeletes::default(), Span::everything());
+    for revision in 1..=1_000 {
+        deletes.push(vec![7; 4_000].into(), Revision(revision));
+    }
+    assert_eq!(deletes.after(Revision(500), &all), None);
+    assert_eq!(deletes.after(Revision(990), &all).unwrap().len(), 10);
+}

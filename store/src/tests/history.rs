@@ -1,0 +1,163 @@
+//! History moves with its keys through range changes and restarts.
+
+use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
+use holdfast_common::proto::kv::ScanRequest;
+use holdfast_common::types::key::Span;
+
+use super::split::{RIGHT, split};
+use super::*;
+use crate::replica::read::{history, scan};
+use crate::storage::keys;
+
+impl Cluster {
+    /// Checks the history of a key that was "old" at `then`, and was replaced and deleted later.
+    async fn check_history(&self, range: RangeId, name: &'static str, then: Revision) {
+        let (span, now) = (Span::prefix(name), self.revision().await);
+        let (page, versions, replica) = eventually("reads of the history", || async {
+            let (address, target) = self.target(&key(name))?;
+            let replica = self.store(self.leader(range)?).host.replica(range)?;
+            let (limit, max_bytes, consistency) = (10, 10_000, Consistency::Snapshot(then));
+            let request = ScanRequest {
+                target,
+                consistency,
+                span: span.clone(),
+                reverse: false,
+                keys_only: false,
+                limit,
+                max_bytes,
+            };
+            let page = scan::scan(&replica, &request, 0).await.ok()?;
+            let request = HistoryRequest {
+                target,
+                key: key(name),
+                through: now,
+                compact: then,
+                limit,
+                max_bytes,
+            };
+            let versions: Result<HistoryResponse, Error> = self
+                .call(&address, method::KV_HISTORY, &request)
+                .await
+                .ok()?;
+            Some((page, versions.ok()?, replica))
+        })
+        .await;
+        assert_eq!(
+            Vec::from_iter(page.rows.into_iter().map(|row| text(row.record))),
+            ["old"]
+        );
+        assert_eq!(versions.changes.len(), 3);
+        let record = history::get_at(&replica, &key(name), then).await.unwrap();
+        assert_eq!(text(record.unwrap()), "old");
+        let (changes, through) = history::changes(&replica, &span, then, now, 10_000, true)
+            .await
+            .unwrap();
+        let previous = changes
+            .into_iter()
+            .map(|change| text(change.previous.unwrap()));
+        assert_eq!(Vec::from_iter(previous), ["old", "new"]);
+        assert_eq!(through, now);
+    }
+
+    async fn history_rows(&self, store: usize) -> usize {
+        let view = self.store(store).host.ctx.engine.snapshot().await.unwrap();
+        view.range(&[keys::UNDO], keys::GC_REVISION).count()
+    }
+}
+
+#[tokio::test]
+async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
+    let (mut cluster, range, first) = (Cluster::of(2).await, FIRST, replica(FIRST, 1));
+    cluster
+        .step(
+            1,
+            Step::CreateFirst {
+                range,
+                replica: first,
+            },
+        )
+        .await;
+    for (name, value) in [("a", &*"v".repeat(200_000)), ("a", "old"), ("z", "old")] {
+        cluster.write(name, value).await;
+    }
+    let then = cluster.revision().await;
+    for name in ["a", "z"] {
+        cluster.write(name, "new").await;
+        cluster.delete_key(name).await;
+    }
+    cluster
+        .store(1)
+        .host
+        .ctx
+        .engine
+        .advance_gc_revision(then)
+        .await
+        .unwrap();
+    cluster.check_history(FIRST, "a", then).await;
+
+    cluster.add_voter(FIRST, 2).await;
+    cluster
+        .step_on_leader(
+            FIRST,
+            Step::TransferLeader {
+                range,
+                to: replica(FIRST, 2),
+            },
+        )
+        .await;
+    cluster.change_voters(FIRST, &[], &[first]).await;
+    cluster
+        .step(
+            1,
+            Step::DestroyReplica {
+                range,
+                replica: first,
+            },
+        )
+        .await;
+    assert_eq!(cluster.history_rows(1).await, 0);
+    cluster.check_history(FIRST, "a", then).await;
+
+    let mut step = split(Some("m"));
+    if let Step::Split { replicas, .. } = &mut step {
+        replicas.retain(|(store, _)| *store == StoreId(2));
+    }
+    cluster.step_on_leader(FIRST, step).await;
+    cluster.check_history(FIRST, "a", then).await;
+    cluster.check_history(RIGHT, "z", then).await;
+    cluster
+        .step_on_leader(
+            RIGHT,
+            Step::Merge {
+                range: RIGHT,
+                bounds: 2,
+            },
+        )
+        .await;
+    cluster.check_history(FIRST, "z", then).await;
+    cluster.stop(2).await;
+    cluster.start(2).await;
+    cluster.check_history(FIRST, "z", then).await;
+
+    // The Raft snapshot carried the sender's GC revision.
+    let replica = cluster.store(2).host.replica(FIRST).unwrap();
+    assert_eq!(
+        history::get_at(&replica, &key("a"), Revision(then.0 - 2)).await,
+        Err(Error::Compacted(then))
+    );
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn history_is_measured_apart_from_the_range_size() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", &"v".repeat(1 << 20)).await;
+    cluster.write("a", "small").await;
+    let state = cluster.store(1).host.replica(FIRST).unwrap().shared.clone();
+    eventually("a measurement", || async {
+        (state.history_bytes() > 1 << 20).then_some(())
+    })
+    .await;
+    assert!(state.read().size_bytes < 100);
+    cluster.stop_all().await;
+}

@@ -1,0 +1,235 @@
+//! The sequencer on its Raft group: leader changes, restarts and unsafe recovery.
+
+use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
+use holdfast_common::proto::sequencer::{self, Hold, Request, Response, initial_revision};
+use holdfast_common::security::fair_share::PrincipalId;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::Epoch;
+
+use super::*;
+
+/// Starts a cluster with the sequencer on stores 1 to 3 and the first range on store 4.
+async fn replicated() -> Cluster {
+    let timers = Timers {
+        hibernate_after: 100,
+        ..Timers::default()
+    };
+    let cluster = Cluster::without_sequencer(4, timers).await;
+    cluster.create_system_range(1).await;
+    for store in [2, 3] {
+        cluster.add_voter(SYSTEM, store).await;
+    }
+    let (range, replica) = (FIRST, replica(FIRST, 4));
+    cluster.step(4, Step::CreateFirst { range, replica }).await;
+    cluster
+}
+
+/// Writes a key, checks that its revision exceeds `last`, and advances `last` to the current one.
+async fn write_after(cluster: &Cluster, last: &mut Revision) {
+    let before = cluster.revision().await;
+    let (WriteOutcome::Created(written) | WriteOutcome::Replaced(written)) =
+        cluster.write("a", "1").await
+    else {
+        panic!("the put was not stored");
+    };
+    assert!(
+        *last <= before && before < written,
+        "{last} {before} {written}"
+    );
+    *last = cluster.revision().await;
+    assert!(written <= *last);
+}
+
+async fn hold(cluster: &Cluster, revision: Revision) -> Result<(), sequencer::Error> {
+    let hold = Hold {
+        id: 1,
+        owner: PrincipalId::Admin(1),
+        revision,
+        ttl_ms: 600_000,
+    };
+    cluster.sequencer.hold(hold, clock::now() + TIMEOUT).await
+}
+
+async fn send(cluster: &Cluster, store: usize, request: Request) -> Response {
+    cluster
+        .call(&cluster.address(store), request.method(), &request)
+        .await
+        .unwrap()
+}
+
+/// Returns the step that recovers `range` on `store`, from its replica there if it has one.
+async fn recovery(cluster: &Cluster, store: usize, range: RangeId, span: Span) -> Step {
+    let survivor = cluster
+        .store(store)
+        .host
+        .survey(&[range])
+        .await
+        .unwrap()
+        .pop();
+    let (from, log_end) = survivor.map_or((ReplicaId::NONE, LogEnd::default()), |survivor| {
+        (survivor.replica, survivor.log_end)
+    });
+    let epoch = Epoch {
+        bounds: 1,
+        membership: 0,
+    }
+    .after_unsafe_recovery();
+    let request = Box::new(RecoverRequest {
+        from,
+        to: replica(range, 50),
+        log_end,
+        epoch,
+        span,
+    });
+    Step::Recover { range, request }
+}
+
+#[tokio::test]
+async fn revisions_increase_across_leader_changes_and_restarts() {
+    let mut cluster = replicated().await;
+    let mut last = cluster.revision().await;
+    assert_eq!(last, Revision(1));
+    hold(&cluster, last).await.unwrap();
+    for store in [2, 1, 2] {
+        let (range, to) = (SYSTEM, replica(SYSTEM, store));
+        cluster
+            .step_on_leader(range, Step::TransferLeader { range, to })
+            .await;
+        write_after(&cluster, &mut last).await;
+    }
+    for store in 1..=4 {
+        cluster.stop(store).await;
+    }
+    for store in 2..=4 {
+        cluster.start(store).await;
+    }
+    write_after(&cluster, &mut last).await;
+    let leader = cluster.await_leader(SYSTEM).await;
+    let leader = cluster.store(leader).host.replica(SYSTEM).unwrap();
+    assert_eq!(leader.shared.get().sequencer.unwrap().0.holds(), 1);
+    assert!(!leader.is_hibernate_candidate(Duration::ZERO, clock::now()));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn deposed_leader_serves_nothing() {
+    let (cluster, mut last) = (replicated().await, Revision::ZERO);
+    write_after(&cluster, &mut last).await;
+    let old = cluster.await_leader(SYSTEM).await;
+    cluster.isolate(old).await;
+    eventually("a new leader", || async {
+        let first = send(&cluster, old % 3 + 1, Request::Current).await;
+        first
+            .or(send(&cluster, (old + 1) % 3 + 1, Request::Current).await)
+            .ok()
+    })
+    .await;
+    for request in [Request::Current, Request::Allocate(1)] {
+        assert!(send(&cluster, old, request).await.is_err());
+    }
+    write_after(&cluster, &mut last).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn recovered_sequencer_starts_above_all_revisions() {
+    // Store 3 has a surviving replica, and store 4 has none.
+    for store in [3, 4] {
+        let (mut cluster, mut last) = (replicated().await, Revision::ZERO);
+        write_after(&cluster, &mut last).await;
+        cluster.isolate(3).await;
+        for lost in 1..store {
+            cluster.stop(lost).await;
+        }
+        cluster.connect_all().await;
+        eventually("the recovery", || async {
+            let step = recovery(&cluster, store, SYSTEM, Span::system()).await;
+            cluster.try_step(store, step).await.ok()
+        })
+        .await;
+        assert_eq!(
+            hold(&cluster, last).await,
+            Err(sequencer::Error::Compacted(initial_revision(1)))
+        );
+        write_after(&cluster, &mut last).await;
+        cluster.stop_all().await;
+    }
+}
+
+#[tokio::test]
+async fn recovery_of_a_user_range_first_compacts_all_history() {
+    let mut cluster = Cluster::of(1).await;
+    let mut last = cluster.revision().await;
+    hold(&cluster, last).await.unwrap();
+    let step = recovery(&cluster, 1, FIRST, Span::everything()).await;
+    cluster.stop_sequencer().await;
+    assert!(matches!(
+        cluster.try_step(1, step.clone()).await,
+        Err(StepError::Busy(_))
+    ));
+    assert!(cluster.store(1).host.replica(FIRST).is_none());
+    cluster.start_sequencer().await;
+    cluster.step(1, step).await;
+    assert!(matches!(
+        hold(&cluster, last.next()).await,
+        Err(sequencer::Error::Compacted(_))
+    ));
+    write_after(&cluster, &mut last).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn system_range_moves_without_touching_user_data() {
+    let cluster = Cluster::without_sequencer(2, Timers::default()).await;
+    cluster.create_system_range(1).await;
+    cluster.create_first_range().await;
+    cluster.write("\0", "least").await;
+    let (range, old, to) = (SYSTEM, replica(SYSTEM, 1), replica(SYSTEM, 2));
+    let merge = cluster.try_step(1, Step::Merge { range, bounds: 1 }).await;
+    assert!(matches!(merge, Err(StepError::Rejected(_))));
+    cluster.add_voter(range, 2).await;
+    cluster
+        .step_on_leader(range, Step::TransferLeader { range, to })
+        .await;
+    cluster.change_voters(range, &[], &[old]).await;
+    cluster
+        .step(
+            1,
+            Step::DestroyReplica {
+                range,
+                replica: old,
+            },
+        )
+        .await;
+    for store in [2, 1] {
+        let (range, to) = (FIRST, replica(FIRST, store));
+        cluster
+            .step_on_leader(range, Step::TransferLeader { range, to })
+            .await;
+        write_after(&cluster, &mut Revision(1)).await;
+        assert_eq!(cluster.read("\0").await.as_deref(), Some("least"));
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn routers_cannot_allocate() {
+    let (cluster, request) = (Cluster::of(0).await, Request::Allocate(1));
+    assert!(!proto::is_permitted(
+        Role::Store,
+        Role::Router,
+        request.method()
+    ));
+    let address = cluster.address(SEQUENCER_STORE);
+    assert!(
+        cluster
+            .call::<Response>(&address, method::SEQUENCER, &request)
+            .await
+            .is_err()
+    );
+    assert_eq!(
+        hold(&cluster, Revision(2)).await,
+        Err(sequencer::Error::Future(Revision(1)))
+    );
+    cluster.stop_all().await;
+}

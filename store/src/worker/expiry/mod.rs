@@ -1,0 +1,242 @@
+//! Expiry worker: commits the deletion of records whose TTL has passed.
+//!
+//! The worker reads the store's [expiry index](crate::storage::expiry_index) up to the current time
+//! and proposes deletes to the ranges that this store leads. Apply checks each expiry time again.
+//! The worker has no per-range schedule, so splits, merges and elections need no handover.
+//!
+//! The *main scan* visits each row once, when it becomes due. The *retry scan* revisits rows until
+//! they are gone: their key may be locked, the proposal may fail, or this store may become the
+//! leader later. The scans are separate so that a backlog of such rows does not delay new ones.
+
+mod scan;
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_common::env::{blocking, clock};
+use holdfast_common::proto::kv;
+use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::key::Key;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use self::scan::{IndexPosition, OverdueChunk};
+use crate::fsm::state::MergeState;
+use crate::host::Host;
+use crate::replica::Replica;
+use crate::storage::engine::Error;
+
+/// Time between readings of the wall clock, which may jump. Also the longest wait for the deletes
+/// of one chunk, so that a slow range does not hold up the others.
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time between checks for ranges whose idempotency keys have all expired.
+const IDEMPOTENCY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Time after which a range's task gives up. This bounds the number of chunks in memory.
+const TASK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Maximum number of deletes that one range has in flight.
+const MAX_KEYS_PER_PROPOSAL: usize = 256;
+
+/// Maximum number of ranges that have deletes in flight.
+const MAX_PROPOSING_RANGES: usize = 128;
+
+/// Maximum number of locks that wait to be reported to a router.
+const MAX_REPORTED_LOCKS: usize = 64;
+
+/// Runs the worker until `shutdown`, or until the engine fails.
+pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
+    let mut worker = ExpiryWorker {
+        host,
+        main: IndexPosition::END,
+        retry: IndexPosition::END,
+        next_retry: IndexPosition::END,
+        tasks: JoinSet::new(),
+        busy: BTreeSet::new(),
+        permits: Arc::new(Semaphore::new(MAX_PROPOSING_RANGES)),
+    };
+    let mut ticks = clock::every(TICK_INTERVAL);
+    let mut idempotency_checked = clock::now();
+    // A step is never cancelled, so no engine snapshot outlives the worker.
+    while !shutdown.is_cancelled()
+        && let Ok(has_more) = worker.step().await
+    {
+        if idempotency_checked.elapsed() >= IDEMPOTENCY_INTERVAL {
+            idempotency_checked = clock::now();
+            worker.expire_idempotency_keys();
+        }
+        if !has_more {
+            shutdown.run_until_cancelled(ticks.tick()).await;
+        }
+    }
+    worker.tasks.shutdown().await;
+}
+
+struct ExpiryWorker {
+    host: Arc<Host>,
+    /// Position of the main scan.
+    main: IndexPosition,
+    /// Position of the retry scan.
+    retry: IndexPosition,
+    /// The first row that either scan has found since the retry scan last started.
+    next_retry: IndexPosition,
+    /// At most one task for each range.
+    tasks: JoinSet<RangeId>,
+    /// The ranges in `tasks`.
+    busy: BTreeSet<RangeId>,
+    permits: Arc<Semaphore>,
+}
+
+impl ExpiryWorker {
+    /// Advances each scan by at most one chunk. Returns true if the next step should not wait.
+    async fn step(&mut self) -> Result<bool, Error> {
+        while let Some(Ok(range)) = self.tasks.try_join_next() {
+            self.busy.remove(&range);
+        }
+        if self.host.ctx.flow.is_stopped() {
+            return Ok(false);
+        }
+        let (now_ms, mut has_more) = (clock::wall_ms(), false);
+        let added_ms = self.host.ctx.engine.take_earliest_expiry();
+        self.main.rewind(IndexPosition::at(added_ms));
+        if self.retry.expires_ms > now_ms {
+            let start = mem::replace(&mut self.next_retry, IndexPosition::END);
+            // If the clock went back, the main scan has passed rows that are no longer due.
+            self.main.rewind(mem::replace(&mut self.retry, start));
+        }
+        if self.main.expires_ms <= now_ms {
+            (self.main, _) = self.expire_chunk(self.main.clone(), now_ms).await?;
+        }
+        if self.retry.expires_ms <= now_ms {
+            let (next, is_stuck) = self.expire_chunk(self.retry.clone(), now_ms).await?;
+            if next.expires_ms <= now_ms {
+                (self.retry, has_more) = (next, !is_stuck);
+            } else {
+                self.retry = IndexPosition::END;
+                self.main.rewind(next);
+            }
+        }
+        Ok(has_more || self.main.expires_ms <= now_ms)
+    }
+
+    /// Proposes deletes for the chunk at `start`. Returns the position after it, and true if it has
+    /// keys but none of them could be proposed.
+    async fn expire_chunk(
+        &mut self,
+        start: IndexPosition,
+        now_ms: u64,
+    ) -> Result<(IndexPosition, bool), Error> {
+        let snapshot = self.host.ctx.engine.snapshot().await?;
+        let chunk = blocking::run(move || OverdueChunk::read(&snapshot, &start, now_ms)).await;
+        let chunk = chunk.unwrap_or(Err(Error::Closed))?;
+        if chunk.keys.is_empty() {
+            return Ok((chunk.next, false));
+        }
+        self.next_retry.rewind(chunk.first);
+        let mut is_stuck = true;
+        for replica in self.host.replicas().iter() {
+            if self.can_propose(replica) {
+                let keys = unlocked_keys(replica, &chunk.keys);
+                if !keys.is_empty() {
+                    is_stuck = false;
+                    self.spawn(replica.range, delete_records(replica.clone(), keys));
+                }
+            }
+        }
+        let finished = async {
+            while let Some(Ok(range)) = self.tasks.join_next().await {
+                self.busy.remove(&range);
+            }
+        };
+        let _ = clock::timeout(TICK_INTERVAL, finished).await;
+        Ok((chunk.next, is_stuck))
+    }
+
+    fn expire_idempotency_keys(&mut self) {
+        let now_ms = clock::wall_ms();
+        for replica in self.host.replicas().iter() {
+            if all_idempotency_keys_expired(replica, now_ms) && self.can_propose(replica) {
+                self.spawn(replica.range, drop_idempotency_keys(replica.clone()));
+            }
+        }
+    }
+
+    fn can_propose(&self, replica: &Replica) -> bool {
+        replica.is_leader()
+            && !self.busy.contains(&replica.range)
+            && replica.shared.merge_state() == MergeState::Normal
+    }
+
+    fn spawn(
+        &mut self,
+        range: RangeId,
+        work: impl Future<Output = Result<(), kv::Error>> + Send + 'static,
+    ) {
+        let permits = self.permits.clone();
+        let work = async move {
+            let _permit = permits.acquire().await;
+            work.await
+        };
+        self.busy.insert(range);
+        self.tasks.spawn(async move {
+            if let Ok(Err(error)) = clock::timeout(TASK_TIMEOUT, work).await {
+                tracing::debug!(%range, %error, "failed to propose an expiry; backing off");
+                clock::sleep(TICK_INTERVAL).await;
+            }
+            range
+        });
+    }
+}
+
+/// Returns those of the sorted `keys` that belong to the replica's range and are not locked.
+/// Records the locks on the others for the routers.
+fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
+    let state = replica.shared.read();
+    let Some(range) = &state.descriptor else {
+        return Vec::new();
+    };
+    let owned = keys[keys.partition_point(|key| key.as_bytes() < range.span.start())..]
+        .iter()
+        .take_while(|key| range.span.contains(key.as_bytes()));
+    let (mut unlocked, mut reported) = (Vec::new(), replica.ctx.locks_blocking_expiry.lock());
+    for key in owned {
+        let Some(lock) = state.locks.get(key.as_bytes()) else {
+            unlocked.push(key.clone());
+            continue;
+        };
+        if reported.len() < MAX_REPORTED_LOCKS && reported.iter().all(|lock| lock.key != *key) {
+            reported.push(*lock.holder(key));
+        }
+    }
+    unlocked
+}
+
+async fn delete_records(replica: Arc<Replica>, keys: Vec<Key>) -> Result<(), kv::Error> {
+    for keys in keys.chunks(MAX_KEYS_PER_PROPOSAL) {
+        for outcome in replica.expire(keys.to_vec()).await {
+            outcome?;
+        }
+    }
+    Ok(())
+}
+
+fn all_idempotency_keys_expired(replica: &Replica, now_ms: u64) -> bool {
+    let expiry_ms = replica.shared.read().idempotency_expiry_ms;
+    expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
+}
+
+/// Frees the idempotency keys of an idle range. Every entry of writes drops some that have expired,
+/// and an expiry of the range's first key is a write that is always safe.
+async fn drop_idempotency_keys(replica: Arc<Replica>) -> Result<(), kv::Error> {
+    while all_idempotency_keys_expired(&replica, clock::wall_ms())
+        && let Some(range) = replica.descriptor()
+        && let Ok(first) = Key::new(range.span.start().clone()).or_else(|_| Key::new("\0"))
+    {
+        delete_records(replica.clone(), vec![first]).await?;
+    }
+    Ok(())
+}

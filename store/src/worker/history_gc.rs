@@ -1,0 +1,131 @@
+//! History GC: follows the cluster's compact revision, measures the history that remains, and asks
+//! the sequencer to compact early when the disk runs low.
+//!
+//! The worker deletes nothing and wakes no range. Compactions drop the rows below the GC revision,
+//! and a [full compaction](super::full_compaction) starts when they take much space.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_common::env::{blocking, clock};
+use holdfast_common::proto::sequencer::RevisionBounds;
+use holdfast_common::types::revision::Revision;
+use tokio_util::sync::CancellationToken;
+
+use crate::host::Host;
+use crate::metrics;
+use crate::storage::engine::Error;
+use crate::storage::history;
+
+/// Pause between two rounds, and the timeout of a request to the sequencer.
+const INTERVAL: Duration = Duration::from_secs(2);
+
+/// A measurement is followed by a pause that is this many times as long, up to five rounds.
+const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
+
+/// Bytes of history below which a store does not shorten the retention of the whole cluster.
+const MIN_EARLY_COMPACTION_BYTES: u64 = 1 << 20;
+
+/// Runs until `shutdown`, or until the engine fails.
+pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
+    if let Some(Err(error)) = shutdown.run_until_cancelled(run_rounds(&host)).await {
+        host.ctx.engine.report_failure(error);
+    }
+}
+
+async fn run_rounds(host: &Host) -> Result<(), Error> {
+    let (engine, sequencer) = (&host.ctx.engine, &host.ctx.sequencer);
+    let (mut compact, mut history_bytes) = (Revision::ZERO, 0);
+    let (mut measured, mut next_measurement) = (None, clock::now());
+    loop {
+        // This revision is one round old, so reads that were admitted just above it can finish.
+        engine.advance_gc_revision(compact).await?;
+        let (state, started) = (
+            Some((engine.gc_revision(), engine.stats().entries)),
+            clock::now(),
+        );
+        if state != measured && started >= next_measurement {
+            history_bytes = measure(host).await?;
+            measured = state;
+            next_measurement =
+                started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(5 * INTERVAL);
+        }
+        metrics::set_history(history_bytes, engine.gc_revision().0);
+        // While the sequencer is unavailable, nothing is written and the history is kept.
+        if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
+            compact = bounds.compact;
+            let available = host.ctx.disk.capacity().available;
+            if state == measured
+                && let Some(target) = early_compaction(bounds, history_bytes, available)
+                && sequencer
+                    .compact(target, clock::now() + INTERVAL)
+                    .await
+                    .is_ok()
+            {
+                metrics::record_early_compaction();
+            }
+        }
+        clock::sleep(INTERVAL).await;
+    }
+}
+
+/// Updates the history size of every replica. Returns the total, in bytes.
+async fn measure(host: &Host) -> Result<u64, Error> {
+    let mut replicas: Vec<_> = host
+        .replicas()
+        .iter()
+        .filter_map(|replica| Some((replica.descriptor()?.span.clone(), replica.shared.clone())))
+        .filter(|(span, _)| !span.is_system())
+        .collect();
+    replicas.sort_by(|a, b| a.0.start().cmp(b.0.start()));
+    let (spans, states): (Vec<_>, Vec<_>) = replicas.into_iter().unzip();
+    let view = host.ctx.engine.snapshot().await?;
+    let sizes = blocking::run(move || history::retained_bytes(&view, &spans)).await;
+    let sizes = sizes.unwrap_or(Err(Error::Closed))?;
+    for (state, bytes) in states.iter().zip(&sizes) {
+        state.set_history_bytes(*bytes);
+    }
+    Ok(sizes.iter().sum())
+}
+
+/// Returns the revision to compact to, if the history exceeds the bytes that are `available` until
+/// puts are rejected. A compaction could then no longer copy it. Each step drops a quarter of the
+/// revisions, or all of them if the store already rejects puts.
+fn early_compaction(
+    bounds: RevisionBounds,
+    history_bytes: u64,
+    available: u64,
+) -> Option<Revision> {
+    let retained = bounds.current.0.saturating_sub(bounds.compact.0);
+    let step = if available == 0 {
+        retained
+    } else {
+        retained.div_ceil(4)
+    };
+    (step > 0 && history_bytes > available.max(MIN_EARLY_COMPACTION_BYTES))
+        .then_some(Revision(bounds.compact.0 + step))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retention_is_shortened_only_if_history_takes_the_missing_space() {
+        for (history_mib, available_mib, target) in [
+            (50, 50, None),
+            (51, 50, Some(200)),
+            (2, 0, Some(500)),
+            (1, 0, None),
+        ] {
+            let bounds = RevisionBounds {
+                current: Revision(500),
+                compact: Revision(100),
+            };
+            assert_eq!(
+                early_compaction(bounds, history_mib << 20, available_mib << 20),
+                target.map(Revision)
+            );
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Directed schedules: interleavings around revision allocation that random faults rarely produce.
+//!
+//! Most schedules hold back the sequencer's responses to one store, so that a sealed batch has its
+//! revisions but is not proposed while other operations run. The schedules assert nothing about the
+//! results. They record their operations, and the usual invariants are checked afterwards.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use holdfast_common::testing::simulation::SimWorld;
+use holdfast_tests::Admin;
+use holdfast_tests::replica_check::make_leader;
+use holdfast_tests::workload::{Recorder, round_key};
+use serde_json::json;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::SimCluster;
+
+/// Simulated time in which an operation either completes or reaches the held batch. It is well
+/// below every timeout.
+const STEP: Duration = Duration::from_millis(60);
+
+/// Number of times each schedule runs, in case background work disturbs one run.
+const REPEATS: usize = 2;
+
+/// Number of merges under load, and of the clients that write during each.
+const MERGES: usize = 5;
+const MERGE_WRITERS: usize = 6;
+
+/// Two ranges with different leaders.
+struct Schedules<'a> {
+    admin: &'a Admin,
+    world: Arc<SimWorld>,
+    recorder: Recorder,
+    /// The operations in progress.
+    operations: JoinSet<()>,
+    /// The left range's leader, which is also a follower of the right range.
+    left: Store,
+    /// The right range's leader.
+    right: Store,
+}
+
+#[derive(Clone, Copy)]
+struct Store {
+    id: u64,
+    ip: IpAddr,
+}
+
+/// Key prefixes in the left and the right range, the key between the ranges, and a key that splits
+/// the right range below its prefix.
+const LEFT: &str = "b";
+const RIGHT: &str = "p";
+const BOUNDARY: &str = "f";
+const SPLIT_KEY: &str = "k";
+
+fn key(prefix: &str) -> String {
+    round_key(prefix, "directed", 1, 0)
+}
+
+/// Runs all schedules on an otherwise idle cluster.
+pub(crate) async fn run(
+    admin: &Admin,
+    world: Arc<SimWorld>,
+    recorder: Recorder,
+) -> anyhow::Result<()> {
+    admin.disable_schedulers().await?;
+    admin.split(BOUNDARY).await?;
+    let ranges = admin.wait_settled(3, Duration::from_secs(30)).await?;
+    let (right, left) = (ranges[1].voters()[0], ranges[1].voters()[1]);
+    make_leader(admin, &ranges[0], left).await?;
+    make_leader(admin, &ranges[1], right).await?;
+    let names = admin.store_names().await?;
+    let store = |id| {
+        let ip = SimCluster::store_ip(&names[&id]).context("unknown store")?;
+        anyhow::Ok(Store { id, ip })
+    };
+    let mut schedules = Schedules {
+        admin,
+        world,
+        recorder,
+        operations: JoinSet::new(),
+        left: store(left)?,
+        right: store(right)?,
+    };
+    for _ in 0..REPEATS {
+        schedules.read_behind_sealed_write().await;
+        schedules.read_behind_lock().await;
+        schedules.commit_around_sealed_write().await;
+        schedules.lose_and_regain_leadership().await?;
+        schedules.split_and_merge_back().await?;
+    }
+    for _ in 0..MERGES {
+        schedules.write_during_merge().await?;
+    }
+    Ok(())
+}
+
+impl Schedules<'_> {
+    /// Reads must wait for a sealed write once a later revision is visible.
+    async fn read_behind_sealed_write(&mut self) {
+        self.hold_put(self.right, &[RIGHT]).await;
+        self.put(&[LEFT]).await;
+        self.read().await;
+        self.release().await;
+    }
+
+    /// Reads must wait for a lock whose transaction has its revision.
+    async fn read_behind_lock(&mut self) {
+        self.hold_put(self.left, &[LEFT, RIGHT]).await;
+        self.read().await;
+        self.release().await;
+    }
+
+    /// A write arrives just behind a lock request, and can get a revision below the transaction's.
+    /// It must not be applied after the transaction has finished.
+    async fn commit_around_sealed_write(&mut self) {
+        self.hold_put(self.right, &[LEFT, RIGHT]).await;
+        self.put(&[RIGHT]).await;
+        self.permit(self.right, 1);
+        self.release().await;
+    }
+
+    /// Another leader serves reads that do not wait for the batch, so it must not be applied.
+    async fn lose_and_regain_leadership(&mut self) -> anyhow::Result<()> {
+        let range = self.admin.range_of(RIGHT).await?;
+        self.hold_put(self.right, &[RIGHT]).await;
+        make_leader(self.admin, &range, self.left.id).await?;
+        self.read().await;
+        make_leader(self.admin, &range, self.right.id).await?;
+        self.release().await;
+        Ok(())
+    }
+
+    /// Another range serves reads that do not wait for the batch, so it must not be applied.
+    async fn split_and_merge_back(&mut self) -> anyhow::Result<()> {
+        self.hold_put(self.right, &[RIGHT]).await;
+        self.admin.split(SPLIT_KEY).await?;
+        self.read().await;
+        self.merge(BOUNDARY).await?;
+        self.release().await;
+        Ok(())
+    }
+
+    /// The source of a merge must apply no write after its freeze, or only some replicas keep it.
+    async fn write_during_merge(&mut self) -> anyhow::Result<()> {
+        self.admin.split(SPLIT_KEY).await?;
+        make_leader(self.admin, &self.admin.range_of(RIGHT).await?, self.left.id).await?;
+        let stop = CancellationToken::new();
+        for _ in 0..MERGE_WRITERS {
+            let (mut recorder, stop) = (self.recorder.clone(), stop.clone());
+            self.operations.spawn(async move {
+                while !stop.is_cancelled() {
+                    recorder.put(&[&key(RIGHT)]).await;
+                }
+            });
+        }
+        tokio::time::sleep(STEP).await;
+        self.merge(BOUNDARY).await?;
+        stop.cancel();
+        self.release().await;
+        Ok(())
+    }
+
+    /// Merges the range that contains `key` with the next one.
+    async fn merge(&self, key: &str) -> anyhow::Result<()> {
+        let path = format!("/v1/ranges/{}/merge", self.admin.range_of(key).await?.id);
+        let merge = async || Ok(self.admin.run_operator(&path, json!({})).await.is_ok());
+        self.admin
+            .wait_until("the ranges merge", Duration::from_secs(30), merge)
+            .await
+    }
+
+    /// Starts a write whose first batch on `store` is held after its allocation.
+    async fn hold_put(&mut self, store: Store, prefixes: &[&str]) {
+        // This gives both leaders a lease, and the router their addresses.
+        self.recorder.put(&[&key(LEFT), &key(RIGHT)]).await;
+        self.recorder.get(&key(RIGHT)).await;
+        // The router removes the transaction's record in the background.
+        tokio::time::sleep(STEP).await;
+        self.permit(store, 0);
+        self.put(prefixes).await;
+    }
+
+    /// Lets `store` process this many allocation responses, and holds the next one.
+    fn permit(&self, store: Store, responses: usize) {
+        self.world.allocation_permits().insert(store.ip, responses);
+    }
+
+    /// Starts an atomic write to the keys with these prefixes.
+    async fn put(&mut self, prefixes: &[&str]) {
+        let keys: Vec<String> = prefixes.iter().copied().map(key).collect();
+        let mut recorder = self.recorder.clone();
+        self.operations.spawn(async move {
+            let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+            recorder.put(&keys).await;
+        });
+        tokio::time::sleep(STEP).await;
+    }
+
+    /// Starts a GET and a snapshot read.
+    async fn read(&mut self) {
+        let (mut first, mut second) = (self.recorder.clone(), self.recorder.clone());
+        self.operations.spawn(async move {
+            let (right, both) = (key(RIGHT), vec![key(LEFT), key(RIGHT)]);
+            tokio::join!(first.get(&right), second.get_many(both));
+        });
+        tokio::time::sleep(2 * STEP).await;
+    }
+
+    /// Ends the delay, waits for all operations and reads their result.
+    async fn release(&mut self) {
+        tokio::time::sleep(STEP).await;
+        self.world.allocation_permits().clear();
+        std::mem::take(&mut self.operations).join_all().await;
+        self.recorder.get(&key(RIGHT)).await;
+    }
+}

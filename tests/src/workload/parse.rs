@@ -1,0 +1,102 @@
+//! Parsers for the router's responses. Each returns `None` if the response is malformed.
+
+use serde_json::Value;
+
+use crate::HttpResponse;
+use crate::history::{Change, ChangeKind, Record};
+
+pub(super) fn json(response: &HttpResponse) -> Option<Value> {
+    (response.status == 200).then(|| serde_json::from_slice(&response.body).ok())?
+}
+
+pub(super) fn revision(field: &Value) -> Option<u64> {
+    field.as_str()?.parse().ok()
+}
+
+pub(super) fn record(item: &Value) -> Option<Record> {
+    Some(Record {
+        revision: revision(&item["revision"])?,
+        create_revision: revision(&item["create_revision"])?,
+        version: item["version"].as_u64()?,
+        value: item["value"].as_str()?.to_owned(),
+    })
+}
+
+/// Parses the response to a GET of one key.
+pub(super) fn get(response: &HttpResponse) -> Option<Option<Record>> {
+    match response.status {
+        404 => Some(None),
+        200 => Some(Some(Record {
+            revision: response.revision?,
+            create_revision: response.number("holdfast-create-revision")?,
+            version: response.number("holdfast-version")?,
+            value: String::from_utf8_lossy(&response.body).into_owned(),
+        })),
+        _ => None,
+    }
+}
+
+/// Parses a watch event or an item of a key's history.
+pub(super) fn change(kind: &str, item: &Value, with_previous: bool) -> Option<Change> {
+    Some(Change {
+        key: item["key"].as_str()?.to_owned(),
+        revision: revision(&item["revision"])?,
+        kind: match kind {
+            "put" => ChangeKind::Put(record(item)?),
+            "delete" => ChangeKind::Delete,
+            "expire" => ChangeKind::Expire,
+            _ => return None,
+        },
+        previous: match &item["prev"] {
+            Value::Null => with_previous.then_some(None),
+            previous => Some(Some(record(previous)?)),
+        },
+    })
+}
+
+/// One page of a scan.
+pub(super) struct Page {
+    pub(super) revision: u64,
+    pub(super) rows: Vec<(String, Record)>,
+    pub(super) next_cursor: Option<String>,
+}
+
+pub(super) fn page(response: &HttpResponse) -> Option<Page> {
+    let body = json(response)?;
+    let row = |item: &Value| Some((item["key"].as_str()?.to_owned(), record(item)?));
+    Some(Page {
+        revision: revision(&body["revision"])?,
+        rows: body["items"]
+            .as_array()?
+            .iter()
+            .map(row)
+            .collect::<Option<_>>()?,
+        next_cursor: body["next_cursor"].as_str().map(str::to_owned),
+    })
+}
+
+/// The response to a transaction.
+pub(super) struct TxnResponse {
+    pub(super) succeeded: bool,
+    pub(super) revision: u64,
+    pub(super) reads: Vec<Option<Record>>,
+}
+
+/// Parses the response to a transaction whose branches both start with `gets` gets.
+pub(super) fn txn(response: &HttpResponse, gets: usize) -> Option<TxnResponse> {
+    let body = json(response)?;
+    let (reads, writes) = body["results"].as_array()?.split_at_checked(gets)?;
+    let mut puts = writes.iter().filter(|result| result["status"] == 200);
+    if puts.any(|put| put["revision"] != body["revision"]) {
+        return None;
+    }
+    let read = |result: &Value| match result["status"].as_u64()? {
+        404 => Some(None),
+        _ => record(result).map(Some),
+    };
+    Some(TxnResponse {
+        succeeded: body["succeeded"].as_bool()?,
+        revision: revision(&body["revision"])?,
+        reads: reads.iter().map(read).collect::<Option<_>>()?,
+    })
+}
