@@ -1,4 +1,4 @@
-//! Reads of a replica's [history](crate::storage::history): a key at a revision, a key's versions,
+//! Reads of a replica's [`history`]: a key at a revision, a key's versions,
 //! and the changes to a span.
 
 use std::sync::Arc;
