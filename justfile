@@ -45,8 +45,18 @@ checks-during-release-build:
     trap - EXIT
 
 [private]
-debug-checks: lint docs deploy-check console test (sim "--seeds" "40") sim-crash-points \
-    sim-planted (faults "--smoke")
+debug-checks: lint docs deploy-check console test simulations (faults "--smoke")
+
+# A simulation uses one core and does not depend on real time, so two can run at once.
+[private]
+simulations:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    {{just_executable()}} sim --seeds 40 &
+    seeds=$!
+    trap 'kill "$seeds" 2>/dev/null || true' EXIT
+    {{just_executable()}} sim-crash-points sim-planted
+    wait "$seeds"
 
 # Check Rust formatting
 format:
