@@ -55,7 +55,8 @@ simulations:
     {{just_executable()}} sim --seeds 40 &
     seeds=$!
     trap 'kill "$seeds" 2>/dev/null || true' EXIT
-    {{just_executable()}} sim-crash-points sim-planted
+    {{just_executable()}} sim-crash-points
+    {{just_executable()}} sim-planted
     wait "$seeds"
 
 # Check Rust formatting
