@@ -207,11 +207,9 @@ fn create_missing_replicas<'a>(
         .replicas
         .iter()
         .filter(|replica| view.reports.lacks_replica(replica.store, replica.id));
-    let to_create = absent.filter(|replica| {
-        view.store_health(replica.store) == StoreHealth::Up
-            && view.state.is_unplanned_replica(replica.id)
-            && replica.role != Role::Outgoing
-    });
+    // This includes members that are being removed, because the removal may need their vote. A
+    // store does not create a replica that it has destroyed.
+    let to_create = absent.filter(|replica| view.store_health(replica.store) == StoreHealth::Up);
     to_create.map(|replica| {
         let step = Step::CreateReplica {
             range: range.id,
@@ -376,6 +374,29 @@ mod tests {
         cluster
             .start(1, OperatorKind::TransferLeader { to: StoreId(3) })
             .unwrap();
+        cluster.heartbeats();
+        assert_eq!(steps_after_grace(&mut cluster, 3), CREATE_STEPS);
+    }
+
+    #[test]
+    fn missing_source_of_a_move_is_created() {
+        let mut cluster = replicated_cluster();
+        cluster.stores.running.get_mut(&StoreId(3)).unwrap().clear();
+        let (from, to) = (StoreId(3), StoreId(4));
+        cluster
+            .start(1, OperatorKind::MoveReplica { from, to })
+            .unwrap();
+        cluster.heartbeats();
+        assert_eq!(steps_after_grace(&mut cluster, 3), CREATE_STEPS);
+    }
+
+    #[test]
+    fn missing_outgoing_voter_is_created() {
+        let mut cluster = replicated_cluster();
+        cluster.stores.change_members(RangeId(1), |members| {
+            members[2].role = Role::Outgoing;
+        });
+        cluster.stores.running.get_mut(&StoreId(3)).unwrap().clear();
         cluster.heartbeats();
         assert_eq!(steps_after_grace(&mut cluster, 3), CREATE_STEPS);
     }

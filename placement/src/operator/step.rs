@@ -154,8 +154,6 @@ impl OperatorStep {
             | Self::AddLearner { replica }
             | Self::CatchUp { replica }
             | Self::DestroyReplica { replica } => replica.id == id,
-            // The target is already a member. If its store lacks the replica, the replica checker
-            // must be free to create it, or the transfer never succeeds.
             Self::TransferLeader { .. } => false,
             Self::ChangeVoters(change) => {
                 change.promote.contains(&id) || change.remove.contains(&id)
