@@ -197,6 +197,19 @@ async fn history_is_paged_newest_first() {
 }
 
 #[tokio::test]
+async fn history_follows_a_compaction_during_the_request() {
+    let (cluster, _router, mut client) = start_with_history().await;
+    let compacted = || [Fault::Reject(kv::Error::Compacted(Revision(4)))];
+    cluster.fail_next(compacted());
+    let page = client.get("/v1/history/a").await.json();
+    assert_eq!(page["compact_revision"], "4");
+    assert_eq!(page["items"].as_array().map(Vec::len), Some(2));
+    cluster.fail_next(compacted());
+    let response = client.get("/v1/history/a?revision=3").await;
+    assert_eq!(response.problem_code(), "compacted");
+}
+
+#[tokio::test]
 async fn plain_stale_and_known_reads_work_without_the_sequencer() {
     let (cluster, _router, mut client) = start_with_history().await;
     cluster.state.lock().sequencer.is_down = true;

@@ -8,6 +8,7 @@ use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_SCAN_LIMIT, MAX_SCA
 use http::{Method, Response};
 
 use super::{kv, revision};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::revisions::{ReadPoint, Snapshot};
 use crate::http::RequestContext;
 use crate::http::codec::json;
@@ -60,7 +61,7 @@ pub(crate) async fn handle(
     let query = HistoryQuery::parse(ctx.head.uri.query())?;
     let _permit = ctx.reserve_scan()?;
     let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout);
-    let snapshot = sender.resolve_snapshot(query.point, deadline).await?;
+    let mut snapshot = sender.resolve_snapshot(query.point, deadline).await?;
     let mut op = HistoryOp {
         key,
         through: query
@@ -69,13 +70,26 @@ pub(crate) async fn handle(
         compact: snapshot.compact,
         limit: query.limit,
     };
-    let json = if op.through < op.compact {
-        // The earlier pages contain all versions that are still retained.
-        page_json(&[], None, snapshot)
-    } else {
-        let page = sender.send(&mut op, deadline).await?;
-        let cursor = HistoryCursor::after(&page, snapshot.revision);
-        page_json(&page.changes, cursor, snapshot)
+    let json = loop {
+        if op.through < op.compact {
+            // The earlier pages contain all versions that are still retained.
+            break page_json(&[], None, snapshot);
+        }
+        match sender.send(&mut op, deadline).await {
+            Ok(page) => {
+                let cursor = HistoryCursor::after(&page, snapshot.revision);
+                break page_json(&page.changes, cursor, snapshot);
+            }
+            Err(error) => match error.failure {
+                // The oldest versions were dropped while the request was waiting.
+                AttemptFailure::Compacted(compact)
+                    if op.compact < compact && compact <= snapshot.revision =>
+                {
+                    (op.compact, snapshot.compact) = (compact, compact);
+                }
+                _ => return Err(error.into()),
+            },
+        }
     };
     let body = kv::value_body(ctx, json.into())?;
     Ok(revision::json_response(body, snapshot.revision))
