@@ -15,6 +15,12 @@ use crate::workload::KEY_PREFIXES;
 /// Free space left on a full disk. Less than the stores' reserve.
 const FULL_DISK_FREE_BYTES: u64 = 64 << 20;
 
+/// How long to wait for a leader to become known while no fault is active.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The same while a fault is active. That fault may hide the leader, and must still end on time.
+const LEADER_TIMEOUT_DURING_FAULT: Duration = Duration::from_secs(1);
+
 /// Statistics of an executed schedule.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NemesisSummary {
@@ -73,14 +79,17 @@ impl<'a> Nemesis<'a> {
         schedule: &[ScheduledFault],
         mut log: impl FnMut(&str),
     ) -> anyhow::Result<NemesisSummary> {
-        let started = Instant::now();
+        let (mut previous, mut previous_ms) = (Instant::now(), 0);
         for scheduled in schedule {
-            let due = started + Duration::from_millis(scheduled.at_ms);
+            // A slow injection delays the later faults, so that they overlap only as scheduled.
+            let due = previous + Duration::from_millis(scheduled.at_ms.saturating_sub(previous_ms));
             while Instant::now() < due {
                 self.undo_expired(Instant::now())?;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
+            self.undo_expired(Instant::now())?;
             let result = self.inject(scheduled.fault).await;
+            (previous, previous_ms) = (Instant::now(), scheduled.at_ms);
             match result {
                 Ok((undo, victim)) => {
                     log(&format!("{scheduled} {victim}"));
@@ -272,13 +281,18 @@ impl<'a> Nemesis<'a> {
                     .await
             }
             Victim::PlacementLeader => {
-                let info = self.query_placement("/v1/cluster").await?;
-                let leader = info["leader"].as_str().context("no placement leader")?;
-                self.cluster
-                    .find_by_name(leader)
-                    .context("unknown placement leader")
+                self.wait_for_leader(|| self.try_find_placement_leader())
+                    .await
             }
         }
+    }
+
+    async fn try_find_placement_leader(&self) -> anyhow::Result<MemberIndex> {
+        let info = self.query_placement("/v1/cluster").await?;
+        let leader = info["leader"].as_str().context("no placement leader")?;
+        self.cluster
+            .find_by_name(leader)
+            .context("unknown placement leader")
     }
 
     /// Returns the leader of the range that holds a key prefix.
@@ -290,13 +304,26 @@ impl<'a> Nemesis<'a> {
         self.find_store(&path, "/items/0/leader_store").await
     }
 
-    /// Returns the store whose ID is at the JSON `pointer` in the response to `path`. Retries for
-    /// one second, because a leader may be changing.
+    /// Returns the store whose ID is at the JSON `pointer` in the response to `path`.
     async fn find_store(&self, path: &str, pointer: &str) -> anyhow::Result<MemberIndex> {
+        self.wait_for_leader(|| self.try_find_store(path, pointer))
+            .await
+    }
+
+    /// Retries `find`, because the previous fault may have caused an election.
+    async fn wait_for_leader<F>(&self, find: impl Fn() -> F) -> anyhow::Result<MemberIndex>
+    where
+        F: Future<Output = anyhow::Result<MemberIndex>>,
+    {
+        let timeout = if self.active.is_empty() {
+            LEADER_TIMEOUT
+        } else {
+            LEADER_TIMEOUT_DURING_FAULT
+        };
         let started = Instant::now();
         loop {
-            match self.try_find_store(path, pointer).await {
-                Err(_) if started.elapsed() < Duration::from_secs(1) => {
+            match find().await {
+                Err(_) if started.elapsed() < timeout => {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
                 result => return result,
