@@ -26,7 +26,7 @@ dist:
 
 # Run all CI checks
 ci: format spelling links workflows checks-during-release-build smoke bench-smoke dashboards \
-    browser-test
+    browser-test (compat "differential" "kubernetes" "--short")
 
 # Runs the checks that do not need the release binary while that binary is being built. The build
 # runs under `SCHED_IDLE`, so it uses only spare CPU time and does not disturb the tests.
@@ -133,10 +133,12 @@ sim-planted: (planted "syncs-skipped") (planted "syncs-skipped" "--power-loss-on
     (directed "sealed-term-unchecked") (directed "sealed-bounds-unchecked") \
     (directed "secondaries-overtake") (directed "unallocated-ignored") \
     (directed "snapshot-passes-locks") (directed "secondary-new-revision") \
-    (directed "get-ignores-pending")
+    (directed "get-ignores-pending") (sim "--directed" "--leases" "--seeds" "1") \
+    (directed "span-locks-admit-inserts" "--leases") \
+    (directed "ended-lease-attaches" "--leases") (directed "lease-ttl-shortened" "--leases")
 
 [private]
-directed bug: (planted bug "--directed")
+directed bug *args: (planted bug "--directed" args)
 
 [private]
 planted bug *args: (sim "--seeds" "40" "--planted" bug args)
@@ -150,6 +152,7 @@ test_only_strings := "answer-lost|read-without-lease|outcomes-forgotten|bounds-u
     "|merge-fence-ignored|forgetting-hidden|locks-ignored|syncs-skipped|applied-apart" + \
     "|revisions-prefetched|sealed-term-unchecked|sealed-bounds-unchecked|secondaries-overtake" + \
     "|unallocated-ignored|snapshot-passes-locks|secondary-new-revision|get-ignores-pending" + \
+    "|span-locks-admit-inserts|ended-lease-attaches|lease-ttl-shortened" + \
     "|wiped-id-reused|rollback-ignored|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, starts, serves a write and a read, and stops
@@ -164,7 +167,13 @@ bench-smoke:
     cargo build --release
     HOLDFAST_BIN="{{release}}" cargo test --workspace --features holdfast-bench/etcd \
         --bin compare --test compare --test etcd
-    cargo test --workspace --features holdfast-bench/etcd --lib -- etcd::
+
+# Installs the programs under target/compat; needs APT, `micromamba` and Python's `venv` module. Set
+# HOLDFAST=PATH to test another binary.
+[doc("Test the etcd API with real programs, or with some: `just compat etcdctl kubernetes`")]
+compat *args:
+    [ -n "${HOLDFAST:-}" ] || cargo build --release
+    python3 -B tests/compat/main.py {{args}}
 
 # Check all dashboard queries, rules and alerts on a live cluster; needs `prometheus` and `promtool`
 dashboards:

@@ -34,3 +34,10 @@ jobs:
           init-shell: none
       - name: Run the checks
         run: .ci/run
+      - name: Keep the logs of the compatibility tests
+        if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: compat-logs
+          path: target/compat/logs
+          if-no-files-found: ignore

@@ -25,7 +25,6 @@
 #![forbid(unsafe_code)]
 
 mod args;
-#[cfg(feature = "etcd")]
 pub mod etcd;
 pub mod http;
 mod pacing;
@@ -49,7 +48,9 @@ pub use session::library::LibraryTarget;
 pub use session::{Failure, Target};
 pub use watch::{WatchReport, measure_watch};
 pub use workload::keys::{Key, KeySpace};
-pub use workload::{Consistency, Distribution, InvalidWorkload, Workload, WorkloadKind, Ycsb};
+pub use workload::{
+    Consistency, Distribution, InvalidWorkload, StreamKind, Workload, WorkloadKind, Ycsb,
+};
 
 /// An error that prevents a run from producing a report.
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +82,9 @@ pub enum Error {
         /// The failure of the last attempt.
         failure: Failure,
     },
+    /// A workload with streaming calls failed.
+    #[error("{0:#}")]
+    Stream(anyhow::Error),
     /// Creating a runtime, thread or timer failed.
     #[error("cannot start the load generator: {0}")]
     System(#[from] std::io::Error),

@@ -17,7 +17,6 @@ struct Args {
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7400")]
     router: Vec<String>,
     /// etcd member to benchmark instead of Holdfast, preferably the leader
-    #[cfg(feature = "etcd")]
     #[arg(long, value_name = "URL", conflicts_with = "router")]
     etcd: Option<String>,
     /// Print the report as JSON
@@ -27,7 +26,6 @@ struct Args {
 
 impl Args {
     fn target(&self) -> Result<Target, holdfast_bench::Error> {
-        #[cfg(feature = "etcd")]
         if let Some(url) = &self.etcd {
             return Ok(Target::Etcd(holdfast_bench::etcd::EtcdTarget::new(url)?));
         }

@@ -24,6 +24,7 @@ pub(crate) enum OperationKind {
     Insert,
     Scan,
     ReadModifyWrite,
+    StreamMessage,
 }
 
 /// Counters and latencies recorded so far.
@@ -50,6 +51,7 @@ impl OperationKind {
             Self::Insert => "insert",
             Self::Scan => "scan",
             Self::ReadModifyWrite => "read-modify-write",
+            Self::StreamMessage => "stream message",
         }
     }
 }

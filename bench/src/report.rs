@@ -15,7 +15,7 @@ use crate::workload::Workload;
 /// The results of one run.
 #[derive(Clone, Debug, Serialize)]
 pub struct RunReport {
-    /// Name of the system under test, such as `holdfast` or `etcd`.
+    /// Name of the system under test, such as `holdfast` or `etcd API`.
     pub target: &'static str,
     /// Name of the workload.
     pub workload: String,

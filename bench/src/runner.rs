@@ -48,6 +48,12 @@ struct LoadClient {
 /// connect.
 pub fn run(workload: &Workload, target: &Target) -> Result<RunReport, Error> {
     workload.validate()?;
+    if let crate::WorkloadKind::Stream(kind, count) = workload.kind {
+        let recorder = run_on_threads(1, 1, |_, _| {
+            crate::etcd::streams::run(kind, count as usize, workload, target)
+        })?;
+        return Ok(RunReport::new(workload, target, &recorder));
+    }
     let context = RunContext {
         workload,
         target,

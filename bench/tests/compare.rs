@@ -47,14 +47,25 @@ fn two_builds_are_measured_and_reported() {
 
 #[test]
 fn direct_mode_runs_an_open_loop() {
+    check_open_loop("--holdfast-direct", "mixed,scan", "holdfast (direct)");
+}
+
+#[test]
+fn grpc_mode_runs_unary_and_streaming_calls() {
+    check_open_loop(
+        "--holdfast-grpc",
+        "mixed,watch:25,fanout:3,leases:20",
+        "etcd API",
+    );
+}
+
+fn check_open_loop(mode: &str, cases: &str, target: &str) {
     let dir = tempfile::tempdir().expect("create temp dir");
     let results = dir.path().join("results.json");
     compare(|command| {
         command
-            .args(
-                "--systems holdfast --holdfast-direct --cases mixed,scan --clients 4 --ranges 3"
-                    .split(' '),
-            )
+            .args([mode, "--cases", cases])
+            .args("--systems holdfast --clients 4 --ranges 3".split(' '))
             .args("--seconds 1 --warm-up 0 --rounds 1 --keys 500 --rate 200".split(' '))
             .args([Path::new("--dir"), dir.path()])
             .args([Path::new("--json"), &results])
@@ -62,9 +73,9 @@ fn direct_mode_runs_an_open_loop() {
     let results = std::fs::read(results).expect("read results");
     let results: serde_json::Value = serde_json::from_slice(&results).expect("parse results");
     let runs = results["runs"].as_array().expect("runs");
-    assert_eq!(runs.len(), 2);
+    assert_eq!(runs.len(), cases.split(',').count());
     for report in runs.iter().map(|run| &run["report"]) {
-        assert_eq!(report["target"], "holdfast (direct)");
+        assert_eq!(report["target"], target);
         assert_eq!(report["rate"], 200.0);
         assert!(
             report["operations"].as_u64().is_some_and(|count| count > 0),

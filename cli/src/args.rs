@@ -14,7 +14,7 @@ use holdfast_common::text::units;
 use crate::api::{ApiClient, AuthArgs, with_default_scheme};
 use crate::exit::{self, CliError, CliResult};
 use crate::output::OutputFormat;
-use crate::{admin, bench, cert, kv, probe, roles, up};
+use crate::{admin, bench, cert, kv, lease, lock, probe, roles, up};
 
 /// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
 #[derive(Debug, Parser)]
@@ -60,7 +60,8 @@ impl Cli {
     }
 }
 
-/// Returns true for a value, and for a bound of a read. `kv delete` checks its own bounds.
+/// Returns true for a value, another program's argument, and a bound of a read. `kv delete` checks
+/// its own bounds.
 fn may_be_empty(command: &[&str], argument: &str) -> bool {
     matches!(
         (command, argument),
@@ -70,6 +71,7 @@ fn may_be_empty(command: &[&str], argument: &str) -> bool {
                 "prefix" | "start" | "end"
             )
             | (["range", "ls"], "key")
+            | (["lock" | "supervise"], "command")
     )
 }
 
@@ -193,8 +195,24 @@ pub(crate) enum Command {
     #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
     Router(RouterArgs),
     /// Read, write and watch keys
+    ///
+    /// Text output escapes bytes that are not printable, as in `\xff`. These escapes are for
+    /// display only: arguments are taken literally. Use the shell to pass such a byte, as in
+    /// `$'\xff'`.
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Grant, renew, inspect and revoke leases
+    #[command(subcommand)]
+    Lease(lease::LeaseCommand),
+    /// Run a command while holding a lock
+    ///
+    /// The command gets the fencing token in HOLDFAST_LOCK_TOKEN, the lock's key in
+    /// HOLDFAST_LOCK_KEY and the lease ID in HOLDFAST_LOCK_LEASE. Its exit code is passed on. If
+    /// the lease cannot be renewed, the command and its child processes are stopped before the
+    /// lease can expire, and the exit code is 9.
+    Lock(lock::LockArgs),
+    #[command(hide = true)]
+    Supervise(lock::supervisor::SupervisorArgs),
     /// Inspect, split, merge and move ranges
     #[command(subcommand)]
     Range(admin::range::RangeCommand),
@@ -331,6 +349,13 @@ mod tests {
             "export rows.json.gz",
             "export /dev/null",
             "import /dev/null",
+            "import",
+            "import rows.tsv --follow",
+            "import rows.tsv --from-etcd 127.0.0.1:1",
+            "import --from-etcd https://127.0.0.1:1",
+            "put k v --ttl 5 --lease 7",
+            "put k v --lease 0",
+            "history k --revision 7 --at 2026-05-04T12:00:00Z",
         ] {
             assert!(
                 is_rejected(&format!("kv {line} --router 127.0.0.1:1")),
@@ -359,6 +384,8 @@ mod tests {
         for line in [
             "kv put k '' --ttl 1h --timeout 500ms",
             "kv scan --prefix ''",
+            "lock a --ttl 1m -- echo ''",
+            "lease show 0x694d",
             "token create --name a --role admin --bytes-per-second 1MiB --expires-in 1h30m",
             "plan --bytes-per-second 64MiB",
             "cert create-node --role store --name a --host *.example.com,::1 --days 90d",

@@ -9,7 +9,7 @@ pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 /// Summary of [`ExitKind`] printed by `holdfast --help`.
 pub(crate) const EXIT_CODES_HELP: &str = "Exit codes: 0 success, 1 other error, 2 usage error, 3 \
     not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, 7 store data corrupt, 8 \
-    cluster health critical";
+    cluster health critical, 9 lock lost";
 
 /// Process exit codes. Scripts depend on these values, so they must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub(crate) enum ExitKind {
     Other = 1,
     /// Invalid command line, parameter or input. Clap uses the same code.
     Usage = 2,
-    /// The key, range, store or operator does not exist.
+    /// The key, lease, range, store or operator does not exist.
     NotFound = 3,
     /// A precondition of the request failed.
     PreconditionFailed = 4,
@@ -31,6 +31,8 @@ pub(crate) enum ExitKind {
     Corrupt = 7,
     /// Cluster health is critical: some data is unreadable, unwritable or inconsistent.
     Critical = 8,
+    /// `holdfast lock` stopped its command because it could not keep the lock.
+    LockLost = 9,
 }
 
 /// A command error: an exit code and a message for stderr.

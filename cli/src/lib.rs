@@ -13,10 +13,13 @@ mod cert;
 mod completions;
 mod exit;
 mod kv;
+mod lease;
+mod lock;
 pub mod metrics;
 mod output;
 mod probe;
 mod roles;
+mod signals;
 mod up;
 
 use std::process::ExitCode;
@@ -62,6 +65,9 @@ fn run(cli: Cli) -> CliResult {
             None => roles::router::run(args.role),
         },
         Command::Kv(command) => run_client(kv::run(command)),
+        Command::Lease(command) => run_client(lease::run(command)),
+        Command::Lock(args) => run_client(lock::run(args)),
+        Command::Supervise(args) => run_client(lock::supervisor::run(args)),
         Command::Range(command) => run_client(admin::range::run(command)),
         Command::Operator(command) => run_client(admin::operator::run(command)),
         Command::Plan(args) => run_client(admin::plan::run(args)),

@@ -90,6 +90,8 @@ pub struct Record {
     pub version: u64,
     /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
     pub expires_ms: Option<u64>,
+    /// ID of the lease that the key is attached to.
+    pub lease: Option<u64>,
 }
 
 impl Client {

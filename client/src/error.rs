@@ -53,6 +53,11 @@ impl Error {
         matches!(self, Self::Rejected(problem) if problem.code == "future_revision")
     }
 
+    /// Returns true if the request names a lease that has ended or never existed (404).
+    pub fn is_lease_not_found(&self) -> bool {
+        matches!(self, Self::Rejected(problem) if problem.code == "lease_not_found")
+    }
+
     /// Returns the key's current revision after a failed condition, for use in the next
     /// compare-and-set. Returns `None` if the key does not exist or the condition was on its value.
     pub fn current_revision(&self) -> Option<u64> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::client::{Client, Record};
 use crate::error::Error;
@@ -62,7 +62,7 @@ pub enum ChangeKind {
     Put(Record),
     /// The key was deleted.
     Deleted,
-    /// The key was deleted because its TTL expired.
+    /// The key was deleted because its TTL or its lease expired.
     Expired,
 }
 
@@ -98,16 +98,28 @@ impl Client {
         })
     }
 
-    /// Streams the retained changes to a key, newest first, up to and including the revision
-    /// `through`, or the current one. The stream ends after the first error.
+    /// Makes the current revision exceed `revision`, for a migration from another cluster. This
+    /// requires the admin role and cannot be undone.
+    ///
+    /// # Errors
+    /// See [`Error`]. The revision may have advanced despite an error.
+    pub async fn advance_revision(&self, revision: u64) -> Result<(), Error> {
+        let body = json!({"advance_to": revision.to_string()}).to_string();
+        self.post_repeatable("/v1/revision", body.into())
+            .await
+            .map(drop)
+    }
+
+    /// Streams the retained changes to a key, newest first, up to and including the revision or
+    /// time `through`, or the present. The stream ends after the first error.
     pub fn history<K: AsRef<[u8]>>(
         &self,
         key: K,
-        through: Option<u64>,
+        through: Option<ReadAt>,
     ) -> impl Stream<Item = Result<Change, Error>> + Send + use<K> {
         let (client, path) = (self.clone(), key_path("history", key.as_ref()));
         let first = match through {
-            Some(revision) => append_query(&path, &format!("revision={revision}")),
+            Some(at) => append_query(&path, &at.to_query()),
             None => path.clone(),
         };
         let pages = stream::try_unfold(Some(first), move |request| {
@@ -134,8 +146,6 @@ impl Client {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
     use crate::mock_router::{MockRouter, item, record, reply};
 
@@ -151,7 +161,9 @@ mod tests {
         let replies = pages.map(|page| reply(200, "", &page.to_string()));
         let router = MockRouter::start(replies.to_vec()).await;
         let client = Client::new(&router.address).expect("create the client");
-        let kinds = client.history("..", Some(9)).map_ok(|change| change.kind);
+        let kinds = client
+            .history("..", Some(9.into()))
+            .map_ok(|change| change.kind);
         let kinds: Vec<_> = kinds.try_collect().await.expect("read the history");
         assert_eq!(
             kinds,

@@ -76,6 +76,25 @@
 //! ```
 //! [`Client::watch`] describes the guarantees and shows how to keep a cache up to date.
 //!
+//! # Leases and locks
+//! ```no_run
+//! # async fn example(client: holdfast_client::Client) -> Result<(), holdfast_client::Error> {
+//! use holdfast_client::{Operation, Txn};
+//!
+//! let session = client.session(10).await?;
+//! client.write("workers/7", "10.0.0.7").lease(session.lease()).send().await?;
+//!
+//! let lock = session.lock("locks/report").await?;
+//! let txn = lock.guard(Txn::new().then(Operation::put("report", "done")));
+//! if !client.txn(&txn).await?.succeeded {
+//!     println!("the lock was lost");
+//! }
+//! lock.unlock().await?;
+//! session.close().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # TLS and authentication
 //! ```no_run
 //! # fn example(token: &str) -> Result<(), Box<dyn std::error::Error>> {
@@ -108,11 +127,14 @@ mod error;
 mod export;
 mod history;
 mod idempotency;
+mod lease;
+mod lock;
 #[cfg(test)]
 mod mock_router;
 mod operations;
 mod scan;
 mod security;
+mod session;
 mod transact;
 mod transport;
 mod watch;
@@ -122,9 +144,12 @@ pub use self::client::{Client, ClientOptions, Record};
 pub use self::error::{Error, Problem};
 pub use self::export::{Export, ExportItem};
 pub use self::history::{Change, ChangeKind, ReadAt, Revisions};
+pub use self::lease::Lease;
+pub use self::lock::Lock;
 pub use self::operations::{Condition, Operation, OperationResult, Txn, TxnResponse};
 pub use self::scan::{Count, Scan, ScanItem};
 pub use self::security::{TlsOptions, Token};
+pub use self::session::Session;
 pub use self::transact::Transaction;
 pub use self::watch::{Watch, WatchResponse, WatchStream};
 pub use self::write::{PutBuilder, PutResponse};

@@ -34,6 +34,7 @@ pub(crate) fn record(revision: u64, value: &'static str) -> Record {
         create_revision: 2,
         version: 3,
         expires_ms: None,
+        lease: None,
     }
 }
 

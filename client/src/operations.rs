@@ -43,6 +43,7 @@ pub struct Operation {
     key: Bytes,
     kind: OperationKind,
     ttl: Option<u64>,
+    lease: Option<u64>,
     condition: Option<Condition>,
 }
 
@@ -75,6 +76,7 @@ impl Operation {
             key,
             kind,
             ttl: None,
+            lease: None,
             condition: None,
         }
     }
@@ -83,6 +85,13 @@ impl Operation {
     #[must_use]
     pub fn ttl(mut self, seconds: u64) -> Self {
         self.ttl = Some(seconds);
+        self
+    }
+
+    /// Attaches the key of a put to a lease. A put cannot have both a lease and a TTL.
+    #[must_use]
+    pub fn lease(mut self, id: u64) -> Self {
+        self.lease = Some(id);
         self
     }
 
@@ -109,6 +118,9 @@ impl Operation {
         };
         if let Some(seconds) = self.ttl {
             fields.insert("ttl".to_owned(), seconds.into());
+        }
+        if let Some(id) = self.lease {
+            fields.insert("lease".to_owned(), id.to_string().into());
         }
         if let Some(condition) = &self.condition {
             fields.insert("if".to_owned(), Value::Object(condition.to_json()));
@@ -314,7 +326,7 @@ impl Client {
 
     /// Posts a JSON request. Returns the response, and true if an earlier attempt may have been
     /// applied.
-    async fn post(
+    pub(crate) async fn post(
         &self,
         path: &str,
         json: &Value,

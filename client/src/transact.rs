@@ -155,6 +155,13 @@ impl Transaction {
         self.with_rw_set(|rw_set| rw_set.buffer_write(key, Some(value), put));
     }
 
+    /// Buffers a write that attaches `key` to a lease.
+    pub fn put_with_lease(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, lease: u64) {
+        let (key, value) = (Bytes::copy_from_slice(key.as_ref()), value.into());
+        let put = Operation::put(key.clone(), value.clone()).lease(lease);
+        self.with_rw_set(|rw_set| rw_set.buffer_write(key, Some(value), put));
+    }
+
     /// Buffers a delete of `key`.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
         let key = Bytes::copy_from_slice(key.as_ref());

@@ -25,8 +25,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// backoff.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
-/// Maximum number of changes to buffer for one revision. A transaction has far fewer.
-const MAX_CHANGES: usize = 1 << 16;
+/// Maximum number of changes to buffer for one revision. A transaction has up to 100,000.
+const MAX_CHANGES: usize = 1 << 17;
 
 /// The keys and options of a watch. A [`Scan`] converts to a watch of its keys, without its
 /// direction, limit and snapshot.

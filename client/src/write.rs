@@ -35,13 +35,14 @@ impl Client {
         self.write(key, value).send().await
     }
 
-    /// Builds a put with an optional condition or TTL. Call [`PutBuilder::send`] to execute it.
+    /// Builds a put with an optional condition, TTL or lease. [`PutBuilder::send`] executes it.
     pub fn write(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> PutBuilder<'_> {
         PutBuilder {
             client: self,
             key: Bytes::copy_from_slice(key.as_ref()),
             value: value.into(),
             ttl: None,
+            lease: None,
             condition: None,
             idempotency: IdempotencyMode::Generated,
         }
@@ -110,6 +111,7 @@ pub struct PutBuilder<'a> {
     key: Bytes,
     value: Bytes,
     ttl: Option<u64>,
+    lease: Option<u64>,
     condition: Option<Condition>,
     idempotency: IdempotencyMode,
 }
@@ -129,6 +131,12 @@ impl PutBuilder<'_> {
     /// Sets the TTL in seconds (at least 1).
     pub fn ttl(mut self, seconds: u64) -> Self {
         self.ttl = Some(seconds);
+        self
+    }
+
+    /// Attaches the key of a put to a lease. A put cannot have both a lease and a TTL.
+    pub fn lease(mut self, id: u64) -> Self {
+        self.lease = Some(id);
         self
     }
 
@@ -180,6 +188,9 @@ impl PutBuilder<'_> {
         if let Some(seconds) = self.ttl {
             path = append_query(&path, &format!("ttl={seconds}"));
         }
+        if let Some(id) = self.lease {
+            path = append_query(&path, &format!("lease={id}"));
+        }
         let response = self
             .client
             .send(Method::PUT, &path, headers, self.value)
@@ -196,6 +207,9 @@ impl PutBuilder<'_> {
         let mut put = Operation::put(self.key.clone(), self.value);
         if let Some(seconds) = self.ttl {
             put = put.ttl(seconds);
+        }
+        if let Some(id) = self.lease {
+            put = put.lease(id);
         }
         let mut txn = Txn::new().then(put);
         if let Some(condition) = self.condition {

@@ -8,7 +8,7 @@ use holdfast_common::proto::kv::{
 };
 use holdfast_common::proto::raft::{AppendRequest, Entry, LogId, Payload, Route};
 use holdfast_common::proto::{self, DecodeError};
-use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId};
+use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
@@ -33,6 +33,7 @@ fn write_request() -> WriteRequest {
         mutation: Mutation::Put {
             value: Bytes::from_static(VALUE),
             ttl_ms: 0,
+            lease: LeaseId::NONE,
         },
     }
 }
@@ -45,6 +46,7 @@ fn get_response() -> GetResponse {
             version: 1,
             expires_ms: 0,
             value: Bytes::from_static(VALUE),
+            lease: LeaseId::NONE,
         }),
         staleness_ms: 0,
     }

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::env::clock::{self, Instant};
+use crate::proto::lease;
 use crate::proto::sequencer::{
     Error, Hold, Rejection, Request, Response, RevisionBounds, generation_of,
 };
@@ -48,12 +49,20 @@ const MAX_BATCH_CALLERS: usize = 65_536;
 /// Time without a response from the known leader after which other stores are tried as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
 
+/// Interval at which the client checks that a pending lease request was sent to the current leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Bounds of the interval between rounds of the search for a leader. It doubles after each round.
 const MIN_SEARCH_INTERVAL: Duration = Duration::from_millis(4);
 const MAX_SEARCH_INTERVAL: Duration = Duration::from_millis(64);
 
 /// A round tries this many stores from the start of the list, and as many of the others.
 const SEARCH_STORES: usize = 4;
+
+/// Size in bytes above which a lease request uses the bulk lane.
+const MAX_FAST_LEASE_BYTES: usize = 64 << 10;
+
+const NO_LEADER: &str = "no leader responded; a majority of its replicas must be running";
 
 /// The sequencer as seen from the process that uses the client.
 pub trait Locator: Send + Sync + 'static {
@@ -102,7 +111,7 @@ impl SequencerClient {
         let runtime = client.runtime().clone();
         let transport = Arc::new(Transport {
             client: client.on_runtime(runtime.clone()),
-            _parent: client,
+            parent: client,
             locator,
             leader: Mutex::default(),
             last_batch_failed: AtomicBool::new(false),
@@ -186,6 +195,79 @@ impl SequencerClient {
         self.transport.call(request, deadline).await
     }
 
+    /// Like [`compact`](Self::compact), but ignores the minimum retention. The part that a hold
+    /// prevents takes effect when the hold ends. Fails with [`Error::Future`].
+    pub async fn compact_now(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, Error> {
+        let request = Request::CompactNow(revision);
+        self.transport.call(request, deadline).await
+    }
+
+    /// Makes the current revision exceed `revision`. Fails with [`Error::OutOfReach`].
+    pub async fn advance_to(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, Error> {
+        let request = Request::AdvanceTo(revision);
+        self.transport.call(request, deadline).await
+    }
+
+    /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
+    /// `deadline`. Only for routers.
+    ///
+    /// These requests are many and may wait, so they are not hedged. They go only to the known
+    /// leader, and share the search for a new one through [`current`](Self::current).
+    pub async fn lease(
+        &self,
+        request: lease::Request,
+        deadline: Instant,
+    ) -> Result<lease::Response, lease::Error> {
+        let body = proto::encode(&request);
+        let lane = match &request.op {
+            lease::Op::Keys | lease::Op::List(_) => rpc::Lane::Bulk,
+            _ if body.len() > MAX_FAST_LEASE_BYTES => rpc::Lane::Bulk,
+            _ => rpc::Lane::Fast,
+        };
+        let (mut reason, mut pause) = (NO_LEADER.to_owned(), MIN_SEARCH_INTERVAL);
+        loop {
+            if let Some(leader) = self.leader_hint() {
+                let client = &self.transport.parent;
+                let call = client.call(&leader, lane, proto::method::LEASE, body.clone(), deadline);
+                let response = tokio::select! {
+                    biased;
+                    response = call => response.ok().and_then(|body| proto::decode(&body).ok()),
+                    () = self.leader_changed(&leader, &request.op, deadline) => None,
+                };
+                match response {
+                    Some(Err(lease::Error::Unavailable(latest))) => reason = latest,
+                    Some(result) => return result,
+                    None => {}
+                }
+                clock::sleep_until(deadline.min(clock::now() + pause)).await;
+                pause = (2 * pause).min(MAX_SEARCH_INTERVAL);
+            }
+            if clock::now() >= deadline || self.current(deadline).await.is_err() {
+                return Err(lease::Error::Unavailable(reason));
+            }
+        }
+    }
+
+    /// Waits until a store other than `leader` leads the sequencer, once `op` is overdue.
+    async fn leader_changed(&self, leader: &str, op: &lease::Op, deadline: Instant) {
+        if matches!(op, lease::Op::ClaimEnded(_)) {
+            clock::sleep(lease::CLAIM_WAIT).await;
+        }
+        while self.leader_hint().as_deref() == Some(leader) {
+            clock::sleep(LEADER_CHECK_INTERVAL).await;
+            // Only the search matters. The pending request fails at the same deadline.
+            let _ = self.current(deadline).await;
+        }
+    }
+
     /// Makes every revision allocated so far unreadable, regardless of holds. For unsafe recovery.
     pub async fn invalidate_history(&self, deadline: Instant) -> Result<(), Error> {
         let request = Request::InvalidateHistory;
@@ -255,8 +337,9 @@ type Target = Option<Arc<str>>;
 /// Delivers requests to the sequencer's leader.
 struct Transport {
     client: rpc::Client,
-    /// Dropping the last clone of the parent would close `client`.
-    _parent: rpc::Client,
+    /// Dropping the last clone of the parent would close `client`. Lease requests use its
+    /// connections, so that they do not delay revisions.
+    parent: rpc::Client,
     locator: Arc<dyn Locator>,
     leader: Mutex<KnownLeader>,
     last_batch_failed: AtomicBool,
@@ -367,7 +450,7 @@ impl Transport {
 }
 
 fn no_leader() -> Error {
-    Error::Unavailable("no leader responded; a majority of its replicas must be running".into())
+    Error::Unavailable(NO_LEADER.into())
 }
 
 #[cfg(test)]
@@ -392,6 +475,7 @@ mod tests {
         RevisionBounds {
             current: Revision(current),
             compact: Revision(1),
+            retained: Revision(1),
         }
     }
 

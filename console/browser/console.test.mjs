@@ -66,6 +66,7 @@ test('every page shows its title, fits 1280 px, connects and logs no errors', as
     heat: 'Heat map',
     operators: 'Operators and decisions',
     data: 'Data',
+    leases: 'Leases',
     writes: 'Write pipeline',
     settings: 'Settings',
     reference: 'API',
@@ -256,6 +257,35 @@ test('an edit preserves large JSON numbers and the expiry time', async () => {
   await page.getByRole('button', { name: 'Save' }).click();
   await page.locator('[data-expires]').waitFor({ state: 'detached' });
   assert.equal((await fetch(url)).headers.get('holdfast-expires-ms'), null);
+  await close();
+});
+
+test('a lease can be granted, renewed and revoked, and an edited key keeps it', async () => {
+  const { page, close, screenshot } = await open('/leases', ['404']);
+  await page.getByRole('button', { name: 'Grant lease' }).click();
+  await dialog(page).locator('input[name=ttl]').fill('600');
+  await dialog(page).getByRole('button', { name: 'Grant' }).click();
+  const id = await page.locator('[data-lease]').getAttribute('data-lease');
+  const url = `${cluster.router}/v1/kv/workers%2F%FF`;
+  await fetch(`${url}?lease=${id}`, { method: 'PUT', body: 'idle' });
+  await page.getByRole('button', { name: 'Keep alive' }).click();
+  await page.getByText(`Renewed lease ${id}.`).waitFor();
+  await page.getByRole('link', { name: 'workers/\\xff' }).click();
+  await page.locator('textarea[name=value]').fill('busy');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByText(/Saved .+ at revision/).waitFor();
+  assert.equal((await fetch(url)).headers.get('holdfast-lease'), id);
+  await screenshot('leased-key');
+
+  await page.getByRole('link', { name: id }).click();
+  await page.getByText('1 key ·').waitFor();
+  assert.deepEqual(await layoutDefects(page), []);
+  await screenshot('lease');
+  await page.getByRole('button', { name: 'Revoke' }).click();
+  await dialog(page).getByRole('button', { name: 'Revoke' }).click();
+  await page.getByText(`Lease ${id} has ended`).waitFor();
+  await page.getByText('No leases.').waitFor();
+  assert.equal((await fetch(url)).status, 404);
   await close();
 });
 

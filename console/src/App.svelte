@@ -15,6 +15,7 @@
   import { assessHealth } from './lib/health';
   import Data from './pages/Data.svelte';
   import HeatMapPage from './pages/HeatMapPage.svelte';
+  import Leases from './pages/Leases.svelte';
   import Operators from './pages/Operators.svelte';
   import Overview from './pages/Overview.svelte';
   import Ranges from './pages/Ranges.svelte';
@@ -30,6 +31,7 @@
     heat: HeatMapPage,
     operators: Operators,
     data: Data,
+    leases: Leases,
     writes: WritePipeline,
     settings: Settings,
     reference: ApiReference,
@@ -53,7 +55,7 @@
   let shortcuts = $state<Shortcuts>();
 
   /** Pages that do not require read access to all keys. */
-  const UNRESTRICTED_PAGES = ['data', 'reference'];
+  const UNRESTRICTED_PAGES = ['data', 'leases', 'reference'];
   const canShowPage = $derived(
     live.cluster !== null ||
       route.page === 'reference' ||

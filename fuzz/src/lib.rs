@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod frames;
+mod grpc;
 mod http;
 mod input;
 mod log;
@@ -45,7 +46,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 12] = [
     Target {
         name: "frames",
         run: frames::target,
@@ -63,6 +64,18 @@ pub const TARGETS: [Target; 10] = [
         run: http::target,
         base_memory_bytes: 1 << 20,
         memory_per_input_byte: 8,
+    },
+    Target {
+        name: "grpc",
+        run: grpc::target,
+        base_memory_bytes: 1 << 20,
+        memory_per_input_byte: 256,
+    },
+    Target {
+        name: "gateway",
+        run: grpc::gateway_target,
+        base_memory_bytes: 1 << 20,
+        memory_per_input_byte: 512,
     },
     Target {
         name: "admin",

@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 56] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 58] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -133,6 +133,11 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 56] = [
     (
         "history-response",
         round_trip::<Result<history::HistoryResponse, kv::Error>>,
+    ),
+    ("count", round_trip::<kv::CountRequest>),
+    (
+        "count-response",
+        round_trip::<Result<kv::CountResponse, kv::Error>>,
     ),
     ("sequencer", round_trip::<sequencer::Request>),
     ("sequencer-response", round_trip::<sequencer::Response>),

@@ -2,6 +2,7 @@
 
 from model import CLIENT_REQUESTS, Dashboard, Panel, quantile, rate
 
+from .etcd import ETCD
 from .process import PROCESS
 
 DURATION_METRIC = "holdfast_router_request_duration_seconds"
@@ -142,5 +143,5 @@ ROUTER = Dashboard(
     "Holdfast: router",
     "Client requests, latency, load and routing.",
     "router",
-    [("Requests", REQUESTS), ("Load", LOAD), ("Routing", ROUTING), PROCESS],
+    [("Requests", REQUESTS), ("Load", LOAD), ("Routing", ROUTING), ETCD, PROCESS],
 )

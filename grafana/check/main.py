@@ -13,6 +13,7 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -71,6 +72,12 @@ def check_metrics(cluster):
                 f"{member['name']}: {error}" for error in promtool("check", "metrics", text=text)
             ]
     fail_on(errors, "promtool check metrics on every process")
+
+
+def grant_lease(cluster):
+    """Makes an etcd call. The first one creates the series, and a later one gives it a rate."""
+    url = f"{cluster.member('router-1')['http']}/v3/lease/grant"
+    urllib.request.urlopen(url, b'{"TTL": 5}', timeout=15).close()
 
 
 def split_and_move(cluster):
@@ -159,6 +166,7 @@ def main():
         log("cluster and Prometheus started")
         check_metrics(cluster)
         fail_on(known_load.find_errors(cluster, prometheus), "panel values under a known load")
+        grant_lease(cluster)
         bench = [holdfast, "bench"]
         common = ["--seconds", 150, "--router", cluster.router]
         mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]
@@ -175,6 +183,7 @@ def main():
             )["result"],
         )
         wait_for("no alert is firing", 60, lambda: not prometheus.firing())
+        grant_lease(cluster)
         os.kill(victim["pid"], signal.SIGKILL)
         killed = time.monotonic()
         log(f"split a range, moved a replica and killed {victim['name']}")

@@ -127,7 +127,7 @@ impl Default for Limits {
             max_value_bytes: MAX_VALUE_BYTES,
             max_body_bytes_in_flight: 256 << 20,
             max_scans: 64,
-            max_watches: 1_024,
+            max_watches: 16_384,
             header_timeout_ms: 10_000,
             body_idle_timeout_ms: 10_000,
             body_timeout_ms: 60_000,

@@ -34,6 +34,7 @@ use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc::Client;
 use holdfast_common::security::tls;
 pub use holdfast_common::security::tls::TlsFiles;
+pub use holdfast_common::types::ids::LeaseId;
 pub use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_VALUE_BYTES};
 pub use holdfast_common::types::revision::Revision;
@@ -210,8 +211,16 @@ impl Embedded {
         let ttl_ms = ttl.map_or(0, |ttl| {
             u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1)
         });
-        self.write(key, condition, Mutation::Put { value, ttl_ms })
-            .await
+        self.write(
+            key,
+            condition,
+            Mutation::Put {
+                value,
+                ttl_ms,
+                lease: LeaseId::NONE,
+            },
+        )
+        .await
     }
 
     /// Deletes a key.

@@ -19,6 +19,7 @@
 //!   own requests.
 //! * `kv` implements point reads, point writes, scans and key history.
 //! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
+//! * `lease` manages client leases and deletes their keys when they end.
 //! * `watch` streams changes from any number of ranges in revision order.
 //! * `dispatch` runs the attempts of one operation. It holds the retry policy, write batching, and
 //!   the write sessions that ensure that a resent write is applied only once. It also gets
@@ -40,6 +41,7 @@ mod dispatch;
 pub mod embedded;
 mod http;
 mod kv;
+mod lease;
 mod membership;
 pub mod metrics;
 pub mod routing;

@@ -7,16 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
-use holdfast_common::proto::router::{HEARTBEAT_INTERVAL, RouterHeartbeat};
+use holdfast_common::proto::router::{ClusterSummary, HEARTBEAT_INTERVAL, RouterHeartbeat};
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, Lane};
-use holdfast_common::types::ids::StoreId;
+use holdfast_common::security::acl::hash_token;
+use holdfast_common::types::ids::{ClusterId, StoreId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -40,6 +42,13 @@ pub(crate) struct Membership {
     pub(crate) placement: PlacementClient,
     /// Cancelled when the router begins to shut down.
     pub(crate) shutdown: CancellationToken,
+    /// URL scheme of the routers: `http` or `https`.
+    pub(crate) scheme: &'static str,
+    /// The address under which the router registers.
+    address: String,
+    /// The latest heartbeat response. Until there is one, it lists only this router.
+    summary: Mutex<Arc<ClusterSummary>>,
+    member_id: AtomicU64,
     routing: Arc<RoutingTable>,
     authorizer: Arc<Authorizer>,
     /// Consecutive failed probes of each store that holds replicas.
@@ -53,14 +62,45 @@ impl Membership {
         routing: Arc<RoutingTable>,
         authorizer: Arc<Authorizer>,
         shutdown: CancellationToken,
+        scheme: &'static str,
+        address: String,
     ) -> Self {
         Self {
+            scheme,
+            member_id: member_id(&address).into(),
+            summary: Mutex::new(Arc::new(ClusterSummary {
+                address: address.clone(),
+                routers: vec![address.clone()],
+                ..ClusterSummary::default()
+            })),
+            address,
             placement,
             shutdown,
             routing,
             authorizer,
             failed_probes: Mutex::default(),
         }
+    }
+
+    /// Returns the cluster ID, which is zero until the router has reached the placement driver.
+    pub(crate) fn cluster_id(&self) -> ClusterId {
+        self.placement.cluster_id()
+    }
+
+    /// Returns this router's etcd member ID.
+    pub(crate) fn member_id(&self) -> u64 {
+        self.member_id.load(Ordering::Relaxed)
+    }
+
+    /// Returns the placement driver's latest summary of the cluster.
+    pub(crate) fn summary(&self) -> Arc<ClusterSummary> {
+        self.summary.lock().clone()
+    }
+
+    /// Returns true if the router listens on all interfaces and advertises no address.
+    pub(crate) fn has_wildcard_address(&self) -> bool {
+        let address = self.address.parse::<SocketAddr>();
+        address.is_ok_and(|address| address.ip().is_unspecified())
     }
 
     /// Returns the reason why the router cannot serve any data request, if there is one.
@@ -82,10 +122,10 @@ impl Membership {
         Some(reason.to_owned())
     }
 
-    /// Keeps the router registered at `address` until shutdown, and then deregisters it.
-    pub(crate) async fn run(&self, address: &str, client: &Client, sender: &RequestSender) {
+    /// Keeps the router registered until shutdown, and then deregisters it.
+    pub(crate) async fn run(&self, client: &Client, sender: &RequestSender) {
         let (incarnation, mut is_registered) = (clock::random_id(), false);
-        let heartbeats = self.send_heartbeats(address, incarnation, &mut is_registered);
+        let heartbeats = self.send_heartbeats(incarnation, &mut is_registered);
         tokio::select! {
             biased;
             () = self.shutdown.cancelled() => {}
@@ -112,15 +152,10 @@ impl Membership {
         }
     }
 
-    async fn send_heartbeats(
-        &self,
-        address: &str,
-        incarnation: u64,
-        is_registered: &mut bool,
-    ) -> Infallible {
+    async fn send_heartbeats(&self, incarnation: u64, is_registered: &mut bool) -> Infallible {
         loop {
             let heartbeat = RouterHeartbeat {
-                address: address.to_owned(),
+                address: self.address.clone(),
                 incarnation,
                 not_ready: self.not_ready_reason(),
                 unreachable_stores: self.unreachable_stores(),
@@ -129,7 +164,11 @@ impl Membership {
             let call =
                 self.placement
                     .call(method::PLACEMENT_ROUTER_HEARTBEAT, &heartbeat, deadline);
-            let result = call.await;
+            let result = call.await.map(|summary: ClusterSummary| {
+                self.member_id
+                    .store(member_id(&summary.address), Ordering::Relaxed);
+                *self.summary.lock() = Arc::new(summary);
+            });
             *is_registered |= result.is_ok();
             let delay = match result {
                 Ok(()) if heartbeat.not_ready.is_none() => HEARTBEAT_INTERVAL,
@@ -182,6 +221,12 @@ impl Membership {
             join_all(probes).await;
         }
     }
+}
+
+/// Returns the etcd member ID of the router that is registered at `address`.
+pub(crate) fn member_id(address: &str) -> u64 {
+    let digest = hash_token(address);
+    u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
 }
 
 /// Returns the address under which a router registers. On loopback, `advertise` names a proxy that

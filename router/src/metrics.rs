@@ -1,7 +1,7 @@
 //! Router metrics. Handles are registered once at startup, so that every series exists from the
 //! start and requests need no registry lookup.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -33,6 +33,8 @@ pub(crate) enum RequestOp {
     Txn,
     /// Streams changes.
     Watch,
+    /// Grants, renews, reads or revokes leases.
+    Lease,
     /// Health checks, metrics, `/v1/revision` and unknown paths.
     Other,
 }
@@ -113,7 +115,7 @@ pub(crate) enum LockResolution {
 }
 
 /// Label values, indexed by [`RequestOp`].
-const OPS: [&str; 9] = [
+const OPS: [&str; 10] = [
     "get",
     "put",
     "delete",
@@ -122,6 +124,7 @@ const OPS: [&str; 9] = [
     "batch",
     "txn",
     "watch",
+    "lease",
     "other",
 ];
 /// Label values, indexed by [`OperationKind`].
@@ -197,6 +200,8 @@ const RETRY_REASONS: [&str; 9] = [
 
 const OP: Label = Label::one_of("op", &OPS);
 
+const GRPC_METHOD: Label = Label::dynamic("method", "the gRPC path, or `unknown`");
+
 /// All router-specific metrics.
 pub const METRICS: &[Metric] = &[
     Metric::counter(
@@ -222,6 +227,20 @@ pub const METRICS: &[Metric] = &[
         &[OP, Label::one_of("outcome", &OUTCOMES)],
         "Request latency, from the request headers to the response headers or until the client \
          disconnected, which counts as `client_error`.",
+    ),
+    Metric::counter(
+        "holdfast_router_grpc_calls_total",
+        &[
+            GRPC_METHOD,
+            Label::dynamic("code", "the gRPC status, such as `OK`"),
+        ],
+        "Finished gRPC and JSON gateway calls. The request metrics count them too, with the \
+         equivalent HTTP status.",
+    ),
+    Metric::histogram(
+        "holdfast_router_grpc_call_duration_seconds",
+        &[GRPC_METHOD],
+        "Latency of gRPC and JSON gateway calls, except streams, `Lock` and `Campaign`.",
     ),
     Metric::gauge(
         "holdfast_router_requests_in_flight",
@@ -415,13 +434,13 @@ counter!("holdfast_router_operations_total", "kind" => kind, "result" => result)
     /// Counts a request as one operation, unless its handler counts the operations that it
     /// contains.
     fn count_request_operation(&self, op: RequestOp, status: StatusCode) {
-        use RequestOp::{Batch, Delete, DeleteRange, Get, Other, Put, Scan, Txn, Watch};
+        use RequestOp::{Batch, Delete, DeleteRange, Get, Lease, Other, Put, Scan, Txn, Watch};
         let kind = match op {
             Get => OperationKind::Read,
             Put | Delete => OperationKind::Write,
             Scan => OperationKind::Scan,
             Batch | Txn | DeleteRange if !status.is_success() => OperationKind::Write,
-            Batch | Txn | DeleteRange | Watch | Other => return,
+            Batch | Txn | DeleteRange | Watch | Lease | Other => return,
         };
         self.record_operations(kind, status.as_u16(), 1);
     }
@@ -529,6 +548,39 @@ impl OpMetrics {
     }
 }
 
+/// Handles of one gRPC method's metrics. Most codes never occur, so each is registered on first
+/// use.
+pub(crate) struct GrpcMethodMetrics {
+    method: &'static str,
+    /// Indexed by gRPC code.
+    calls: [OnceLock<Counter>; 17],
+    duration: OnceLock<Histogram>,
+}
+
+impl GrpcMethodMetrics {
+    /// Creates the handles for the `method` label.
+    pub(crate) const fn new(method: &'static str) -> Self {
+        Self {
+            method,
+            calls: [const { OnceLock::new() }; 17],
+            duration: OnceLock::new(),
+        }
+    }
+
+    /// Records a call that ended with the gRPC status of this `number` and `name`.
+    pub(crate) fn record(&self, number: usize, name: &'static str, duration: Option<Duration>) {
+        let method = self.method;
+        let calls =
+            || counter!("holdfast_router_grpc_calls_total", "method" => method, "code" => name);
+        self.calls[number].get_or_init(calls).increment(1);
+        if let Some(duration) = duration {
+            let durations =
+                || histogram!("holdfast_router_grpc_call_duration_seconds", "method" => method);
+            self.duration.get_or_init(durations).record(duration);
+        }
+    }
+}
+
 /// Tracks an in-flight request. If dropped without a response, the request counts as
 /// [`CLIENT_CLOSED`].
 pub(crate) struct RequestMetricsGuard<'a> {
@@ -537,13 +589,14 @@ pub(crate) struct RequestMetricsGuard<'a> {
     started: Instant,
     /// Operation type; `Other` until it is known.
     pub op: RequestOp,
-    status: Option<StatusCode>,
+    /// Status to record. A gRPC call sets the HTTP equivalent of its code.
+    pub status: Option<StatusCode>,
 }
 
 impl RequestMetricsGuard<'_> {
     /// Records the request with its response status.
     pub(crate) fn finish(mut self, status: StatusCode) {
-        self.status = Some(status);
+        self.status.get_or_insert(status);
     }
 }
 

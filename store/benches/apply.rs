@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream;
 use holdfast_common::proto::kv::{Condition, Mutation};
 use holdfast_common::raft::types::{self, Entry, LogId, Payload, StoredMembership};
-use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
@@ -208,6 +208,7 @@ impl EntryGenerator {
                     mutation: Mutation::Put {
                         value: Bytes::from_static(&[b'v'; 128]),
                         ttl_ms: 0,
+                        lease: LeaseId::NONE,
                     },
                     idempotency_key: None,
                 }

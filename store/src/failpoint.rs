@@ -88,3 +88,18 @@ pub(crate) fn secondaries_get_new_revisions() -> bool {
 pub(crate) fn get_ignores_pending_writes() -> bool {
     failpoint::fires("get-ignores-pending")
 }
+
+/// Planted bug: a span lock does not block a put to an absent key.
+pub(crate) fn span_locks_admit_inserts() -> bool {
+    failpoint::fires("span-locks-admit-inserts")
+}
+
+/// Planted bug: a lease accepts keys after it has ended.
+pub(crate) fn ended_leases_attach() -> bool {
+    failpoint::fires("ended-lease-attaches")
+}
+
+/// Planted bug: a new leader gives each lease only half of its TTL.
+pub(crate) fn lease_ttls_shortened() -> bool {
+    failpoint::fires("lease-ttl-shortened")
+}

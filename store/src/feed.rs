@@ -11,8 +11,7 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
 use holdfast_common::proto::feed::{
-    FeedChange, FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES,
-    SubscribeRequest,
+    FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES, SubscribeRequest,
 };
 use holdfast_common::proto::kv::{Error, TargetRange};
 use holdfast_common::proto::txn::LockInfo;
@@ -179,14 +178,12 @@ impl RangeRead<'_> {
             request.after,
             through,
             max_bytes,
-            request.projection.previous,
+            request.projection,
         )
         .await;
         // The rows of keys that have left the range may have been deleted during the read.
         self.replica.admit_span(self.target, self.span)?;
         let (changes, through) = read?;
-        let project = |change| FeedChange::new(change, request.projection);
-        let changes = changes.into_iter().map(project).collect();
         Ok(FeedPage { changes, through })
     }
 

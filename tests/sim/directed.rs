@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::Admin;
+use holdfast_tests::coordination::{CoordinationClient, LEASED, SET, SPLIT_KEYS};
 use holdfast_tests::replica_check::make_leader;
 use holdfast_tests::workload::{Recorder, round_key};
 use serde_json::json;
@@ -35,6 +36,7 @@ struct Schedules<'a> {
     admin: &'a Admin,
     world: Arc<SimWorld>,
     recorder: Recorder,
+    client: CoordinationClient,
     /// The operations in progress.
     operations: JoinSet<()>,
     /// The left range's leader, which is also a follower of the right range.
@@ -60,14 +62,17 @@ fn key(prefix: &str) -> String {
     round_key(prefix, "directed", 1, 0)
 }
 
-/// Runs all schedules on an otherwise idle cluster.
+/// Runs the schedules for revisions, or those for `leases`, on an otherwise idle cluster.
 pub(crate) async fn run(
     admin: &Admin,
     world: Arc<SimWorld>,
     recorder: Recorder,
+    client: CoordinationClient,
+    leases: bool,
 ) -> anyhow::Result<()> {
     admin.disable_schedulers().await?;
-    admin.split(BOUNDARY).await?;
+    let boundary = if leases { SPLIT_KEYS[0] } else { BOUNDARY };
+    admin.split(boundary).await?;
     let ranges = admin.wait_settled(3, Duration::from_secs(30)).await?;
     let (right, left) = (ranges[1].voters()[0], ranges[1].voters()[1]);
     make_leader(admin, &ranges[0], left).await?;
@@ -81,10 +86,17 @@ pub(crate) async fn run(
         admin,
         world,
         recorder,
+        client,
         operations: JoinSet::new(),
         left: store(left)?,
         right: store(right)?,
     };
+    if leases {
+        schedules.renew_across_leader_change().await?;
+        schedules.attach_during_revocation().await?;
+        schedules.revoke_during_attachment().await?;
+        return schedules.insert_under_span_lock().await;
+    }
     for _ in 0..REPEATS {
         schedules.read_behind_sealed_write().await;
         schedules.read_behind_lock().await;
@@ -162,6 +174,86 @@ impl Schedules<'_> {
         stop.cancel();
         self.release().await;
         Ok(())
+    }
+
+    /// A new leader must allow for a keep-alive that only the previous leader has seen.
+    async fn renew_across_leader_change(&mut self) -> anyhow::Result<()> {
+        let range = self.admin.system_range().await?;
+        let mut voters = range.voters().into_iter();
+        let follower = voters.find(|store| Some(*store) != range.leader_store);
+        let id = self.lease_with_keys(0, 1).await?;
+        tokio::time::sleep(Duration::from_millis(400)).await;
+        self.client.keep_alive(id).await;
+        let almost_expired = tokio::time::sleep(Duration::from_millis(900));
+        make_leader(self.admin, &range, follower.context("no follower")?).await?;
+        almost_expired.await;
+        self.client.keep_alive(id).await;
+        // An expiry would disturb the other schedules.
+        self.client.revoke(id).await;
+        Ok(())
+    }
+
+    /// A revocation has listed the lease's keys, so the lease must accept no more. It must keep
+    /// a listed key that loses the lease before the revocation locks it.
+    async fn attach_during_revocation(&mut self) -> anyhow::Result<()> {
+        let id = self.lease_with_keys(1, 5).await?;
+        self.permit(self.left, 0);
+        self.start(|mut client| async move { client.put(LEASED[0], 1, 0).await })
+            .await;
+        self.start(|mut client| async move { client.revoke(id).await })
+            .await;
+        self.start(|mut client| async move { client.put(LEASED[1], 2, id).await })
+            .await;
+        self.release().await;
+        Ok(())
+    }
+
+    /// A revocation must wait for a put whose key is locked and attached, but not yet written.
+    async fn revoke_during_attachment(&mut self) -> anyhow::Result<()> {
+        let id = self.lease_with_keys(3, 5).await?;
+        self.permit(self.right, 1);
+        self.start(|mut client| async move { client.put(LEASED[1], 4, id).await })
+            .await;
+        self.start(|mut client| async move { client.revoke(id).await })
+            .await;
+        self.release().await;
+        Ok(())
+    }
+
+    /// A range delete has locked the right range. Inserts must wait, also after a split.
+    async fn insert_under_span_lock(&mut self) -> anyhow::Result<()> {
+        self.client.put(SET[0], 0, 0).await;
+        self.permit(self.left, 0);
+        self.start(|mut client| async move { client.delete_set().await })
+            .await;
+        self.start(|mut client| async move { client.put(SET[1], 0, 0).await })
+            .await;
+        self.admin.split(&format!("{}-1", SET[1])).await?;
+        self.start(|mut client| async move { client.put(SET[1], 1, 0).await })
+            .await;
+        self.release().await;
+        Ok(())
+    }
+
+    /// Grants a lease and attaches the key with this number in each range.
+    async fn lease_with_keys(&mut self, number: u64, ttl_seconds: u64) -> anyhow::Result<u64> {
+        let granted = self.client.grant(None, ttl_seconds).await;
+        let id = granted.context("failed to grant a lease")?;
+        for prefix in LEASED {
+            self.client.put(prefix, number, id).await;
+        }
+        tokio::time::sleep(STEP).await;
+        Ok(id)
+    }
+
+    /// Starts an operation of the coordination workload on the next router.
+    async fn start<F>(&mut self, operation: impl FnOnce(CoordinationClient) -> F)
+    where
+        F: Future + Send + 'static,
+    {
+        let operation = operation(self.client.fork());
+        self.operations.spawn(async move { drop(operation.await) });
+        tokio::time::sleep(STEP).await;
     }
 
     /// Merges the range that contains `key` with the next one.

@@ -56,6 +56,8 @@ pub(crate) struct FaultOptions {
     pub(crate) crash_at: Option<CrashPoint>,
     /// Run the directed schedules instead of random clients and faults.
     pub(crate) directed: bool,
+    /// Select the directed schedules for leases and span locks.
+    pub(crate) leases: bool,
     /// Retain history for only 10 seconds, and double the fault phase so that stores collect it.
     pub(crate) collects_history: bool,
     /// Replace process kills with power loss.

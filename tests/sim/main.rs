@@ -50,6 +50,9 @@ struct Args {
     /// Run the directed schedules instead of random clients and faults
     #[arg(long)]
     directed: bool,
+    /// Select the directed schedules for leases and span locks
+    #[arg(long, requires = "directed")]
+    leases: bool,
     /// Replace process kills with power loss
     #[arg(long)]
     power_loss_only: bool,
@@ -100,6 +103,7 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
     let options = FaultOptions {
         crash_at: args.crash_at,
         directed: args.directed,
+        leases: args.leases,
         collects_history: seed.is_multiple_of(4),
         power_loss_only: args.power_loss_only,
         wipe_store: args.wipe_store,
@@ -266,6 +270,7 @@ fn fault_flags(args: &Args) -> Vec<&'static str> {
     crash_at
         .chain(args.power_loss_only.then_some("--power-loss-only"))
         .chain(args.directed.then_some("--directed"))
+        .chain(args.leases.then_some("--leases"))
         .chain(args.wipe_store.then_some("--wipe-store"))
         .collect()
 }

@@ -70,6 +70,7 @@ pub(crate) fn run_seed(
     }
     let results = scenario.results.lock();
     let mut violations = serializability::violations(&results);
+    violations.extend(results.coordination.violations());
     violations.extend(rollback::violations(&cluster));
     // A wiped store exits and stays down, so its ranges cannot regain all their replicas in time.
     if !options.wipe_store {
@@ -98,14 +99,15 @@ pub(crate) fn run_seed(
     let is_requested = |crash: &&(u64, String, CrashPoint)| Some(crash.2) == options.crash_at;
     let crashes = cluster.injected_crashes.iter().filter(is_requested).count();
     let stats = format!(
-        "{:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, admin operations \
-         {:?}, writable after {:.1} s, replicated after {:.1} s",
+        "{:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, coordination: {}, \
+         admin operations {:?}, writable after {:.1} s, replicated after {:.1} s",
         cluster.now as f64 / 1_000.0,
         delivered,
         faults.len(),
         counts,
         results.recording,
         results.bank,
+        results.coordination,
         results.changes,
         results.writable_after.as_secs_f64(),
         results.replicated_after.as_secs_f64(),

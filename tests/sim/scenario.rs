@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::bank::Bank;
+use holdfast_tests::coordination::{Coordination, CoordinationHistory, SPLIT_KEYS};
 use holdfast_tests::nemesis::admin_ops;
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::workload::{ClockMode, Recording, Workload};
@@ -59,6 +60,7 @@ pub(crate) struct Scenario {
 pub(crate) struct ClientResults {
     pub(crate) recording: Recording,
     pub(crate) bank: Recording,
+    pub(crate) coordination: CoordinationHistory,
     pub(crate) changes: AdminOpCounts,
     pub(crate) writable_after: Duration,
     pub(crate) replicated_after: Duration,
@@ -115,6 +117,12 @@ impl Scenario {
                 .configure(json!({"history_retention_seconds": 10}))
                 .await?;
         }
+        let mut coordination = Coordination::open(&SimCluster::router_urls(), seed, 1).await?;
+        if !self.options.directed {
+            // A crash point can make this fail. The admin operations also split at this key.
+            let _ = admin.split(SPLIT_KEYS[0]).await;
+            coordination.start_clients(seed);
+        }
         let clients = if self.options.directed { 0 } else { CLIENTS };
         let mut workload = Workload::start(
             SimCluster::router_urls(),
@@ -125,13 +133,25 @@ impl Scenario {
         );
         workload.start_watchers(seed);
         let recovered = match self.options.directed {
-            true => directed::run(admin, self.world.clone(), workload.recorder()).await,
+            true => {
+                directed::run(
+                    admin,
+                    self.world.clone(),
+                    workload.recorder(),
+                    coordination.client(),
+                    self.options.leases,
+                )
+                .await
+            }
             false => self.run_faults(&admins, &workload, seed).await,
         };
+        coordination.stop_clients();
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(admin, &mut stopped).await;
         stopped.drain_watchers().await;
         self.results.lock().recording = stopped.into_recording();
+        let coordination = coordination.close().await;
+        self.results.lock().coordination = coordination;
         recovered?;
         compared.context("failed to verify each replica")?;
         self.record_final_state(admin).await

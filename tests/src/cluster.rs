@@ -81,14 +81,26 @@ pub struct Cluster {
     base_port: u16,
     dir: tempfile::TempDir,
     launcher: Option<Child>,
-    _guard: MutexGuard<'static, ()>,
+    _guard: Option<MutexGuard<'static, ()>>,
 }
 
 impl Cluster {
     /// Starts a cluster with `program`, the `holdfast` binary under test. Returns once the cluster
     /// accepts writes.
     pub fn start(program: &str, options: ClusterOptions) -> anyhow::Result<Self> {
-        let guard = lock_cluster();
+        Self::launch(program.as_ref(), options, Some(lock_cluster()))
+    }
+
+    /// Starts a second cluster for the same test.
+    pub fn start_another(&self, options: ClusterOptions) -> anyhow::Result<Self> {
+        Self::launch(&self.program, options, None)
+    }
+
+    fn launch(
+        program: &Path,
+        options: ClusterOptions,
+        guard: Option<MutexGuard<'static, ()>>,
+    ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new()
             .prefix("holdfast-test-")
             .tempdir()?;

@@ -7,13 +7,15 @@
 //! For Jepsen-style tests, [`netns_cluster::NetnsCluster`] runs each member in its own network
 //! namespace. [`nemesis`] injects faults, [`workload::Workload`] records the clients' operations,
 //! and [`history`] checks them for strict serializability. [`bank::Bank`] is a workload of
-//! cross-range transfers whose total must never change.
+//! cross-range transfers whose total must never change. [`coordination`] covers leases, locks and
+//! range operations.
 #![forbid(unsafe_code)]
 
 mod admin;
 pub mod bank;
 mod client;
 mod cluster;
+pub mod coordination;
 mod dataset;
 pub mod disk_snapshot;
 pub mod history;

@@ -115,13 +115,14 @@ fn unframe(mut body: Bytes) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::messages::RangeRequest;
+    use holdfast_grpc::etcdserverpb::RangeRequest;
+
     use super::*;
 
     #[test]
     fn message_is_length_prefixed() {
         let request = RangeRequest {
-            key: b"k".to_vec(),
+            key: "k".into(),
             ..RangeRequest::default()
         };
         let framed = frame(&request);

@@ -1,21 +1,23 @@
-//! Minimal etcd client for the comparison: gRPC over HTTP/2, with hand-written message types.
+//! Client of the etcd API, for etcd and for Holdfast's routers.
 //!
-//! A fair comparison must show etcd at its best. The client therefore decodes only the fields it
-//! needs, sends to the leader (which saves the hop from a follower), and uses the number of clients
-//! per connection that suits etcd best. It uses the same HTTP/2 code as the Holdfast client: a
-//! general-purpose gRPC library used twice the CPU per call, at etcd's expense.
+//! A fair comparison must show etcd at its best. The client therefore sends to the leader (which
+//! saves the hop from a follower), and uses the number of clients per connection that suits etcd
+//! best. Unary calls use the same HTTP/2 code as the Holdfast client: a general-purpose gRPC
+//! library used twice the CPU per call, at the servers' expense.
 
 mod grpc;
-mod messages;
+pub(crate) mod streams;
 
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_grpc::etcdserverpb::{
+    PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse,
+};
 use prost::Message;
 
-use self::messages::{PutRequest, RangeRequest, RangeResponse, StatusRequest, StatusResponse};
 use crate::http::{Credentials, SharedConnection};
 use crate::session::OpOutcome;
 use crate::session::connection_handle::ConnectionHandle;
@@ -29,7 +31,7 @@ const CLIENTS_PER_CONNECTION: usize = 256;
 /// Delay after an `UNAVAILABLE` response, so that the closed loop does not become a busy loop.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// An etcd member and its connection settings.
+/// An etcd member or a Holdfast router, and its connection settings.
 #[derive(Clone, Debug)]
 pub struct EtcdTarget {
     member: http::Endpoint,
@@ -128,8 +130,9 @@ pub(crate) async fn connect(
 impl EtcdSession {
     pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         let request = PutRequest {
-            key: key.as_bytes().to_vec(),
-            value: value.to_vec(),
+            key: Bytes::copy_from_slice(key.as_bytes()),
+            value: Bytes::copy_from_slice(value),
+            ..PutRequest::default()
         };
         self.call("/etcdserverpb.KV/Put", &request).await?;
         Ok(OpOutcome::Done)
@@ -137,7 +140,7 @@ impl EtcdSession {
 
     pub(crate) async fn get(&mut self, key: Key) -> Result<OpOutcome, Failure> {
         let request = RangeRequest {
-            key: key.as_bytes().to_vec(),
+            key: Bytes::copy_from_slice(key.as_bytes()),
             serializable: self.serializable,
             ..RangeRequest::default()
         };
@@ -151,11 +154,12 @@ impl EtcdSession {
 
     pub(crate) async fn scan(&mut self, from: Key, limit: u32) -> Result<OpOutcome, Failure> {
         let request = RangeRequest {
-            key: from.as_bytes().to_vec(),
+            key: Bytes::copy_from_slice(from.as_bytes()),
             // A single zero byte means "to the end of the key space".
-            range_end: vec![0],
+            range_end: Bytes::from_static(&[0]),
             limit: i64::from(limit),
             serializable: self.serializable,
+            ..RangeRequest::default()
         };
         self.call("/etcdserverpb.KV/Range", &request).await?;
         Ok(OpOutcome::Done)
@@ -177,6 +181,55 @@ fn decode<A: Message + Default>(response: Bytes) -> Result<A, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn requests_have_the_published_encoding() {
+        let put = PutRequest {
+            key: "k".into(),
+            value: "v".into(),
+            ..PutRequest::default()
+        };
+        assert_eq!(put.encode_to_vec(), [0x0a, 1, b'k', 0x12, 1, b'v']);
+        let range = RangeRequest {
+            key: "k".into(),
+            range_end: vec![0].into(),
+            limit: 5,
+            serializable: true,
+            ..RangeRequest::default()
+        };
+        assert_eq!(
+            range.encode_to_vec(),
+            [0x0a, 1, b'k', 0x12, 1, 0, 0x18, 5, 0x38, 1]
+        );
+    }
+
+    #[test]
+    fn responses_have_the_published_encoding() {
+        // Fields: header (1); one key-value pair with key (1), mod_revision (3) and value (5); more
+        // (3); count (4).
+        let response = [
+            0x0a, 2, 0x18, 9, 0x12, 8, 0x0a, 1, b'k', 0x18, 7, 0x2a, 1, b'v', 0x18, 0, 0x20, 1,
+        ];
+        let decoded = RangeResponse::decode(response.as_slice()).expect("decode message");
+        assert_eq!(
+            decoded
+                .kvs
+                .iter()
+                .map(|pair| &pair.value[..])
+                .collect::<Vec<_>>(),
+            [b"v"]
+        );
+
+        let status = [0x0a, 4, 0x08, 1, 0x10, 42, 0x12, 1, b'3', 0x20, 42];
+        let decoded = StatusResponse::decode(status.as_slice()).expect("decode message");
+        assert_eq!(
+            (
+                decoded.header.map(|header| header.member_id),
+                decoded.leader
+            ),
+            (Some(42), 42)
+        );
+    }
 
     #[test]
     fn only_plain_http_is_accepted() {

@@ -25,8 +25,7 @@ pub enum Target {
     Library(LibraryTarget),
     /// A Holdfast cluster, with requests sent directly to the stores by an embedded router.
     Direct(DirectSettings),
-    /// An etcd member.
-    #[cfg(feature = "etcd")]
+    /// An etcd member or a Holdfast router, through the etcd API.
     Etcd(crate::etcd::EtcdTarget),
 }
 
@@ -75,7 +74,6 @@ pub(crate) enum Session {
     Holdfast(HoldfastSession),
     Library(LibrarySession),
     Direct(DirectSession),
-    #[cfg(feature = "etcd")]
     Etcd(crate::etcd::EtcdSession),
 }
 
@@ -119,8 +117,7 @@ impl Target {
             Self::Holdfast(_) => "holdfast",
             Self::Library(_) => "holdfast (client library)",
             Self::Direct(_) => "holdfast (direct)",
-            #[cfg(feature = "etcd")]
-            Self::Etcd(_) => "etcd",
+            Self::Etcd(_) => "etcd API",
         }
     }
 }
@@ -144,7 +141,6 @@ pub(crate) async fn connect(
             let sessions = direct::connect(settings, clients, consistency).await?;
             Ok(sessions.into_iter().map(Session::Direct).collect())
         }
-        #[cfg(feature = "etcd")]
         Target::Etcd(endpoint) => {
             let sessions = crate::etcd::connect(endpoint, clients.len(), consistency).await?;
             Ok(sessions.into_iter().map(Session::Etcd).collect())
@@ -158,7 +154,6 @@ impl Session {
             Self::Holdfast(session) => session.put(key, value).await,
             Self::Library(session) => session.put(key, value).await,
             Self::Direct(session) => session.put(key, value).await,
-            #[cfg(feature = "etcd")]
             Self::Etcd(session) => session.put(key, value).await,
         }
     }
@@ -168,7 +163,6 @@ impl Session {
             Self::Holdfast(session) => session.get(key).await,
             Self::Library(session) => session.get(key).await,
             Self::Direct(session) => session.get(key).await,
-            #[cfg(feature = "etcd")]
             Self::Etcd(session) => session.get(key).await,
         }
     }
@@ -178,7 +172,6 @@ impl Session {
             Self::Holdfast(session) => session.scan(from, limit).await,
             Self::Library(session) => session.scan(from, limit).await,
             Self::Direct(session) => session.scan(from, limit).await,
-            #[cfg(feature = "etcd")]
             Self::Etcd(session) => session.scan(from, limit).await,
         }
     }

@@ -164,7 +164,7 @@ impl OperationMix {
             scan_length: ScanLength::UpTo(100),
         };
         match kind {
-            WorkloadKind::Put => none,
+            WorkloadKind::Put | WorkloadKind::Stream(..) => none,
             WorkloadKind::Get | WorkloadKind::Ycsb(Ycsb::C) => Self { read: 100, ..none },
             WorkloadKind::Mixed { read_percent } => Self {
                 read: read_percent,

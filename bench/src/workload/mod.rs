@@ -68,6 +68,20 @@ pub enum WorkloadKind {
     },
     /// One of YCSB's core workloads.
     Ycsb(Ycsb),
+    /// Streaming calls of the etcd API, with the number of watchers or leases. Text form:
+    /// `watch:N`, `fanout:N` or `leases:N`.
+    Stream(StreamKind, u32),
+}
+
+/// The workloads that use streaming calls.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum StreamKind {
+    /// Each watcher has its own key. An operation is a delivered event.
+    Watch,
+    /// Each watcher receives every write. An operation is a delivered event.
+    Fanout,
+    /// The clients renew the leases in turn. An operation is a keep-alive.
+    Leases,
 }
 
 /// YCSB's core workloads.
@@ -174,6 +188,10 @@ impl FromStr for WorkloadKind {
             Some((name, number)) => (name, Some(number)),
             None => (text, None),
         };
+        if let Ok(kind) = clap::ValueEnum::from_str(name, false) {
+            let count = parse_bounded(text, number.unwrap_or_default(), 1, 100_000)?;
+            return Ok(Self::Stream(kind, count));
+        }
         match (name, number) {
             ("put", None) => Ok(Self::Put),
             ("get", None) => Ok(Self::Get),
@@ -242,6 +260,9 @@ impl fmt::Display for WorkloadKind {
                 limit: DEFAULT_SCAN_ITEMS,
             } => formatter.write_str("scan"),
             Self::Scan { limit } => write!(formatter, "scan:{limit}"),
+            Self::Stream(kind, count) => {
+                formatter.write_str(&format!("{kind:?}:{count}").to_lowercase())
+            }
             Self::Ycsb(letter) => {
                 write!(formatter, "ycsb-{}", format!("{letter:?}").to_lowercase())
             }

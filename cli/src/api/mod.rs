@@ -202,11 +202,11 @@ async fn error_from_response(response: Response) -> CliError {
     rejection(status, &problem.code.unwrap_or_default(), &message, hint)
 }
 
-/// Builds the error for a rejected request. Only the problem code `not_found` means that an object
+/// Builds the error for a rejected request. Only a `not_found` problem code means that an object
 /// does not exist. Any other 404 means that the server does not serve this API, and gets `hint`.
 fn rejection(status: StatusCode, code: &str, detail: &str, hint: &str) -> CliError {
     let detail = escape::single_line(detail);
-    if matches!(status.as_u16(), 404 | 405) && code != "not_found" {
+    if matches!(status.as_u16(), 404 | 405) && !matches!(code, "not_found" | "lease_not_found") {
         return CliError::usage(format!(
             "the server does not serve this API ({detail}): {hint}"
         ));

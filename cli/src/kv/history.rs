@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::arg_bytes;
 use super::rows::{change_json, change_name};
+use super::selection::SnapshotArgs;
 use crate::args::DataArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -19,9 +20,8 @@ use crate::output::{self, OutputFormat};
 pub(crate) struct HistoryArgs {
     /// Key to read
     key: OsString,
-    /// Newest revision to include [default: the current revision]
-    #[arg(long)]
-    revision: Option<u64>,
+    #[command(flatten)]
+    snapshot: SnapshotArgs,
     /// Maximum number of changes to print
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
@@ -32,7 +32,7 @@ pub(crate) struct HistoryArgs {
 /// Prints one change per line, as text or as the API's JSON.
 pub(crate) async fn run(args: HistoryArgs) -> CliResult {
     let client = args.data.conn.client()?;
-    let mut changes = pin!(client.history(arg_bytes(&args.key), args.revision));
+    let mut changes = pin!(client.history(arg_bytes(&args.key), args.snapshot.read_at()));
     let mut printed = 0;
     while let Some(change) = changes.try_next().await? {
         if printed == args.limit {

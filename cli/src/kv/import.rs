@@ -13,6 +13,7 @@ use holdfast_client::Client;
 use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
 
+use super::etcd::{self, EtcdArgs};
 use super::framing::{Verifier, is_header};
 use super::rows::{self, FileFormat, RawRow, is_gzip};
 use crate::args::ConnectionArgs;
@@ -28,30 +29,36 @@ const MAX_LINE_BYTES: u64 = 64 << 20;
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
     /// Input file, or `-` for stdin; decompressed with gzip if the name ends in .gz
-    file: PathBuf,
+    #[arg(required_unless_present = "from_etcd", conflicts_with = "EtcdArgs")]
+    file: Option<PathBuf>,
     /// File format [default: from the file extension, otherwise ndjson]
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, conflicts_with = "from_etcd")]
     format: Option<FileFormat>,
-    /// Maximum number of concurrent writes
+    /// Maximum number of concurrent writes from a file
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: u16,
     #[command(flatten)]
     conn: ConnectionArgs,
+    #[command(flatten)]
+    etcd: EtcdArgs,
 }
 
 /// Writes every unexpired row and stops at the first error. Importing the same file again is safe.
 pub(crate) async fn run(args: ImportArgs) -> CliResult {
     let client = args.conn.client()?;
-    let format = args.format.or_else(|| FileFormat::of(&args.file));
+    let Some(file) = args.file else {
+        return etcd::run(args.etcd, client, args.conn.timeout).await;
+    };
+    let format = args.format.or_else(|| FileFormat::of(&file));
     let format = format.unwrap_or(FileFormat::Ndjson);
     // A pipe can be read only once, so it is verified while its rows are written.
-    if args.file != Path::new("-")
-        && args.file.is_file()
-        && let Err(error) = verify(&args.file, format)
+    if file != Path::new("-")
+        && file.is_file()
+        && let Err(error) = verify(&file, format)
     {
         return exit_result(0, vec![error]);
     }
-    let (source, progress) = open(&args.file)?;
+    let (source, progress) = open(&file)?;
     let mut lines = RowParser::new(source, format);
     let (mut in_flight, mut in_flight_keys) = (FuturesUnordered::new(), HashSet::new());
     let (mut deferred, mut written, mut expired) = (None, 0u64, 0u64);
@@ -93,7 +100,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     exit_result(written, errors)?;
     output::note(format!("imported {written} rows"));
     // gzip has a checksum of its own.
-    if lines.verifier.unverified_rows > 0 && args.file.extension().is_none_or(|name| name != "gz") {
+    if lines.verifier.unverified_rows > 0 && file.extension().is_none_or(|name| name != "gz") {
         output::note("the input has no export checksum, so it was not checked for truncation");
     }
     if expired > 0 {
@@ -317,7 +324,8 @@ mod tests {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(rows.as_bytes()).unwrap();
         let args = ImportArgs {
-            file: file.path().to_owned(),
+            file: Some(file.path().to_owned()),
+            etcd: EtcdArgs::default(),
             format: Some(format),
             concurrency: 64,
             conn: ConnectionArgs {

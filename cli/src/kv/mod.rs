@@ -1,6 +1,7 @@
 //! `holdfast kv`: data commands, which go through a router.
 
 mod delete;
+mod etcd;
 mod export;
 mod framing;
 mod get;
@@ -38,8 +39,8 @@ pub(crate) enum KvCommand {
     Revision(DataArgs),
     /// Stream changes to keys until interrupted
     Watch(watch::WatchArgs),
-    /// Import rows from an NDJSON or TSV file
-    Import(import::ImportArgs),
+    /// Import rows from an NDJSON or TSV file, or from a running etcd cluster
+    Import(Box<import::ImportArgs>),
     /// Export a snapshot to an NDJSON or TSV file
     Export(export::ExportArgs),
 }
@@ -55,7 +56,7 @@ pub(crate) async fn run(command: KvCommand) -> CliResult {
         KvCommand::History(args) => history::run(args).await,
         KvCommand::Revision(args) => history::revision(args).await,
         KvCommand::Watch(args) => watch::run(args).await,
-        KvCommand::Import(args) => import::run(args).await,
+        KvCommand::Import(args) => import::run(*args).await,
         KvCommand::Export(args) => export::run(args).await,
     }
 }

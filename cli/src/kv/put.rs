@@ -32,6 +32,9 @@ pub(crate) struct PutArgs {
         value_parser = |text: &str| Unit::Seconds.parse::<u64>(text),
     )]
     ttl: Option<u64>,
+    /// Attach the key to this lease
+    #[arg(long, value_name = "ID", conflicts_with = "ttl", value_parser = crate::lease::parse_id)]
+    lease: Option<u64>,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -50,6 +53,9 @@ pub(crate) async fn run(args: PutArgs) -> CliResult {
     let mut write = client.write(arg_bytes(&args.key), value);
     if let Some(seconds) = args.ttl {
         write = write.ttl(seconds);
+    }
+    if let Some(id) = args.lease {
+        write = write.lease(id);
     }
     if args.if_absent {
         write = write.only_if(Condition::Absent);

@@ -133,6 +133,9 @@ pub(super) fn record_json(key: &[u8], record: &Record, keys_only: bool) -> Value
     item["revision"] = record.revision.to_string().into();
     item["create_revision"] = record.create_revision.to_string().into();
     item["version"] = record.version.into();
+    if let Some(lease) = record.lease {
+        item["lease"] = lease.to_string().into();
+    }
     item
 }
 

@@ -104,6 +104,7 @@ mod tests {
                 value: value.into(),
                 revision: 7,
                 create_revision: 7,
+                lease: None,
                 version: 1,
                 expires_ms: None,
             },

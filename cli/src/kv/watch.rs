@@ -126,6 +126,7 @@ mod tests {
             value: "v\u{1b}[2J".into(),
             revision: 7,
             create_revision: 2,
+            lease: None,
             version: 3,
             expires_ms: Some(1_700),
         };

@@ -266,6 +266,8 @@ impl Launcher {
         for router in &routers {
             writeln!(out, "  router   {}", router.http)?;
         }
+        let endpoint = routers[0].http.trim_start_matches("http://");
+        writeln!(out, "  etcd     etcdctl --endpoints {endpoint}")?;
         for member in &placements {
             writeln!(out, "  console  {}", member.http)?;
         }

@@ -38,11 +38,14 @@ pub(crate) fn append_query(path: &str, parameters: &str) -> String {
     format!("{path}{separator}{parameters}")
 }
 
-/// Sets the field `name`, or its base64 variant if the bytes are not UTF-8.
+/// Sets the field `name`, or its base64 variant if the bytes are not UTF-8 or if JSON escapes, of
+/// up to six bytes each, could take more space.
 pub(crate) fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    let is_escaped = |byte: &&u8| matches!(byte, ..b' ' | b'"' | b'\\');
+    let escapes = bytes.iter().filter(is_escaped).count();
     match str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
+        Ok(text) if escapes <= 16 + bytes.len() / 16 => object.insert(name.to_owned(), text.into()),
+        _ => object.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
     };
 }
 
@@ -89,6 +92,7 @@ pub(crate) fn record(object: &Value) -> Result<Record, Error> {
             .as_u64()
             .ok_or_else(|| missing("version"))?,
         expires_ms: object["expires_ms"].as_u64(),
+        lease: object["lease"].as_str().and_then(|id| id.parse().ok()),
     })
 }
 

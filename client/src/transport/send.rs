@@ -69,6 +69,7 @@ impl BufferedResponse {
             create_revision: number("holdfast-create-revision")?,
             version: number("holdfast-version")?,
             expires_ms: number("holdfast-expires-ms").ok(),
+            lease: number("holdfast-lease").ok(),
             value: self.body,
         })
     }
@@ -81,6 +82,17 @@ impl Client {
         encoding::json(&response.await?.body)
     }
 
+    /// Sends a POST that is harmless if it takes effect despite an error, so that its outcome is
+    /// never reported as unknown. Parses the JSON response.
+    pub(crate) async fn post_repeatable(
+        &self,
+        path: &str,
+        body: Bytes,
+    ) -> Result<serde_json::Value, Error> {
+        let response = self.send_with_retries(Method::POST, path, HeaderMap::new(), body, false);
+        encoding::json(&response.await?.body)
+    }
+
     /// Sends a request with retries and returns the response if it is successful.
     pub(crate) async fn send(
         &self,
@@ -90,6 +102,18 @@ impl Client {
         body: Bytes,
     ) -> Result<BufferedResponse, Error> {
         let is_write = !matches!(method, Method::GET | Method::HEAD);
+        self.send_with_retries(method, path, headers, body, is_write)
+            .await
+    }
+
+    async fn send_with_retries(
+        &self,
+        method: Method,
+        path: &str,
+        headers: HeaderMap,
+        body: Bytes,
+        is_write: bool,
+    ) -> Result<BufferedResponse, Error> {
         let mut retries = RequestRetries::new(self, is_write);
         let separator = if path.contains('?') { '&' } else { '?' };
         loop {

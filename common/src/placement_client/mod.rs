@@ -24,6 +24,7 @@ use crate::proto::placement::{Error as PlacementError, MapEvent, MapVersion, Wat
 use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::{Client, Lane};
+use crate::types::ids::ClusterId;
 
 /// Timeout for one attempt, after which the next member is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -130,6 +131,11 @@ impl PlacementClient {
             members: RwLock::new(members),
             selector: Mutex::default(),
         }))
+    }
+
+    /// Returns the cluster ID, or [`ClusterId::NONE`] while it is unknown.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.0.client.cluster().get()
     }
 
     /// Sends a request, retrying until the leader responds or `deadline` is reached.

@@ -102,9 +102,14 @@ impl FeedChange {
         if projection.keys_only {
             projected.take_values();
         } else if projected.change.size() > MAX_INLINE_BYTES {
-            projected.omitted_bytes = projected.take_values();
+            projected.omit_values();
         }
         projected
+    }
+
+    /// Empties the values, so that the router reads them separately.
+    pub fn omit_values(&mut self) {
+        self.omitted_bytes = self.take_values().max(self.omitted_bytes);
     }
 
     /// Empties the values and returns their size in bytes.
@@ -155,7 +160,7 @@ impl Change {
 /// All changes to some keys, from a start revision through a resolved revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedPage {
-    /// The changes, ordered by revision and then by key.
+    /// The changes, ordered by revision and then by position.
     pub changes: Vec<FeedChange>,
     /// The last revision that the page covers.
     pub through: Revision,
@@ -176,7 +181,7 @@ impl FeedPage {
         self.changes.extend(other.changes);
         self.changes.sort_by(
             |FeedChange { change: a, .. }, FeedChange { change: b, .. }| {
-                (a.revision, &a.key).cmp(&(b.revision, &b.key))
+                (a.revision, a.position, &a.key).cmp(&(b.revision, b.position, &b.key))
             },
         );
         let first = self.changes.first().map(|item| item.change.revision);
@@ -190,7 +195,7 @@ impl FeedPage {
                 self.through = self.through.min(item.change.revision.previous());
                 break;
             }
-            item.omitted_bytes = item.take_values().max(item.omitted_bytes);
+            item.omit_values();
         }
         self.changes
             .retain(|item| item.change.revision <= self.through);
@@ -200,7 +205,9 @@ impl FeedPage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::ids::LeaseId;
     use crate::types::key::Key;
+    use crate::types::limits::{MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 
     /// Returns a page of puts with values of 10,000 bytes.
     fn page(changes: &[(u64, &'static str)], through: u64) -> FeedPage {
@@ -211,11 +218,13 @@ mod tests {
                 create_revision: revision,
                 version: 1,
                 expires_ms: 0,
+                lease: LeaseId::NONE,
                 value: vec![0; 10_000].into(),
             };
             let change = Change {
                 key: Key::new(key).unwrap(),
                 revision,
+                position: 0,
                 kind: ChangeKind::Put(record),
                 previous: None,
             };
@@ -232,6 +241,29 @@ mod tests {
         let mut merged = page(&[(2, "x"), (8, "x")], 9);
         merged.merge(page(&[(2, "a"), (5, "a")], 6), usize::MAX);
         assert_eq!(merged, page(&[(2, "a"), (2, "x"), (5, "a")], 6));
+    }
+
+    #[test]
+    fn changes_of_a_revision_are_ordered_by_position() {
+        let mut merged = page(&[(2, "a")], 9);
+        merged.changes[0].change.position = 1;
+        merged.merge(page(&[(2, "x"), (3, "y")], 9), usize::MAX);
+        let keys = merged.changes.iter().map(|it| it.change.key.as_bytes());
+        assert_eq!(Vec::from_iter(keys), ["x", "a", "y"]);
+    }
+
+    #[test]
+    fn largest_delete_fits_in_a_frame() {
+        let mut page = page(&[(1 << 62, "a")], 1 << 62);
+        let change = &mut page.changes[0].change;
+        let record = change.records_mut().next().unwrap();
+        (record.version, record.lease) = (1 << 40, LeaseId(u64::MAX));
+        change.previous = Some(record.clone());
+        change.key = Key::new(vec![1; MAX_TXN_BYTES.div_ceil(MAX_SPAN_TXN_WRITES)]).unwrap();
+        (change.kind, change.position) = (ChangeKind::Deleted, MAX_SPAN_TXN_WRITES as u32);
+        page.changes = vec![page.changes[0].clone(); MAX_SPAN_TXN_WRITES];
+        page.merge(FeedPage::empty(page.through), MAX_FEED_PAGE_BYTES);
+        assert!(crate::proto::encode(&page).len() < crate::rpc::MAX_BODY_BYTES);
     }
 
     #[test]

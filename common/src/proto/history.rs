@@ -13,6 +13,8 @@ pub struct Change {
     pub key: Key,
     /// The revision of the change. Only the changes of one transaction share a revision.
     pub revision: Revision,
+    /// The index of the action in its transaction's branch, which orders the changes of a revision.
+    pub position: u32,
     /// The kind of change, with the new record for a put.
     pub kind: ChangeKind,
     /// The record before the change. `None` if the key was absent or it was not requested.

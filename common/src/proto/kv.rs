@@ -1,12 +1,14 @@
 //! Key-value requests and responses between a router and a range's leader.
 
+use std::cmp::Ordering;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::txn::{
     LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
 };
-use crate::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use crate::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use crate::types::key::{Key, Span};
 use crate::types::range::Descriptor;
 use crate::types::revision::Revision;
@@ -56,6 +58,8 @@ pub struct Record {
     pub version: u64,
     /// Expiry time in milliseconds since the Unix epoch, or 0 if it never expires.
     pub expires_ms: u64,
+    /// The lease that the key is attached to, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
     /// The value.
     pub value: Bytes,
 }
@@ -83,14 +87,68 @@ pub enum Condition {
     Revision(Revision),
     /// The key's record has this value.
     Value(Bytes),
-    /// The key is locked by this transaction. The write releases the lock, whatever its mutation
-    /// is. A put or delete takes effect at the given revision, that of the transaction's commit.
-    /// [`TxnStep::Unlock`] ignores the revision.
-    Locked(TxnId, Revision),
+    /// A field of the key's record has this relation to the operand. Only within a transaction.
+    Compare(Relation, Operand),
+    /// The key is locked by this transaction. A change takes effect at the given revision, that of
+    /// the commit, and at the given [position](super::history::Change::position). The write
+    /// releases a key lock, but only [`TxnStep::Unlock`] releases span locks.
+    Locked(TxnId, Revision, u32),
     /// Only for [`Mutation::Txn`], as the 2PC commit point: the transaction has not been aborted,
     /// and its keys in other ranges are locked. The range stores the actions for those keys until
     /// they have been applied.
     Prepared(Box<PreparedTxn>),
+}
+
+/// The operator of a [`Condition::Compare`], with the record's field on its left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Relation {
+    /// `==`
+    Equal,
+    /// `!=`
+    NotEqual,
+    /// `<`
+    Less,
+    /// `>`
+    Greater,
+}
+
+/// The field that a [`Condition::Compare`] tests, and the value to compare it with. As in etcd,
+/// numbers are signed, and those of an absent key are 0.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operand {
+    /// [`Record::revision`].
+    Revision(i64),
+    /// [`Record::create_revision`].
+    CreateRevision(i64),
+    /// [`Record::version`].
+    Version(i64),
+    /// [`Record::lease`].
+    Lease(i64),
+    /// [`Record::value`]. No relation holds for an absent key.
+    Value(Bytes),
+}
+
+impl Relation {
+    /// Returns true if the field of `record` has this relation to `operand`.
+    pub fn holds(self, operand: &Operand, record: Option<&Record>) -> bool {
+        let field = |get: fn(&Record) -> u64| record.map_or(0, get).cast_signed();
+        let ordering = match (operand, record) {
+            (Operand::Revision(other), _) => field(|record| record.revision.0).cmp(other),
+            (Operand::CreateRevision(other), _) => {
+                field(|record| record.create_revision.0).cmp(other)
+            }
+            (Operand::Version(other), _) => field(|record| record.version).cmp(other),
+            (Operand::Lease(other), _) => field(|record| record.lease.0).cmp(other),
+            (Operand::Value(other), Some(record)) => record.value.cmp(other),
+            (Operand::Value(_), None) => return false,
+        };
+        match self {
+            Self::Equal => ordering == Ordering::Equal,
+            Self::NotEqual => ordering != Ordering::Equal,
+            Self::Less => ordering == Ordering::Less,
+            Self::Greater => ordering == Ordering::Greater,
+        }
+    }
 }
 
 /// The change that a write makes.
@@ -102,12 +160,15 @@ pub enum Mutation {
         value: Bytes,
         /// Time to live in milliseconds from the write, or 0 for no expiry.
         ttl_ms: u64,
+        /// The key's lease, or [`LeaseId::NONE`]. Only a locked key can get a lease.
+        lease: LeaseId,
     },
     /// Removes the record.
     Delete,
     /// Removes the record if its expiry time has passed. The range's leader proposes it.
+    /// With [`Condition::Locked`], it removes the record of an expired lease unconditionally.
     Expire,
-    /// Changes several keys atomically. [`WriteRequest::key`] is one of them. With
+    /// Changes several keys atomically. [`WriteRequest::key`] is the anchor. With
     /// [`Condition::None`] all keys are in one range, and with [`Condition::Prepared`] they may
     /// span ranges. No other [`WriteRequest::condition`] is allowed.
     Txn(Box<Txn>),
@@ -118,7 +179,7 @@ pub enum Mutation {
 /// An atomic multi-key transaction, like etcd's `Txn`. It runs `then` if all conditions hold, and
 /// `otherwise` if not.
 ///
-/// A key occurs at most once in a branch, so the order of its actions does not matter.
+/// A key occurs at most once in a branch, so the order of its actions matters only to watches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
     /// The conditions that select the branch.
@@ -169,9 +230,13 @@ pub enum ActionKind {
         value: Bytes,
         /// As in [`Mutation::Put`].
         ttl_ms: u64,
+        /// As in [`Mutation::Put`].
+        lease: LeaseId,
     },
     /// Removes the record, if there is one.
     Delete,
+    /// Like `Delete`, but the history shows an expiry.
+    Expire,
     /// Reads the record.
     Get,
 }
@@ -362,6 +427,26 @@ pub struct ScanResponse {
     pub resume_key: Option<Bytes>,
     /// As in [`GetResponse`].
     pub staleness_ms: u64,
+}
+
+/// Counts the keys that existed at a revision, from the start of a span up to a work limit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountRequest {
+    /// The range expected to own the span.
+    pub target: TargetRange,
+    /// As in [`Consistency::Snapshot`].
+    pub revision: Revision,
+    /// The keys to count. Must lie within the range.
+    pub span: Span,
+}
+
+/// The response to a [`CountRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CountResponse {
+    /// The number of keys before `resume_key`.
+    pub count: u32,
+    /// Set if the store reached its work limit: the start of the part that it has not counted.
+    pub resume_key: Option<Bytes>,
 }
 
 /// The last known location of a range's leader.

@@ -13,6 +13,7 @@ pub mod feed;
 pub mod hibernation;
 pub mod history;
 pub mod kv;
+pub mod lease;
 pub mod merge;
 pub mod placement;
 pub mod raft;
@@ -50,6 +51,8 @@ pub mod method {
     pub const KV_FEED: u16 = 0x0107;
     /// [`super::feed::SubscribeRequest`] → a stream of [`super::feed::FeedNotice`].
     pub const KV_SUBSCRIBE: u16 = 0x0108;
+    /// [`super::kv::CountRequest`] → `Result<CountResponse, kv::Error>`.
+    pub const KV_COUNT: u16 = 0x010d;
     /// [`super::history::HistoryRequest`] → `Result<HistoryResponse, kv::Error>`.
     pub const KV_HISTORY: u16 = 0x010e;
     /// Last data method number.
@@ -104,7 +107,8 @@ pub mod method {
     /// `MemberId` → `Result<(), placement::Error>`, from a placement member whose disk was rolled
     /// back. Removes that member.
     pub const PLACEMENT_RETIRE_MEMBER: u16 = 0x0311;
-    /// [`super::router::RouterHeartbeat`] → `Result<(), placement::Error>`, from a router.
+    /// [`super::router::RouterHeartbeat`] → `Result<ClusterSummary, placement::Error>`, from a
+    /// router.
     pub const PLACEMENT_ROUTER_HEARTBEAT: u16 = 0x0320;
     /// The incarnation (`u64`) of a router that is shutting down → `Result<(), placement::Error>`.
     pub const PLACEMENT_ROUTER_STOPPING: u16 = 0x0321;
@@ -117,6 +121,8 @@ pub mod method {
     /// `MemberId` → `Result<bool, placement::Error>`, from a placement member to the leader. True
     /// if the ID belongs to a current member.
     pub const PLACEMENT_IS_MEMBER: u16 = 0x0325;
+    /// `()` → `Result<Vec<StoreSummary>, placement::Error>`, from a router.
+    pub const PLACEMENT_STORES: u16 = 0x0326;
 
     /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
@@ -160,8 +166,10 @@ pub mod method {
 
     /// [`super::sequencer::Request`] → [`super::sequencer::Response`], from a router or a store.
     pub const SEQUENCER: u16 = 0x0501;
-    /// Like [`SEQUENCER`], for requests that advance the current revision. Only from a store.
+    /// Like [`SEQUENCER`], for requests that only a store may send.
     pub const SEQUENCER_ADVANCE: u16 = 0x0502;
+    /// [`super::lease::Request`] → `Result<lease::Response, lease::Error>`, from a router.
+    pub const LEASE: u16 = 0x0503;
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -196,7 +204,9 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::PLACEMENT_ROUTER_STOPPING
             | method::PLACEMENT_HEALTH
             | method::PLACEMENT_LEAVE
+            | method::PLACEMENT_STORES
             | method::STORE_PROBE
+            | method::LEASE
     );
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,

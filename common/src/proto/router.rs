@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::proto::placement::Capacity;
 use crate::types::ids::StoreId;
 
 /// Interval between the heartbeats of a router.
@@ -22,6 +23,38 @@ pub struct RouterHeartbeat {
     pub not_ready: Option<String>,
     /// Stores that hold replicas and do not respond to this router.
     pub unreachable_stores: BTreeSet<StoreId>,
+}
+
+/// The response to a [`RouterHeartbeat`]. The router reports it to etcd clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterSummary {
+    /// The address under which this router is registered.
+    pub address: String,
+    /// Addresses of the routers that are not down, sorted.
+    pub routers: Vec<String>,
+    /// Disk space that all stores use, in bytes.
+    pub used_bytes: u64,
+    /// True if a store rejects puts for lack of space.
+    pub has_full_store: bool,
+}
+
+/// A store, as the admin API lists it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreSummary {
+    /// The store.
+    pub id: StoreId,
+    /// Its name.
+    pub name: String,
+    /// Its RPC address.
+    pub rpc_address: String,
+    /// Its state, such as `up` or `decommissioning`.
+    pub state: String,
+    /// Number of replicas, without the sequencer's.
+    pub replicas: u64,
+    /// Number of ranges that it leads.
+    pub leaders: u64,
+    /// Its disk space.
+    pub capacity: Capacity,
 }
 
 /// The placement leader's assessment of the cluster.

@@ -34,6 +34,11 @@ pub fn initial_revision(generation: u64) -> Revision {
     Revision(generation.saturating_mul(1 << GENERATION_BITS)).next()
 }
 
+/// Returns the highest target of [`Request::AdvanceTo`]. Half of the generation remains for writes.
+pub fn advance_limit(current: Revision) -> Revision {
+    Revision((generation_of(current) << GENERATION_BITS) | (1 << (GENERATION_BITS - 1)))
+}
+
 /// The readable revisions: `compact..=current`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBounds {
@@ -41,6 +46,9 @@ pub struct RevisionBounds {
     pub current: Revision,
     /// The oldest revision at which a read or a watch can start.
     pub compact: Revision,
+    /// The oldest revision that stores keep for running watches. It equals `compact`, except for
+    /// about a minute after [`Request::CompactNow`].
+    pub retained: Revision,
 }
 
 impl RevisionBounds {
@@ -88,6 +96,11 @@ pub enum Request {
     Compact(Revision),
     /// Advances the current revision and compacts up to it, regardless of holds.
     InvalidateHistory,
+    /// Advances the compact revision to this one, regardless of the minimum retention. If a hold
+    /// prevents that, the request takes effect when the hold ends.
+    CompactNow(Revision),
+    /// Skips revisions until the current one exceeds this one. History stays readable.
+    AdvanceTo(Revision),
 }
 
 impl Request {
@@ -133,4 +146,7 @@ pub enum Error {
     /// The principal has used its share of the holds.
     #[error("too many exports are holding history: retry when one has finished")]
     TooManyHolds,
+    /// The target of [`Request::AdvanceTo`] exceeds this limit.
+    #[error("the revision is out of reach: this cluster can advance to at most {0}")]
+    OutOfReach(Revision),
 }

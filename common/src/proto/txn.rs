@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::kv::{Action, ActionKind, Condition, Record, Txn};
-use crate::types::key::Key;
+use crate::types::key::{Key, Span};
 use crate::types::revision::Revision;
 
 /// The start time of a transaction attempt by its router's clock, in microseconds since the Unix
@@ -33,7 +33,7 @@ pub struct PreparedTxn {
     /// The transaction.
     pub txn: TxnId,
     /// The smallest locked key. All later keys of the transaction are locked too, and no earlier
-    /// ones.
+    /// ones. It may be the anchor.
     pub first_locked_key: Key,
     /// True if the conditions on the locked keys hold.
     pub conditions_met: bool,
@@ -44,7 +44,8 @@ pub struct PreparedTxn {
 pub enum TxnStep {
     /// Locks keys of one range, all or none. The write's key is one of them.
     Lock(Box<LockKeys>),
-    /// Leaves the record unchanged. Sent with [`Condition::Locked`], which releases the lock.
+    /// Leaves the record unchanged. Sent with [`Condition::Locked`], which releases the lock. If
+    /// that is a span lock, it releases all span locks of the transaction in the range.
     Unlock,
     /// Asks the anchor's range for a transaction's outcome. The write's key is the anchor. If the
     /// transaction has not committed, this aborts it.
@@ -67,6 +68,11 @@ pub struct LockKeys {
     pub reads: Vec<Key>,
     /// Keys that either branch may write, without duplicates.
     pub writes: Vec<Key>,
+    /// Spans to lock for writing, including their absent keys. They are sorted and disjoint, and
+    /// each starts with a valid key. A request has either keys or spans.
+    pub spans: Vec<Span>,
+    /// See [`LockInfo::grace_ms`].
+    pub grace_ms: u32,
     /// If true, the leader queues the request behind conflicting locks. Otherwise it rejects it.
     pub wait: bool,
 }
@@ -82,6 +88,8 @@ impl LockKeys {
 /// The response to [`TxnStep::Lock`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockKeysResponse {
+    /// The revision of the locks. A snapshot read at it passes them and sees the latest records.
+    pub revision: Revision,
     /// True if all conditions hold.
     pub conditions_met: bool,
     /// The records for [`LockKeys::reads`], in order.
@@ -93,8 +101,8 @@ pub struct LockKeysResponse {
 pub struct SecondaryActions {
     /// The transaction's revision, at which the actions are applied.
     pub revision: Revision,
-    /// One action for each locked key. See [`Txn::secondary_actions`].
-    pub actions: Vec<Action>,
+    /// The actions with their positions. See [`Txn::secondary_actions`].
+    pub actions: Vec<(u32, Action)>,
 }
 
 /// A lock that blocks a request, and the transaction that holds it.
@@ -106,6 +114,9 @@ pub struct LockInfo {
     pub txn: TxnId,
     /// The transaction's anchor.
     pub anchor: Key,
+    /// Additional time in milliseconds for which other requests wait before they abort the
+    /// transaction, like the TTL of a TiKV lock.
+    pub grace_ms: u32,
 }
 
 impl Condition {
@@ -130,20 +141,22 @@ impl Txn {
 
     /// Returns one action for each key at or after `first_locked_key`, in key order, given the
     /// selected branch. Keys that the branch does not write get [`ActionKind::Get`], which only
-    /// releases the lock.
-    pub fn secondary_actions(&self, first_locked_key: &Key, conditions_met: bool) -> Vec<Action> {
-        let locked_keys = self.keys().filter(|key| *key >= first_locked_key);
-        let mut actions: BTreeMap<&Key, ActionKind> =
-            locked_keys.map(|key| (key, ActionKind::Get)).collect();
-        let branch = self
-            .branch(conditions_met)
-            .iter()
-            .filter(|action| action.key >= *first_locked_key);
-        actions.extend(branch.map(|action| (&action.key, action.kind.clone())));
-        let action = |(key, kind): (&Key, ActionKind)| Action {
-            key: key.clone(),
-            kind,
-        };
-        actions.into_iter().map(action).collect()
+    /// releases the lock. Each action comes with its index in the branch.
+    pub fn secondary_actions(
+        &self,
+        first_locked_key: &Key,
+        conditions_met: bool,
+    ) -> Vec<(u32, Action)> {
+        let unlocks = self.keys().map(|key| (key, (0, ActionKind::Get)));
+        let branch = (0..).zip(self.branch(conditions_met));
+        let mut actions: BTreeMap<_, _> = unlocks.collect();
+        actions.extend(branch.map(|(index, action)| (&action.key, (index, action.kind.clone()))));
+        let locked = actions.split_off(first_locked_key).into_iter();
+        locked
+            .map(|(key, (index, kind))| {
+                let key = key.clone();
+                (index, Action { key, kind })
+            })
+            .collect()
     }
 }

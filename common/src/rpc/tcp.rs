@@ -1,9 +1,10 @@
 //! The TCP types used throughout Holdfast: tokio's, or simulated ones in tests with the
 //! `simulation` feature.
 
-#[cfg(not(feature = "simulation"))]
 use std::io;
+use std::time::Duration;
 
+use socket2::{SockRef, TcpKeepalive};
 #[cfg(not(feature = "simulation"))]
 pub use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 #[cfg(not(feature = "simulation"))]
@@ -19,6 +20,20 @@ pub use crate::testing::simulation::tcp::TcpListener;
 pub use crate::testing::simulation::tcp::TcpStream;
 #[cfg(feature = "simulation")]
 pub use crate::testing::simulation::tcp::adopt;
+
+/// Idle time before the first TCP keepalive probe, and the interval between probes. Linux closes
+/// the connection after nine unanswered probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Enables TCP keepalive.
+pub(crate) fn set_keepalive(connection: &TcpStream) -> io::Result<()> {
+    #[cfg(feature = "simulation")]
+    let TcpStream::Real(connection) = connection else {
+        return Ok(());
+    };
+    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
+    SockRef::from(connection).set_tcp_keepalive(&keepalive.with_interval(KEEPALIVE_INTERVAL))
+}
 
 /// Moves a connection accepted on another runtime to the current one, so that the current runtime's
 /// reactor wakes it.

@@ -78,6 +78,12 @@ id!(
     /// and a sequence number together identify a write.
     SessionId
 );
+id!(
+    /// Identifies a client's lease. It is random or chosen by the client, who may use it again once
+    /// the lease has ended. The etcd API shows the same bits as a signed number.
+    LeaseId
+);
+
 /// A fast hash for ID-keyed maps on the per-message path. Clients cannot choose IDs, so it need not
 /// resist collision attacks.
 #[derive(Clone, Copy, Debug, Default)]

@@ -219,6 +219,16 @@ impl Span {
         &self.end
     }
 
+    /// Returns the smallest valid key in the span, if there is one.
+    pub fn first_key(&self) -> Option<Key> {
+        let first = match self.start.len() {
+            0 => Bytes::from_static(&[0]),
+            1..=MAX_KEY_BYTES => self.start.clone(),
+            _ => prefix_end(&self.start[..MAX_KEY_BYTES]),
+        };
+        Key::new(first).ok().filter(|key| self.contains(&key.0))
+    }
+
     /// Returns true if `key` is in the span.
     pub fn contains(&self, key: &[u8]) -> bool {
         !self.is_system && key >= &self.start[..] && (self.end.is_empty() || key < &self.end[..])

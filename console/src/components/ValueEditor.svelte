@@ -29,6 +29,7 @@
   let formatted = $state.raw<FormattedValue>({ format: 'text', text: '', bytes: new Uint8Array() });
   let text = $state('');
   let expires = $state<number | null>(null);
+  let lease = $state<string | null>(null);
   /** The TTL as loaded, and the user's input (null until the field is edited). */
   let loadedTtl = $state('');
   let ttlInput = $state<string | null>(null);
@@ -70,6 +71,7 @@
       ];
       display(record.value, detectFormat(record.value));
       setExpiry(record.expires);
+      lease = record.lease;
       conflict = null;
     } catch (error) {
       if (isNotFound(error)) [isAbsent, revision] = [true, null];
@@ -118,7 +120,7 @@
     const seconds =
       ttlInput === null && expires !== null ? secondsUntil(expires, Date.now()) : inputSeconds;
     try {
-      const result = await put(key, sent, expectedRevision, seconds);
+      const result = await put(key, sent, expectedRevision, seconds, lease);
       if ('revision' in result) {
         [value, revision, length, conflict, isAbsent] = [
           sent,
@@ -212,6 +214,9 @@
             {expires > live.now ? `expires in ${duration(expires - live.now)}` : 'expired'}
           </span>
         {/if}{/if}
+      {#if lease !== null}
+        · lease <a class="link mono" href="/leases/{lease}">{lease}</a>
+      {/if}
     </p>
     {#if conflict}
       <div
@@ -270,7 +275,8 @@
           class="field num w-20 {isTtlInvalid ? '!border-error' : ''}"
           name="ttl"
           inputmode="numeric"
-          placeholder="none"
+          placeholder={lease === null ? 'none' : 'lease'}
+          disabled={lease !== null}
           value={ttlInput ?? loadedTtl}
           oninput={(event) => (ttlInput = event.currentTarget.value)}
           autocomplete="off"

@@ -94,6 +94,8 @@ export interface KvRecord {
   size: number;
   /** Expiry time on the browser's clock, or null if the record has no TTL. */
   expires: number | null;
+  /** ID of the lease that the key is attached to. */
+  lease: string | null;
 }
 
 const keyUrl = (key: Uint8Array): string => `/router/v1/kv/${percentEncode(key)}`;
@@ -120,13 +122,14 @@ export async function getRecord(key: Uint8Array): Promise<KvRecord> {
   const response = await request(keyUrl(key));
   const revision = (response.headers.get('etag') ?? '').replaceAll('"', '');
   const expires = localExpiry(response.headers, Date.now());
+  const lease = response.headers.get('holdfast-lease');
   const size = Number(response.headers.get('content-length') ?? 0);
   if (size > MAX_DISPLAY_BYTES) {
     await response.body?.cancel();
-    return { value: new Uint8Array(), revision, isTooLarge: true, size, expires };
+    return { value: new Uint8Array(), revision, isTooLarge: true, size, expires, lease };
   }
   const value = new Uint8Array(await response.arrayBuffer());
-  return { value, revision, isTooLarge: false, size: value.length, expires };
+  return { value, revision, isTooLarge: false, size: value.length, expires, lease };
 }
 
 /** The new revision, or the key's current revision if the precondition failed. */
@@ -146,17 +149,19 @@ async function conditionalWrite(
 
 /**
  * Writes a value if the key is still at `revision` (compare-and-set). With a null revision, writes
- * only if the key is absent.
+ * only if the key is absent. A lease takes the place of the TTL.
  */
 export function put(
   key: Uint8Array,
   value: Uint8Array,
   revision: string | null,
   ttl: number | null,
+  lease: string | null,
 ): Promise<WriteResult> {
   const condition: Record<string, string> =
     revision === null ? { 'if-none-match': '*' } : { 'if-match': `"${revision}"` };
   const init = { method: 'PUT', headers: condition, body: value as Uint8Array<ArrayBuffer> };
+  if (lease !== null) return conditionalWrite(key, init, `?lease=${lease}`);
   return conditionalWrite(key, init, ttl === null ? '' : `?ttl=${ttl}`);
 }
 

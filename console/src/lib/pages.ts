@@ -7,6 +7,7 @@ export const PAGES = [
   { path: '/heat', name: 'Heat map', key: 'h' },
   { path: '/operators', name: 'Operators', key: 'p' },
   { path: '/data', name: 'Data', key: 'd' },
+  { path: '/leases', name: 'Leases', key: 'l' },
   { path: '/writes', name: 'Write pipeline', key: 'w' },
   { path: '/settings', name: 'Settings', key: 'c' },
   { path: '/reference', name: 'API', key: 'a' },

@@ -17,7 +17,7 @@ use holdfast_common::proto::sequencer::{self, Hold, Rejection, RevisionBounds};
 use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::proto::{self};
 use holdfast_common::security::fair_share::PrincipalId;
-use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
@@ -80,6 +80,7 @@ pub(super) fn txn() -> Txn {
                 ActionKind::Put {
                     value,
                     ttl_ms: 60_000,
+                    lease: LeaseId::NONE,
                 },
             ),
             action("c", ActionKind::Delete),
@@ -121,6 +122,7 @@ pub(super) fn record() -> Record {
         version: 2,
         expires_ms: 1_790_000_060_000,
         value: Bytes::from_static(b"value"),
+        lease: LeaseId::NONE,
     }
 }
 
@@ -170,10 +172,21 @@ fn reads() -> Vec<Seed> {
         resume_key: Some(Bytes::from_static(b"c\0")),
         staleness_ms: 40,
     };
+    let count = kv::CountRequest {
+        target: TARGET,
+        revision: record().revision,
+        span: scan.span.clone(),
+    };
+    let counted = kv::CountResponse {
+        count: 2,
+        resume_key: page.resume_key.clone(),
+    };
     vec![
         message("get", "", &get),
         message("get-response", "", &Ok::<_, kv::Error>(response)),
         message("explained-get", "", &Ok::<_, kv::Error>(explained)),
+        message("count", "", &count),
+        message("count-response", "", &Ok::<_, kv::Error>(counted)),
         message("scan", "", &scan),
         message("scan-response", "", &Ok::<_, kv::Error>(page)),
     ]
@@ -183,6 +196,7 @@ fn writes() -> Vec<Seed> {
     let put = Mutation::Put {
         value: Bytes::from_static(b"value"),
         ttl_ms: 0,
+        lease: LeaseId::NONE,
     };
     let plain = write(Condition::Absent, put);
     let transaction = write(Condition::None, Mutation::Txn(Box::new(txn())));
@@ -232,6 +246,7 @@ fn feeds() -> Vec<Seed> {
         subscription: Some(id),
     };
     let change = Change {
+        position: 1,
         key: key("a"),
         revision: Revision(8),
         kind: ChangeKind::Expired,
@@ -244,6 +259,7 @@ fn feeds() -> Vec<Seed> {
             router: 77,
         },
         anchor: key("a"),
+        grace_ms: 0,
     };
     let response = FeedResponse {
         page: FeedPage {
@@ -277,6 +293,7 @@ fn history() -> Vec<Seed> {
     };
     let page = HistoryResponse {
         changes: vec![Change {
+            position: 1,
             key: key("b"),
             revision: Revision(7),
             kind: ChangeKind::Put(record()),
@@ -305,7 +322,14 @@ fn sequencer_calls() -> Vec<Seed> {
     vec![
         message("sequencer", "", &sequencer::Request::Allocate(16)),
         message("sequencer", "-hold", &sequencer::Request::Hold(hold)),
-        response("", Ok(RevisionBounds { current, compact })),
+        response(
+            "",
+            Ok(RevisionBounds {
+                current,
+                compact,
+                retained: compact,
+            }),
+        ),
         response("-not-leader", Err(not_leader)),
         response("-future", Err(sequencer::Error::Future(current).into())),
     ]

@@ -9,7 +9,9 @@ use holdfast_common::raft::log::records;
 use holdfast_common::raft::types::{
     self, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership, Vote,
 };
-use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{
+    ClusterId, LeaseId, MemberId, RangeId, ReplicaId, SessionId, StoreId,
+};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use holdfast_placement::fsm::command::{Command as PlacementCommand, StateChanges};
@@ -154,6 +156,7 @@ fn put() -> Mutation {
     Mutation::Put {
         value: Bytes::from_static(b"value"),
         ttl_ms: 60_000,
+        lease: LeaseId::NONE,
     }
 }
 
@@ -235,6 +238,7 @@ fn record() -> Bytes {
         create_revision: Revision(7),
         version: 2,
         expires_ms: NOW_MS + 60_000,
+        lease: LeaseId::NONE,
     };
     header.put(&mut record);
     record.put_slice(b"value");
@@ -289,7 +293,7 @@ fn store_rows() -> Vec<Seed> {
         intent.extend(b"\x01\0a\x01\0n");
     }
     let identity = concat!(
-        r#"{"format":3,"name":"s1","directory":123,"#,
+        r#"{"format":4,"name":"s1","directory":123,"#,
         r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
     )
     .as_bytes();

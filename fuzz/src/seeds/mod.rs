@@ -7,6 +7,7 @@ mod cluster;
 mod data;
 mod disk;
 mod external;
+mod grpc;
 mod txn;
 
 /// One seed input for a fuzz target.
@@ -37,5 +38,6 @@ pub fn all() -> Vec<Seed> {
     seeds.extend(cluster::seeds());
     seeds.extend(disk::seeds());
     seeds.extend(txn::seeds());
+    seeds.extend(grpc::seeds());
     seeds
 }

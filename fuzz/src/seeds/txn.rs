@@ -7,6 +7,7 @@ use holdfast_common::proto::txn::{
     TxnTimestamp,
 };
 use holdfast_common::types::ids::SessionId;
+use holdfast_common::types::key::Span;
 use holdfast_store::fsm::command::{Command, Write};
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::fsm::transactions::TxnWatermarks;
@@ -37,6 +38,21 @@ fn lock_keys() -> Mutation {
         conditions: vec![(key("b"), Condition::Absent)],
         reads: vec![key("b")],
         writes: vec![key("b"), key("e")],
+        spans: Vec::new(),
+        grace_ms: 0,
+        wait: true,
+    })))
+}
+
+fn lock_spans() -> Mutation {
+    Mutation::Step(TxnStep::Lock(Box::new(LockKeys {
+        txn: TXN,
+        anchor: key("a"),
+        conditions: Vec::new(),
+        reads: Vec::new(),
+        writes: Vec::new(),
+        spans: vec![Span::prefix("b"), Span::prefix("h")],
+        grace_ms: 500,
         wait: true,
     })))
 }
@@ -53,19 +69,24 @@ fn prepared() -> Condition {
 fn messages() -> Vec<Seed> {
     let commit = data::write(prepared(), Mutation::Txn(Box::new(txn())));
     let lock = data::write(Condition::None, lock_keys());
-    let keep = data::write(Condition::Locked(TXN, NOW), Mutation::Step(TxnStep::Unlock));
+    let keep = data::write(
+        Condition::Locked(TXN, NOW, 0),
+        Mutation::Step(TxnStep::Unlock),
+    );
     let locked = WriteOutcome::Locked(Box::new(LockKeysResponse {
+        revision: NOW,
         conditions_met: true,
         reads: vec![Some(data::record())],
     }));
     let decided = WriteOutcome::Decided(Some(Box::new(SecondaryActions {
         revision: NOW,
-        actions: txn().then,
+        actions: (0..).zip(txn().then).collect(),
     })));
     let lock_conflict = kv::Error::Locked(Box::new(LockInfo {
         key: key("d"),
         txn: TXN,
         anchor: key("a"),
+        grace_ms: 0,
     }));
     let aborted = kv::Error::TxnAborted {
         floor: TXN.started_at,
@@ -90,7 +111,7 @@ fn messages() -> Vec<Seed> {
 }
 
 /// Locks two keys and releases one. Then commits a transaction that has a key in another range,
-/// queries its status and forgets it.
+/// queries its status and forgets it. Finally locks two spans.
 fn writes(bounds: u64) -> Command {
     let step = |mutation| Write {
         session: SessionId::NONE,
@@ -101,15 +122,16 @@ fn writes(bounds: u64) -> Command {
         header: disk::batch_header(bounds),
         writes: vec![
             step(lock_keys()),
-            disk::write(5, Condition::Locked(TXN, NOW), keep),
+            disk::write(5, Condition::Locked(TXN, NOW, 0), keep),
             disk::write(6, prepared(), Mutation::Txn(Box::new(txn()))),
             step(Mutation::Step(TxnStep::Decide(TXN))),
             step(Mutation::Step(TxnStep::Forget(TXN))),
+            step(lock_spans()),
         ],
     }
 }
 
-/// Returns a lock row that blocks readers.
+/// Returns the row of a span lock that ends at "g".
 fn lock() -> Bytes {
     let mut row = BytesMut::new();
     row.put_u8(1);
@@ -118,6 +140,8 @@ fn lock() -> Bytes {
     row.put_u64_le(NOW.0);
     row.put_u8(1);
     row.put_slice(b"\x01\0a");
+    row.put_u32_le(500);
+    row.put_slice(b"\x01\x01\0g");
     row.freeze()
 }
 
@@ -127,7 +151,8 @@ fn decision() -> Bytes {
     row.put_u8(1);
     row.put_u8(1);
     row.put_u64_le(NOW.0);
-    row.put_u16_le(1);
+    row.put_u32_le(1);
+    row.put_u32_le(0);
     row.put_slice(b"\x01\0z\x02");
     row.freeze()
 }

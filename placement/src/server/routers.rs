@@ -5,16 +5,18 @@ use std::net::SocketAddr;
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::router::{
-    HealthResponse, LeaveRequest, LeaveResponse, RouterHeartbeat,
+    ClusterSummary, HealthResponse, LeaveRequest, LeaveResponse, RouterHeartbeat, StoreSummary,
 };
 use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget};
 use holdfast_common::types::ids::StoreId;
 
 use crate::api::auth::audit_object::describe_target;
+use crate::cluster::routers::RouterState;
 use crate::cluster::view::ClusterView;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
 use crate::fsm::state::StoreIntent;
+use crate::metrics::store_state;
 use crate::schedule::precheck::plan_evacuation;
 
 /// Records a heartbeat that arrived from `source`, and registers the router if it is new.
@@ -22,7 +24,7 @@ pub(super) async fn heartbeat(
     member: &Member,
     mut heartbeat: RouterHeartbeat,
     source: Option<SocketAddr>,
-) -> Result<(), Error> {
+) -> Result<ClusterSummary, Error> {
     let leader = member.leader_state()?;
     check_text("address", &heartbeat.address)?;
     if let Some(reason) = &heartbeat.not_ready {
@@ -52,8 +54,47 @@ pub(super) async fn heartbeat(
     leader
         .reports()
         .routers
-        .insert(address, (member.now(), heartbeat));
-    Ok(())
+        .insert(address.clone(), (member.now(), heartbeat));
+    Ok(member.with_view(&leader, |view| summarize(address, view)))
+}
+
+fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
+    let routers = view
+        .routers()
+        .filter(|(_, state)| *state != RouterState::Down);
+    let stores = || view.state.live_stores().map(|store| store.id);
+    let reports = stores().filter_map(|store| view.reports.store(store));
+    ClusterSummary {
+        address,
+        routers: routers.map(|(address, _)| address.to_owned()).collect(),
+        used_bytes: reports
+            .map(|report| report.capacity.used)
+            .fold(0, u64::saturating_add),
+        has_full_store: stores().any(|store| view.is_full(store)),
+    }
+}
+
+/// Lists the stores.
+pub(super) fn stores(member: &Member) -> Result<Vec<StoreSummary>, Error> {
+    Ok(member.with_view(&*member.leader_state()?, |view| {
+        let leaders = view.reports.leader_counts();
+        let stores = view.state.stores.values().map(|store| {
+            let report = view.reports.store(store.id);
+            let replicas = report.iter().flat_map(|report| report.replicas.values());
+            let replicas =
+                replicas.filter(|replica| !view.state.map.is_system(replica.descriptor.id));
+            StoreSummary {
+                id: store.id,
+                name: store.name.clone(),
+                rpc_address: store.rpc_address.clone(),
+                state: store_state(store.intent, view.store_health(store.id)).to_owned(),
+                replicas: replicas.count() as u64,
+                leaders: leaders.get(&store.id).map_or(0, |count| *count as u64),
+                capacity: report.map(|report| report.capacity).unwrap_or_default(),
+            }
+        });
+        stores.collect()
+    }))
 }
 
 /// Substitutes the IP address of `source` if routers on different machines could share `address`.

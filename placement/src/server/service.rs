@@ -295,6 +295,7 @@ impl PlacementService {
                 }
             }
             method::PLACEMENT_HEALTH => respond(reply, &routers::health(&member)),
+            method::PLACEMENT_STORES => respond(reply, &routers::stores(&member)),
             method::PLACEMENT_LEAVE => {
                 if let Some((leave, reply)) = decode_request(request, reply) {
                     let require_auth = self.require_auth;

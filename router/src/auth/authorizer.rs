@@ -203,6 +203,11 @@ impl Authorizer {
         Ok((principal, quota_guard))
     }
 
+    /// Returns the version of the access rules in force.
+    pub(crate) fn version(&self) -> u64 {
+        self.version.load(Ordering::Relaxed)
+    }
+
     /// Returns true if requests without a credential are admitted.
     pub(crate) fn allows_anonymous(&self) -> bool {
         self.allows_anonymous.load(Ordering::Acquire)

@@ -71,17 +71,23 @@ impl QuotaUsage {
     }
 
     fn begin(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
-        let RateLimits {
-            requests_per_second: requests,
-            bytes_per_second: bytes,
-            concurrent_requests: max_concurrent,
-        } = self.limits;
+        let max_concurrent = self.limits.concurrent_requests;
         if max_concurrent > 0 && self.in_flight >= max_concurrent {
             return Err(QuotaExceeded {
                 limit: "concurrent requests",
                 retry_after: Duration::from_secs(1),
             });
         }
+        self.charge_request(now)?;
+        self.in_flight += 1;
+        Ok(())
+    }
+
+    fn charge_request(&mut self, now: Instant) -> Result<(), QuotaExceeded> {
+        let (requests, bytes) = (
+            self.limits.requests_per_second,
+            self.limits.bytes_per_second,
+        );
         if bytes > 0 {
             let per_second = bytes as f64;
             self.bytes.refill(per_second, now);
@@ -103,7 +109,6 @@ impl QuotaUsage {
             }
             self.requests.level -= 1.0;
         }
-        self.in_flight += 1;
         Ok(())
     }
 }
@@ -154,6 +159,14 @@ impl Quotas {
 pub(crate) struct QuotaGuard(Arc<Mutex<QuotaUsage>>);
 
 impl QuotaGuard {
+    /// Charges a further request that shares this concurrency slot.
+    ///
+    /// # Errors
+    /// The request or byte rate is exceeded.
+    pub(crate) fn charge_request(&self) -> Result<(), QuotaExceeded> {
+        self.0.lock().charge_request(clock::now())
+    }
+
     /// Charges bytes received or sent.
     pub(crate) fn charge_bytes(&self, bytes: usize) {
         let mut usage = self.0.lock();

@@ -19,6 +19,10 @@ use holdfast_common::proto::kv;
 use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::rpc;
 use holdfast_common::rpc::ErrorCode;
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::limits::{
+    MAX_LEASE_KEY_BYTES, MAX_LEASE_KEYS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES,
+};
 use holdfast_common::types::revision::Revision;
 
 use crate::metrics::RetryReason;
@@ -143,6 +147,33 @@ pub(crate) enum AttemptFailure {
     /// The sequencer has no room for another hold of this principal.
     #[error("too many running or recently interrupted exports; retry in a minute")]
     TooManyHolds,
+    /// The lease does not exist.
+    #[error("lease {0} has ended or was never granted: grant a new lease")]
+    LeaseNotFound(LeaseId),
+    /// The lease has ended, but its keys may still exist.
+    #[error("lease {0} has ended, and its keys are being deleted")]
+    LeaseEnded(LeaseId),
+    /// Another lease has the requested ID.
+    #[error("lease {0} already exists: choose another ID")]
+    LeaseExists(LeaseId),
+    /// A tenant used another principal's lease.
+    #[error("lease {0} was granted to another credential")]
+    LeaseNotOwned(LeaseId),
+    /// The principal has used its share of the leases.
+    #[error("too many leases: revoke some, or attach more keys to each")]
+    TooManyLeases,
+    /// The lease has no room for the keys.
+    #[error(
+        "lease {0} is full ({MAX_LEASE_KEYS} keys or {MAX_LEASE_KEY_BYTES} bytes of keys): use \
+         another lease"
+    )]
+    TooManyLeaseKeys(LeaseId),
+    /// The transaction's writes exceed a limit. Not applied.
+    #[error(
+        "the request would write more than {MAX_SPAN_TXN_WRITES} keys or {MAX_TXN_BYTES} bytes: \
+         divide it into smaller requests"
+    )]
+    TxnTooLarge,
     /// The key is locked by an unfinished transaction. Not applied.
     #[error("the key is locked by an unfinished transaction")]
     Locked,
@@ -334,6 +365,18 @@ pub(crate) enum FailureCode {
     Compacted,
     /// The requested revision has not been allocated yet.
     FutureRevision,
+    /// Not applied: the lease does not exist, and neither do its keys.
+    LeaseNotFound,
+    /// Not applied: the lease ID is in use.
+    LeaseExists,
+    /// Not applied: the lease belongs to another principal.
+    LeaseNotOwned,
+    /// Not applied: the principal has too many leases.
+    TooManyLeases,
+    /// Not applied: the lease has too many keys.
+    TooManyLeaseKeys,
+    /// Not applied: the transaction's writes are too large.
+    TxnTooLarge,
 }
 
 /// Decides what follows a failed attempt.
@@ -375,6 +418,13 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         | F::RereadFailed(_)
         | F::Compacted(_)
         | F::FutureRevision(_)
+        | F::LeaseNotFound(_)
+        | F::LeaseEnded(_)
+        | F::LeaseExists(_)
+        | F::LeaseNotOwned(_)
+        | F::TooManyLeases
+        | F::TooManyLeaseKeys(_)
+        | F::TxnTooLarge
         | F::TooManyHolds => RetryDecision::Fail(final_code(failure, context)),
         F::TxnAborted { .. } | F::RouterOverloaded => {
             RetryDecision::Fail(final_code(failure, context))
@@ -437,6 +487,11 @@ fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
     if context.may_be_applied {
         return FailureCode::OutcomeUnknown;
     }
+    rejection_code(failure)
+}
+
+/// Returns the error code for a request that was not applied because of `failure`.
+pub(super) fn rejection_code(failure: AttemptFailure) -> FailureCode {
     match failure {
         AttemptFailure::Busy { .. }
         | AttemptFailure::StoreQueueFull
@@ -450,6 +505,12 @@ fn final_code(failure: AttemptFailure, context: RetryContext) -> FailureCode {
         AttemptFailure::Unsupported => FailureCode::Unsupported,
         AttemptFailure::Compacted(_) => FailureCode::Compacted,
         AttemptFailure::FutureRevision(_) => FailureCode::FutureRevision,
+        AttemptFailure::LeaseNotFound(_) => FailureCode::LeaseNotFound,
+        AttemptFailure::LeaseExists(_) => FailureCode::LeaseExists,
+        AttemptFailure::LeaseNotOwned(_) => FailureCode::LeaseNotOwned,
+        AttemptFailure::TooManyLeases => FailureCode::TooManyLeases,
+        AttemptFailure::TooManyLeaseKeys(_) => FailureCode::TooManyLeaseKeys,
+        AttemptFailure::TxnTooLarge => FailureCode::TxnTooLarge,
         _ => FailureCode::Unavailable,
     }
 }

@@ -59,6 +59,7 @@ impl KnownRevisions {
         RevisionBounds {
             current: Revision(self.allocated.load(Relaxed)),
             compact: Revision(self.compact.load(Relaxed)),
+            retained: Revision::ZERO,
         }
     }
 }
@@ -91,7 +92,9 @@ impl RequestSender {
     ) -> Result<Snapshot, RequestError> {
         let revision = match point {
             ReadPoint::Latest => {
-                let RevisionBounds { current, compact } = self.revision_bounds(deadline).await?;
+                let RevisionBounds {
+                    current, compact, ..
+                } = self.revision_bounds(deadline).await?;
                 return Ok(Snapshot {
                     revision: current,
                     compact,
@@ -128,6 +131,7 @@ impl From<sequencer::Error> for RequestError {
         match error {
             sequencer::Error::Compacted(compact) => Self::compacted(compact),
             sequencer::Error::Future(current) => Self::future_revision(current),
+            sequencer::Error::OutOfReach(_) => AttemptFailure::InvalidRequest.into(),
             sequencer::Error::TooManyHolds => {
                 Self::new(FailureCode::Overloaded, AttemptFailure::TooManyHolds)
             }

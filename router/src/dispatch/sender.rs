@@ -140,6 +140,13 @@ impl RequestError {
     }
 }
 
+impl From<AttemptFailure> for RequestError {
+    /// Creates the error for a request that was not applied.
+    fn from(failure: AttemptFailure) -> Self {
+        Self::new(retry::rejection_code(failure), failure)
+    }
+}
+
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.failure)?;
@@ -233,6 +240,11 @@ impl RequestSender {
     /// Returns this worker's connection to a store.
     pub(crate) fn peer<'a>(&self, store: &'a StoreConnections, lane: Lane) -> &'a rpc::Peer {
         store.peer(self.worker, lane)
+    }
+
+    /// Returns this worker's client for the system range.
+    pub(crate) fn sequencer(&self) -> &SequencerClient {
+        &self.sequencer
     }
 
     /// Returns the write sessions.

@@ -1,6 +1,7 @@
 //! Per-request authorization checks and the audit log. Each decision is made here, before anything
 //! is sent to a store.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,11 +9,13 @@ use holdfast_common::env::clock;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, key_tag,
 };
+use holdfast_common::security::csrf;
 use holdfast_common::types::key::Span;
 use http::header::AUTHORIZATION;
 use metrics::counter;
 
 use super::codec::query;
+use super::codec::request_id::RequestId;
 use super::problem::{Problem, ProblemCode};
 use super::transport::timeout_io::ConnState;
 use super::{HttpService, RequestContext};
@@ -47,7 +50,7 @@ impl RequestContext<'_> {
             }
             Err(error) => {
                 if let AuthError::Denied(denied) = &error {
-                    self.audit_denial("unknown", "-", String::new(), *denied);
+                    self.requester().audit_unauthenticated(*denied);
                 }
                 Err(error.into())
             }
@@ -56,7 +59,7 @@ impl RequestContext<'_> {
 
     /// Checks that the principal may perform `action` on a key.
     pub(super) fn authorize_key(&self, action: AccessAction, key: &[u8]) -> Result<(), Problem> {
-        self.authorize(action, AccessTarget::Key(key), || key_tag(key))
+        self.requester().authorize(action, AccessTarget::Key(key))
     }
 
     /// Returns true if the principal may read a key that it did not request. A denial is not
@@ -75,24 +78,74 @@ impl RequestContext<'_> {
         span: Option<&Span>,
     ) -> Result<(), Problem> {
         match span {
-            Some(span) => {
-                self.authorize(action, AccessTarget::Span(span), || key_tag(span.start()))
-            }
+            Some(span) => self.requester().authorize(action, AccessTarget::Span(span)),
             None => Ok(()),
         }
     }
 
     /// Checks that the principal is an admin.
     pub(super) fn authorize_admin(&self) -> Result<(), Problem> {
-        self.authorize(AccessAction::Administer, AccessTarget::Cluster, String::new)
+        self.requester()
+            .authorize(AccessAction::Administer, AccessTarget::Cluster)
     }
 
-    fn authorize(
+    /// Writes the start of a range delete to the audit log.
+    pub(super) fn audit_range_delete(&self, span: &Span) {
+        self.requester().audit_range_delete(span);
+    }
+
+    /// Rejects a modifying request from a page of another site.
+    pub(super) fn check_origin(&self) -> Result<(), Problem> {
+        if !self.head.method.is_safe() && csrf::is_cross_site(&self.head.headers, &self.head.uri) {
+            return Err(Problem::new(
+                ProblemCode::Forbidden,
+                "cross-site request rejected",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Rejects a request to a host name that could be used for DNS rebinding.
+    pub(super) fn check_host(&self) -> Result<(), Problem> {
+        let authorizer = &self.service.authorizer;
+        if authorizer.is_disallowed_host(&self.head.headers, &self.head.uri) {
+            let detail = csrf::host_not_allowed_message("advertise");
+            return Err(Problem::new(ProblemCode::Forbidden, detail));
+        }
+        Ok(())
+    }
+
+    fn requester(&self) -> Requester<'_> {
+        Requester {
+            principal: &self.principal,
+            method: self.head.method.as_str(),
+            from: self.remote_addr,
+            request_id: &self.id,
+        }
+    }
+}
+
+/// The sender of an HTTP request or a gRPC call, with the details that the audit log records.
+pub(super) struct Requester<'a> {
+    pub principal: &'a Principal,
+    /// The HTTP method or the gRPC path.
+    pub method: &'a str,
+    pub from: SocketAddr,
+    pub request_id: &'a RequestId,
+}
+
+impl Requester<'_> {
+    /// Checks that the principal may perform `action` on `target`. A denial is audited.
+    pub(super) fn authorize(
         &self,
         action: AccessAction,
         target: AccessTarget<'_>,
-        tag: impl FnOnce() -> String,
     ) -> Result<(), Problem> {
+        let tag = || match target {
+            AccessTarget::Key(key) => key_tag(key),
+            AccessTarget::Span(span) => key_tag(span.start()),
+            AccessTarget::Cluster => String::new(),
+        };
         let verb = match action {
             AccessAction::Read => "read",
             AccessAction::Write => "write",
@@ -114,15 +167,20 @@ impl RequestContext<'_> {
         tracing::info!(
             target: "audit",
             principal = self.principal.to_string(),
-            method = self.head.method.as_str(),
+            method = self.method,
             action = "delete_range",
             key_tag = tag(span.start()),
             end_key_tag = tag(span.end()),
             decision = "allowed",
-            from = %self.remote_addr,
-            request_id = self.id.as_str(),
+            from = %self.from,
+            request_id = self.request_id.as_str(),
             "range delete"
         );
+    }
+
+    /// Audits a missing or invalid credential.
+    pub(super) fn audit_unauthenticated(&self, denied: AccessDenied) {
+        self.audit_denial("unknown", "-", String::new(), denied);
     }
 
     /// Counts a denial and writes it to the audit log with the principal, the action and the client
@@ -133,8 +191,8 @@ impl RequestContext<'_> {
         if !should_audit(clock::wall_ms() / 1_000) {
             return;
         }
-        let (from, request_id) = (self.remote_addr, self.id.as_str());
-        let method = self.head.method.as_str();
+        let (from, request_id) = (self.from, self.request_id.as_str());
+        let method = self.method;
         tracing::info!(
             target: "audit",
             principal,

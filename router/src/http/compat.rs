@@ -10,23 +10,26 @@ use holdfast_common::placement_client::Error as CallError;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::method;
 use holdfast_common::proto::router::{HealthResponse, LeaveRequest, LeaveResponse};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use holdfast_common::types::revision::Revision;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use http::{Method, Response};
+use http::{HeaderMap, Method, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
 
-use super::RequestContext;
 use super::codec::json;
 use super::codec::query::{Query, invalid};
+use super::codec::request_id::RequestId;
 use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::kv;
 use super::v1::listing::ListingFormat;
 use super::v1::scan::{self, ScanResponder};
+use super::{HttpService, RequestContext};
 use crate::dispatch::revisions::ReadPoint;
 use crate::kv::point::ReadConsistency;
 use crate::kv::scan::ScanOptions;
@@ -51,6 +54,12 @@ const KEY_PREFIX: &str = "/kv/";
 
 /// Time that `/status` waits for the placement driver.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Instructions for adding a store.
+pub(super) const JOIN_MESSAGE: &str =
+    "a store joins automatically when it is started with the addresses of the placement driver";
+pub(super) const JOIN_COMMAND: &str =
+    "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
 
 impl CompatRoute {
     /// Returns the route for a raw path, if there is one.
@@ -238,13 +247,10 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 fn join(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let address = Query::parse(ctx.head.uri.query(), &["peerAddress"])?.bytes("peerAddress");
     let address = address.ok_or_else(|| invalid("missing parameter: use /join?peerAddress=…"))?;
-    let command =
-        "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
     let json = serde_json::json!({
         "peer_address": String::from_utf8_lossy(&address),
-        "message": "a store joins automatically when it is started with the addresses of the \
-                    placement driver",
-        "command": command,
+        "message": JOIN_MESSAGE,
+        "command": JOIN_COMMAND,
     });
     Ok(response_with_type(
         Body::full(json.to_string()),
@@ -265,29 +271,38 @@ async fn leave(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
             body.node_id
         }
     };
-    let header = ctx.head.headers.get(AUTHORIZATION);
+    let id = decommission(ctx.service, store, &ctx.head.headers, &ctx.id).await?;
+    let json = serde_json::json!({"id": id, "state": "decommissioning"});
+    Ok(response_with_type(
+        Body::full(json.to_string()),
+        "application/json",
+    ))
+}
+
+/// Asks the placement driver to decommission `store` with the token in the client's `headers`.
+pub(super) async fn decommission(
+    service: &HttpService,
+    store: String,
+    headers: &HeaderMap,
+    request_id: &RequestId,
+) -> Result<StoreId, Problem> {
+    let header = headers.get(AUTHORIZATION);
     let request = LeaveRequest {
         store,
         authorization: header
             .and_then(|value| value.to_str().ok())
             .map(str::to_owned),
-        request_id: ctx.id.as_str().to_owned(),
+        request_id: request_id.as_str().to_owned(),
     };
     let (placement, deadline) = (
-        &ctx.service.membership.placement,
+        &service.membership.placement,
         clock::now() + DEFAULT_DEADLINE,
     );
     let (code, detail) = match placement
         .call(method::PLACEMENT_LEAVE, &request, deadline)
         .await
     {
-        Ok(LeaveResponse::Accepted(id)) => {
-            let json = serde_json::json!({"id": id, "state": "decommissioning"});
-            return Ok(response_with_type(
-                Body::full(json.to_string()),
-                "application/json",
-            ));
-        }
+        Ok(LeaveResponse::Accepted(id)) => return Ok(id),
         Ok(LeaveResponse::Denied) => (
             ProblemCode::Forbidden,
             "/leave needs an admin token: with a certificate, run `holdfast store decommission`"
@@ -313,6 +328,7 @@ async fn execute_put(
     let mutation = Mutation::Put {
         value: value.clone(),
         ttl_ms: 0,
+        lease: LeaseId::NONE,
     };
     let idempotency_key = ctx.idempotency_key()?;
     let outcome = kv::write(

@@ -12,6 +12,7 @@ use super::Resource;
 use super::codec::query::Query;
 use super::codec::request_id::RequestIdGenerator;
 use super::codec::{etag, idempotency};
+pub use super::grpc::fuzzing::{gateway, grpc};
 use super::problem::Problem;
 use super::v1::batch::BatchRequest;
 use super::v1::history::HistoryQuery;

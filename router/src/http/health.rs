@@ -1,23 +1,31 @@
-//! Operational endpoints: `/health`, `/ready` and `/metrics`.
+//! Operational endpoints: `/health`, `/ready`, `/version` and `/metrics`.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
 
 use super::RequestContext;
+use super::grpc::ETCD_VERSION;
 use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 
 /// Content type of the Prometheus text format.
 const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Liveness probe: succeeds while the process is running.
+/// Liveness probe: succeeds while the process is running. etcd's probes read the `health` field,
+/// which gives the readiness.
 pub(super) fn health(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     require_get_or_head(ctx)?;
-    Ok(response_with_type(
-        Bytes::from_static(b"{\"status\":\"ok\"}"),
-        "application/json",
-    ))
+    let is_ready = ctx.service.membership.not_ready_reason().is_none();
+    let json = format!(r#"{{"status":"ok","health":"{is_ready}"}}"#);
+    Ok(response_with_type(json.into(), "application/json"))
+}
+
+/// Returns the version from which etcd clients infer the available API.
+pub(super) fn version(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
+    require_get_or_head(ctx)?;
+    let json = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"3.5.0"}}"#);
+    Ok(response_with_type(json.into(), "application/json"))
 }
 
 /// Readiness probe: succeeds if the router can serve data requests.

@@ -3,12 +3,13 @@
 //! [`HttpService::serve`] assigns a request ID, selects the resource by the raw path, and turns the
 //! handler's result or [`Problem`] into a response. Each resource has its own module, such as
 //! [`v1::kv`], [`v1::scan`], [`v1::export`], [`v1::watch`] and [`health`]. [`compat`] serves the
-//! compatibility routes of Holdfast's predecessors.
+//! compatibility routes of Holdfast's predecessors, and [`grpc`] the etcd v3 API.
 
 mod authorization;
 pub(crate) mod codec;
 mod compat;
 pub mod fuzzing;
+mod grpc;
 mod health;
 mod openapi;
 mod problem;
@@ -25,7 +26,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::IdempotencyKey;
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::budget::{Budget, Reservation};
-use holdfast_common::security::csrf;
+use holdfast_common::security::fair_share::PrincipalId;
 use http::header::{CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use http::request::Parts;
 use http::{Method, Response, Version};
@@ -45,6 +46,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::auth::quota::QuotaGuard;
 use crate::dispatch::sender::RequestSender;
+use crate::kv::count::RemainderCache;
 use crate::membership::Membership;
 use crate::metrics::{
     RejectionReason, RenderMetrics, RequestMetricsGuard, RequestOp, RouterMetrics,
@@ -101,6 +103,7 @@ pub(crate) struct HttpService {
     operations: Budget,
     txns: Budget,
     scans: Budget,
+    remainders: Arc<RemainderCache>,
     foreground_load: Arc<ForegroundLoad>,
     exports: Budget,
     watches: Budget,
@@ -170,6 +173,7 @@ impl HttpService {
             operations: Budget::new(MAX_IN_FLIGHT_OPS),
             txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
             scans: Budget::new(limits.scans),
+            remainders: Arc::default(),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(v1::export::MAX_CONCURRENT),
             watches: Budget::new(limits.watches),
@@ -197,6 +201,7 @@ impl HttpService {
             operations: self.operations.clone(),
             txns: self.txns.clone(),
             scans: self.scans.clone(),
+            remainders: self.remainders.clone(),
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),
@@ -214,6 +219,47 @@ impl HttpService {
         } else if problem.code == ProblemCode::LimitExceeded {
             self.metrics.record_rejection(RejectionReason::Quota);
         }
+    }
+
+    /// Reserves one of the principal's slots for concurrent scans.
+    fn reserve_scan(&self, principal: PrincipalId) -> Result<Reservation, Problem> {
+        self.scans.share(principal).reserve(1).ok_or_else(|| {
+            self.metrics.record_rejection(RejectionReason::Scans);
+            let detail = "too many concurrent scans (limits.max_scans); retry later";
+            Problem::new(ProblemCode::Overloaded, detail)
+        })
+    }
+
+    /// Charges in-flight work to a tenant. Other principals are not charged, because a lower layer
+    /// enforces the overall limit.
+    fn reserve_in_flight(
+        &self,
+        principal: PrincipalId,
+        budget: &Budget,
+        amount: usize,
+    ) -> Result<Option<Reservation>, Problem> {
+        if !principal.is_tenant() {
+            return Ok(None);
+        }
+        budget
+            .share(principal)
+            .reserve(amount)
+            .map(Some)
+            .ok_or_else(|| {
+                self.metrics.record_rejection(RejectionReason::InFlight);
+                let detail = "the credential has used its share of in-flight requests; retry later";
+                Problem::new(ProblemCode::Overloaded, detail)
+            })
+    }
+
+    /// Reserves one of the principal's slots for concurrent watches.
+    fn reserve_watch(&self, principal: PrincipalId) -> Result<Reservation, Problem> {
+        self.watches.share(principal).reserve(1).ok_or_else(|| {
+            self.metrics.record_rejection(RejectionReason::Watches);
+            let detail =
+                "too many concurrent watches on this router (limits.max_watches); retry later";
+            Problem::new(ProblemCode::Overloaded, detail)
+        })
     }
 
     /// Serves a request that arrived at `started`. Not an `async fn`, whose future would store the
@@ -250,29 +296,22 @@ impl HttpService {
 }
 
 impl RequestContext<'_> {
-    async fn dispatch(&mut self, conn_state: &ConnState) -> Result<Response<Body>, Problem> {
+    async fn dispatch(&mut self, conn_state: &Arc<ConnState>) -> Result<Response<Body>, Problem> {
         let resource = Resource::from_path(self.head.uri.path());
+        if matches!(resource, Resource::Unknown)
+            && let Some(protocol) = grpc::Protocol::of(&self.head)
+        {
+            return Ok(Box::pin(grpc::handle(self, conn_state, protocol)).await);
+        }
         if self.head.method == Method::OPTIONS {
             return resource.options();
         }
         self.metrics_guard.op = resource.op(&self.head.method);
-        if !self.head.method.is_safe() && csrf::is_cross_site(&self.head.headers, &self.head.uri) {
-            let reason = "cross-site request rejected";
-            return Err(Problem::new(ProblemCode::Forbidden, reason));
-        }
+        self.check_origin()?;
         if !resource.is_public() {
             self.admit(conn_state).await?;
         }
-        if self
-            .service
-            .authorizer
-            .is_disallowed_host(&self.head.headers, &self.head.uri)
-        {
-            return Err(Problem::new(
-                ProblemCode::Forbidden,
-                csrf::host_not_allowed_message("advertise"),
-            ));
-        }
+        self.check_host()?;
         // Conditional headers apply only to a single key. Batches and transactions carry their
         // conditions in the body.
         if !self.head.method.is_safe() && !matches!(resource, Resource::Key(_)) {
@@ -296,9 +335,11 @@ impl RequestContext<'_> {
             Resource::Export => Box::pin(v1::export::handle(self)).await,
             Resource::Batch => Box::pin(v1::batch::handle(self)).await,
             Resource::Txn => Box::pin(v1::txn::handle(self)).await,
+            Resource::Leases(route) => Box::pin(v1::leases::handle(self, route)).await,
             Resource::Watch => Box::pin(v1::watch::handle(self)).await,
             Resource::Health => health::health(self),
             Resource::Ready => health::ready(self),
+            Resource::Version => health::version(self),
             Resource::Metrics => health::metrics(self),
             Resource::OpenApi => openapi::handle(self),
             Resource::Compat(route) => Box::pin(compat::handle(self, route)).await,
@@ -365,34 +406,17 @@ impl RequestContext<'_> {
         self.share(&self.service.budget)
     }
 
-    /// Reserves one of the principal's slots for concurrent scans.
     fn reserve_scan(&self) -> Result<Reservation, Problem> {
-        self.share(&self.service.scans).reserve(1).ok_or_else(|| {
-            self.service
-                .metrics
-                .record_rejection(RejectionReason::Scans);
-            let detail = "too many concurrent scans (limits.max_scans); retry later";
-            Problem::new(ProblemCode::Overloaded, detail)
-        })
+        self.service.reserve_scan(self.principal.id())
     }
 
-    /// Charges in-flight work to a tenant. Other principals are not charged, because a lower layer
-    /// enforces the overall limit.
     fn reserve_in_flight(
         &self,
         budget: &Budget,
         amount: usize,
     ) -> Result<Option<Reservation>, Problem> {
-        if !self.principal.id().is_tenant() {
-            return Ok(None);
-        }
-        self.share(budget).reserve(amount).map(Some).ok_or_else(|| {
-            self.service
-                .metrics
-                .record_rejection(RejectionReason::InFlight);
-            let detail = "the credential has used its share of in-flight requests; retry later";
-            Problem::new(ProblemCode::Overloaded, detail)
-        })
+        self.service
+            .reserve_in_flight(self.principal.id(), budget, amount)
     }
 
     /// Reads and discards a small body that the handler did not need, so that the connection can be

@@ -20,6 +20,8 @@ use super::compat::{KeyBody, KeyValueBody, LeaveBody, ValueBody};
 use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::batch::BatchRequest;
+use super::v1::leases::GrantRequest;
+use super::v1::revision::AdvanceRequest;
 use super::v1::sse;
 use super::v1::txn::TxnRequest;
 
@@ -55,6 +57,8 @@ struct Item {
     version: u64,
     /// Expiry time in milliseconds since the Unix epoch. Absent if the record has no TTL.
     expires_ms: Option<u64>,
+    /// ID of the key's lease. Absent if it has none.
+    lease: Option<String>,
 }
 
 /// One page of a listing. With `count=true`, it has `count` instead of `items`.
@@ -103,6 +107,7 @@ struct HistoryItem {
     create_revision: Option<String>,
     version: Option<u64>,
     expires_ms: Option<u64>,
+    lease: Option<String>,
 }
 
 /// One page of a key's history, newest first.
@@ -116,6 +121,35 @@ struct History {
     revision: String,
     /// The oldest readable revision.
     compact_revision: String,
+}
+
+/// An open lease.
+#[derive(ToSchema)]
+struct Lease {
+    /// The ID, as a decimal string.
+    id: String,
+    /// The granted TTL, in seconds.
+    ttl: u64,
+    /// Time until the lease expires unless it is renewed, in milliseconds.
+    remaining_ms: u64,
+    /// The attached keys that the client may read. Only in a read of one lease.
+    keys: Option<Vec<LeaseKey>>,
+}
+
+/// A key that is attached to a lease.
+#[derive(ToSchema)]
+struct LeaseKey {
+    key: Option<String>,
+    key_base64: Option<String>,
+}
+
+/// One page of leases, in ID order.
+#[derive(ToSchema)]
+struct LeaseList {
+    items: Vec<Lease>,
+    /// Cursor for the next page, or null after the last page.
+    #[schema(required)]
+    next_cursor: Option<String>,
 }
 
 /// Query parameters that select a snapshot.
@@ -147,6 +181,7 @@ struct OperationResult {
     create_revision: Option<String>,
     version: Option<u64>,
     expires_ms: Option<u64>,
+    lease: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
     #[schema(value_type = Option<ProblemDocument>)]
@@ -172,6 +207,8 @@ struct TxnResponse {
 #[derive(ToSchema)]
 struct Status {
     status: String,
+    /// Only in `/health`, for etcd's probes: `true` if the router is ready, else `false`.
+    health: Option<String>,
 }
 
 #[utoipa::path(
@@ -214,6 +251,7 @@ struct Status {
                 ("ETag" = String, description = "Revision of the record"),
                 ("holdfast-create-revision" = u64, description = "Revision that created the key"),
                 ("holdfast-version" = u64, description = "Number of puts since then"),
+                ("holdfast-lease" = String, description = "ID of the key's lease, if it has one"),
                 ("holdfast-revision" = u64, description = "Snapshot, if revision or at is given"),
             ),
             content_type = "application/octet-stream",
@@ -257,6 +295,11 @@ fn head_key() {}
             minimum = 1,
             maximum = 3_153_600_000_i64,
             description = "Time to live (TTL), in seconds",
+        ),
+        (
+            "lease" = Option<String>,
+            Query,
+            description = "Attach the key to this lease; cannot be combined with ttl or explain",
         ),
         (
             "explain" = Option<bool>,
@@ -361,6 +404,72 @@ fn history() {}
 )]
 fn revision() {}
 
+#[utoipa::path(
+    post,
+    path = "/v1/revision",
+    tag = "Operations",
+    summary = "Advance the current revision (admin only)",
+    request_body = AdvanceRequest,
+    responses((status = 200, description = "The readable revisions", body = Revisions)),
+)]
+fn advance_revision() {}
+
+#[utoipa::path(
+    post,
+    path = "/v1/leases",
+    tag = "Leases",
+    summary = "Grant a lease",
+    request_body = GrantRequest,
+    responses((status = 201, description = "The lease", body = Lease)),
+)]
+fn grant_lease() {}
+
+#[utoipa::path(
+    get,
+    path = "/v1/leases",
+    tag = "Leases",
+    summary = "List the leases that the client may use",
+    params(
+        ("limit" = Option<u32>, Query, minimum = 1, maximum = 10_000, description = "Page size"),
+        ("cursor" = Option<String>, Query, description = "The next_cursor of the previous page"),
+    ),
+    responses((status = 200, description = "One page of leases", body = LeaseList)),
+)]
+fn list_leases() {}
+
+#[utoipa::path(
+    get,
+    path = "/v1/leases/{id}",
+    tag = "Leases",
+    summary = "Get a lease's remaining time and keys",
+    params(
+        ("id" = String, Path, description = "The lease ID"),
+        ("keys" = Option<bool>, Query, description = "Set to false to omit the keys"),
+    ),
+    responses((status = 200, description = "The lease", body = Lease)),
+)]
+fn get_lease() {}
+
+#[utoipa::path(
+    post,
+    path = "/v1/leases/{id}/keepalive",
+    tag = "Leases",
+    summary = "Restart a lease's TTL",
+    params(("id" = String, Path, description = "The lease ID")),
+    responses((status = 200, description = "The lease", body = Lease)),
+)]
+fn keep_lease_alive() {}
+
+#[utoipa::path(
+    delete,
+    path = "/v1/leases/{id}",
+    tag = "Leases",
+    summary = "Revoke a lease",
+    params(("id" = String, Path, description = "The lease ID")),
+    responses((status = 204, description = "The lease's keys were deleted at one revision")),
+)]
+fn revoke_lease() {}
+
 #[utoipa::path(get, path = "/v1/kv", tag = "Key ranges", summary = "List or count keys in \
     order", params(
     SnapshotParameters,
@@ -404,6 +513,7 @@ fn delete_many() {}
     ("start" = Option<String>, Query, description = "Start key (inclusive)"),
     ("end" = Option<String>, Query, description = "End key (exclusive)"),
 ), responses((status = 200, description = "One item per line, in key order and without revisions. \
+    Leased keys are omitted. \
     If the export fails midway, the connection is aborted. To resume, pass the holdfast-revision \
     header as revision, and set start",
     body = String, content_type = "application/x-ndjson")))]
@@ -616,6 +726,7 @@ fn compat_leave() {}
     paths(
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
         txn, history, revision, health, ready, metrics, document,
+        advance_revision, grant_lease, list_leases, get_lease, keep_lease_alive, revoke_lease,
         compat_get, compat_put, compat_delete_key, compat_all, compat_set,
         compat_read, compat_delete, compat_status, compat_join,
         compat_leave
@@ -626,7 +737,7 @@ fn compat_leave() {}
 struct Document;
 
 /// Example request bodies by path. Each is valid as it stands.
-const EXAMPLES: [(&str, &str); 6] = [
+const EXAMPLES: [(&str, &str); 8] = [
     (
         "/v1/batch",
         r#"{"ops": [
@@ -647,6 +758,8 @@ const EXAMPLES: [(&str, &str); 6] = [
             "else": [{"get": {"key": "acc/1"}}]
         }"#,
     ),
+    ("/v1/leases", r#"{"ttl": 10}"#),
+    ("/v1/revision", r#"{"advance_to": "1000000"}"#),
     ("/kv/{key}", r#"{"value": "hello"}"#),
     ("/set", r#"{"key": "greeting", "value": "hello"}"#),
     ("/delete", r#"{"key": "greeting"}"#),
@@ -768,8 +881,23 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
     let has_body = matches!(*method, Method::PUT | Method::POST);
     let is_write = matches!(*method, Method::PUT | Method::POST | Method::DELETE);
     let is_batch = path == "/v1/batch";
+    let is_grant = path == "/v1/leases" && is_write;
+    let can_attach = path == "/v1/txn" || (path == "/v1/kv/{key}" && has_body);
     match code {
-        ProblemCode::MethodNotAllowed | ProblemCode::UnknownPath => false,
+        ProblemCode::MethodNotAllowed | ProblemCode::UnknownPath | ProblemCode::TxnTooLarge => {
+            false
+        }
+        ProblemCode::LeaseNotFound | ProblemCode::LeaseNotOwned => {
+            can_attach || path.starts_with("/v1/leases/")
+        }
+        ProblemCode::LeaseExists | ProblemCode::TooManyLeases => is_grant,
+        ProblemCode::TooManyLeaseKeys => can_attach,
+        ProblemCode::NotImplemented if is_grant => true,
+        ProblemCode::InvalidKey | ProblemCode::KeyTooLong | ProblemCode::IdempotencyKeyReused
+            if path.starts_with("/v1/leases") || path == "/v1/revision" =>
+        {
+            false
+        }
         ProblemCode::Unavailable => !is_operational || path == "/ready",
         ProblemCode::InvalidParameter => {
             path != "/health" && path != "/ready" && path != "/metrics"
@@ -883,7 +1011,7 @@ mod tests {
             for (method, operation) in item.as_object().expect("operations") {
                 let responses = operation["responses"].as_object().expect("responses");
                 assert!(
-                    responses.contains_key("200") || responses.contains_key("204"),
+                    responses.keys().any(|status| status.starts_with('2')),
                     "{method} {path}"
                 );
                 let has_problem = responses.keys().any(|status| status.as_str() >= "400");

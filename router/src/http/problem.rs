@@ -68,11 +68,23 @@ pub(crate) enum ProblemCode {
     Compacted,
     /// The requested revision is above the current revision.
     FutureRevision,
+    /// The lease has ended or was never granted.
+    LeaseNotFound,
+    /// Another lease has the requested ID.
+    LeaseExists,
+    /// The lease belongs to another principal.
+    LeaseNotOwned,
+    /// The principal has used its share of the leases.
+    TooManyLeases,
+    /// Not applied: the lease has no room for more keys.
+    TooManyLeaseKeys,
+    /// Not applied: the transaction's writes exceed a limit.
+    TxnTooLarge,
 }
 
 impl ProblemCode {
     /// All codes.
-    pub(crate) const ALL: [Self; 24] = [
+    pub(crate) const ALL: [Self; 30] = [
         Self::InvalidKey,
         Self::InvalidParameter,
         Self::InvalidHeader,
@@ -97,6 +109,12 @@ impl ProblemCode {
         Self::LimitExceeded,
         Self::Compacted,
         Self::FutureRevision,
+        Self::LeaseNotFound,
+        Self::LeaseExists,
+        Self::LeaseNotOwned,
+        Self::TooManyLeases,
+        Self::TooManyLeaseKeys,
+        Self::TxnTooLarge,
     ];
 
     /// Returns the HTTP status, wire name, title and retryable flag. This is their only definition.
@@ -135,6 +153,12 @@ impl ProblemCode {
             Self::Forbidden => (403, "forbidden", "Permission denied", false),
             Self::LimitExceeded => (429, "limit_exceeded", "Credential limit exceeded", true),
             Self::FutureRevision => (400, "future_revision", "Revision is in the future", false),
+            Self::LeaseNotFound => (404, "lease_not_found", "Lease not found", false),
+            Self::LeaseExists => (409, "lease_exists", "Lease ID in use", false),
+            Self::LeaseNotOwned => (403, "lease_not_owned", "Lease of another credential", false),
+            Self::TooManyLeases => (429, "too_many_leases", "Too many leases", true),
+            Self::TooManyLeaseKeys => (409, "too_many_lease_keys", "Too many leased keys", false),
+            Self::TxnTooLarge => (413, "txn_too_large", "Transaction too large", false),
             Self::Compacted => (
                 410,
                 "compacted",
@@ -163,7 +187,11 @@ impl ProblemCode {
     fn has_retry_after(self) -> bool {
         matches!(
             self,
-            Self::Overloaded | Self::Unavailable | Self::DiskFull | Self::LimitExceeded
+            Self::Overloaded
+                | Self::Unavailable
+                | Self::DiskFull
+                | Self::LimitExceeded
+                | Self::TooManyLeases
         )
     }
 }
@@ -182,6 +210,12 @@ impl From<retry::FailureCode> for ProblemCode {
             retry::FailureCode::Unsupported => Self::NotImplemented,
             retry::FailureCode::Compacted => Self::Compacted,
             retry::FailureCode::FutureRevision => Self::FutureRevision,
+            retry::FailureCode::LeaseNotFound => Self::LeaseNotFound,
+            retry::FailureCode::LeaseExists => Self::LeaseExists,
+            retry::FailureCode::LeaseNotOwned => Self::LeaseNotOwned,
+            retry::FailureCode::TooManyLeases => Self::TooManyLeases,
+            retry::FailureCode::TooManyLeaseKeys => Self::TooManyLeaseKeys,
+            retry::FailureCode::TxnTooLarge => Self::TxnTooLarge,
         }
     }
 }

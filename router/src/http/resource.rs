@@ -6,7 +6,7 @@ use http::{Method, Response, StatusCode};
 use super::compat;
 use super::problem::Problem;
 use super::transport::body::Body;
-use super::v1::{explain, export, history, kv, revision, scan, watch};
+use super::v1::{explain, export, history, kv, leases, revision, scan, watch};
 use crate::metrics::RequestOp;
 
 /// The resource that a path addresses.
@@ -25,10 +25,13 @@ pub(super) enum Resource {
     Export,
     Batch,
     Txn,
+    Leases(leases::LeaseRoute),
     /// Stream of changes.
     Watch,
     Health,
     Ready,
+    /// The etcd version that the router is compatible with.
+    Version,
     Metrics,
     OpenApi,
     /// A compatibility route.
@@ -50,13 +53,17 @@ impl Resource {
             "/v1/batch" => Self::Batch,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
-            "/health" => Self::Health,
-            "/ready" => Self::Ready,
+            "/health" | "/livez" => Self::Health,
+            "/ready" | "/readyz" => Self::Ready,
+            "/version" => Self::Version,
             "/metrics" => Self::Metrics,
             "/openapi.json" => Self::OpenApi,
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
             path if path.starts_with(HISTORY_PREFIX) => Self::History(HISTORY_PREFIX.len()),
+            path if path.starts_with(leases::PATH) => {
+                leases::LeaseRoute::from_path(path).map_or(Self::Unknown, Self::Leases)
+            }
             path => compat::CompatRoute::from_path(path).map_or(Self::Unknown, Self::Compat),
         }
     }
@@ -71,8 +78,11 @@ impl Resource {
             Self::Keys => scan::ALLOW,
             Self::Export => export::ALLOW,
             Self::Batch | Self::Txn => "POST",
-            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi => "GET, HEAD",
+            Self::Health | Self::Ready | Self::Version | Self::Metrics | Self::OpenApi => {
+                "GET, HEAD"
+            }
             Self::Watch => watch::ALLOW,
+            Self::Leases(route) => route.allow(),
             Self::Compat(route) => route.allow(),
             Self::Unknown => return None,
         })
@@ -93,10 +103,12 @@ impl Resource {
             Self::Batch => RequestOp::Batch,
             Self::Txn => RequestOp::Txn,
             Self::Watch => RequestOp::Watch,
+            Self::Leases(_) => RequestOp::Lease,
             Self::Compat(route) => route.op(method),
             Self::Revision
             | Self::Health
             | Self::Ready
+            | Self::Version
             | Self::Metrics
             | Self::OpenApi
             | Self::Unknown => RequestOp::Other,
@@ -108,7 +120,12 @@ impl Resource {
     pub(super) fn is_public(&self) -> bool {
         matches!(
             self,
-            Self::Health | Self::Ready | Self::Metrics | Self::OpenApi | Self::Unknown
+            Self::Health
+                | Self::Ready
+                | Self::Version
+                | Self::Metrics
+                | Self::OpenApi
+                | Self::Unknown
         )
     }
 

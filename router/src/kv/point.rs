@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use holdfast_common::proto::kv::{
     ActionKind, Condition, Consistency, GetRequest, GetResponse, IdempotencyKey,
-    IdempotentWriteRequest, Mutation, TargetRange, Txn, WriteOutcome, WriteRequest,
+    IdempotentWriteRequest, Mutation, Operand, TargetRange, Txn, WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::proto::{self, method};
@@ -240,11 +240,13 @@ impl Operation for WriteOp<'_> {
             WriteOutcome::Created(_) | WriteOutcome::Replaced(_) => {
                 matches!(self.mutation, Mutation::Put { .. })
             }
-            WriteOutcome::Deleted(_) => self.mutation == Mutation::Delete,
+            WriteOutcome::Deleted(_) => {
+                matches!(self.mutation, Mutation::Delete | Mutation::Expire)
+            }
             WriteOutcome::WasAbsent => {
                 matches!(
                     self.mutation,
-                    Mutation::Delete | Mutation::Step(TxnStep::Unlock)
+                    Mutation::Delete | Mutation::Expire | Mutation::Step(TxnStep::Unlock)
                 )
             }
             WriteOutcome::ConditionFailed(_) => {
@@ -287,12 +289,13 @@ pub(crate) fn lane_for_size(bytes: usize) -> Lane {
 
 fn condition_len(condition: &Condition) -> usize {
     match condition {
-        Condition::Value(value) => value.len(),
+        Condition::Value(value) | Condition::Compare(_, Operand::Value(value)) => value.len(),
         Condition::Prepared(prepared) => prepared.first_locked_key.as_bytes().len(),
         Condition::None
         | Condition::Absent
         | Condition::Exists
         | Condition::Revision(_)
+        | Condition::Compare(..)
         | Condition::Locked(..) => 0,
     }
 }
@@ -309,7 +312,7 @@ fn txn_len(txn: &Txn) -> usize {
         .map(|(_, condition)| condition_len(condition));
     let values = txn.actions().map(|action| match &action.kind {
         ActionKind::Put { value, .. } => value.len(),
-        ActionKind::Delete | ActionKind::Get => 0,
+        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
     });
     keys + conditions.sum::<usize>() + values.sum::<usize>()
 }

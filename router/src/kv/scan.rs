@@ -18,6 +18,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 use holdfast_common::types::revision::Revision;
 
+use super::count;
 use super::point::ReadConsistency;
 use super::scan_cursor::ScanCursor;
 use crate::dispatch::retry::FailureCode;
@@ -104,6 +105,25 @@ impl Scanner {
             }
         }
         Ok(Vec::new())
+    }
+
+    /// Advances like [`Self::next_page`], but returns only the number of rows. The stores count
+    /// them if the scan is an ascending snapshot without a limit.
+    pub(crate) async fn count_next(
+        &mut self,
+        sender: &RequestSender,
+        deadline: Instant,
+    ) -> Result<u64, RequestError> {
+        if let (Some(span), Some(revision)) = (&self.remaining, self.revision())
+            && self.options.limit == usize::MAX
+            && !self.options.reverse
+        {
+            let (count, rest) = count::count_next(sender, span, revision, deadline).await?;
+            self.remaining = rest;
+            return Ok(count);
+        }
+        let rows = self.next_page(sender, MAX_SCAN_PAGE_BYTES, deadline);
+        Ok(rows.await?.len() as u64)
     }
 
     /// Reads one page from the next range in scan order.
@@ -396,6 +416,7 @@ mod tests {
             create_revision: Revision(1),
             version: 1,
             expires_ms: 0,
+            lease: Default::default(),
             value: Bytes::new(),
         };
         let row = |key: &&'static str| Row {

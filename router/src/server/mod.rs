@@ -30,6 +30,7 @@ use crate::http::transport::listener;
 use crate::http::transport::listener::ConnConfig;
 use crate::http::v1::watch::KEEPALIVE_INTERVAL;
 use crate::http::{BodyReadLimits, ConnTimeouts, HttpService, RequestLimits};
+use crate::lease;
 use crate::membership::{self, Membership};
 use crate::metrics::{RenderMetrics, RouterMetrics};
 use crate::routing::cluster_client::ClusterClient;
@@ -69,6 +70,7 @@ pub struct Router {
     workers: Workers,
     client: Client,
     placement: PlacementClient,
+    scheme: &'static str,
     registered_address: String,
     routing: Arc<RoutingTable>,
     metrics: Arc<RouterMetrics>,
@@ -77,6 +79,8 @@ pub struct Router {
     access: BoxStream<'static, AccessUpdate>,
     requires_auth: bool,
     names: AllowedHosts,
+    /// True if the router polls for ended leases. Tests that count requests turn this off.
+    pub(crate) finishes_leases: bool,
 }
 
 impl Router {
@@ -134,6 +138,7 @@ impl Router {
         let requires_auth = config.requires_auth();
         let names = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
         Ok(Self {
+            scheme: if tls.is_some() { "https" } else { "http" },
             listener: Listener::new(listener, tls),
             address,
             limits: config.limits,
@@ -148,6 +153,7 @@ impl Router {
             access,
             requires_auth,
             names,
+            finishes_leases: true,
         })
     }
 
@@ -182,6 +188,8 @@ impl Router {
             self.routing.clone(),
             authorizer.clone(),
             shutdown.clone(),
+            self.scheme,
+            self.registered_address,
         ));
         let front = HttpService::new(
             sender,
@@ -196,13 +204,19 @@ impl Router {
         let workers = self.workers.runtimes().zip(fronts);
         let access_task = tokio::spawn(authorizer.follow_updates(self.access));
         let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
+        let lease_task = self
+            .finishes_leases
+            .then(|| tokio::spawn(lease::finish_ended_leases(background_sender.clone_handle())));
         let (stopping, grace) = (shutdown.clone(), limits.shutdown_grace());
         let grace_deadline = async move {
             stopping.cancelled().await;
+            if let Some(task) = lease_task {
+                task.abort();
+            }
             clock::now() + grace
         };
         let serving = listener::serve(self.listener, workers, conn_config(limits), shutdown);
-        let registered = membership.run(&self.registered_address, &self.client, &background_sender);
+        let registered = membership.run(&self.client, &background_sender);
         let ((), (), grace_deadline) = tokio::join!(serving, registered, grace_deadline);
         // Transactions may still hold locks after their clients have disconnected or received a
         // response, and those locks would block other requests.

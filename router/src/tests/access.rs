@@ -20,7 +20,7 @@ const TOKENS: [(&str, Permission, &[&str]); 6] = [
     ("writer-ab", Permission::ReadWrite, &["a/", "b/"]),
 ];
 
-fn rules(version: u64) -> AccessRules {
+pub(super) fn rules(version: u64) -> AccessRules {
     let credentials = TOKENS
         .iter()
         .enumerate()

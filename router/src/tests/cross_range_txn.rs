@@ -260,6 +260,7 @@ async fn write_waiting_for_lock_does_not_hold_session_floor() {
         key: key.clone(),
         txn: FOREIGN_TXN,
         anchor: key,
+        grace_ms: 0,
     };
     let locked = Fault::Reject(kv::Error::Locked(Box::new(holder)));
     let busy = Fault::Reject(kv::Error::Busy { retry_after_ms: 1 });
@@ -324,8 +325,12 @@ pub(super) fn abandon_locks(cluster: &MockCluster, keys: &[impl AsRef<str>], has
         let locks = &mut state.transactions.locks;
         locks.insert(key.as_bytes().clone(), (FOREIGN_TXN, anchor));
         let (value, ttl_ms) = ("theirs".into(), 0);
-        let act = ActionKind::Put { value, ttl_ms };
-        pending.push(Action { key, kind: act });
+        let act = ActionKind::Put {
+            value,
+            ttl_ms,
+            lease: Default::default(),
+        };
+        pending.push((0, Action { key, kind: act }));
     }
     if has_committed {
         let pending = SecondaryActions {

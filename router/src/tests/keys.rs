@@ -315,6 +315,7 @@ async fn ttl_is_passed_to_the_range() {
     let put = |ttl_ms| Mutation::Put {
         value: "v".into(),
         ttl_ms,
+        lease: Default::default(),
     };
     assert_eq!(mutations, [put(90_000), put(0)]);
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::kv::{self, *};
+use holdfast_common::proto::lease;
 use holdfast_common::proto::placement::{MapEvent, MapVersion, RangeRoute, StoreRoute};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
@@ -282,6 +283,14 @@ impl Service for MockStoreService {
             let request = proto::decode(&request.body).expect("valid request");
             return reply.send(proto::encode(&state.serve_sequencer(request)));
         }
+        if request.method == method::LEASE {
+            // The mock has no leases.
+            let request: lease::Request = proto::decode(&request.body).expect("valid request");
+            return match request.op {
+                lease::Op::ClaimEnded(_) => reply.drop_silently(),
+                _ => reply.send(proto::encode(&Err::<(), _>(lease::Error::NotFound))),
+            };
+        }
         state.requests += 1;
         state.connections.insert((self.id, request.conn));
         if matches!(request.method, method::KV_FEED | method::KV_SUBSCRIBE) {
@@ -343,6 +352,7 @@ impl MockStoreService {
                 proto::encode(&self.explain_write(state, proto::decode(body).ok()?))
             }
             method::KV_SCAN => proto::encode(&self.scan(state, proto::decode(body).ok()?)),
+            method::KV_COUNT => proto::encode(&self.count(state, proto::decode(body).ok()?)),
             method::KV_HISTORY => proto::encode(&self.history(state, proto::decode(body).ok()?)),
             _ => return None,
         })
@@ -458,6 +468,20 @@ impl MockStoreService {
         Ok(outcome)
     }
 
+    fn count(
+        &self,
+        state: &mut MockState,
+        request: kv::CountRequest,
+    ) -> Result<kv::CountResponse, kv::Error> {
+        let consistency = Consistency::Snapshot(request.revision);
+        self.check_epoch_and_leader(state, request.target, &request.span, consistency)?;
+        let rows = state.rows_in(&request.span, consistency)?;
+        Ok(kv::CountResponse {
+            count: rows.len().min(state.page_rows) as u32,
+            resume_key: rows.keys().nth(state.page_rows).cloned(),
+        })
+    }
+
     fn scan(&self, state: &mut MockState, request: ScanRequest) -> Result<ScanResponse, kv::Error> {
         self.check_epoch_and_leader(state, request.target, &request.span, request.consistency)?;
         state.scanned.push(request.span.clone());
@@ -519,7 +543,7 @@ impl MockState {
             return WriteOutcome::WasAbsent;
         }
         let revision = match request.condition {
-            Condition::Locked(_, revision) => revision,
+            Condition::Locked(_, revision, _) => revision,
             _ => self.allocate(),
         };
         self.applied += 1;

@@ -33,6 +33,7 @@ impl MockState {
         let mut bounds = RevisionBounds {
             current: Revision(self.last_revision),
             compact: sequencer.compact,
+            retained: sequencer.compact,
         };
         match request {
             _ if sequencer.is_down => return Err(Rejection::NotLeader(None)),
@@ -67,6 +68,7 @@ impl MockState {
             create_revision: previous.map_or(revision, |record| record.create_revision),
             version: previous.map_or(1, |record| record.version + 1),
             expires_ms,
+            lease: Default::default(),
             value,
         };
         self.change_at(key, ChangeKind::Put(record), revision);
@@ -82,6 +84,7 @@ impl MockState {
         self.history.push(Change {
             key: key.clone(),
             revision,
+            position: 0,
             kind,
             previous,
         });

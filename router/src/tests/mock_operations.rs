@@ -18,6 +18,7 @@ pub(super) type WriteFingerprint = (Condition, Mutation);
 pub(super) fn condition_holds(condition: &Condition, existing: Option<&Record>) -> bool {
     match condition {
         Condition::None | Condition::Locked(..) | Condition::Prepared(_) => true,
+        Condition::Compare(relation, operand) => relation.holds(operand, existing),
         Condition::Absent => existing.is_none(),
         Condition::Exists => existing.is_some(),
         Condition::Revision(expected) => {
@@ -163,7 +164,9 @@ impl MockStoreService {
                 ActionKind::Put { value, .. } => {
                     state.put_at(&action.key, value.clone(), 0, revision)
                 }
-                ActionKind::Delete => state.change_at(&action.key, ChangeKind::Deleted, revision),
+                ActionKind::Delete | ActionKind::Expire => {
+                    state.change_at(&action.key, ChangeKind::Deleted, revision)
+                }
                 ActionKind::Get => {}
             }
         }

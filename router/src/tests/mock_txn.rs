@@ -36,6 +36,7 @@ impl MockTxnState {
                 key: key.clone(),
                 txn: *txn,
                 anchor: anchor.clone(),
+                grace_ms: 0,
             }))),
         }
     }
@@ -47,13 +48,14 @@ impl MockTxnState {
             key: Key::new(key.clone()).expect("valid key"),
             txn: *txn,
             anchor: anchor.clone(),
+            grace_ms: 0,
         })
     }
 
     /// Returns true if a write with `condition` may proceed. If the condition requires a lock,
     /// removes that lock.
     pub(super) fn unlock(&mut self, key: &Key, condition: &Condition) -> Result<bool, kv::Error> {
-        let Condition::Locked(txn, _) = condition else {
+        let Condition::Locked(txn, ..) = condition else {
             return self.check_unlocked(key).map(|()| true);
         };
         let holder = self.locks.get(key.as_bytes());
@@ -86,7 +88,7 @@ impl MockTxnState {
     ) {
         if let Condition::Prepared(prepared) = condition {
             let pending = txn.secondary_actions(&prepared.first_locked_key, conditions_met);
-            if pending.iter().any(|action| action.kind.is_write()) {
+            if pending.iter().any(|(_, action)| action.kind.is_write()) {
                 self.pending.insert(
                     prepared.txn,
                     SecondaryActions {
@@ -149,6 +151,7 @@ fn lock_keys(state: &mut MockState, lock: &LockKeys) -> Result<WriteOutcome, kv:
     }
     state.transactions.lockers.push(lock.txn);
     Ok(WriteOutcome::Locked(Box::new(LockKeysResponse {
+        revision: Revision(state.last_revision),
         conditions_met,
         reads,
     })))

@@ -10,6 +10,7 @@ mod discovery;
 mod embedded;
 mod exports;
 mod faults;
+mod grpc;
 mod http2_streams;
 mod http_client;
 mod http_protocol;
@@ -96,7 +97,7 @@ impl TestRouter {
         let access = futures::stream::poll_fn(move |context| rules_rx.poll_recv(context)).boxed();
         let render = Arc::new(|| Bytes::from_static(b"# metrics\n"));
         let placement = PlacementClient::new(config.placement.clone(), client.clone());
-        let router = Router::bind_with(
+        let mut router = Router::bind_with(
             config,
             threads,
             render,
@@ -105,6 +106,7 @@ impl TestRouter {
         )
         .await
         .expect("start the router");
+        router.finishes_leases = false;
         let (address, shutdown) = (router.local_addr(), CancellationToken::new());
         let serving = tokio::spawn(router.serve(shutdown.clone()));
         let _shutdown_guard = shutdown.clone().drop_guard();

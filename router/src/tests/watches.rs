@@ -288,7 +288,7 @@ async fn idle_watch_is_kept_alive() {
     cluster.write("a", "");
     while watcher.keepalives < 5 {
         let chunk = watcher.client.read_chunk().await.expect("keepalive");
-        watcher.keepalives += usize::from(chunk.starts_with(b":"));
+        watcher.keepalives += usize::from(chunk.starts_with(b": keepalive\n"));
     }
     cluster.set_leader(0, Some(2));
     assert_eq!(watcher.changes(1).await, to_changes(&[("a", 1)]));
@@ -460,6 +460,7 @@ async fn invalid_watch_parameters_are_rejected() {
         .send("GET", "/v1/watch", &["last-event-id: another"], b"")
         .await;
     assert_eq!(with_header.status, 400);
+    assert_eq!(with_header.problem_code(), "invalid_header");
     assert_eq!(client.send("HEAD", "/v1/watch", &[], b"").await.status, 405);
     assert_eq!(cluster.state.lock().requests, requests_before);
 }

@@ -26,6 +26,7 @@ use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
 use super::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads, lock_order, requests};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::lease;
 
 /// Maximum lock wait of a fail-fast attempt.
 const FAIL_FAST_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -48,7 +49,7 @@ pub(super) enum NextStep {
 
 /// Returns the next step after lock requests failed. Nothing commits without its locks.
 /// `has_stray_locks` means that keys smaller than the rejected ones are locked.
-fn after_lock_failure(error: &RequestError, has_stray_locks: bool) -> NextStep {
+pub(super) fn after_lock_failure(error: &RequestError, has_stray_locks: bool) -> NextStep {
     match error.code {
         FailureCode::OutcomeUnknown => NextStep::Restart,
         _ if has_stray_locks => NextStep::RestartSequential,
@@ -58,7 +59,7 @@ fn after_lock_failure(error: &RequestError, has_stray_locks: bool) -> NextStep {
 
 /// Returns the next step after the commit failed. The code takes precedence over the last failure,
 /// because an earlier copy of the request may still be applied.
-fn after_commit_failure(error: &RequestError) -> NextStep {
+pub(super) fn after_commit_failure(error: &RequestError) -> NextStep {
     match (error.code, error.failure) {
         (FailureCode::OutcomeUnknown, _) => NextStep::Resolve,
         (FailureCode::CrossRange, _) => NextStep::LockMore,
@@ -129,7 +130,7 @@ impl<'a> TxnAttempt<'a> {
         cleanup_tasks: &mut JoinSet<()>,
     ) -> Result<TxnOutcome, (NextStep, RequestError)> {
         loop {
-            let (next, error) = match self.lock_secondaries().await {
+            let (next, error) = match self.prepare().await {
                 Ok(()) => {
                     match requests::commit(self.sender, self.ctx, self.commit_condition()).await {
                         Ok(committed) => return Ok(self.finish_commit(committed, cleanup_tasks)),
@@ -150,21 +151,21 @@ impl<'a> TxnAttempt<'a> {
 
     /// Locks the keys outside the anchor range: in parallel while there are no conflicts, otherwise
     /// sequentially from the largest key down. This prevents deadlocks, since a transaction that
-    /// waits for a lock holds only larger keys.
-    async fn lock_secondaries(&mut self) -> Result<(), RequestError> {
+    /// waits for a lock holds only larger keys. Then attaches keys to their leases.
+    async fn prepare(&mut self) -> Result<(), RequestError> {
         let ctx = self.ctx;
         while self.order == LockStrategy::Parallel {
             self.order = self.lock_parallel().await?;
         }
         while let Some(last) = ctx.keys[..self.unlocked_len].last()
-            && !self
-                .sender
-                .in_same_range(ctx.anchor.as_bytes(), last.as_bytes())
+            && ctx.needs_lock(self.sender, last)
         {
             self.lock_next_range().await?;
         }
         failpoint::reached(CrashPoint::KeysLocked);
-        Ok(())
+        // With leases, all keys are locked, so the branch is known.
+        let branch = ctx.txn.branch(self.conditions_met);
+        lease::attach(self.sender, Some(ctx.caller), branch, ctx.deadline).await
     }
 
     /// Locks keys in several ranges in parallel. None of these requests waits for a lock, so the
@@ -225,6 +226,7 @@ impl<'a> TxnAttempt<'a> {
         let LockKeysResponse {
             conditions_met,
             reads,
+            ..
         } = locked;
         self.conditions_met &= conditions_met;
         self.read_bytes += value_bytes(&reads);
@@ -270,7 +272,15 @@ impl<'a> TxnAttempt<'a> {
             let (sender, id, anchor) = (self.sender.clone_handle(), self.id, ctx.anchor.clone());
             let locked = ctx.keys[self.unlocked_len..].to_vec();
             cleanup_tasks.spawn(async move {
-                if !commit_secondaries(sender.clone_handle(), id, anchor.clone(), pending).await {
+                if !commit_secondaries(
+                    sender.clone_handle(),
+                    id,
+                    anchor.clone(),
+                    pending,
+                    Vec::new(),
+                )
+                .await
+                {
                     schedule_cleanup(&sender, id, anchor, locked);
                 }
             });
@@ -286,24 +296,25 @@ impl<'a> TxnAttempt<'a> {
             return;
         }
         let (sender, id, anchor) = (self.sender.clone_handle(), self.id, self.ctx.anchor.clone());
-        cleanup_tasks.spawn(async move {
-            let is_released = match next {
-                NextStep::Resolve => {
-                    resolve_txn(
-                        sender.clone_handle(),
-                        id,
-                        anchor.clone(),
-                        locked.clone(),
-                        CLEANUP_TIMEOUT,
-                    )
-                    .await
-                }
-                _ => release_locks(sender.clone_handle(), id, locked.clone()).await,
-            };
-            if !is_released {
-                schedule_cleanup(&sender, id, anchor, locked);
-            }
-        });
+        cleanup_tasks.spawn(abandon(sender, id, anchor, locked, next));
+    }
+}
+
+/// Releases the locks of a failed attempt, or finishes it if it turns out to have committed.
+pub(super) async fn abandon(
+    sender: RequestSender,
+    id: TxnId,
+    anchor: Key,
+    locked: Vec<Key>,
+    next: NextStep,
+) {
+    let (handle, keys) = (sender.clone_handle(), locked.clone());
+    let is_released = match next {
+        NextStep::Resolve => resolve_txn(handle, id, anchor.clone(), keys, CLEANUP_TIMEOUT).await,
+        _ => release_locks(handle, id, keys).await,
+    };
+    if !is_released {
+        schedule_cleanup(&sender, id, anchor, locked);
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::txn::TxnId;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::task::JoinSet;
 
 use super::attempt::{NextStep, TxnAttempt};
@@ -14,6 +14,7 @@ use super::requests::{AnchorOp, back_off, send_despite_overload};
 use super::{ReserveReadBytes, TxnContext, TxnOutcome, try_one_phase};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::lease;
 use crate::metrics::{CrossRangeTxnResult, RejectionReason};
 
 /// Runs the transaction in its own task, which completes even if the caller is dropped. Any other
@@ -41,15 +42,7 @@ fn spawn_coordinator(
     reservation: impl Send + 'static,
     reserve_reads: ReserveReadBytes,
 ) -> Result<oneshot::Receiver<Result<TxnOutcome, RequestError>>, RequestError> {
-    let Some(permit) = sender.txn_manager().try_acquire_permit() else {
-        sender
-            .metrics()
-            .record_rejection(RejectionReason::Transactions);
-        return Err(RequestError::new(
-            FailureCode::Overloaded,
-            AttemptFailure::RouterOverloaded,
-        ));
-    };
+    let permit = acquire_permit(sender)?;
     let (result_tx, result_rx) = oneshot::channel();
     let sender = sender.clone_handle();
     tokio::spawn(async move {
@@ -64,6 +57,16 @@ fn spawn_coordinator(
         while cleanup_tasks.join_next().await.is_some() {}
     });
     Ok(result_rx)
+}
+
+/// Returns a permit for one in-flight transaction, or an overload error.
+pub(super) fn acquire_permit(sender: &RequestSender) -> Result<OwnedSemaphorePermit, RequestError> {
+    sender.txn_manager().try_acquire_permit().ok_or_else(|| {
+        sender
+            .metrics()
+            .record_rejection(RejectionReason::Transactions);
+        AttemptFailure::RouterOverloaded.into()
+    })
 }
 
 async fn run_attempts(
@@ -122,7 +125,9 @@ async fn run_attempts(
             NextStep::Fail => fail_fast && error.code == FailureCode::Unavailable,
             NextStep::LockMore => false,
         };
-        if !should_retry {
+        if !should_retry
+            && !lease::prepare_retry(sender, &error, failures == 0, ctx.deadline).await?
+        {
             return Err(error);
         }
         // The next attempt would conflict with this attempt's locks.

@@ -20,11 +20,12 @@ use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
 use holdfast_common::types::key::Key;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::TaskTracker;
 
 use super::clock::TxnClock;
 use super::lock_order::ContentionTracker;
 use super::requests::{AnchorOp, send_despite_overload};
-use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
+use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, one_per_range, release_locks};
 use crate::dispatch::sender::RequestSender;
 use crate::metrics::LockResolution;
 
@@ -57,6 +58,8 @@ pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
 /// The router's state for cross-range transactions, both its own and those of other routers.
 #[derive(Debug)]
 pub(crate) struct TxnManager {
+    /// Tasks that outlive their requests and may still start transactions.
+    pub detached_tasks: TaskTracker,
     clock: TxnClock,
     in_flight_permits: Arc<Semaphore>,
     cleanup_permits: Arc<Semaphore>,
@@ -71,6 +74,7 @@ impl TxnManager {
     pub(crate) fn new(lock_timeout: Duration) -> Self {
         Self {
             clock: TxnClock::new(clock::random_id(), clock::wall_ms(), clock::now()),
+            detached_tasks: TaskTracker::new(),
             in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             conflicts: Mutex::default(),
@@ -102,6 +106,8 @@ impl TxnManager {
     /// Waits until no transaction holds an in-flight permit, which includes committing or releasing
     /// its secondaries.
     pub(crate) async fn wait_idle(&self) {
+        self.detached_tasks.close();
+        self.detached_tasks.wait().await;
         // The semaphore is never closed.
         let _ = self
             .in_flight_permits
@@ -121,14 +127,19 @@ pub(crate) fn on_lock_conflict(sender: &RequestSender, holder: &LockInfo) {
     let lock_timeout = *lock_timeout;
     // The leader waits for half of the default lock timeout before it reports a lock, so its second
     // report must trigger the resolution.
-    let initial_delay = lock_timeout / 3;
+    let initial_delay = lock_timeout / 3 + Duration::from_millis(holder.grace_ms.into());
     let Some(keys) = conflicts
         .lock()
         .record_conflict(holder, clock::now(), initial_delay)
     else {
         return;
     };
-    let (sender, LockInfo { key, txn, anchor }) = (sender.clone_handle(), holder.clone());
+    let (
+        sender,
+        LockInfo {
+            key, txn, anchor, ..
+        },
+    ) = (sender.clone_handle(), holder.clone());
     tracing::info!(%key, %anchor, started_at = ?txn.started_at, "transaction has held a lock for \
         too long; resolving it");
     tokio::spawn(async move {
@@ -173,7 +184,7 @@ pub(super) fn schedule_cleanup(sender: &RequestSender, id: TxnId, anchor: Key, k
 }
 
 /// Resolves a transaction. If it committed, applies its pending actions. Otherwise ensures that it
-/// never commits and releases `keys`. Returns false if the anchor range does not decide within
+/// never commits. Then releases `keys`. Returns false if the anchor range does not decide within
 /// `timeout`, or if a key stays locked.
 ///
 /// The future is boxed because it is recursive: it sends requests, and sending can trigger a
@@ -182,7 +193,7 @@ pub(super) fn resolve_txn(
     sender: RequestSender,
     id: TxnId,
     anchor: Key,
-    keys: Vec<Key>,
+    mut keys: Vec<Key>,
     timeout: Duration,
 ) -> BoxFuture<'static, bool> {
     Box::pin(async move {
@@ -190,8 +201,11 @@ pub(super) fn resolve_txn(
         let (is_resolved, outcome) =
             match send_despite_overload(&sender, &mut decide, clock::now() + timeout).await {
                 Ok(WriteOutcome::Decided(Some(pending))) => {
+                    // The other written ranges may have span locks too.
+                    let written = pending.actions.iter().map(|(_, action)| action.key.clone());
+                    keys.extend(one_per_range(&sender, written.collect()));
                     let is_resolved =
-                        commit_secondaries(sender.clone_handle(), id, anchor, *pending).await;
+                        commit_secondaries(sender.clone_handle(), id, anchor, *pending, keys).await;
                     (is_resolved, LockResolution::Finished)
                 }
                 Ok(WriteOutcome::Decided(None)) => {
@@ -255,7 +269,7 @@ impl ConflictTracker {
                 self.entries.remove(&txn);
             }
         }
-        let is_likely_abandoned = self.is_likely_abandoned(txn);
+        let is_likely_abandoned = holder.grace_ms == 0 && self.is_likely_abandoned(txn);
         self.conflict_count += 1;
         let entry = self.entries.entry(txn).or_insert(ConflictEntry {
             due: now + lock_timeout,
@@ -323,7 +337,12 @@ mod tests {
     /// Returns a lock on `key` held by `txn`.
     fn holder(txn: TxnId, key: &'static str) -> LockInfo {
         let [key, anchor] = [key, "a"].map(|key| Key::new(key).expect("valid key"));
-        LockInfo { key, txn, anchor }
+        LockInfo {
+            key,
+            txn,
+            anchor,
+            grace_ms: 0,
+        }
     }
 
     impl ConflictTracker {

@@ -12,6 +12,7 @@
 //!   Performs no I/O.
 //! * `requests` defines the requests of the protocol.
 //! * `secondaries` commits or releases locked keys.
+//! * `span_locks` runs transactions that lock spans of keys and then compute their writes.
 //! * `snapshot` runs read-only transactions, and repeats the reads of a duplicate.
 //! * `lock_resolver` resolves abandoned locks.
 //! * `clock` allocates transaction IDs. Performs no I/O.
@@ -24,6 +25,7 @@ mod lock_resolver;
 mod requests;
 mod secondaries;
 mod snapshot;
+mod span_locks;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,14 +34,17 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
     Action, ActionKind, CommittedTxn, Condition, IdempotencyKey, Record, Txn,
 };
+use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::lock_resolver::{MAX_IN_FLIGHT_TXNS, TxnManager, on_lock_conflict};
+pub(crate) use self::span_locks::{LockedSpans, execute_locked};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::lease;
 
 /// Result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +87,8 @@ fn charge_reads(reserve: &mut ReserveReadBytes, total_bytes: usize) -> Result<()
     Err(RequestError::new(code, failure))
 }
 
-/// Executes a transaction that has at least one key.
+/// Executes a transaction that has at least one key. `caller` must be allowed to use the leases of
+/// its puts.
 ///
 /// `reservation` is held until all of the transaction's work is done, even if the client stops
 /// waiting. `reserve_reads` accounts for read results that are buffered while waiting for other
@@ -93,12 +99,13 @@ fn charge_reads(reserve: &mut ReserveReadBytes, total_bytes: usize) -> Result<()
 pub(crate) async fn execute(
     sender: &RequestSender,
     txn: Txn,
+    caller: PrincipalId,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
     reservation: impl Send + 'static,
     reserve_reads: impl FnMut(usize) -> bool + Send + 'static,
 ) -> Result<TxnResult, RequestError> {
-    let Some(ctx) = TxnContext::new(txn, idempotency_key, deadline) else {
+    let Some(ctx) = TxnContext::new(txn, caller, idempotency_key, deadline) else {
         return Err(RequestError::new(
             FailureCode::Internal,
             AttemptFailure::InvalidRequest,
@@ -108,7 +115,7 @@ pub(crate) async fn execute(
     let last = ctx.keys.last().unwrap_or(&ctx.anchor);
     let mut outcome = if !ctx.txn.actions().any(|action| action.kind.is_write()) {
         snapshot::execute_read_only(sender, &ctx, Box::new(reserve_reads)).await?
-    } else if sender.in_same_range(ctx.anchor.as_bytes(), last.as_bytes())
+    } else if !ctx.needs_lock(sender, last)
         && let Some(outcome) = try_one_phase(sender, &ctx).await?
     {
         outcome
@@ -139,6 +146,9 @@ async fn try_one_phase(
 /// A transaction to execute, with the state shared by its attempts.
 struct TxnContext {
     txn: Txn,
+    caller: PrincipalId,
+    /// True if either branch attaches a key to a lease.
+    has_leases: bool,
     /// Idempotency key supplied by the client.
     idempotency_key: Option<IdempotencyKey>,
     /// All keys, sorted and deduplicated.
@@ -151,19 +161,33 @@ struct TxnContext {
 }
 
 impl TxnContext {
-    fn new(txn: Txn, idempotency_key: Option<IdempotencyKey>, deadline: Instant) -> Option<Self> {
+    fn new(
+        txn: Txn,
+        caller: PrincipalId,
+        idempotency_key: Option<IdempotencyKey>,
+        deadline: Instant,
+    ) -> Option<Self> {
         let mut keys: Vec<Key> = txn.keys().cloned().collect();
         keys.sort_unstable();
         keys.dedup();
         let anchor = keys.first()?.clone();
+        let has_leases = !lease::keys_by_lease(txn.actions()).is_empty();
         Some(Self {
             txn,
+            caller,
+            has_leases,
             idempotency_key,
             keys,
             anchor,
             deadline,
             client_disconnected: CancellationToken::new(),
         })
+    }
+
+    /// Returns true if `key` must be locked before the commit. Only locked keys can be attached to
+    /// a lease, so such a transaction also locks its keys in the anchor range.
+    fn needs_lock(&self, sender: &RequestSender, key: &Key) -> bool {
+        self.has_leases || !sender.in_same_range(self.anchor.as_bytes(), key.as_bytes())
     }
 }
 
@@ -209,7 +233,7 @@ impl TxnOutcome {
     fn into_result(mut self, txn: &Txn) -> TxnResult {
         let result = |action: &Action| match action.kind {
             ActionKind::Put { .. } => ActionResult::Written,
-            ActionKind::Delete => ActionResult::Deleted,
+            ActionKind::Delete | ActionKind::Expire => ActionResult::Deleted,
             ActionKind::Get => ActionResult::Read(self.reads.remove(&action.key).flatten()),
         };
         TxnResult {
@@ -237,6 +261,7 @@ mod tests {
             create_revision: Revision(revision),
             version: 1,
             expires_ms: 0,
+            lease: Default::default(),
             value: Bytes::new(),
         }
     }
@@ -246,6 +271,7 @@ mod tests {
         let put = ActionKind::Put {
             value: Bytes::new(),
             ttl_ms: 0,
+            lease: Default::default(),
         };
         let acts = [
             ("a", ActionKind::Get),
@@ -307,7 +333,13 @@ mod tests {
 
     #[test]
     fn smallest_key_is_anchor() {
-        let ctx = TxnContext::new(txn(), None, holdfast_common::env::clock::now()).expect("keys");
+        let ctx = TxnContext::new(
+            txn(),
+            PrincipalId::Anonymous,
+            None,
+            holdfast_common::env::clock::now(),
+        )
+        .expect("keys");
         assert_eq!((ctx.anchor, ctx.keys.len()), (key("a"), 6));
     }
 }

@@ -230,6 +230,8 @@ fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key], wait: bool) -> Lo
         conditions: conditions.cloned().collect(),
         reads: keys_where(false),
         writes: keys_where(true),
+        spans: Vec::new(),
+        grace_ms: 0,
         wait,
     }
 }
@@ -289,7 +291,7 @@ impl Operation for AnchorOp {
 }
 
 /// Builds a request without a session, for a step that the range need not deduplicate.
-fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep) -> WriteRequest {
+pub(super) fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep) -> WriteRequest {
     WriteRequest {
         target: route.target(),
         session: SessionId::NONE,
@@ -337,7 +339,7 @@ mod tests {
                 action("z", ActionKind::Delete),
             ],
         };
-        TxnContext::new(txn, None, clock::now()).expect("keys")
+        TxnContext::new(txn, Default::default(), None, clock::now()).expect("keys")
     }
 
     fn route(start: &'static str) -> CachedRoute {

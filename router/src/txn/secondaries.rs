@@ -1,5 +1,5 @@
-//! Commits or releases secondary keys, with one write per key. The write atomically removes the
-//! lock, and has no effect if another router has already resolved it.
+//! Commits or releases secondary keys, with one write per key. The write atomically removes a
+//! key lock, and has no effect if another router has already resolved it.
 
 use std::time::Duration;
 
@@ -22,28 +22,35 @@ use crate::kv::point::WriteOp;
 /// Timeout for one pass of committing or releasing a transaction's locks.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of keys per transaction that are finished concurrently.
-const MAX_CONCURRENT_KEYS: usize = 64;
+/// Number of keys in one pass. A larger transaction takes several, each with its own timeout.
+const CHUNK_KEYS: usize = 2_048;
+
+/// Number of keys that are finished concurrently, unless a quarter of the pass is more.
+const MIN_CONCURRENT_KEYS: usize = 64;
 
 /// Time for which a key may hold a permit on its first try. If its range is unavailable, it must
 /// yield to keys in other ranges.
 const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Applies the pending actions of a committed transaction at its revision, then asks the anchor
-/// range to delete the transaction record. Returns false if a key stays locked.
+/// Applies the pending actions of a committed transaction at its revision, releases the span locks
+/// that cover `locked`, and asks the anchor range to delete the transaction record. Returns false
+/// if a key stays locked.
 pub(super) async fn commit_secondaries(
     sender: RequestSender,
     id: TxnId,
     anchor: Key,
     pending: SecondaryActions,
+    locked: Vec<Key>,
 ) -> bool {
     let SecondaryActions { revision, actions } = pending;
-    let deadline = clock::now() + CLEANUP_TIMEOUT;
-    let has_writes = actions.iter().any(|action| action.kind.is_write());
-    if !finish_all(&sender, Condition::Locked(id, revision), actions, deadline).await {
+    let has_writes = actions.iter().any(|(_, action)| action.kind.is_write());
+    if !finish_all(&sender, id, revision, actions).await
+        || !release_locks(sender.clone_handle(), id, locked).await
+    {
         return false;
     }
     failpoint::reached(CrashPoint::TxnFinished);
+    let deadline = clock::now() + CLEANUP_TIMEOUT;
     // The anchor range keeps a record only if there are pending writes.
     if has_writes
         && let Err(error) =
@@ -54,40 +61,55 @@ pub(super) async fn commit_secondaries(
     true
 }
 
-/// Releases the locks of a transaction that will never commit. Returns false if a key stays locked.
+/// Releases the locks of a transaction that will write nothing more. Returns false if a key stays
+/// locked.
 pub(super) async fn release_locks(sender: RequestSender, id: TxnId, keys: Vec<Key>) -> bool {
-    let unlock_actions = keys.into_iter().map(|key| Action {
-        key,
-        kind: ActionKind::Get,
+    let unlocks = keys.into_iter().map(|key| {
+        let kind = ActionKind::Get;
+        (0, Action { key, kind })
     });
-    finish_all(
-        &sender,
-        Condition::Locked(id, Revision::ZERO),
-        unlock_actions.collect(),
-        clock::now() + CLEANUP_TIMEOUT,
-    )
-    .await
+    finish_all(&sender, id, Revision::ZERO, unlocks.collect()).await
+}
+
+/// Returns the first of `keys` in each range. One unlock releases all span locks in its range.
+pub(super) fn one_per_range(sender: &RequestSender, mut keys: Vec<Key>) -> Vec<Key> {
+    keys.sort_unstable();
+    keys.dedup_by(|next, first| sender.in_same_range(first.as_ref(), next.as_ref()));
+    keys
 }
 
 /// Finishes all keys. Returns true if every key's range responded.
 async fn finish_all(
     sender: &RequestSender,
-    condition: Condition,
-    mut actions: Vec<Action>,
-    deadline: Instant,
+    id: TxnId,
+    revision: Revision,
+    mut actions: Vec<(u32, Action)>,
 ) -> bool {
     // Writes go first, because their locks also block readers.
-    actions.sort_by_key(|action| !action.kind.is_write());
-    let permits = Semaphore::new(MAX_CONCURRENT_KEYS);
-    let writes = actions
-        .into_iter()
-        .map(|action| finish_key(sender, condition.clone(), action, deadline, &permits));
-    let mut in_flight: FuturesUnordered<_> = writes.collect();
-    let mut all_finished = true;
-    while let Some(is_finished) = in_flight.next().await {
-        all_finished &= is_finished;
+    actions.sort_by_key(|(_, action)| !action.kind.is_write());
+    for chunk in actions.chunks(CHUNK_KEYS) {
+        let deadline = clock::now() + CLEANUP_TIMEOUT;
+        let permits = Semaphore::new(MIN_CONCURRENT_KEYS.max(chunk.len() / 4));
+        let mut in_flight = FuturesUnordered::new();
+        for (position, action) in chunk {
+            let condition = Condition::Locked(id, revision, *position);
+            in_flight.push(finish_key(
+                sender,
+                condition,
+                action.clone(),
+                deadline,
+                &permits,
+            ));
+        }
+        let mut all_finished = true;
+        while let Some(is_finished) = in_flight.next().await {
+            all_finished &= is_finished;
+        }
+        if !all_finished {
+            return false;
+        }
     }
-    all_finished
+    true
 }
 
 /// Finishes one key and returns true if its range responded.
@@ -100,7 +122,16 @@ async fn finish_key(
 ) -> bool {
     let Action { key, kind: act } = action;
     let mutation = match act {
-        ActionKind::Put { value, ttl_ms } => Mutation::Put { value, ttl_ms },
+        ActionKind::Put {
+            value,
+            ttl_ms,
+            lease,
+        } => Mutation::Put {
+            value,
+            ttl_ms,
+            lease,
+        },
+        ActionKind::Expire => Mutation::Expire,
         ActionKind::Delete => Mutation::Delete,
         ActionKind::Get => Mutation::Step(TxnStep::Unlock),
     };

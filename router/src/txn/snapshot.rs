@@ -102,6 +102,7 @@ fn holds(condition: &Condition, record: Option<&Record>) -> bool {
         Condition::Exists => record.is_some(),
         Condition::Revision(revision) => record.is_some_and(|record| record.revision == *revision),
         Condition::Value(value) => record.is_some_and(|record| record.value == *value),
+        Condition::Compare(relation, operand) => relation.holds(operand, record),
         Condition::Locked(..) | Condition::Prepared(_) => false,
     }
 }

@@ -21,11 +21,16 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::WatchFilter;
 use super::inbox::{Batch, Inbox};
-use super::reader::Reader;
+use super::reader::{Reader, users};
 use crate::dispatch::sender::RequestSender;
 
 /// Interval at which a feed asks for the current revision. Far below the least history retention.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Bounds in microseconds on a random addition to that interval, so that thousands of idle feeds
+/// read less often and not all at once.
+const SPREAD_US_PER_USER: u64 = 200;
+const MAX_SPREAD_US: u64 = 5_000_000;
 
 /// Minimum interval between two requests of a feed for the current revision. A store failure causes
 /// a notice for each of its ranges.
@@ -45,7 +50,7 @@ pub(crate) struct Feeds {
 }
 
 /// A running feed. It stops when its last watcher drops it.
-pub(super) struct Feed {
+pub(crate) struct Feed {
     shared: Arc<Shared>,
     _tasks: [AbortOnDropHandle<()>; 2],
 }
@@ -91,7 +96,12 @@ impl Feeds {
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| {
                 let feed = Arc::new(self.spawn(filter, current, budget));
-                running.retain(|_, feed| feed.strong_count() > 0);
+                // Stopped feeds are removed in amortized constant time.
+                if running.len() == running.capacity() {
+                    running.retain(|_, feed| feed.strong_count() > 0);
+                    let live = running.len();
+                    running.reserve(live);
+                }
                 running.insert(filter.clone(), Arc::downgrade(&feed));
                 feed
             });
@@ -101,7 +111,7 @@ impl Feeds {
         state.inboxes.retain(|inbox| inbox.strong_count() > 0);
         state.inboxes.push(Arc::downgrade(&inbox));
         drop(state);
-        feed.shared.advance(current);
+        feed.advance(current);
         (feed, inbox)
     }
 
@@ -127,6 +137,13 @@ impl Feeds {
             shared,
             _tasks: tasks.map(AbortOnDropHandle::new),
         }
+    }
+}
+
+impl Feed {
+    /// Reads through the allocated `revision` without waiting for a notice.
+    pub(crate) fn advance(&self, revision: Revision) {
+        self.shared.advance(revision);
     }
 }
 
@@ -167,7 +184,8 @@ async fn read_changes(shared: Arc<Shared>, mut reader: Reader) {
             continue;
         };
         let started = clock::now();
-        let batch = reader.read(after, through).await;
+        // Boxed, so that an idle feed uses little memory.
+        let batch = Box::pin(reader.read(after, through)).await;
         // An error need not apply to watchers that joined later. The others get it on their own.
         shared.publish(batch.unwrap_or_else(|_| skip_to(through, &reader.budget)));
         let next = started + READ_INTERVAL_PER_RANGE * reader.ranges;
@@ -192,8 +210,10 @@ async fn refresh(shared: Arc<Shared>, sender: Arc<RequestSender>, request: Subsc
             });
         }
         clock::sleep(MIN_REFRESH_INTERVAL).await;
+        let spread_us = MAX_SPREAD_US.min(SPREAD_US_PER_USER * u64::from(users(&sender)));
+        let interval = PROGRESS_INTERVAL + Duration::from_micros(clock::random_below(spread_us));
         // The timeout is the normal case.
-        let _ = clock::timeout(PROGRESS_INTERVAL, shared.refresh.notified()).await;
+        let _ = clock::timeout(interval, shared.refresh.notified()).await;
         if let Ok(bounds) = sender
             .revision_bounds(clock::now() + PROGRESS_INTERVAL)
             .await

@@ -11,7 +11,10 @@ use tokio::sync::Notify;
 
 /// Size of a page or an inbox that needs no memory budget, in bytes. The limit on the number of
 /// watches bounds the total.
-pub(super) const UNRESERVED_BYTES: usize = 128 * 1024;
+pub(super) const UNRESERVED_BYTES: usize = 16 * 1024;
+
+/// Usual size limit of a page, in bytes.
+pub(super) const PAGE_BYTES: usize = 128 * 1024;
 
 /// Maximum size of an inbox while the budget has spare memory, in bytes.
 const MAX_INBOX_BYTES: usize = 8 * 1024 * 1024;
@@ -28,6 +31,7 @@ pub(super) struct Batch {
     pub page: FeedPage,
     bytes: usize,
     memory: Option<Reservation>,
+    max_inbox_bytes: usize,
 }
 
 impl Batch {
@@ -36,13 +40,26 @@ impl Batch {
         page.changes.shrink_to_fit();
         let sizes = page.changes.iter().map(|item| item.change.size());
         let bytes = size_of::<Self>() + sizes.sum::<usize>();
-        let memory = reserve_spare(budget, bytes);
+        // The largest revision must pass even with a small budget.
+        let memory = reserve_spare(budget, bytes.min(budget.limit() / 4));
+        // The backlogs of slow watchers leave half of the spare memory for pages.
+        let max_inbox_bytes =
+            match memory.is_some() && budget.has_capacity_for(budget.limit() / 4 * 3) {
+                true => MAX_INBOX_BYTES,
+                false => UNRESERVED_BYTES,
+            };
         Self {
             after,
             page,
             bytes,
             memory,
+            max_inbox_bytes,
         }
+    }
+
+    /// Returns the size in bytes if the batch is not charged to the budget, and otherwise 0.
+    pub(super) fn unreserved_bytes(&self) -> usize {
+        self.memory.as_ref().map_or(self.bytes, |_| 0)
     }
 }
 
@@ -62,12 +79,8 @@ struct Queue {
 impl Inbox {
     /// Appends a batch. If the inbox is full, drops all earlier ones.
     pub(super) fn push(&self, batch: Arc<Batch>) {
-        let limit = match batch.memory {
-            Some(_) => MAX_INBOX_BYTES,
-            None => UNRESERVED_BYTES,
-        };
         let mut queue = self.queue.lock();
-        if queue.bytes + batch.bytes > limit {
+        if queue.bytes + batch.bytes > batch.max_inbox_bytes {
             *queue = Queue::default();
         }
         queue.bytes += batch.bytes;

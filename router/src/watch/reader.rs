@@ -22,7 +22,7 @@ use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::revision::Revision;
 
 use super::WatchFilter;
-use super::inbox::{Batch, UNRESERVED_BYTES, reserve_spare};
+use super::inbox::{Batch, PAGE_BYTES, UNRESERVED_BYTES, reserve_spare};
 use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
 use crate::dispatch::sender::{RequestError, RequestSender, transport_failure};
 use crate::routing::directory::{Destination, ReplicaSelector, RouteKey, remaining_span};
@@ -34,8 +34,15 @@ const MAX_IN_FLIGHT: usize = 8;
 /// Timeout of a request. It doubles after each timeout of the same keys, at most three times.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Minimum backoff per feed task and watcher, so that the retries of thousands of watches do not
+/// overload the stores during an election.
+const BACKOFF_PER_USER: Duration = Duration::from_micros(25);
+
 /// Maximum age of the last check of the compact revision when a page is returned.
 const COMPACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which a reader that has dropped a large page checks for spare memory.
+const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads consecutive pages for one feed or watcher.
 pub(super) struct Reader {
@@ -102,9 +109,34 @@ impl Reader {
         after: Revision,
         through: Revision,
     ) -> Result<Batch, RequestError> {
+        let mut memory = None;
+        loop {
+            let page = self.read_page(after, through).await?;
+            drop(memory.take());
+            let batch = Batch::new(after, page, &self.budget);
+            let bytes = batch.unreserved_bytes();
+            if bytes <= MAX_FEED_PAGE_BYTES {
+                return Ok(batch);
+            }
+            // One revision can take tens of MiB, which not every watcher may hold at once. A waiter
+            // in the budget's queue would take the half that is kept for requests.
+            drop(batch);
+            while memory.is_none() {
+                clock::sleep(clock::jittered(MEMORY_RETRY_INTERVAL)).await;
+                memory = reserve_spare(&self.budget, bytes.min(self.budget.limit() / 4));
+            }
+        }
+    }
+
+    async fn read_page(
+        &mut self,
+        after: Revision,
+        through: Revision,
+    ) -> Result<FeedPage, RequestError> {
         let memory = self
             .window
-            .and_then(|_| reserve_spare(&self.budget, MAX_FEED_PAGE_BYTES));
+            .and_then(|_| reserve_spare(&self.budget, MAX_FEED_PAGE_BYTES))
+            .or_else(|| reserve_spare(&self.budget, PAGE_BYTES));
         let max_bytes = memory.as_ref().map_or(UNRESERVED_BYTES, |it| it.amount());
         let window_end = Revision(after.0.saturating_add(self.window.unwrap_or(u64::MAX)));
         let mut page = FeedPage::empty(through.min(window_end));
@@ -112,7 +144,9 @@ impl Reader {
         self.ranges = 0;
         while !parts.is_empty() {
             if failures > 1 {
-                clock::sleep(clock::jittered(restart_backoff(failures - 1))).await;
+                let users = users(&self.sender);
+                let backoff = restart_backoff(failures - 1).max(BACKOFF_PER_USER * users);
+                clock::sleep(clock::jittered(backoff)).await;
             }
             let served = self.ranges;
             parts = self.attempt(parts, after, &mut page, max_bytes).await?;
@@ -131,14 +165,13 @@ impl Reader {
         }
         self.window =
             (page.through < through).then(|| (page.through.0 - after.0).saturating_mul(2));
-        drop(memory);
-        Ok(Batch::new(after, page, &self.budget))
+        Ok(page)
     }
 
     async fn check_retained(&mut self, after: Revision) -> Result<(), RequestError> {
         let now = clock::now();
         let bounds = self.sender.revision_bounds(now + MAX_DEADLINE).await?;
-        if after.next() < bounds.compact {
+        if after.next() < bounds.retained {
             return Err(RequestError::compacted(bounds.compact));
         }
         self.compact_checked_at = now;
@@ -195,6 +228,11 @@ impl Reader {
     }
 }
 
+/// Returns the approximate number of feed tasks and watchers on this worker, which share `sender`.
+pub(super) fn users(sender: &Arc<RequestSender>) -> u32 {
+    Arc::strong_count(sender) as u32
+}
+
 /// Divides `parts` at range bounds and groups them by store. Also returns those without a route.
 fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>, Vec<Part>) {
     let (mut groups, mut unrouted) = (Vec::new(), Vec::new());
@@ -229,7 +267,7 @@ async fn call(
     request: FeedRequest,
 ) -> Result<FeedResponse, AttemptFailure> {
     let (part, destination) = &group[0];
-    let is_live = request.subscription.is_some() && request.max_bytes as usize <= UNRESERVED_BYTES;
+    let is_live = request.subscription.is_some() && request.max_bytes as usize <= PAGE_BYTES;
     let lane = if is_live { Lane::Fast } else { Lane::Bulk };
     let deadline = clock::now() + REQUEST_TIMEOUT * (1 << part.timeouts.min(3));
     let body = sender

@@ -97,6 +97,8 @@ pub(crate) struct StoreContext {
     pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,
     /// Permits for reads of history on blocking threads.
     pub history_reads: Arc<Semaphore>,
+    /// Permits for counts, which also need one of `history_reads` and must leave some for watches.
+    pub count_reads: Semaphore,
     /// State of the latest manual compaction.
     pub manual_compaction: watch::Sender<CompactionState>,
     /// Hibernation and failure detection state.

@@ -15,8 +15,8 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 use tokio::sync::Notify;
 
-/// Number of subscriptions that a lookup skips with one comparison.
-const BLOCK_LEN: usize = 32;
+/// Maximum number of subscriptions in a block of the index.
+const MAX_BLOCK_LEN: usize = 128;
 
 /// All subscriptions of a store.
 #[derive(Default)]
@@ -84,7 +84,8 @@ impl Subscriptions {
     /// Adds or replaces a subscription. The returned signal fires when it has a notice.
     pub(crate) fn add(&mut self, id: SubscriptionId, span: Span) -> Arc<Notify> {
         let signal = Arc::new(Notify::new());
-        self.index.set(id, Some(span.clone()));
+        self.forget(id);
+        self.index.insert(span.clone(), id);
         let mut subscription = Subscription {
             span,
             changes: BTreeMap::new(),
@@ -94,10 +95,7 @@ impl Subscriptions {
             signal: signal.clone(),
         };
         subscription.notify(FeedNotice::Refresh);
-        self.bytes -= self
-            .by_id
-            .insert(id, subscription)
-            .map_or(0, |old| old.bytes);
+        self.by_id.insert(id, subscription);
         signal
     }
 
@@ -108,8 +106,14 @@ impl Subscriptions {
             .get(&id)
             .is_some_and(|it| Arc::ptr_eq(&it.signal, signal))
         {
-            self.bytes -= self.by_id.remove(&id).map_or(0, |old| old.bytes);
-            self.index.set(id, None);
+            self.forget(id);
+        }
+    }
+
+    fn forget(&mut self, id: SubscriptionId) {
+        if let Some(old) = self.by_id.remove(&id) {
+            self.bytes -= old.bytes;
+            self.index.remove(&old.span, id);
         }
     }
 
@@ -152,12 +156,8 @@ impl Subscriptions {
             }
             if change.revision > subscription.complete_after {
                 let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
-                let position = (change.revision, change.key.clone());
-                if subscription
-                    .changes
-                    .insert(position, change.clone())
-                    .is_none()
-                {
+                let order = (change.revision, change.key.clone());
+                if subscription.changes.insert(order, change.clone()).is_none() {
                     subscription.bytes += change.size();
                     self.bytes += change.size();
                 }
@@ -195,49 +195,80 @@ impl Subscriptions {
     }
 }
 
-/// Finds subscriptions by key.
+/// Finds subscriptions by key. An update changes one block, and a lookup skips a block with one
+/// comparison.
 #[derive(Default)]
 struct SpanIndex {
-    /// Sorted by start key.
+    blocks: Vec<Block>,
+}
+
+struct Block {
+    /// Never empty. Sorted by start key and ID, also across blocks.
     spans: Vec<(Span, SubscriptionId)>,
-    /// The greatest end key in each block of `spans`.
-    block_ends: Vec<Bytes>,
+    /// The greatest end key.
+    end: Bytes,
 }
 
 impl SpanIndex {
-    fn set(&mut self, id: SubscriptionId, span: Option<Span>) {
-        self.spans.retain(|(_, other)| *other != id);
-        if let Some(span) = span {
-            let at = self
-                .spans
-                .partition_point(|(other, _)| other.start() <= span.start());
-            self.spans.insert(at, (span, id));
-        }
-        let ends = self.spans.chunks(BLOCK_LEN).filter_map(|block| {
-            let ends = block.iter().map(|(span, _)| span.end());
-            ends.max_by_key(|end| (end.is_empty(), *end)).cloned()
+    fn insert(&mut self, span: Span, id: SubscriptionId) {
+        let start = span.start().clone();
+        self.update(&start, id, |spans| {
+            let at = spans.partition_point(|other| (other.0.start(), other.1) < (&start, id));
+            spans.insert(at, (span, id));
         });
-        self.block_ends = ends.collect();
+    }
+
+    fn remove(&mut self, span: &Span, id: SubscriptionId) {
+        self.update(span.start(), id, |spans| {
+            spans.retain(|other| other.1 != id)
+        });
+    }
+
+    /// Edits the block for a subscription, and then splits or removes the block if necessary.
+    fn update(
+        &mut self,
+        start: &Bytes,
+        id: SubscriptionId,
+        edit: impl FnOnce(&mut Vec<(Span, SubscriptionId)>),
+    ) {
+        let is_started =
+            |block: &Block| (block.spans[0].0.start(), block.spans[0].1) <= (start, id);
+        let at = self.blocks.partition_point(is_started).saturating_sub(1);
+        let mut spans = match self.blocks.is_empty() {
+            true => Vec::new(),
+            false => self.blocks.remove(at).spans,
+        };
+        edit(&mut spans);
+        let upper = (spans.len() > MAX_BLOCK_LEN).then(|| spans.split_off(MAX_BLOCK_LEN / 2));
+        for spans in upper.into_iter().chain([spans]) {
+            let ends = spans.iter().map(|(span, _)| span.end());
+            if let Some(end) = ends.max_by_key(|end| (end.is_empty(), *end)).cloned() {
+                self.blocks.insert(at, Block { spans, end });
+            }
+        }
     }
 
     fn containing(&self, key: &Bytes) -> impl Iterator<Item = SubscriptionId> {
-        let started = self.spans.partition_point(|(span, _)| span.start() <= key);
-        self.ending_after(started, key)
+        self.ending_after(key, move |start| start <= key)
     }
 
     fn overlapping(&self, span: &Span) -> impl Iterator<Item = SubscriptionId> {
-        let started = self.spans.partition_point(|(other, _)| {
-            !span.is_system() && is_before(other.start(), span.end())
-        });
-        self.ending_after(started, span.start())
+        self.ending_after(span.start(), move |start| {
+            !span.is_system() && is_before(start, span.end())
+        })
     }
 
-    /// Returns those of the first `count` subscriptions that end after `key`.
-    fn ending_after(&self, count: usize, key: &Bytes) -> impl Iterator<Item = SubscriptionId> {
-        let blocks = self.spans[..count].chunks(BLOCK_LEN).zip(&self.block_ends);
-        blocks
-            .filter(move |(_, end)| is_before(key, end))
-            .flat_map(|(block, _)| block)
+    /// Returns the subscriptions that end after `key`, up to the first that has not started.
+    fn ending_after(
+        &self,
+        key: &Bytes,
+        is_started: impl Fn(&Bytes) -> bool,
+    ) -> impl Iterator<Item = SubscriptionId> {
+        self.blocks
+            .iter()
+            .filter(move |block| is_before(key, &block.end))
+            .flat_map(|block| &block.spans)
+            .take_while(move |(span, _)| is_started(span.start()))
             .filter(move |(span, _)| is_before(key, span.end()))
             .map(|(_, id)| *id)
     }
@@ -260,6 +291,7 @@ mod tests {
         Change {
             key: Key::new(key).unwrap(),
             revision: Revision(revision),
+            position: 0,
             kind: ChangeKind::Deleted,
             previous: None,
         }
@@ -333,7 +365,11 @@ mod tests {
         };
         let id = |n: u8| SubscriptionId(n.into());
         let mut index = SpanIndex::default();
-        (0..200).rev().for_each(|n| index.set(id(n), Some(span(n))));
+        (0..200).rev().for_each(|n| index.insert(span(n), id(n)));
+        // These have equal start keys and fill several blocks.
+        let removed = (1_000..1_400).map(SubscriptionId);
+        removed.clone().for_each(|id| index.insert(span(69), id));
+        removed.for_each(|id| index.remove(&span(69), id));
         for probe in (0..220).map(span) {
             let overlapping = (0..200).filter(|n| span(*n).overlaps(&probe));
             assert!(index.overlapping(&probe).eq(overlapping.map(id)));

@@ -25,7 +25,7 @@ use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::raft::log::LogEngine;
 use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
-use holdfast_common::types::key::Span;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Epoch, Replica, Role};
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
@@ -41,7 +41,7 @@ use crate::fsm::range_row::RangeRow;
 use crate::fsm::sequencer::SequencerState;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine};
-use crate::fsm::transactions::TxnWatermarks;
+use crate::fsm::transactions::{TxnTable, TxnWatermarks};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, IngestRequest, WriteBatch};
 use crate::storage::{engine, keys, split_check};
@@ -197,6 +197,9 @@ async fn write_successor_row(
     let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
     let mark = survivor.txn_watermarks;
     let dropped = span_difference(&survivor.span, &span);
+    if !dropped.is_empty() {
+        cut_span_locks(engine, &survivor.span, &span).await?;
+    }
     let (dropped_bytes, dropped_keys) = span_totals(engine, dropped.clone()).await?;
     let successor = RangeRow {
         replica: intent.to,
@@ -227,6 +230,24 @@ async fn write_successor_row(
     }
     let rows = Box::new(std::iter::once(Ok((key, successor.encode()))));
     Ok(engine.ingest(IngestRequest { intervals, rows }).await?)
+}
+
+/// Cuts the span locks in `whole` at the bounds of `kept`, so that each is either kept or deleted.
+async fn cut_span_locks(engine: &Engine, whole: &Span, kept: &Span) -> Result<(), engine::Error> {
+    let (view, locks) = (engine.snapshot().await?, keys::locks(whole));
+    let read =
+        blocking::run(move || TxnTable::rebuild(TxnWatermarks::default(), view.rows(&locks), []));
+    let mut table = read.await.unwrap_or(Err(engine::Error::Closed))?;
+    let mut rows = WriteBatch::default();
+    for bound in [kept.start(), kept.end()] {
+        if let Ok(at) = Key::new(bound.clone()) {
+            table.cut_span_lock(&at, &mut rows);
+        }
+    }
+    if !rows.is_empty() {
+        engine.write(rows);
+    }
+    engine.persist().await
 }
 
 /// Returns the span that the successor inherits and its bounds version, or `None` if that span is

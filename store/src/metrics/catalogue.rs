@@ -61,6 +61,33 @@ pub const METRICS: &[Metric] = &[
         &[],
         "Holds that keep history readable for exports. 0 unless this store leads the sequencer.",
     ),
+    Metric::gauge(
+        "holdfast_leases",
+        &[Label::one_of("state", &super::leases::STATES)],
+        "Client leases. `ended`: a router has yet to delete the keys. 0 unless this store leads \
+         the sequencer.",
+    ),
+    Metric::gauge(
+        "holdfast_lease_attached_bytes",
+        &[],
+        "Size of the keys attached to leases, plus 64 bytes each. 0 unless this store leads the \
+         sequencer.",
+    ),
+    Metric::counter(
+        "holdfast_lease_requests_total",
+        &[Label::one_of("op", &super::leases::OPS)],
+        "Lease requests that this store received as the sequencer's leader.",
+    ),
+    Metric::counter(
+        "holdfast_lease_expirations_total",
+        &[],
+        "Client leases that this store expired.",
+    ),
+    Metric::counter(
+        "holdfast_lease_log_entries_total",
+        &[],
+        "Raft entries that this store committed for client leases. Most keep-alives need none.",
+    ),
     Metric::counter(
         "holdfast_raft_state_changes_total",
         &[Label::one_of("to", &ROLES)],

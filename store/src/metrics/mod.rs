@@ -13,6 +13,7 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
 
 mod catalogue;
+pub(crate) mod leases;
 pub(crate) mod sequencer;
 
 pub use catalogue::METRICS;
@@ -311,6 +312,7 @@ pub(crate) fn init() {
     describe(METRICS);
     raft::metrics::init();
     sequencer::set_leader_state(None);
+    leases::set_totals(0, 0, 0);
     LazyLock::force(&HANDLES);
 }
 

@@ -71,6 +71,7 @@ impl Counter {
         RevisionBounds {
             current: self.current,
             compact: state.compact,
+            retained: state.retained,
         }
     }
 
@@ -90,6 +91,21 @@ impl Counter {
         Ok(self.bounds(state))
     }
 
+    /// Raises the current revision, or returns the operation that must be committed first.
+    pub(super) fn skip_to(
+        &mut self,
+        state: &SequencerState,
+        revision: Revision,
+    ) -> Result<(), SequencerOp> {
+        if revision > state.ceiling {
+            return Err(SequencerOp::Reserve(revision));
+        }
+        if revision > self.current {
+            (self.current, self.changed_ms) = (revision, self.clock_ms);
+        }
+        Ok(())
+    }
+
     /// Returns the bounds with the revision that was current at `unix_ms`. `wall_ms` is the present
     /// time.
     pub(super) fn bounds_at(
@@ -105,8 +121,13 @@ impl Counter {
             state.index.revision_at(unix_ms, &self.sample(wall_ms)),
             state.compact,
         );
-        let current = found.ok_or(Error::Compacted(compact))?;
-        Ok(RevisionBounds { current, compact })
+        let current = found
+            .filter(|found| *found >= compact)
+            .ok_or(Error::Compacted(compact))?;
+        Ok(RevisionBounds {
+            current,
+            ..self.bounds(state)
+        })
     }
 
     /// Returns the periodic operation that is due, if any.
@@ -123,7 +144,7 @@ impl Counter {
         let interval_ms = (state.retention_ms / 60)
             .min(state.clock_ms.saturating_sub(self.base_ms))
             .clamp(SAMPLE_INTERVAL_MS, MAX_IDLE_INTERVAL_MS);
-        let can_expire = state.compact < self.current || state.holds() > 0;
+        let can_expire = state.retained < self.current || state.holds() > 0;
         let is_due = needs_sample || (can_expire && since(state.clock_ms) >= interval_ms);
         is_due.then(|| SequencerOp::Tick(self.sample(wall_ms)))
     }

@@ -5,6 +5,7 @@
 //! [`Counter`]. An allocation needs no log entry while it stays below the committed ceiling.
 
 mod counter;
+mod leases;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -14,7 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::sequencer::{Error, Rejection, Request, Response};
+use holdfast_common::proto::sequencer::{Error, Rejection, Request, Response, advance_limit};
 use holdfast_common::rpc::Reply;
 use holdfast_common::sequencer_client::Locator;
 use parking_lot::Mutex;
@@ -22,6 +23,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::counter::Counter;
+use self::leases::LeaseService;
 use crate::fsm::command::Command;
 use crate::fsm::sequencer::{SequencerCommand, SequencerOp, SequencerState};
 use crate::host::Host;
@@ -46,6 +48,8 @@ pub(crate) struct Sequencer {
     /// The counter of the last term in which this store led, and the replica that led.
     counter: Mutex<Option<(Weak<Replica>, Counter)>>,
     proposals: Semaphore,
+    /// The lease service, while this store leads and has loaded the leases.
+    leases: Mutex<Option<Arc<LeaseService>>>,
 }
 
 impl Sequencer {
@@ -55,6 +59,7 @@ impl Sequencer {
             host: OnceLock::new(),
             counter: Mutex::default(),
             proposals: Semaphore::new(MAX_PROPOSALS),
+            leases: Mutex::default(),
         })
     }
 
@@ -82,7 +87,7 @@ impl Sequencer {
         });
     }
 
-    /// Proposes the leader's periodic entries until `shutdown` is cancelled.
+    /// Proposes the leader's periodic entries and runs the lease service until `shutdown`.
     pub(crate) async fn run(self: Arc<Self>, shutdown: CancellationToken) {
         let mut ticks = clock::every(TICK_INTERVAL);
         let work = async {
@@ -93,7 +98,9 @@ impl Sequencer {
                 }
             }
         };
+        let work = futures::future::join(work, self.run_leases());
         shutdown.run_until_cancelled(work).await;
+        *self.leases.lock() = None;
     }
 
     /// Returns `None` unless this store is a working leader.
@@ -144,12 +151,30 @@ impl Sequencer {
             Request::Compact(target) => {
                 // Stores repeat this request for as long as their disks are full.
                 let has_effect = leader.with_counter(|counter, state| {
-                    state.compactable(target, counter.clock_ms) > state.compact
+                    state.compactable(target, counter.clock_ms) > state.retained
                 })?;
                 if !has_effect {
                     return leader.bounds();
                 }
                 SequencerOp::Compact(target)
+            }
+            Request::CompactNow(target) => match leader.bounds()?.check(target) {
+                Err(error @ Error::Future(_)) => return Err(error.into()),
+                Err(_) => return leader.bounds(),
+                Ok(()) => SequencerOp::CompactNow(target),
+            },
+            Request::AdvanceTo(target) => {
+                let current = leader.bounds()?.current;
+                let limit = advance_limit(current);
+                if target >= current && target > limit {
+                    return Err(Error::OutOfReach(limit).into());
+                }
+                while let Err(reserve) =
+                    leader.with_counter(|counter, state| counter.skip_to(state, target.next()))?
+                {
+                    leader.commit(reserve).await?;
+                }
+                return leader.bounds();
             }
             Request::InvalidateHistory => SequencerOp::InvalidateHistory,
         };

@@ -31,7 +31,7 @@ use super::quarantine::{CorruptionReport, QuarantineMarker};
 
 /// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
 /// misread any file that the previous format wrote.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 
 const IDENTITY_FILE: &str = "IDENTITY";
 

@@ -215,6 +215,7 @@ impl Store {
             removed: CancellationToken::new(),
             flow: FlowControl::new(engine.memtable_bytes()),
             history_reads: Arc::new(tokio::sync::Semaphore::new(MAX_HISTORY_READS)),
+            count_reads: tokio::sync::Semaphore::new(MAX_HISTORY_READS / 2),
             locks_blocking_expiry: Default::default(),
             long_scan_turn: Default::default(),
             manual_compaction: Default::default(),

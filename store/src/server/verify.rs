@@ -26,6 +26,7 @@ use super::identity;
 use super::identity::DataDir;
 use super::quarantine::DATABASES;
 use crate::fsm::command::Command;
+use crate::fsm::leases::StoredRow;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state_machine;
 use crate::lifecycle::local_state::LocalState;
@@ -250,6 +251,11 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         self.verify_locks(snapshot, &spans);
         self.verify_history(snapshot, &spans);
         self.verify_decisions(snapshot, &spans);
+        let leases = keys::lease_rows(&Span::system());
+        self.for_each_row(snapshot, &leases, |_, key, value| {
+            let row = StoredRow::decode(key, value.clone());
+            row.map(drop).map_err(|error| error.to_string())
+        });
         let outcomes = Interval {
             start: Bytes::from_static(&[keys::OUTCOMES]),
             end: Bytes::from_static(&[keys::OUTCOMES + 1]),

@@ -8,6 +8,7 @@
 //! | `0x04` | escaped user key, idempotency key | [result of the idempotent write](crate::fsm::idempotency) |
 //! | `0x05` | user key | [lock](crate::fsm::transactions) of a cross-range (2PC) transaction |
 //! | `0x06` | escaped anchor key, transaction ID (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
+//! | `0x08` to `0x0a` | | [client leases](crate::fsm::leases), in the system range |
 //! | `0x10` to `0x13` | | [MVCC history](crate::storage::history) |
 //! | `0xf0` | expiry time (8 bytes, big endian), user key | none: the expiry index |
 //!
@@ -19,7 +20,7 @@
 
 use bytes::Bytes;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
-use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Span;
 use smallvec::SmallVec;
 
@@ -37,6 +38,13 @@ pub const LOCK: u8 = 0x05;
 /// Tag of transaction decisions.
 pub const DECISION: u8 = 0x06;
 
+/// The whole key of the lease service's counters.
+pub const LEASE_COUNTERS: u8 = 0x08;
+/// Tag of client leases.
+pub const LEASE: u8 = 0x09;
+/// Tag of the keys attached to leases.
+pub const ATTACHMENT: u8 = 0x0a;
+
 /// Tag of undo rows.
 pub const UNDO: u8 = 0x10;
 /// Tag of the size samples of undo rows.
@@ -47,11 +55,12 @@ pub const REVISION_INDEX: u8 = 0x12;
 pub const GC_REVISION: &[u8] = &[0x13];
 
 /// The intervals that a range owns through its span, in key order.
-pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 6] = [
+pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 7] = [
     records,
     idempotency_keys,
     locks,
     decisions,
+    lease_rows,
     undo_rows,
     size_samples,
 ];
@@ -235,6 +244,40 @@ pub fn size_samples(span: &Span) -> Interval {
 /// Returns the interval of the decisions whose anchors are in `span`.
 pub fn decisions(span: &Span) -> Interval {
     escaped_span_interval(DECISION, span)
+}
+
+/// Returns the key of a lease's row.
+pub fn lease(id: LeaseId) -> Bytes {
+    tagged(LEASE, &id.0.to_be_bytes())
+}
+
+/// Returns the key of the row that attaches `user_key` to a lease.
+pub fn attachment(id: LeaseId, user_key: &[u8]) -> Bytes {
+    [&[ATTACHMENT][..], &id.0.to_be_bytes(), user_key]
+        .concat()
+        .into()
+}
+
+/// Returns the interval of a lease's attachments.
+pub fn attachments(id: LeaseId) -> Interval {
+    let end = match id.0.checked_add(1) {
+        Some(next) => attachment(LeaseId(next), &[]),
+        None => tagged(ATTACHMENT + 1, &[]),
+    };
+    let start = attachment(id, &[]);
+    Interval { start, end }
+}
+
+/// Returns the interval of all rows of the lease service. It is empty for a user range.
+pub fn lease_rows(span: &Span) -> Interval {
+    let end = match span.is_system() {
+        true => ATTACHMENT + 1,
+        false => LEASE_COUNTERS,
+    };
+    Interval {
+        start: tagged(LEASE_COUNTERS, &[]),
+        end: tagged(end, &[]),
+    }
 }
 
 fn span_interval(tag: u8, span: &Span) -> Interval {

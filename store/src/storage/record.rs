@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! format version u8 = 1 | flags u8 | revision u64 | expiry u64, if flag 0
-//! | create revision u64 and version u64, if flag 1 | value, to the end
+//! | create revision u64 and version u64, if flag 1 | lease u64, if flag 2 | value, to the end
 //! ```
 //!
 //! The expiry is in milliseconds since the Unix epoch. A record exists until its deletion is
@@ -10,6 +10,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv;
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::revision::Revision;
 
 use super::corruption::Corruption;
@@ -17,10 +18,11 @@ use super::corruption::Corruption;
 const VERSION: u8 = 1;
 const HAS_EXPIRY: u8 = 0b1;
 const HAS_VERSION: u8 = 0b10;
+const HAS_LEASE: u8 = 0b100;
 const OBJECT: &str = "record";
 
 /// Maximum header length, in bytes.
-pub const MAX_HEADER_BYTES: usize = 34;
+pub const MAX_HEADER_BYTES: usize = 42;
 
 /// The metadata that precedes a record's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub struct Header {
     pub version: u64,
     /// Expiry time in milliseconds since the Unix epoch, or 0 if the record never expires.
     pub expires_ms: u64,
+    /// The lease that the key is attached to, or [`LeaseId::NONE`].
+    pub lease: LeaseId,
 }
 
 impl Header {
@@ -44,7 +48,8 @@ impl Header {
     fn flags(&self) -> u8 {
         let is_first = self.version == 1 && self.create_revision == self.revision;
         let expiry = if self.expires_ms == 0 { 0 } else { HAS_EXPIRY };
-        expiry | if is_first { 0 } else { HAS_VERSION }
+        let lease = if self.lease.is_some() { HAS_LEASE } else { 0 };
+        expiry | lease | if is_first { 0 } else { HAS_VERSION }
     }
 
     /// Appends the header to `buffer`; the value follows.
@@ -59,6 +64,9 @@ impl Header {
         if flags & HAS_VERSION != 0 {
             buffer.put_u64_le(self.create_revision.0);
             buffer.put_u64_le(self.version);
+        }
+        if flags & HAS_LEASE != 0 {
+            buffer.put_u64_le(self.lease.0);
         }
     }
 
@@ -75,7 +83,7 @@ impl Header {
         let (&[format, flags], mut rest) = stored
             .split_first_chunk()
             .ok_or_else(|| Corruption::truncated(OBJECT))?;
-        if format != VERSION || flags & !(HAS_EXPIRY | HAS_VERSION) != 0 {
+        if format != VERSION || flags & !(HAS_EXPIRY | HAS_VERSION | HAS_LEASE) != 0 {
             return Err(Corruption::new(
                 OBJECT,
                 format!("unsupported version {format} or flags {flags:#x}"),
@@ -97,6 +105,7 @@ impl Header {
             create_revision,
             version,
             expires_ms,
+            lease: LeaseId(if flags & HAS_LEASE == 0 { 0 } else { next()? }),
         };
         Ok((header, stored.len() - rest.len()))
     }
@@ -108,6 +117,7 @@ impl Header {
             create_revision: self.create_revision,
             version: self.version,
             expires_ms: self.expires_ms,
+            lease: self.lease,
             value,
         }
     }
@@ -129,6 +139,7 @@ mod tests {
             create_revision: Revision(1),
             version,
             expires_ms,
+            lease: LeaseId(version - 1),
         }
     }
 

@@ -6,7 +6,7 @@ use futures::FutureExt;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::kv::{IdempotencyKey, IdempotentWriteRequest, Mutation, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId};
 
 use super::split::{RIGHT, split};
 use super::*;
@@ -55,6 +55,7 @@ impl Cluster {
                     write.mutation = Mutation::Put {
                         value: Bytes::from_static(b"short"),
                         ttl_ms: 1,
+                        lease: LeaseId::NONE,
                     }
                 }
                 _ => {}

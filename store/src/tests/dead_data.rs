@@ -68,7 +68,7 @@ async fn queue_poll_skips_the_history_of_finished_jobs() {
     let mut batch = WriteBatch::default();
     for job in 0..30_000 {
         let job = key(&format!("q{job:05}"));
-        record_change(&mut batch, &job, Revision(1), UndoKind::Delete, None);
+        record_change(&mut batch, &job, Revision(1), 0, UndoKind::Delete, None);
     }
     cluster.store(1).host.ctx.engine.write(batch);
     cluster.write("q30000", "job").await;

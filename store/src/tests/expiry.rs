@@ -3,6 +3,7 @@
 use holdfast_common::proto::kv::{IdempotencyKey, IdempotentWriteRequest};
 use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
 use holdfast_common::raft::types::Command;
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
@@ -26,6 +27,7 @@ impl Cluster {
         let put = Mutation::Put {
             value: Bytes::from_static(b"fleeting"),
             ttl_ms: 1,
+            lease: LeaseId::NONE,
         };
         self.send_mutation(name, Condition::None, put).await;
     }
@@ -103,11 +105,14 @@ async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
         conditions: Vec::new(),
         reads: vec![key("x")],
         writes: Vec::new(),
+        spans: Vec::new(),
+        grace_ms: 0,
         wait: false,
     };
     let put = Mutation::Put {
         value: Bytes::new(),
         ttl_ms: 1,
+        lease: LeaseId::NONE,
     };
     // In one entry, so that the record cannot expire before it is locked.
     let writes = [put, Mutation::Step(TxnStep::Lock(Box::new(lock)))].map(|mutation| Write {
@@ -143,7 +148,7 @@ async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
     cluster.stop(leader).await;
     let unlock = Mutation::Step(TxnStep::Unlock);
     cluster
-        .send_mutation("x", Condition::Locked(txn, Revision::ZERO), unlock)
+        .send_mutation("x", Condition::Locked(txn, Revision::ZERO, 0), unlock)
         .await;
     cluster.await_stored_keys(&[]).await;
     cluster.stop_all().await;
@@ -156,6 +161,7 @@ async fn expiry_index_moves_with_a_replica() {
     let put = Mutation::Put {
         value: Bytes::new(),
         ttl_ms: 3_600_000,
+        lease: LeaseId::NONE,
     };
     cluster.send_mutation("k", Condition::None, put).await;
     let await_rows = |count| {

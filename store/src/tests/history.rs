@@ -1,7 +1,8 @@
 //! History moves with its keys through range changes and restarts.
 
+use holdfast_common::proto::feed::Projection;
 use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
-use holdfast_common::proto::kv::ScanRequest;
+use holdfast_common::proto::kv::{CountRequest, CountResponse, ScanRequest};
 use holdfast_common::types::key::Span;
 
 use super::split::{RIGHT, split};
@@ -27,6 +28,16 @@ impl Cluster {
                 max_bytes,
             };
             let page = scan::scan(&replica, &request, 0).await.ok()?;
+            for (revision, expected) in [(then, 1), (now, 0)] {
+                let request = CountRequest {
+                    target,
+                    revision,
+                    span: span.clone(),
+                };
+                let counted: Result<CountResponse, Error> =
+                    self.call(&address, method::KV_COUNT, &request).await.ok()?;
+                assert_eq!(counted.ok()?.count, expected);
+            }
             let request = HistoryRequest {
                 target,
                 key: key(name),
@@ -49,12 +60,16 @@ impl Cluster {
         assert_eq!(versions.changes.len(), 3);
         let record = history::get_at(&replica, &key(name), then).await.unwrap();
         assert_eq!(text(record.unwrap()), "old");
-        let (changes, through) = history::changes(&replica, &span, then, now, 10_000, true)
+        let projection = Projection {
+            keys_only: false,
+            previous: true,
+        };
+        let (changes, through) = history::changes(&replica, &span, then, now, 10_000, projection)
             .await
             .unwrap();
         let previous = changes
             .into_iter()
-            .map(|change| text(change.previous.unwrap()));
+            .map(|item| text(item.change.previous.unwrap()));
         assert_eq!(Vec::from_iter(previous), ["old", "new"]);
         assert_eq!(through, now);
     }

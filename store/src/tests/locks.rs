@@ -41,6 +41,8 @@ impl Cluster {
             conditions: Vec::new(),
             reads: keys(reads),
             writes: keys(writes),
+            spans: Vec::new(),
+            grace_ms: 0,
             wait: true,
         }));
         let request = WriteRequest {
@@ -58,10 +60,34 @@ impl Cluster {
         self.sequencer_revision().await
     }
 
-    /// Writes a key under its lock, which releases the lock.
+    /// Locks `[start, end)` for the test transaction, and returns the lock's revision.
+    pub(super) async fn lock_span(&self, start: &'static str, end: &'static str) -> Revision {
+        let step = TxnStep::Lock(Box::new(LockKeys {
+            txn: TXN,
+            anchor: key("Z"),
+            conditions: Vec::new(),
+            reads: Vec::new(),
+            writes: Vec::new(),
+            spans: vec![Span::new(start, end).unwrap()],
+            grace_ms: 0,
+            wait: true,
+        }));
+        let (address, target) = self.target(&key(start)).unwrap();
+        let request = WriteRequest {
+            session: SessionId::NONE,
+            mutation: Mutation::Step(step),
+            ..self.put(target, start, "")
+        };
+        match self.try_write(&address, &request).await {
+            Ok(WriteOutcome::Locked(locked)) => locked.revision,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Writes a key under its lock, which releases a key lock.
     async fn finish(&self, target: TargetRange, name: &str, commit: Revision) {
         let finish = WriteRequest {
-            condition: Condition::Locked(TXN, commit),
+            condition: Condition::Locked(TXN, commit, 0),
             ..self.put(target, name, "new")
         };
         self.try_write(&self.address(1), &finish).await.unwrap();
@@ -167,6 +193,54 @@ async fn write_locked_key_is_blocked_until_released() {
     assert_eq!(cluster.read("c").await.as_deref(), Some("new"));
     let all = (names(&["a", "b", "c", "d"]), None);
     assert_eq!(cluster.page(target, ("a", "z"), false).await, Ok(all));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn span_lock_blocks_reads_and_inserts_until_released() {
+    let cluster = Cluster::with_first_range(1).await;
+    for name in ["a", "d", "g"] {
+        cluster.write(name, "old").await;
+    }
+    let (address, target) = cluster.target(&key("a")).unwrap();
+    cluster.lock_span("x", "").await;
+    let locked_at = cluster.lock_span("c", "f").await;
+    cluster.write("a", "later").await;
+    let commit = cluster.sequencer_revision().await;
+    cluster.finish(target, "d", commit).await;
+
+    let read = |name, consistency| cluster.try_read(&address, target, name, consistency);
+    let own = read("d", Consistency::Snapshot(locked_at)).await.unwrap();
+    assert_eq!(own.record.map(text).as_deref(), Some("old"));
+    for (reverse, row, resume) in [(false, "a", "c"), (true, "g", "f")] {
+        let page = cluster.page(target, ("a", "x"), reverse).await;
+        assert_eq!(page, Ok((vec![row.to_owned()], Some(resume.to_owned()))));
+    }
+    let insert = cluster.put(target, "e", "other");
+    let errors = tokio::join!(
+        read("e", Consistency::Linearizable).map(Result::err),
+        cluster.try_write(&address, &insert).map(Result::err),
+        cluster.page(target, ("d", "h"), false).map(Result::err),
+        cluster.page(target, ("a", "e"), true).map(Result::err),
+        cluster.page(target, ("a", ""), true).map(Result::err),
+    );
+    for error in <[_; 5]>::from(errors) {
+        assert!(matches!(error, Some(Error::Locked(_))), "{error:?}");
+    }
+    {
+        let replica = cluster.store(1).host.replica(FIRST).unwrap();
+        let span = Span::prefix("e");
+        let mut waiting = std::pin::pin!(replica.wait_for_locks(&span, commit));
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+        let unlock = WriteRequest {
+            condition: Condition::Locked(TXN, commit, 0),
+            mutation: Mutation::Step(TxnStep::Unlock),
+            ..cluster.put(target, "y", "")
+        };
+        cluster.try_write(&address, &unlock).await.unwrap();
+        assert_eq!(waiting.await, Ok(()));
+    }
+    assert_eq!(cluster.read("d").await.as_deref(), Some("new"));
     cluster.stop_all().await;
 }
 

@@ -12,6 +12,7 @@ mod fortification;
 mod hibernation;
 mod history;
 pub(crate) mod kill;
+mod leases;
 mod locks;
 mod membership;
 mod merge;
@@ -46,7 +47,7 @@ use holdfast_common::proto::placement::{Step, StepError, StoreRoute, VoterChange
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Role};
 use holdfast_common::sequencer_client::SequencerClient;
-use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{ClusterId, LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Replica, Role as MemberRole};
 use holdfast_common::types::revision::Revision;
@@ -472,6 +473,7 @@ impl Cluster {
             mutation: Mutation::Put {
                 value: Bytes::copy_from_slice(value.as_bytes()),
                 ttl_ms: 0,
+                lease: LeaseId::NONE,
             },
         }
     }

@@ -21,7 +21,7 @@ use holdfast_common::rpc::{
     Client, ClientConfig, ClusterIdCell, ErrorCode, Lane, PeerInfo, Reply, Request, ReservedPort,
     Role, Server, ServerConfig, Service, StreamReply,
 };
-use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{ClusterId, LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -285,6 +285,7 @@ impl RunningStore {
             mutation: Mutation::Put {
                 value: Bytes::copy_from_slice(value.as_bytes()),
                 ttl_ms: 0,
+                lease: LeaseId::NONE,
             },
         };
         let body = proto::encode(&request);

@@ -9,7 +9,7 @@ use holdfast_common::types::range::Epoch;
 use super::*;
 
 /// Starts a cluster with the sequencer on stores 1 to 3 and the first range on store 4.
-async fn replicated() -> Cluster {
+pub(super) async fn replicated() -> Cluster {
     let timers = Timers {
         hibernate_after: 100,
         ..Timers::default()
@@ -108,6 +108,37 @@ async fn revisions_increase_across_leader_changes_and_restarts() {
     let leader = cluster.store(leader).host.replica(SYSTEM).unwrap();
     assert_eq!(leader.shared.get().sequencer.unwrap().0.holds(), 1);
     assert!(!leader.is_hibernate_candidate(Duration::ZERO, clock::now()));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn advance_and_explicit_compaction_survive_a_restart() {
+    let (mut cluster, far) = (Cluster::of(1).await, Revision(1 << 40));
+    let (client, deadline) = (cluster.sequencer.clone(), clock::now() + TIMEOUT);
+    assert!(matches!(
+        client.compact_now(far, deadline).await,
+        Err(sequencer::Error::Future(_))
+    ));
+    for target in [far, far, Revision(5)] {
+        let bounds = client.advance_to(target, deadline).await.unwrap();
+        assert_eq!((bounds.current, bounds.compact), (far.next(), Revision(1)));
+    }
+    assert_eq!(
+        client.compact_now(far, deadline).await.unwrap().compact,
+        far
+    );
+    cluster.stop_sequencer().await;
+    cluster.start_sequencer().await;
+    assert_eq!(
+        client
+            .compact_now(Revision(5), deadline)
+            .await
+            .unwrap()
+            .compact,
+        far
+    );
+    cluster.create_first_range().await;
+    write_after(&cluster, &mut far.next()).await;
     cluster.stop_all().await;
 }
 

@@ -351,6 +351,26 @@ async fn dropped_span_is_excluded_from_range_stats() {
     cluster.stop_all().await;
 }
 
+#[tokio::test]
+async fn span_lock_is_cut_to_the_recovered_span() {
+    let mut cluster = Cluster::with_first_range(3).await;
+    cluster.write("a", "1").await;
+    cluster.lock_span("b", "f").await;
+    cluster.lose_quorum().await;
+    let (mut step, kept) = (
+        cluster.recover_step(&cluster.survivor(1).await),
+        Span::prefix("c"),
+    );
+    if let Step::Recover { request, .. } = &mut step {
+        request.span = kept.clone();
+    }
+    cluster.step(1, step).await;
+    let state = cluster.store(1).host.replica(FIRST).unwrap().shared.get();
+    let locked = state.locks.iter().map(|(key, lock)| lock.extent(key));
+    assert_eq!(Vec::from_iter(locked), [kept]);
+    cluster.stop_all().await;
+}
+
 /// Leaves store 1 as the only survivor of both ranges, with an uncommitted commit-merge entry at
 /// the end of the left range's log. Returns the left survivor as it was before that entry.
 async fn lose_quorum_during_merge() -> (Cluster, SurvivingReplica) {

@@ -94,7 +94,7 @@ async fn corrupt_rows_are_reported_and_the_rest_is_read() {
 #[tokio::test]
 async fn corrupt_history_is_reported() {
     let cluster = stopped_store_with_rows(3).await;
-    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), UndoKind::Put);
+    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), 0, UndoKind::Put);
     // The second row claims that an existing key was absent.
     let rows: [(Bytes, &[u8]); 2] = [(undo(b"k000"), b"garbage"), (undo(b"k001"), b"")];
     inject_rows(cluster.members[0].dir.path(), &rows).await;

@@ -1,4 +1,4 @@
-//! History GC: follows the cluster's compact revision, measures the history that remains, and asks
+//! History GC: follows the cluster's retained revision, measures the history that remains, and asks
 //! the sequencer to compact early when the disk runs low.
 //!
 //! The worker deletes nothing and wakes no range. Compactions drop the rows below the GC revision,
@@ -35,11 +35,11 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
 
 async fn run_rounds(host: &Host) -> Result<(), Error> {
     let (engine, sequencer) = (&host.ctx.engine, &host.ctx.sequencer);
-    let (mut compact, mut history_bytes) = (Revision::ZERO, 0);
+    let (mut retained, mut history_bytes) = (Revision::ZERO, 0);
     let (mut measured, mut next_measurement) = (None, clock::now());
     loop {
         // This revision is one round old, so reads that were admitted just above it can finish.
-        engine.advance_gc_revision(compact).await?;
+        engine.advance_gc_revision(retained).await?;
         let (state, started) = (
             Some((engine.gc_revision(), engine.stats().entries)),
             clock::now(),
@@ -53,7 +53,7 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
         metrics::set_history(history_bytes, engine.gc_revision().0);
         // While the sequencer is unavailable, nothing is written and the history is kept.
         if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
-            compact = bounds.compact;
+            retained = bounds.retained;
             let available = host.ctx.disk.capacity().available;
             if state == measured
                 && let Some(target) = early_compaction(bounds, history_bytes, available)
@@ -96,14 +96,14 @@ fn early_compaction(
     history_bytes: u64,
     available: u64,
 ) -> Option<Revision> {
-    let retained = bounds.current.0.saturating_sub(bounds.compact.0);
+    let retained = bounds.current.0.saturating_sub(bounds.retained.0);
     let step = if available == 0 {
         retained
     } else {
         retained.div_ceil(4)
     };
     (step > 0 && history_bytes > available.max(MIN_EARLY_COMPACTION_BYTES))
-        .then_some(Revision(bounds.compact.0 + step))
+        .then_some(Revision(bounds.retained.0 + step))
 }
 
 #[cfg(test)]
@@ -120,7 +120,8 @@ mod tests {
         ] {
             let bounds = RevisionBounds {
                 current: Revision(500),
-                compact: Revision(100),
+                compact: Revision(400),
+                retained: Revision(100),
             };
             assert_eq!(
                 early_compaction(bounds, history_mib << 20, available_mib << 20),

@@ -65,7 +65,7 @@ impl KeySpan {
         Self::new(key, &format!("{key}\0"))
     }
 
-    fn contains(&self, key: &str) -> bool {
+    pub(crate) fn contains(&self, key: &str) -> bool {
         *key >= *self.from && (self.to.is_empty() || *key < *self.to)
     }
 }

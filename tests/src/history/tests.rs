@@ -446,6 +446,9 @@ fn watch_delivers_whole_revisions_in_order() {
     }
     watch(Some(10), &[a()]).fails("event out of order");
     watch(Some(10), &[b(), b(), c()]).fails("repeated");
+    let mut reversed = watch(Some(10), &[b(), c()]);
+    reversed.writes[1].mutations.reverse();
+    reversed.fails("positions out of order");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Checks that a watch delivers exactly the changes to its span: in revision order, with whole
-//! transactions and correct previous records, and with no event ID ahead of the changes.
+//! transactions in the order of their actions, with correct previous records, and with no event ID
+//! ahead of the changes.
 //!
 //! Delivered changes are part of the timeline, so [`super::writes`] reports the invented ones.
 
@@ -23,6 +24,16 @@ pub(super) fn check(watches: &[Watch], timeline: &Timeline<'_>, violations: &mut
             ));
         };
         check_order(watch, &mut report);
+        let positions = watch.changes().filter_map(|change| {
+            let mut mutations = timeline.applied.get(&change.revision)?.mutations.iter();
+            let position = mutations.position(|(key, _)| *key == change.key)?;
+            Some((change.revision, position))
+        });
+        for pair in Vec::from_iter(positions).windows(2) {
+            if pair[0] > pair[1] {
+                report(format!("revisions and positions out of order: {pair:?}"));
+            }
+        }
         let mut delivered = BTreeSet::new();
         for Change {
             key,

@@ -12,6 +12,7 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
+use crate::coordination::SPLIT_KEYS;
 use crate::workload::KEY_PREFIXES;
 use crate::{Admin, Range};
 
@@ -95,7 +96,10 @@ async fn choose(
                 "-value",
             ];
             let suffix = suffix.choose(rng).context("no split keys")?;
-            let key = format!("{prefix}{suffix}");
+            let key = match SPLIT_KEYS.choose(rng) {
+                Some(key) if choice < 9 => (*key).to_owned(),
+                _ => format!("{prefix}{suffix}"),
+            };
             (!ranges.iter().any(|range| range.start == key))
                 .then(|| ("split", "/v1/ranges/split".to_owned(), json!({"key": key})))
         }
@@ -129,6 +133,9 @@ async fn choose(
     })
 }
 
+/// Returns the stores' current IDs. A rebuilt store keeps its name and gets a higher ID.
 async fn store_ids(admin: &Admin) -> anyhow::Result<Vec<u64>> {
-    Ok(admin.store_names().await?.into_keys().collect())
+    let stores = admin.store_names().await?.into_iter();
+    let latest: BTreeMap<_, _> = stores.map(|(id, name)| (name, id)).collect();
+    Ok(latest.into_values().collect())
 }

@@ -7,7 +7,7 @@
 //! that the writes produce.
 
 mod keys;
-mod parse;
+pub(crate) mod parse;
 mod recorder;
 mod recording;
 mod watcher;
@@ -28,7 +28,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
-use watcher::Watcher;
+pub(crate) use watcher::Watcher;
 use worker::Worker;
 
 use crate::history::{KeySpan, Outcome};

@@ -5,11 +5,11 @@ use serde_json::Value;
 use crate::HttpResponse;
 use crate::history::{Change, ChangeKind, Record};
 
-pub(super) fn json(response: &HttpResponse) -> Option<Value> {
+pub(crate) fn json(response: &HttpResponse) -> Option<Value> {
     (response.status == 200).then(|| serde_json::from_slice(&response.body).ok())?
 }
 
-pub(super) fn revision(field: &Value) -> Option<u64> {
+pub(crate) fn revision(field: &Value) -> Option<u64> {
     field.as_str()?.parse().ok()
 }
 

@@ -97,7 +97,7 @@ impl Recorder {
         self.clone()
     }
 
-    pub(super) fn next_router(&mut self) -> &Client {
+    pub(crate) fn next_router(&mut self) -> &Client {
         self.router = (self.router + 1) % self.routers.len();
         &self.routers[self.router]
     }
@@ -107,7 +107,7 @@ impl Recorder {
         self.shared.now().to_string()
     }
 
-    fn request(&self, method: Method, path: &str) -> RequestBuilder {
+    pub(crate) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let separator = if path.contains('?') { '&' } else { '?' };
         let path = format!("{path}{separator}timeout_ms={ROUTER_TIMEOUT_MS}");
         self.routers[self.router]
@@ -116,7 +116,7 @@ impl Recorder {
     }
 
     /// Sends a request. If a fault makes it fail, returns what the failure means for a write.
-    async fn send(&mut self, request: RequestBuilder) -> Result<HttpResponse, Outcome> {
+    pub(crate) async fn send(&mut self, request: RequestBuilder) -> Result<HttpResponse, Outcome> {
         let result = self.routers[self.router].send(request).await;
         let status = result.as_ref().map_or(0, |response| response.status);
         *self.shared.lock().statuses.entry(status).or_default() += 1;
@@ -138,7 +138,7 @@ impl Recorder {
         self.shared.lock().unexpected.push(description);
     }
 
-    fn report_response(&self, request: &str, response: &HttpResponse) {
+    pub(crate) fn report_response(&self, request: &str, response: &HttpResponse) {
         let (status, body) = (response.status, String::from_utf8_lossy(&response.body));
         self.report(format!("{request}: unexpected response {status}: {body}"));
     }

@@ -95,7 +95,7 @@ impl SharedRecording {
 
     /// Returns the time, which increases with every call. The simulated clock only counts
     /// milliseconds, and would make consecutive operations look concurrent.
-    pub(super) fn now(&self) -> Micros {
+    pub(crate) fn now(&self) -> Micros {
         let mut last = self.last_time.lock();
         *last = (*last + 1).max(self.started.elapsed().as_micros() as Micros);
         *last

@@ -23,19 +23,19 @@ const CONNECTED_MS: Range<u64> = 50..6_000;
 /// Delay before reconnecting, in milliseconds.
 const DISCONNECTED_MS: Range<u64> = 0..500;
 
-pub(super) struct Watcher {
-    pub(super) recorder: Recorder,
-    pub(super) rng: StdRng,
-    pub(super) span: KeySpan,
+pub(crate) struct Watcher {
+    pub(crate) recorder: Recorder,
+    pub(crate) rng: StdRng,
+    pub(crate) span: KeySpan,
     /// The probability of resuming from an earlier position instead of the last one.
-    pub(super) rewind: f64,
+    pub(crate) rewind: f64,
     /// The last event ID. `None` if there is no position to resume from.
-    pub(super) position: watch::Sender<Option<u64>>,
+    pub(crate) position: watch::Sender<Option<u64>>,
 }
 
 impl Watcher {
     /// Connects and receives events until the task is aborted.
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut positions = Vec::new();
         loop {
             if let Some(problem) = self.connect().await {

@@ -51,6 +51,7 @@ impl Model {
                         .map_or(revision, |old| old.create_revision),
                     version: previous.as_ref().map_or(1, |old| old.version + 1),
                     expires_ms: None,
+                    lease: None,
                 };
                 state.insert(key, record.clone());
                 ChangeKind::Put(record)

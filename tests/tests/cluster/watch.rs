@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use holdfast_tests::coordination::{Coordination, SPLIT_KEYS};
 use holdfast_tests::workload::{ClockMode, KEY_PREFIXES, Workload};
 use holdfast_tests::{Admin, Client, Cluster, ClusterOptions, SseBlock, WatchStream};
 use reqwest::Method;
@@ -70,6 +71,9 @@ async fn watch_sees_all_writes_across_range_changes_and_a_crash() -> anyhow::Res
     let members = cluster.members()?.into_iter();
     let routers = members.filter(|member| member.role == "router");
     let routers: Vec<_> = routers.map(|router| router.http).collect();
+    admin.split(SPLIT_KEYS[0]).await?;
+    let mut coordination = Coordination::open(&routers, 1, 1).await?;
+    coordination.start_clients(1);
     let mut load = Workload::start(routers, 8, 1, 1, ClockMode::Synchronized);
     load.start_watchers(1);
     load.wait_for_progress(500, MINUTE).await?;
@@ -81,13 +85,15 @@ async fn watch_sees_all_writes_across_range_changes_and_a_crash() -> anyhow::Res
     load.wait_for_progress(1_000, MINUTE).await?;
     cluster.start_member(&victim).await?;
     evacuate(&admin, id).await?;
+    coordination.stop_clients();
     load.wait_for_progress(500, MINUTE).await?;
 
     let mut stopped = load.stop().await?;
     stopped.read_all().await?;
     stopped.drain_watchers().await;
     let recorded = stopped.into_recording();
-    let violations = recorded.violations();
+    let mut violations = recorded.violations();
+    violations.extend(coordination.close().await.violations());
     ensure!(violations.is_empty(), "{violations:#?}");
     // The history is retained, so no watcher had to start over.
     ensure!(!recorded.statuses.contains_key(&410), "{recorded}");
@@ -163,8 +169,8 @@ async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::
     let mut live = Vec::new();
     for (key, value, previous, has_id) in [
         ("k9", None, Some("1"), true),
-        ("k1", Some(&*large), None, false),
-        ("k9", Some("2"), None, true),
+        ("k9", Some("2"), None, false),
+        ("k1", Some(&*large), None, true),
         ("k1", Some("3"), Some(&*large), true),
     ] {
         let event = next_event(&mut watching).await?;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
+use holdfast_tests::coordination::{Coordination, SPLIT_KEYS};
 use holdfast_tests::history::{self, History, Outcome, Watch};
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::nemesis::{Nemesis, NemesisSummary, ScheduledFault, admin_ops};
@@ -26,7 +27,7 @@ pub(crate) struct Round<'a> {
     pub(crate) admin_ops: bool,
     /// Must be `Skewed` if this round or an earlier one skews any clock.
     pub(crate) clocks: ClockMode,
-    /// If true, watchers observe the clients' writes.
+    /// If true, watchers observe the clients' writes, and the coordination workload runs.
     pub(crate) with_watchers: bool,
     /// If true, a fault that cannot be injected fails the round.
     pub(crate) require_all_faults: bool,
@@ -84,8 +85,13 @@ impl Round<'_> {
             self.number,
             self.clocks,
         );
+        let mut coordination = None;
         if self.with_watchers {
             workload.start_watchers(self.seed);
+            // An earlier round may have made this split.
+            let _ = cluster.admin().split(SPLIT_KEYS[0]).await;
+            let opened = Coordination::open(&cluster.router_urls(), self.seed, self.number).await?;
+            coordination.insert(opened).start_clients(self.seed);
         }
         workload
             .wait_for_progress(100, Duration::from_secs(30))
@@ -100,9 +106,17 @@ impl Round<'_> {
         let writable = liveness::wait_writable(&cluster.router_urls()).await;
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
+        coordination.iter().for_each(Coordination::stop_clients);
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(&cluster.admin(), &mut stopped).await;
         stopped.drain_watchers().await;
+        if let Some(coordination) = coordination {
+            let history = coordination.close().await;
+            println!("coordination: {history}");
+            report.failures.extend(history.violations());
+            let name = format!("coordination-{}.txt", self.number);
+            std::fs::write(cluster.dir().join(name), format!("{history:#?}"))?;
+        }
         // Check the history even if something else failed.
         self.check(cluster, stopped.into_recording(), report)?;
         let mut recovery_time = |result: anyhow::Result<Duration>| {

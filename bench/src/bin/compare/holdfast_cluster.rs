@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use holdfast_bench::etcd::EtcdTarget;
 use holdfast_bench::{DirectSettings, Key, KeySpace, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -174,6 +175,14 @@ impl HoldfastCluster {
     pub(crate) fn router_target(&self, clients_per_connection: usize) -> anyhow::Result<Target> {
         let target = Target::holdfast([self.router.to_string()])?;
         Ok(target.with_clients_per_connection(clients_per_connection))
+    }
+
+    /// Returns a target that calls the router's etcd API.
+    pub(crate) fn grpc_target(&self, clients_per_connection: usize) -> anyhow::Result<Target> {
+        let target = EtcdTarget::new(&self.router.to_string())?;
+        Ok(Target::Etcd(
+            target.with_clients_per_connection(clients_per_connection),
+        ))
     }
 
     /// Returns a target that sends requests directly to the stores.

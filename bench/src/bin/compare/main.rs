@@ -54,7 +54,8 @@ use crate::supervisor::Supervisor;
 struct Args {
     #[command(subcommand)]
     command: Option<CompareCommand>,
-    /// Workloads, with the same names as in `holdfast-bench`
+    /// Workloads, with the same names as in `holdfast-bench`; with --holdfast-grpc, also
+    /// watch:WATCHERS, fanout:WATCHERS and leases:LEASES
     #[arg(long, value_delimiter = ',', default_value = "put,get,mixed")]
     cases: Vec<WorkloadKind>,
     /// Numbers of concurrent clients; each number is a separate case
@@ -112,6 +113,9 @@ struct Args {
     /// theirs to the leader
     #[arg(long, conflicts_with = "holdfast_clients_per_connection")]
     holdfast_direct: bool,
+    /// Drive Holdfast through its etcd API, with the same gRPC client and connections as etcd
+    #[arg(long, conflicts_with_all = ["holdfast_direct", "holdfast_clients_per_connection"])]
+    holdfast_grpc: bool,
     /// Path to the Holdfast binary [default: `holdfast` in the same directory as this binary]
     #[arg(long, env = "HOLDFAST_BIN", value_name = "PATH")]
     holdfast: Option<PathBuf>,
@@ -265,12 +269,13 @@ async fn start_holdfast(
     let leaders = cluster.split_and_spread(args.keys, ranges).await?;
     let name = system.name();
     println!("{name}: router on port {base_port}; leaders by store: {leaders:?}");
-    match args.holdfast_direct {
-        true => cluster.to_test_cluster(cluster.direct_target()),
-        false => {
-            cluster.to_test_cluster(cluster.router_target(args.holdfast_clients_per_connection)?)
-        }
-    }
+    cluster.to_test_cluster(if args.holdfast_direct {
+        cluster.direct_target()
+    } else if args.holdfast_grpc {
+        cluster.grpc_target(args.etcd_clients_per_connection)?
+    } else {
+        cluster.router_target(args.holdfast_clients_per_connection)?
+    })
 }
 
 impl Args {
@@ -318,6 +323,9 @@ impl Args {
     fn cases(&self) -> anyhow::Result<Vec<Workload>> {
         let mut cases = Vec::new();
         for kind in &self.cases {
+            if matches!(kind, WorkloadKind::Stream(..)) && !self.holdfast_grpc {
+                bail!("{kind} requires --holdfast-grpc");
+            }
             for clients in &self.clients {
                 let workload = Workload {
                     clients: *clients,

@@ -124,6 +124,11 @@ impl Client {
         })
     }
 
+    /// Returns this process's cluster ID.
+    pub(crate) fn cluster(&self) -> &ClusterIdCell {
+        &self.pool.shared.cluster
+    }
+
     /// Returns the lease durations and protocol versions that peer stores reported in their
     /// handshakes.
     pub fn leases(&self) -> PeerLeases {

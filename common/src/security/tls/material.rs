@@ -12,13 +12,16 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::version::TLS13;
-use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, Side};
+use rustls::version::{TLS12, TLS13};
+use rustls::{
+    CertificateError, ClientConfig, RootCertStore, ServerConfig, Side, SupportedProtocolVersion,
+};
 use x509_parser::parse_x509_certificate;
 
-use super::identity::{self, CertIdentity};
+use super::identity::{self, CertIdentity, IdentityKind};
 use super::revocation::{CRL_FILE, RevokedSet};
 use super::verifier::MemberVerifier;
+use crate::rpc::Role;
 
 /// Maximum size of a certificate or key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -152,10 +155,15 @@ impl TlsMaterial {
         let server_verifier = Arc::new(MemberVerifier::new(roots, algorithms));
 
         let own = || (chain.clone(), key.clone_key());
-        let rpc_server =
-            server_config(&provider, client_verifier.clone(), own()).map_err(mismatch)?;
+        let rpc_server = server_config(&provider, &[&TLS13], client_verifier.clone(), own())
+            .map_err(mismatch)?;
+        // etcd's Go clients from 3.5.0 to 3.5.7 do not offer TLS 1.3.
+        let http_versions: &[_] = match identity.kind {
+            IdentityKind::Node(Role::Router) => &[&TLS13, &TLS12],
+            _ => &[&TLS13],
+        };
         let mut http_server =
-            server_config(&provider, optional_verifier, own()).map_err(mismatch)?;
+            server_config(&provider, http_versions, optional_verifier, own()).map_err(mismatch)?;
         http_server.alpn_protocols = HTTP_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         let client = client_config(&provider, server_verifier.clone(), own()).map_err(mismatch)?;
         Ok(Self {
@@ -213,11 +221,12 @@ type CertChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 /// not present its certificate again and could outlive it.
 fn server_config(
     provider: &Arc<CryptoProvider>,
+    versions: &[&'static SupportedProtocolVersion],
     verifier: Arc<dyn ClientCertVerifier>,
     (chain, key): CertChainAndKey,
 ) -> Result<ServerConfig, rustls::Error> {
     let mut config = ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&[&TLS13])?
+        .with_protocol_versions(versions)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
     config.session_storage = Arc::new(NoServerSessionStorage {});

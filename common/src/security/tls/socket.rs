@@ -133,6 +133,17 @@ impl Socket {
         }
     }
 
+    /// Enables TCP keepalive, which detects a lost peer on an idle connection.
+    ///
+    /// # Errors
+    /// Can fail if the peer has disconnected.
+    pub fn set_keepalive(&self) -> io::Result<()> {
+        crate::rpc::tcp::set_keepalive(match self {
+            Self::Plain(socket) => socket,
+            Self::Tls(stream) => stream.get_ref().0,
+        })
+    }
+
     /// Returns the protocol negotiated through ALPN, if any.
     pub fn alpn_protocol(&self) -> Option<&[u8]> {
         match self {

@@ -1,6 +1,6 @@
 //! JSON encoding of rows, written directly into the response buffer:
 //! `{"key","value","revision","create_revision","version"}`, with `key_base64` and `value_base64`
-//! for data that is not UTF-8, and `expires_ms` for a record with a TTL.
+//! for data that is not UTF-8, `expires_ms` for a record with a TTL, and `lease` for a leased one.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -35,6 +35,14 @@ pub(crate) fn write_record_members(out: &mut Vec<u8>, record: &Record, keys_only
     out.extend_from_slice(b",\"version\":");
     out.extend_from_slice(itoa::Buffer::new().format(record.version).as_bytes());
     write_expiry(out, record.expires_ms);
+    if record.lease.is_some() {
+        out.push(b',');
+        write_plain(
+            out,
+            "lease",
+            Some(itoa::Buffer::new().format(record.lease.0)),
+        );
+    }
 }
 
 /// Appends `"name":"…"` with a revision in decimal, or `"name":null`.
@@ -125,6 +133,7 @@ mod tests {
             revision: Revision(u64::MAX),
             create_revision: Revision(1),
             version: 1,
+            lease: Default::default(),
             expires_ms,
             value: Bytes::copy_from_slice(value),
         };
@@ -181,6 +190,7 @@ mod tests {
                 revision: Revision(7),
                 create_revision: Revision(1),
                 version: 1,
+                lease: Default::default(),
                 expires_ms,
                 value: Bytes::from_static(value),
             };

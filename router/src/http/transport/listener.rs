@@ -172,7 +172,7 @@ async fn serve_connection(
     owner: ConnOwner,
     shared: &ListenerShared,
 ) {
-    if let Err(error) = socket.set_nodelay() {
+    if let Err(error) = socket.set_nodelay().and_then(|()| socket.set_keepalive()) {
         return tracing::debug!(%error, "client disconnected before it was served");
     }
     let conn_state = Arc::new(ConnState::new(client, owner, shared.shutdown.child_token()));

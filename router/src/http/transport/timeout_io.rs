@@ -66,6 +66,8 @@ pub(crate) struct ConnState {
     /// Number of completed requests. A short response counts when it is built, a long one when it
     /// has been written.
     completed: AtomicU64,
+    /// Number of [`IdleExemption`]s.
+    exemptions: AtomicU64,
     /// True if a response was sent before its request had been read completely.
     has_unread_body: AtomicBool,
     /// Cancelled to close the connection gracefully. Each connection has its own token, because
@@ -86,6 +88,7 @@ impl ConnState {
             owner,
             started: AtomicU64::new(0),
             completed: AtomicU64::new(0),
+            exemptions: AtomicU64::new(0),
             has_unread_body: AtomicBool::new(false),
             close_token,
         }
@@ -105,6 +108,13 @@ impl ConnState {
     pub(crate) fn begin_request(self: &Arc<Self>) -> ResponseGuard {
         self.started.fetch_add(1, Ordering::Relaxed);
         ResponseGuard(self.clone())
+    }
+
+    /// Keeps the connection open without traffic, for a call whose protocol has no keepalive
+    /// message. TCP keepalive still detects a lost client, and blocked writes still time out.
+    pub(crate) fn exempt_from_idle_timeout(self: &Arc<Self>) -> IdleExemption {
+        self.exemptions.fetch_add(1, Ordering::Relaxed);
+        IdleExemption(self.clone())
     }
 
     /// Records that a response is sent although its request was not read completely.
@@ -131,6 +141,15 @@ pub(crate) struct ResponseGuard(Arc<ConnState>);
 impl Drop for ResponseGuard {
     fn drop(&mut self) {
         self.0.completed.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Suspends a connection's idle timeout until dropped.
+pub(crate) struct IdleExemption(Arc<ConnState>);
+
+impl Drop for IdleExemption {
+    fn drop(&mut self) {
+        self.0.exemptions.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -236,6 +255,9 @@ impl TimeoutSocket {
             let now = clock::now();
             let started = self.conn_state.started.load(Ordering::Relaxed);
             let head = self.partial_head.filter(|(_, before)| *before == started);
+            if self.conn_state.exemptions.load(Ordering::Relaxed) > 0 {
+                self.last_progress = now;
+            }
             // A client that keeps sending requests but reads no responses counts as idle.
             let idle_since = self
                 .write_blocked_since
@@ -245,7 +267,15 @@ impl TimeoutSocket {
                 idle_deadline.min(since + self.timeouts.headers)
             });
             if deadline <= now {
-                return Err(io::ErrorKind::TimedOut.into());
+                if self.http2.is_none() || self.conn_state.close_token.is_cancelled() {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                // Send GOAWAY first. gRPC clients keep idle connections, and a write that one sends
+                // just now would otherwise have an unknown outcome.
+                self.conn_state.request_close();
+                let grace = self.timeouts.linger.min(self.timeouts.headers);
+                self.timer.as_mut().reset(now + grace);
+                continue;
             }
             self.timer
                 .as_mut()

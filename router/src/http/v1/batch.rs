@@ -20,6 +20,7 @@ use http::{Method, Response};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use super::leased_put;
 use super::operations::{self, Operation, ValidatedOp};
 use crate::dispatch::sender::RequestSender;
 use crate::http::RequestContext;
@@ -87,7 +88,6 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         }
     }
     let mut executor = BatchExecutor {
-        sender: &ctx.service.sender,
         idempotency_key,
         deadline: clock::now() + timeout,
         min_write_time: MIN_WRITE_TIME.min(timeout / 4),
@@ -98,7 +98,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
             .ok_or_else(Problem::memory_exhausted)?,
     };
     let permitted = executor.authorize(ctx, validated);
-    executor.execute_all(permitted).await;
+    executor.execute_all(ctx, permitted).await;
     let BatchExecutor {
         outcomes,
         mut reservation,
@@ -127,8 +127,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 }
 
 /// State of a running batch.
-struct BatchExecutor<'a> {
-    sender: &'a RequestSender,
+struct BatchExecutor {
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
     /// See [`MIN_WRITE_TIME`].
@@ -139,7 +138,7 @@ struct BatchExecutor<'a> {
     reservation: Reservation,
 }
 
-impl BatchExecutor<'_> {
+impl BatchExecutor {
     /// Returns the authorized operations with their indexes, and records an error for each of the
     /// others.
     fn authorize(
@@ -161,11 +160,18 @@ impl BatchExecutor<'_> {
         permitted
     }
 
-    async fn execute_all(&mut self, operations: Vec<(usize, ValidatedOp)>) {
+    async fn execute_all(
+        &mut self,
+        ctx: &RequestContext<'_>,
+        operations: Vec<(usize, ValidatedOp)>,
+    ) {
         let mut waiting = group_by_key(operations).into_iter();
         let mut in_flight = FuturesUnordered::new();
-        let (sender, idempotency_key, deadline) =
-            (self.sender, self.idempotency_key.clone(), self.deadline);
+        let (sender, idempotency_key, deadline) = (
+            &ctx.service.sender,
+            self.idempotency_key.clone(),
+            self.deadline,
+        );
         let last_write_start = deadline - self.min_write_time;
         let next = |mut queue: KeyQueue| {
             let idempotency_key = idempotency_key.clone();
@@ -188,7 +194,7 @@ impl BatchExecutor<'_> {
                 }
                 let idempotency_key = idempotency_key
                     .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
-                let outcome = execute_op(sender, operation, idempotency_key, deadline).await;
+                let outcome = execute_op(ctx, operation, idempotency_key, deadline).await;
                 queue.is_blocked |= is_write && outcome.may_change_on_retry();
                 (queue, Some((index, kind, outcome)))
             }
@@ -288,24 +294,54 @@ fn group_by_key(operations: Vec<(usize, ValidatedOp)>) -> Vec<KeyQueue> {
 }
 
 async fn execute_op(
-    sender: &RequestSender,
+    ctx: &RequestContext<'_>,
     operation: ValidatedOp,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
 ) -> BatchOpResult {
+    let sender = &ctx.service.sender;
     let (key, condition, mutation) = match operation {
         ValidatedOp::Get(key) => return read(sender, key, deadline).await,
         ValidatedOp::Put {
             key,
             value,
             ttl_ms,
+            lease,
             condition,
-        } => (key, condition, Mutation::Put { value, ttl_ms }),
+        } => (
+            key,
+            condition,
+            Mutation::Put {
+                value,
+                ttl_ms,
+                lease,
+            },
+        ),
         ValidatedOp::Delete { key, condition } => (key, condition, Mutation::Delete),
     };
-    let mut write =
-        WriteOp::new(sender, key, condition, mutation).with_idempotency_key(idempotency_key);
-    match sender.send(&mut write, deadline).await {
+    let outcome = match mutation {
+        Mutation::Put { value, lease, .. } if lease.is_some() => {
+            Box::pin(leased_put::execute(
+                ctx,
+                key,
+                value,
+                lease,
+                condition,
+                idempotency_key,
+                deadline,
+            ))
+            .await
+        }
+        mutation => {
+            let mut write = WriteOp::new(sender, key, condition, mutation)
+                .with_idempotency_key(idempotency_key);
+            sender
+                .send(&mut write, deadline)
+                .await
+                .map_err(Problem::from)
+        }
+    };
+    match outcome {
         Ok(WriteOutcome::Created(revision)) => BatchOpResult::Written(201, Some(revision)),
         Ok(WriteOutcome::Replaced(revision)) => BatchOpResult::Written(204, Some(revision)),
         Ok(WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent) => BatchOpResult::Written(204, None),
@@ -316,7 +352,7 @@ async fn execute_op(
         Ok(WriteOutcome::ConditionFailed(current_revision)) => {
             BatchOpResult::Failed(Problem::precondition_failed(current_revision))
         }
-        Err(error) => BatchOpResult::Failed(error.into()),
+        Err(problem) => BatchOpResult::Failed(problem),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Count (`GET /v1/kv?count=true`) and range delete (`DELETE /v1/kv`).
 //!
-//! Both scan the keys without their values and hold one page in memory at a time. The response is
+//! Both proceed in key order and hold at most one page of keys in memory. The response is
 //! either a number, with a cursor if the deadline passed first, or a stream with a progress line
 //! after each page.
 //!
@@ -189,21 +189,17 @@ impl BulkOp {
     /// Reads one page and counts or deletes its keys.
     async fn process_page(&mut self, deadline: Instant) -> Result<(), RequestError> {
         let service = self.service.clone();
+        if self.op_kind == BulkOpKind::Count {
+            self.processed += self.scanner.count_next(&service.sender, deadline).await?;
+            return Ok(());
+        }
         let scanner_before = self.scanner.clone();
         let rows = self
             .scanner
             .next_page(&service.sender, MAX_SCAN_PAGE_BYTES, deadline)
             .await?;
-        match self.op_kind {
-            BulkOpKind::Count => self.processed += rows.len() as u64,
-            BulkOpKind::Delete => {
-                if let Err(error) = self.delete_rows(rows, deadline).await {
-                    self.scanner = scanner_before;
-                    return Err(error);
-                }
-            }
-        }
-        Ok(())
+        let result = self.delete_rows(rows, deadline).await;
+        result.inspect_err(|_| self.scanner = scanner_before)
     }
 
     async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), RequestError> {

@@ -10,6 +10,7 @@ use holdfast_common::proto::kv::{
     Condition, Consistency, GetResponse, IdempotencyKey, Mutation, Record, WriteOutcome,
 };
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key;
 use holdfast_common::types::key::Key;
 use http::header::{
@@ -19,7 +20,7 @@ use http::header::{
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use serde_json::{Map, Value};
 
-use super::{explain, revision};
+use super::{explain, leased_put, revision};
 use crate::dispatch::revisions::ReadPoint;
 use crate::http::RequestContext;
 use crate::http::codec::idempotency::IDEMPOTENCY_KEY;
@@ -44,6 +45,9 @@ const CREATE_REVISION: HeaderName = HeaderName::from_static("holdfast-create-rev
 /// Header with the number of puts since the key was created.
 const VERSION: HeaderName = HeaderName::from_static("holdfast-version");
 
+/// Header with the ID of the key's lease, if it has one.
+const LEASE: HeaderName = HeaderName::from_static("holdfast-lease");
+
 /// Query parameters accepted by `GET` and `HEAD`.
 const GET_PARAMETERS: [&str; 7] = [
     "key",
@@ -56,7 +60,7 @@ const GET_PARAMETERS: [&str; 7] = [
 ];
 
 /// Query parameters accepted by `PUT`.
-pub(crate) const PUT_PARAMETERS: [&str; 4] = ["key", "ttl", "timeout_ms", "explain"];
+pub(crate) const PUT_PARAMETERS: [&str; 5] = ["key", "ttl", "lease", "timeout_ms", "explain"];
 
 /// The two names of the header that gives the maximum staleness of a stale read, in milliseconds.
 const STALENESS: [HeaderName; 2] = [
@@ -118,6 +122,9 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     headers.insert(ETAG, etag::header(record.revision));
     headers.insert(CREATE_REVISION, record.create_revision.0.into());
     headers.insert(VERSION, record.version.into());
+    if record.lease.is_some() {
+        headers.insert(LEASE, record.lease.0.into());
+    }
     if record.expires_ms != 0 {
         headers.insert(EXPIRES, record.expires_ms.into());
     }
@@ -138,6 +145,12 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let ttl_ms = query.number("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
     let (idempotency_key, explain_requested) = (ctx.idempotency_key()?, query.flag("explain")?);
+    let lease = LeaseId(query.number("lease", 1..=u64::MAX)?.unwrap_or(0));
+    if lease.is_some() && (ttl_ms != 0 || explain_requested) {
+        return Err(query::invalid(
+            "lease cannot be combined with ttl or explain",
+        ));
+    }
     let condition = etag::put_condition(&head.headers)?;
     // Reject a partial body, such as a resumed upload, because it would replace the whole value.
     if is_partial_upload(&head.headers) {
@@ -147,7 +160,26 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         bytes: value,
         reservation,
     } = ctx.read_body(RequestOp::Put).await?;
-    let mutation = Mutation::Put { value, ttl_ms };
+    if lease.is_some() {
+        // The transaction makes its own reservation.
+        drop(reservation);
+        let deadline = clock::now() + timeout;
+        let put = Box::pin(leased_put::execute(
+            ctx,
+            key,
+            value,
+            lease,
+            condition,
+            idempotency_key,
+            deadline,
+        ));
+        return write_response(put.await?);
+    }
+    let mutation = Mutation::Put {
+        value,
+        ttl_ms,
+        lease,
+    };
     let write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
         .with_idempotency_key(idempotency_key);
     let response = handle_write(ctx, write, explain_requested, timeout).await;
@@ -302,7 +334,8 @@ fn write_response(outcome: WriteOutcome) -> Result<Response<Body>, Problem> {
     Ok(response)
 }
 
-fn empty_response(status: StatusCode) -> Response<Body> {
+/// Returns a response without a body.
+pub(crate) fn empty_response(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = status;
     response

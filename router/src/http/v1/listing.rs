@@ -124,6 +124,7 @@ mod tests {
             revision: Revision(1),
             create_revision: Revision(1),
             version: 1,
+            lease: Default::default(),
             expires_ms: 0,
             value: Bytes::from_static(b"v"),
         };

@@ -6,6 +6,8 @@ pub(crate) mod explain;
 pub(crate) mod export;
 pub(crate) mod history;
 pub(crate) mod kv;
+pub(crate) mod leased_put;
+pub(crate) mod leases;
 pub(crate) mod listing;
 pub(crate) mod operations;
 pub(crate) mod page_size;

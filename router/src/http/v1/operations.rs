@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use holdfast_common::proto::kv::Condition;
 use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
@@ -52,6 +53,8 @@ pub(crate) struct Put {
     /// Time to live (TTL), in seconds.
     #[schema(minimum = 1, maximum = 3_153_600_000_i64)]
     ttl: Option<u64>,
+    /// ID of the lease to attach the key to. Cannot be combined with `ttl`.
+    lease: Option<String>,
     #[serde(rename = "if")]
     condition: Option<OperationCondition>,
 }
@@ -95,6 +98,7 @@ pub(crate) enum ValidatedOp {
         key: Key,
         value: Bytes,
         ttl_ms: u64,
+        lease: LeaseId,
         condition: Condition,
     },
     Delete {
@@ -126,12 +130,16 @@ impl Operation {
                         "ttl must be between 1 and {MAX_TTL_SECONDS} seconds"
                     )));
                 }
+                if put.ttl.is_some() && put.lease.is_some() {
+                    return Err(invalid("lease cannot be combined with ttl"));
+                }
                 let value = decode_bytes("value", put.value, put.value_base64)?
                     .ok_or_else(|| invalid("put requires value or value_base64"))?;
                 ValidatedOp::Put {
                     key: decode_key(put.key, put.key_base64)?,
                     value: check_value_size(value)?,
                     ttl_ms: ttl * 1_000,
+                    lease: decode_lease("lease", put.lease)?,
                     condition: validate_condition(put.condition)?,
                 }
             }
@@ -189,6 +197,16 @@ fn decode_key(text: Option<String>, base64: Option<String>) -> Result<Key, Probl
     let bytes = decode_bytes("key", text, base64)?
         .ok_or_else(|| invalid("key or key_base64 is missing"))?;
     key_from_bytes(bytes)
+}
+
+/// Decodes the optional lease ID in the field `name`.
+pub(crate) fn decode_lease(name: &str, text: Option<String>) -> Result<LeaseId, Problem> {
+    text.map_or(Some(LeaseId::NONE), |text| super::leases::parse_id(&text))
+        .ok_or_else(|| {
+            invalid(format!(
+                "{name} must be a positive decimal number in a string"
+            ))
+        })
 }
 
 fn decode_bytes(
@@ -312,6 +330,7 @@ mod tests {
             key,
             value,
             ttl_ms,
+            lease: LeaseId::NONE,
             condition,
         }) = parse_op(r#"{"put":{"key_base64":"/w==","value":"é","ttl":2,"if":{"exists":false}}}"#)
         else {

@@ -11,7 +11,7 @@ use crate::http::codec::json;
 
 /// Keepalive comment. Its HTTP/2 frame must be longer than a PING frame, which does not reset the
 /// connection's idle timeout.
-pub(crate) const KEEPALIVE: &[u8] = b": nothing new\n\n";
+pub(crate) const KEEPALIVE: &[u8] = b": keepalive\n\n";
 
 /// Media type of the response.
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
@@ -34,6 +34,7 @@ pub(crate) fn write_change(
         revision,
         kind,
         previous,
+        ..
     } = change;
     write_head(
         out,
@@ -96,6 +97,7 @@ mod tests {
             revision,
             create_revision: revision,
             version: 1,
+            lease: Default::default(),
             expires_ms,
             value: value.into(),
         });
@@ -104,6 +106,7 @@ mod tests {
             revision,
             kind: record.map_or(ChangeKind::Deleted, ChangeKind::Put),
             previous: None,
+            position: 0,
         }
     }
 

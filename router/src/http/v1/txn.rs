@@ -6,9 +6,10 @@
 
 use std::collections::HashSet;
 
-use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, IdempotencyKey, Txn};
 use holdfast_common::security::acl::AccessAction::{Read, Write};
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
 use holdfast_common::types::revision::Revision;
 use http::header::{CONTENT_TYPE, HeaderValue};
@@ -76,6 +77,28 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     if txn.keys().next().is_none() {
         return Err(invalid("a transaction must contain at least one key"));
     }
+    let deadline = clock::now() + timeout;
+    let conditions = txn.conditions.len();
+    let txn_result = run(ctx, txn, idempotency_key, deadline, reservation).await?;
+    let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
+    let gets = txn_result.results.iter().filter(is_get).count();
+    let writes = txn_result.results.len() - gets;
+    let response = txn_response(ctx, txn_result)?;
+    let (metrics, status) = (&ctx.service.metrics, response.status().as_u16());
+    metrics.record_operations(OperationKind::Read, status, conditions + gets);
+    metrics.record_operations(OperationKind::Write, status, writes);
+    Ok(response)
+}
+
+/// Executes an authorized transaction within the principal's shares. `reservation` covers its
+/// values.
+pub(super) async fn run(
+    ctx: &RequestContext<'_>,
+    txn: Txn,
+    idempotency_key: Option<IdempotencyKey>,
+    deadline: Instant,
+    reservation: Option<Reservation>,
+) -> Result<TxnResult, Problem> {
     let service = ctx.service;
     let in_flight = ctx.reserve_in_flight(&service.txns, 1)?;
     let mut read_reservation = ctx
@@ -92,25 +115,16 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         }
         fits
     };
-    let deadline = clock::now() + timeout;
-    let conditions = txn.conditions.len();
-    let txn_result = execute(
+    let result = execute(
         &service.sender,
         txn,
+        ctx.principal.id(),
         idempotency_key,
         deadline,
         (reservation, in_flight),
         reserve_reads,
-    )
-    .await?;
-    let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
-    let gets = txn_result.results.iter().filter(is_get).count();
-    let writes = txn_result.results.len() - gets;
-    let response = txn_response(ctx, txn_result)?;
-    let (metrics, status) = (&service.metrics, response.status().as_u16());
-    metrics.record_operations(OperationKind::Read, status, conditions + gets);
-    metrics.record_operations(OperationKind::Write, status, writes);
-    Ok(response)
+    );
+    Ok(result.await?)
 }
 
 pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
@@ -133,13 +147,19 @@ pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
         then: validate_branch("then", request.then)?,
         otherwise: validate_branch("else", request.otherwise)?,
     };
-    if payload_bytes(&txn) > MAX_TXN_BYTES {
+    check_size(&txn)?;
+    Ok(txn)
+}
+
+/// Rejects a transaction whose keys and values exceed the limit.
+pub(super) fn check_size(txn: &Txn) -> Result<(), Problem> {
+    if payload_bytes(txn) > MAX_TXN_BYTES {
         return Err(Problem::new(
             ProblemCode::ValueTooLarge,
             format!("transaction exceeds the limit of {MAX_TXN_BYTES} bytes of keys and values"),
         ));
     }
-    Ok(txn)
+    Ok(())
 }
 
 fn validate_branch(name: &str, operations: Vec<Operation>) -> Result<Vec<Action>, Problem> {
@@ -164,8 +184,17 @@ fn validate_action(operation: Operation) -> Result<Action, Problem> {
             key,
             value,
             ttl_ms,
+            lease,
             condition,
-        } => (key, ActionKind::Put { value, ttl_ms }, condition),
+        } => (
+            key,
+            ActionKind::Put {
+                value,
+                ttl_ms,
+                lease,
+            },
+            condition,
+        ),
         ValidatedOp::Delete { key, condition } => (key, ActionKind::Delete, condition),
     };
     if condition != Condition::None {
@@ -180,7 +209,7 @@ fn payload_bytes(txn: &Txn) -> usize {
     let keys = txn.keys().map(|key| key.as_bytes().len());
     let values = txn.actions().map(|action| match &action.kind {
         ActionKind::Put { value, .. } => value.len(),
-        ActionKind::Delete | ActionKind::Get => 0,
+        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
     });
     let conditions = txn.conditions.iter().map(|(_, condition)| match condition {
         Condition::Value(value) => value.len(),

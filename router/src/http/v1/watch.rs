@@ -29,7 +29,7 @@ use crate::http::codec::request_id::RequestId;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::Body;
 use crate::http::{HttpService, RequestContext};
-use crate::metrics::{RejectionReason, RequestOp, WatchGaugeGuard};
+use crate::metrics::{RequestOp, WatchGaugeGuard};
 use crate::watch::{self, Watch, WatchEvent, WatchFilter};
 
 /// Methods allowed on `/v1/watch`.
@@ -75,13 +75,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     };
     let deadline = ctx.started + query.timeout()?;
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
-    let permit = ctx.share(&service.watches).reserve(1).ok_or_else(|| {
-        service.metrics.record_rejection(RejectionReason::Watches);
-        Problem::new(
-            ProblemCode::Overloaded,
-            "too many concurrent watches on this router (limits.max_watches); retry later",
-        )
-    })?;
+    let permit = service.reserve_watch(ctx.principal.id())?;
     let filter = WatchFilter { span, projection };
     let responder = WatchResponder {
         watch: watch::start(&service.feeds, filter, from, ctx.memory(), deadline).await?,
@@ -123,7 +117,12 @@ fn start_revision(headers: &HeaderMap, query: &Query<'_>) -> Result<Option<Revis
         return Ok(from);
     };
     let last = id.to_str().ok().and_then(|id| id.parse::<Revision>().ok());
-    let last = last.ok_or_else(|| invalid("Last-Event-ID must be a revision"))?;
+    let last = last.ok_or_else(|| {
+        Problem::new(
+            ProblemCode::InvalidHeader,
+            "Last-Event-ID must be a revision",
+        )
+    })?;
     Ok(Some(last.next()))
 }
 

@@ -113,6 +113,18 @@ pub(crate) fn apply_with_changes(
                 effects: Vec::new(),
             })
         }
+        Command::Leases(command) => {
+            let is_valid =
+                state.descriptor.span.is_system() && command.term == log_id.leader_id.term;
+            Ok(ApplyOutput {
+                rows: match is_valid {
+                    true => command.rows(),
+                    false => WriteBatch::default(),
+                },
+                result: CommandResult::Leases(is_valid),
+                effects: Vec::new(),
+            })
+        }
         Command::ConsistencyCheck {
             check_id,
             history_from,

@@ -15,6 +15,9 @@ use crate::storage::history::{self, UndoKind};
 use crate::storage::keys::RecordKey;
 use crate::storage::record::Header;
 
+/// The revision of a change and its [position](Change::position) within that revision.
+pub(super) type ChangeOrder = (Revision, u32);
+
 /// A record in its stored form, with the header decoded.
 pub(super) struct StoredRecord {
     pub(super) header: Header,
@@ -89,7 +92,7 @@ impl<'a> RecordBuffer<'a> {
     pub(super) fn change(
         &mut self,
         key: &'a Key,
-        revision: Revision,
+        (revision, position): ChangeOrder,
         kind: UndoKind,
         previous: Option<&StoredRecord>,
         new: Option<StoredRecord>,
@@ -98,6 +101,7 @@ impl<'a> RecordBuffer<'a> {
             changes.push(Change {
                 key: key.clone(),
                 revision,
+                position,
                 kind: match (&new, kind) {
                     (Some(new), _) => ChangeKind::Put(new.to_record()),
                     (None, UndoKind::Expire) => ChangeKind::Expired,
@@ -107,7 +111,7 @@ impl<'a> RecordBuffer<'a> {
             });
         }
         let undo = previous.map(|previous| &previous.bytes);
-        history::record_change(&mut self.batch, key, revision, kind, undo);
+        history::record_change(&mut self.batch, key, revision, position, kind, undo);
         let key: &[u8] = key.as_ref();
         let [old_ms, new_ms] = [previous, new.as_ref()]
             .map(|record| record.map_or(0, |record| record.header.expires_ms));

@@ -84,6 +84,8 @@ pub enum CommandResult {
     Merge(MergeResult),
     /// The result of a sequencer command.
     Sequencer(Result<(), sequencer::Error>),
+    /// The result of a lease command: true if its rows were written.
+    Leases(bool),
     /// The result of a consistency check command, which changes nothing. Encoded as `()`.
     ConsistencyCheck,
 }
@@ -103,6 +105,7 @@ impl CommandResult {
             Self::Writes(results) => proto::encode(results),
             Self::Split(result) => proto::encode(result),
             Self::Sequencer(result) => proto::encode(result),
+            Self::Leases(result) => proto::encode(result),
             Self::Merge(result) => proto::encode(result),
             Self::ConsistencyCheck => proto::encode(&()),
         }

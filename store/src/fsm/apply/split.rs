@@ -94,7 +94,7 @@ fn try_split(
     let idempotency = state
         .idempotency
         .split_off(left.start(), split.at.as_bytes(), rows);
-    let transactions = state.transactions.split_off(&split.at);
+    let transactions = state.transactions.split_off(&split.at, rows);
     let local_replica = child
         .replica_on(state.identity.store)
         .map(|replica| replica.id);

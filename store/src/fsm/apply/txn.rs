@@ -8,7 +8,7 @@
 //! transaction.
 
 use holdfast_common::proto::kv::{
-    self, ActionKind, CommittedTxn, Condition, Record, Txn, WriteOutcome,
+    self, Action, ActionKind, CommittedTxn, Condition, Record, Txn, WriteOutcome,
 };
 use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::key::Key;
@@ -65,25 +65,29 @@ impl<'a> ApplyContext<'a> {
         }
         // Nothing is modified above this line, and nothing is rejected below it.
         let revision = self.revision;
-        for action in txn.local_actions(&write.condition, conditions_met) {
-            match &action.kind {
-                ActionKind::Put { value, ttl_ms } => {
-                    let previous = self.lookup(&action.key, reader)?;
-                    self.put(
-                        state,
-                        &action.key,
-                        previous.as_ref(),
-                        revision,
+        for (position, Action { key, kind }) in (0..).zip(txn.branch(conditions_met)) {
+            if !kind.is_write() || !is_local(write, key) {
+                continue;
+            }
+            let order = (revision, position);
+            match (kind, self.lookup(key, reader)?.as_ref()) {
+                (
+                    ActionKind::Put {
                         value,
-                        *ttl_ms,
-                    );
+                        ttl_ms,
+                        lease,
+                    },
+                    previous,
+                ) => {
+                    self.put(state, key, previous, order, value, (*ttl_ms, *lease));
                 }
-                ActionKind::Delete => {
-                    if let Some(previous) = self.lookup(&action.key, reader)? {
-                        self.remove(state, &action.key, &previous, revision, UndoKind::Delete);
-                    }
+                (ActionKind::Delete, Some(previous)) => {
+                    self.remove(state, key, previous, order, UndoKind::Delete);
                 }
-                ActionKind::Get => {}
+                (ActionKind::Expire, Some(previous)) => {
+                    self.remove(state, key, previous, order, UndoKind::Expire);
+                }
+                (ActionKind::Get, _) | (_, None) => {}
             }
         }
         if let Some(PreparedTxn { txn, .. }) = prepared {
@@ -114,6 +118,14 @@ impl<'a> ApplyContext<'a> {
     ) -> Result<(), kv::Error> {
         let mut local = txn.keys().filter(|key| is_local(write, key));
         if !local.all(|key| self.descriptor.span.contains(key.as_ref())) {
+            return Err(kv::Error::CrossRange);
+        }
+        // The router must lock a key that gets a lease, as if it were in another range.
+        let needs_lock = |action: &Action| {
+            matches!(action.kind, ActionKind::Put { lease, .. } if lease.is_some())
+                && is_local(write, &action.key)
+        };
+        if txn.actions().any(needs_lock) {
             return Err(kv::Error::CrossRange);
         }
         if let Some(prepared) = prepared {

@@ -2,12 +2,14 @@
 //! (`docs/internals/transactions.md`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::txn::{LockKeys, LockKeysResponse, SecondaryActions, TxnId};
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::range::Descriptor;
+use holdfast_common::types::revision::Revision;
 
 use super::txn::WriteResult;
 use super::writes::{ApplyContext, condition_holds};
@@ -17,7 +19,7 @@ use crate::fsm::transactions::{Lock, format};
 use crate::storage::keys;
 
 impl ApplyContext<'_> {
-    /// Locks all requested keys or none, and evaluates the request's conditions and reads. If the
+    /// Takes all requested locks or none, and evaluates the request's conditions and reads. If the
     /// lock table is full, the error reports the first lock at or after `near`.
     pub(super) fn lock(
         &mut self,
@@ -27,7 +29,8 @@ impl ApplyContext<'_> {
         reader: &impl RowReader,
     ) -> Result<WriteResult, ApplyError> {
         let keys: BTreeSet<&Key> = request.keys().collect();
-        if let Err(rejection) = self.check_lock(state, near, &request.anchor, &keys) {
+        let locks = requested_locks(request, &keys, self.revision);
+        if let Err(rejection) = self.check_lock(state, near, request, &locks) {
             return Ok(Err(rejection));
         }
         if let Err(rejection) = self.check_records(state, &keys, reader)? {
@@ -46,18 +49,11 @@ impl ApplyContext<'_> {
             }
             records.push(record);
         }
-        let written: BTreeSet<&Key> = request.writes.iter().collect();
-        let anchor = request.anchor.copied();
-        for key in keys {
-            let lock = Lock {
-                txn: request.txn,
-                anchor: anchor.clone(),
-                revision: self.revision,
-                blocks_reads: written.contains(key),
-            };
-            state.transactions.lock(key, lock, &mut self.metadata_rows);
+        for (key, lock) in locks {
+            state.transactions.lock(&key, lock, &mut self.metadata_rows);
         }
         Ok(Ok(WriteOutcome::Locked(Box::new(LockKeysResponse {
+            revision: self.revision,
             conditions_met,
             reads: records,
         }))))
@@ -67,22 +63,49 @@ impl ApplyContext<'_> {
         &self,
         state: &RangeState,
         near: &Key,
-        anchor: &Key,
-        keys: &BTreeSet<&Key>,
+        request: &LockKeys,
+        locks: &[(Key, Lock)],
     ) -> Result<(), kv::Error> {
-        if !keys
-            .iter()
-            .all(|key| self.descriptor.span.contains(key.as_bytes()))
+        let owned = &self.descriptor.span;
+        if !request.keys().all(|key| owned.contains(key.as_bytes()))
+            || !request.spans.iter().all(|span| owned.covers(span))
         {
             // The router must regroup the keys by range.
             return Err(kv::Error::StaleEpoch {
                 current: vec![Descriptor::clone(&self.descriptor)],
             });
         }
-        let keys = || keys.iter().copied();
-        state.transactions.locks().check_unlocked(keys())?;
-        state.transactions.check_lock_capacity(near, anchor, keys())
+        state.transactions.locks().check_lock(request)?;
+        state.transactions.check_lock_capacity(near, locks)
     }
+}
+
+/// Returns the locks on a request's distinct `keys` and on its spans, each with its first key. The
+/// locks share no memory with the log entry.
+fn requested_locks(
+    request: &LockKeys,
+    keys: &BTreeSet<&Key>,
+    revision: Revision,
+) -> Vec<(Key, Lock)> {
+    let written: BTreeSet<&Key> = request.writes.iter().collect();
+    let anchor = request.anchor.copied();
+    let lock = |blocks_reads, span| Lock {
+        txn: request.txn,
+        anchor: anchor.clone(),
+        revision,
+        blocks_reads,
+        grace_ms: request.grace_ms,
+        span,
+    };
+    let on_keys = keys
+        .iter()
+        .map(|&key| (key.clone(), lock(written.contains(key), None)));
+    let on_spans = request.spans.iter().filter_map(|span| {
+        let first = span.first_key()?.copied();
+        let span = Span::new(first.clone(), span.end().to_vec()).ok()?;
+        Some((first, lock(true, Some(Arc::new(span)))))
+    });
+    on_keys.chain(on_spans).collect()
 }
 
 /// Returns the remaining actions of a committed transaction with this anchor. If there is no commit

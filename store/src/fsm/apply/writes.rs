@@ -9,11 +9,12 @@ use holdfast_common::proto::kv::{
 };
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::raft::types::LogId;
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
-use super::record_buffer::{RecordBuffer, StoredRecord};
+use super::record_buffer::{ChangeOrder, RecordBuffer, StoredRecord};
 use super::txn_steps::decide;
 use super::{ApplyError, ApplyOutput, CommandResult, RowReader, WriteResults};
 use crate::failpoint;
@@ -269,16 +270,31 @@ impl<'a> ApplyContext<'a> {
         let current = current.as_ref();
         let failed = WriteOutcome::ConditionFailed(current.map(|current| current.header.revision));
         let is_overdue = current.is_some_and(|current| current.header.is_expired(self.now_ms));
-        let mut revision = self.revision;
+        let is_secondary = matches!(write.condition, Condition::Locked(..));
+        let mut order = (self.revision, 0);
         match (&write.condition, state.transactions.lock_on(key.as_ref())) {
             // The transaction saw the record before it expired, so its expiry time is ignored.
-            (Condition::Locked(txn, committed), Some(lock)) if lock.txn == *txn => {
-                state.transactions.unlock(key, &mut self.metadata_rows);
+            (Condition::Locked(txn, committed, position), Some(lock)) if lock.txn == *txn => {
+                if lock.span.is_none() {
+                    state.transactions.unlock(key, &mut self.metadata_rows);
+                } else if write.mutation == Mutation::Step(TxnStep::Unlock) {
+                    state
+                        .transactions
+                        .unlock_spans(*txn, &mut self.metadata_rows);
+                } else if current.is_some_and(|current| current.header.revision >= *committed) {
+                    // A span lock outlasts its writes, so only the record identifies a duplicate.
+                    return Ok(Ok(failed));
+                }
                 if !failpoint::secondaries_get_new_revisions() {
-                    revision = *committed;
+                    order = (*committed, *position);
                 }
             }
             (Condition::Locked(..), _) => return Ok(Ok(failed)),
+            (condition, Some(lock))
+                if lock.span.is_some()
+                    && current.is_none()
+                    && condition_holds(condition, current)
+                    && failpoint::span_locks_admit_inserts() => {}
             (_, Some(lock)) => return Ok(Err(lock.conflict_error(key))),
             _ if is_overdue && write.mutation != Mutation::Expire => {
                 return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
@@ -286,9 +302,17 @@ impl<'a> ApplyContext<'a> {
             (condition, None) if !condition_holds(condition, current) => return Ok(Ok(failed)),
             (_, None) => {}
         }
+        let (revision, _) = order;
         Ok(Ok(match (&write.mutation, current) {
-            (Mutation::Put { value, ttl_ms }, _) => {
-                self.put(state, key, current, revision, value, *ttl_ms);
+            (
+                Mutation::Put {
+                    value,
+                    ttl_ms,
+                    lease,
+                },
+                _,
+            ) => {
+                self.put(state, key, current, order, value, (*ttl_ms, *lease));
                 if current.is_some() {
                     WriteOutcome::Replaced(revision)
                 } else {
@@ -296,11 +320,11 @@ impl<'a> ApplyContext<'a> {
                 }
             }
             (Mutation::Delete, Some(current)) => {
-                self.remove(state, key, current, revision, UndoKind::Delete);
+                self.remove(state, key, current, order, UndoKind::Delete);
                 WriteOutcome::Deleted(revision)
             }
-            (Mutation::Expire, Some(current)) if is_overdue => {
-                self.remove(state, key, current, revision, UndoKind::Expire);
+            (Mutation::Expire, Some(current)) if is_overdue || is_secondary => {
+                self.remove(state, key, current, order, UndoKind::Expire);
                 WriteOutcome::Deleted(revision)
             }
             // The record is unchanged.
@@ -349,15 +373,17 @@ impl<'a> ApplyContext<'a> {
         state: &mut RangeState,
         key: &'a Key,
         previous: Option<&StoredRecord>,
-        revision: Revision,
+        order: ChangeOrder,
         value: &[u8],
-        ttl_ms: u64,
+        (ttl_ms, lease): (u64, LeaseId),
     ) {
+        let (revision, _) = order;
         let mut header = Header {
             revision,
             create_revision: revision,
             version: 1,
             expires_ms: 0,
+            lease,
         };
         if ttl_ms != 0 {
             header.expires_ms = self.now_ms.saturating_add(ttl_ms);
@@ -372,7 +398,7 @@ impl<'a> ApplyContext<'a> {
         state.size_bytes = state.size_bytes.saturating_add(bytes);
         state.keys = state.keys.saturating_add(1);
         self.rows
-            .change(key, revision, UndoKind::Put, previous, Some(new));
+            .change(key, order, UndoKind::Put, previous, Some(new));
     }
 
     pub(super) fn remove(
@@ -380,11 +406,11 @@ impl<'a> ApplyContext<'a> {
         state: &mut RangeState,
         key: &'a Key,
         previous: &StoredRecord,
-        revision: Revision,
+        order: ChangeOrder,
         kind: UndoKind,
     ) {
         subtract_size(state, key, previous);
-        self.rows.change(key, revision, kind, Some(previous), None);
+        self.rows.change(key, order, kind, Some(previous), None);
     }
 }
 
@@ -406,6 +432,9 @@ pub(super) fn condition_holds(condition: &Condition, current: Option<&StoredReco
             current.is_some_and(|current| current.header.revision == *revision)
         }
         Condition::Value(value) => current.is_some_and(|current| current.value() == &value[..]),
+        Condition::Compare(relation, operand) => {
+            relation.holds(operand, current.map(StoredRecord::to_record).as_ref())
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Encoding of a write's condition: a one-byte code and an optional payload.
 
 use bytes::{BufMut, BytesMut};
-use holdfast_common::proto::kv::Condition;
+use holdfast_common::proto::kv::{Condition, Operand, Relation};
 use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::revision::Revision;
 
@@ -20,6 +20,7 @@ pub(super) fn code(condition: &Condition) -> u8 {
         Condition::Value(_) => 4,
         Condition::Locked(..) => 5,
         Condition::Prepared(_) => 6,
+        Condition::Compare(..) => 7,
     }
 }
 
@@ -29,7 +30,9 @@ pub(super) fn encoded_len(condition: &Condition) -> usize {
         Condition::None | Condition::Absent | Condition::Exists => 0,
         Condition::Revision(_) => 8,
         Condition::Value(value) => 4 + value.len(),
-        Condition::Locked(..) => ID_BYTES + 8,
+        Condition::Locked(..) => ID_BYTES + 12,
+        Condition::Compare(_, Operand::Value(value)) => 6 + value.len(),
+        Condition::Compare(..) => 10,
         Condition::Prepared(prepared) => ID_BYTES + 3 + prepared.first_locked_key.as_bytes().len(),
     }
 }
@@ -40,9 +43,11 @@ pub(super) fn put(buffer: &mut BytesMut, condition: &Condition) {
         Condition::None | Condition::Absent | Condition::Exists => {}
         Condition::Revision(revision) => buffer.put_u64_le(revision.0),
         Condition::Value(value) => put_bytes_u32(buffer, value),
-        Condition::Locked(txn, revision) => {
+        Condition::Compare(relation, operand) => put_comparison(buffer, *relation, operand),
+        Condition::Locked(txn, revision, position) => {
             put_id(buffer, *txn);
             buffer.put_u64_le(revision.0);
+            buffer.put_u32_le(*position);
         }
         Condition::Prepared(prepared) => {
             put_id(buffer, prepared.txn);
@@ -60,7 +65,7 @@ pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruptio
         2 => Condition::Exists,
         3 => Condition::Revision(Revision(reader.u64()?)),
         4 => Condition::Value(super::read_value(reader)?),
-        5 => Condition::Locked(read_id(reader)?, Revision(reader.u64()?)),
+        5 => Condition::Locked(read_id(reader)?, Revision(reader.u64()?), reader.u32()?),
         6 => {
             let (txn, conditions_met) = (read_id(reader)?, reader.bool()?);
             Condition::Prepared(Box::new(PreparedTxn {
@@ -69,6 +74,47 @@ pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruptio
                 conditions_met,
             }))
         }
+        7 => read_comparison(reader)?,
         other => return Err(reader.corruption(format!("unknown condition code {other}"))),
     })
+}
+
+fn put_comparison(buffer: &mut BytesMut, relation: Relation, operand: &Operand) {
+    buffer.put_u8(match relation {
+        Relation::Equal => 0,
+        Relation::NotEqual => 1,
+        Relation::Less => 2,
+        Relation::Greater => 3,
+    });
+    let (field, number) = match operand {
+        Operand::Revision(number) => (0, number),
+        Operand::CreateRevision(number) => (1, number),
+        Operand::Version(number) => (2, number),
+        Operand::Lease(number) => (3, number),
+        Operand::Value(value) => {
+            buffer.put_u8(4);
+            return put_bytes_u32(buffer, value);
+        }
+    };
+    buffer.put_u8(field);
+    buffer.put_i64_le(*number);
+}
+
+fn read_comparison(reader: &mut Reader) -> Result<Condition, Corruption> {
+    let relation = match reader.u8()? {
+        0 => Relation::Equal,
+        1 => Relation::NotEqual,
+        2 => Relation::Less,
+        3 => Relation::Greater,
+        other => return Err(reader.corruption(format!("unknown relation code {other}"))),
+    };
+    let operand = match reader.u8()? {
+        0 => Operand::Revision(reader.u64()?.cast_signed()),
+        1 => Operand::CreateRevision(reader.u64()?.cast_signed()),
+        2 => Operand::Version(reader.u64()?.cast_signed()),
+        3 => Operand::Lease(reader.u64()?.cast_signed()),
+        4 => Operand::Value(super::read_value(reader)?),
+        other => return Err(reader.corruption(format!("unknown operand code {other}"))),
+    };
+    Ok(Condition::Compare(relation, operand))
 }

@@ -11,9 +11,10 @@
 //!   write: session u64 | sequence u64 | finished below u64
 //!          | condition u8 | mutation u8 | key (u16 + bytes)
 //!          | condition 3: revision u64; 4: value (u32 + bytes);
-//!            5, 6: cross-range transaction state (see `condition`)
+//!            5, 6: cross-range transaction state; 7: comparison (see `condition`)
 //!          | mutation 1: ttl u64, value (u32 + bytes); 3: transaction (see `txn`);
-//!            4: transaction step (see `step`); 2 (delete) and 5 (expire) have no payload
+//!            4: transaction step (see `step`); 2 (delete) and 5 (expire) have no payload;
+//!            6: as 1, then lease u64
 //!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
 //!          | mutation flag 0x40 (requires 0x80): done below u64
 //! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
@@ -22,6 +23,7 @@
 //! kind 6, commit merge: bounds u64 | membership u64 | source u64 | freeze index u64
 //! kind 7, consistency check: check id u64
 //! kind 8, sequencer: `SequencerCommand` (postcard)
+//! kind 9, leases: `LeaseCommand` (postcard)
 //! ```
 
 mod condition;
@@ -35,12 +37,13 @@ use holdfast_common::proto::kv::{
     Condition, IdempotencyKey, IdempotentWriteRequest, Mutation, WriteRequest,
 };
 use holdfast_common::proto::txn::TxnStep;
-use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::{MAX_ENTRY_WRITES, MAX_VALUE_BYTES};
 use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::leases::LeaseCommand;
 use super::sequencer::SequencerCommand;
 use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
 use crate::storage::corruption::Corruption;
@@ -54,6 +57,7 @@ const KIND_YIELD: u8 = 5;
 const KIND_COMMIT_MERGE: u8 = 6;
 const KIND_CONSISTENCY_CHECK: u8 = 7;
 const KIND_SEQUENCER: u8 = 8;
+const KIND_LEASES: u8 = 9;
 const HEADER_BYTES: usize = 38;
 const WRITE_OVERHEAD_BYTES: usize = 28;
 /// Flag in the mutation byte: the write has an idempotency key.
@@ -92,6 +96,8 @@ pub enum Command {
     CommitMerge(CommitMerge),
     /// Changes the sequencer's state. Only for the system range.
     Sequencer(SequencerCommand),
+    /// Writes the rows of client leases. Only for the system range.
+    Leases(LeaseCommand),
     /// Makes every replica compute a checksum of its data as of this entry
     /// ([`crate::worker::consistency_check`]). Changes nothing.
     ConsistencyCheck {
@@ -193,8 +199,7 @@ impl Write {
         }
     }
 
-    /// Returns every key in the write, with duplicates, except a transaction's keys that are locked
-    /// in other ranges.
+    /// Returns every key in the write, with duplicates, except a transaction's secondaries.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
         let (txn, lock) = match &self.mutation {
             Mutation::Txn(txn) => (Some(txn.keys()), None),
@@ -204,15 +209,16 @@ impl Write {
             }
         };
         let txn = txn.into_iter().flatten();
-        let local = txn.filter(move |key| !self.condition.is_secondary(key));
         std::iter::once(&self.key)
-            .chain(local)
+            .chain(txn)
+            .filter(move |key| !self.condition.is_secondary(key))
             .chain(lock.into_iter().flatten())
     }
 
     /// Returns the encoded size of the write, in bytes.
     pub fn encoded_len(&self) -> usize {
         let mutation = match &self.mutation {
+            Mutation::Put { value, lease, .. } if lease.is_some() => 20 + value.len(),
             Mutation::Put { value, .. } => 12 + value.len(),
             Mutation::Delete | Mutation::Expire => 0,
             Mutation::Txn(txn) => txn::encoded_len(txn),
@@ -268,6 +274,7 @@ impl Write {
         buffer.put_u8(
             flags
                 | match self.mutation {
+                    Mutation::Put { lease, .. } if lease.is_some() => 6,
                     Mutation::Put { .. } => 1,
                     Mutation::Delete => 2,
                     Mutation::Txn(_) => 3,
@@ -278,9 +285,16 @@ impl Write {
         put_bytes_u16(buffer, self.key.as_bytes());
         condition::put(buffer, condition);
         match &self.mutation {
-            Mutation::Put { value, ttl_ms } => {
+            Mutation::Put {
+                value,
+                ttl_ms,
+                lease,
+            } => {
                 buffer.put_u64_le(*ttl_ms);
                 put_bytes_u32(buffer, value);
+                if lease.is_some() {
+                    buffer.put_u64_le(lease.0);
+                }
             }
             Mutation::Delete | Mutation::Expire => {}
             Mutation::Txn(txn) => txn::put(buffer, txn),
@@ -302,13 +316,11 @@ impl Write {
             return Err(reader.corruption("`done_below` without an idempotency key"));
         }
         let mutation = match mutation & !(FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW) {
-            1 => {
-                let ttl_ms = reader.u64()?;
-                Mutation::Put {
-                    value: read_value(reader)?,
-                    ttl_ms,
-                }
-            }
+            code @ (1 | 6) => Mutation::Put {
+                ttl_ms: reader.u64()?,
+                value: read_value(reader)?,
+                lease: LeaseId(if code == 6 { reader.u64()? } else { 0 }),
+            },
             2 => Mutation::Delete,
             3 => Mutation::Txn(Box::new(txn::read(reader)?)),
             4 => Mutation::Step(step::read(reader)?),
@@ -385,6 +397,9 @@ impl Command {
             Self::Unfreeze { bounds } => encode_u64_fields(KIND_UNFREEZE, &[*bounds]),
             Self::Yield { bounds } => encode_u64_fields(KIND_YIELD, &[*bounds]),
             Self::CommitMerge(commit) => commit.encode(),
+            Self::Leases(command) => [&[VERSION, KIND_LEASES], &proto::encode(command)[..]]
+                .concat()
+                .into(),
             Self::Sequencer(command) => [&[VERSION, KIND_SEQUENCER], &proto::encode(command)[..]]
                 .concat()
                 .into(),
@@ -416,6 +431,7 @@ impl Command {
             KIND_YIELD => Self::Yield {
                 bounds: reader.u64()?,
             },
+            KIND_LEASES => Self::Leases(reader.message()?),
             KIND_SEQUENCER => Self::Sequencer(reader.message()?),
             KIND_COMMIT_MERGE => Self::CommitMerge(CommitMerge::read(&mut reader)?),
             KIND_CONSISTENCY_CHECK => Self::ConsistencyCheck {

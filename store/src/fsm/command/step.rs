@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! step u8 | 1, lock: id | anchor (u16 + bytes) | conditions, as in a transaction
-//!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes) | wait u8
+//!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes)
+//!                    | spans u16 × (start, end (u16 + bytes)) | grace u32 | wait u8
 //!         | 2, unlock | 3, decide; 4, forget: id
 //! id: start timestamp u64 | router u64
 //! ```
@@ -10,9 +11,8 @@
 use bytes::{BufMut, BytesMut};
 use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
 use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::MAX_TXN_ITEMS;
 
-use super::{read_key, txn};
+use super::{read_key, txn, validation};
 use crate::storage::codec::{Reader, put_bytes_u16};
 use crate::storage::corruption::Corruption;
 
@@ -30,7 +30,12 @@ pub(super) fn encoded_len(step: &TxnStep) -> usize {
         TxnStep::Lock(lock) => {
             let anchor = 2 + lock.anchor.as_bytes().len();
             let conditions = txn::conditions_len(&lock.conditions);
-            ID_BYTES + anchor + conditions + keys_len(&lock.reads) + keys_len(&lock.writes) + 1
+            let keys = keys_len(&lock.reads) + keys_len(&lock.writes);
+            let spans = lock
+                .spans
+                .iter()
+                .map(|span| 4 + span.start().len() + span.end().len());
+            ID_BYTES + anchor + conditions + keys + 2 + spans.sum::<usize>() + 5
         }
         TxnStep::Unlock => 0,
         TxnStep::Decide(_) | TxnStep::Forget(_) => ID_BYTES,
@@ -46,6 +51,12 @@ pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
             txn::put_conditions(buffer, &lock.conditions);
             put_keys(buffer, &lock.reads);
             put_keys(buffer, &lock.writes);
+            buffer.put_u16_le(lock.spans.len() as u16);
+            for span in &lock.spans {
+                put_bytes_u16(buffer, span.start());
+                put_bytes_u16(buffer, span.end());
+            }
+            buffer.put_u32_le(lock.grace_ms);
             buffer.put_u8(u8::from(lock.wait));
         }
         TxnStep::Unlock => buffer.put_u8(UNLOCK),
@@ -77,16 +88,13 @@ fn read_lock(reader: &mut Reader) -> Result<LockKeys, Corruption> {
         conditions: txn::read_conditions(reader)?,
         reads: read_keys(reader)?,
         writes: read_keys(reader)?,
+        spans: (0..reader.u16()?)
+            .map(|_| reader.span())
+            .collect::<Result<_, _>>()?,
+        grace_ms: reader.u32()?,
         wait: reader.bool()?,
     };
-    let longest = lock
-        .conditions
-        .len()
-        .max(lock.reads.len())
-        .max(lock.writes.len());
-    if longest > MAX_TXN_ITEMS {
-        return Err(reader.corruption(format!("too many keys to lock: {longest}")));
-    }
+    validation::check_lock_lists(&lock).map_err(|reason| reader.corruption(reason))?;
     Ok(lock)
 }
 

@@ -1,5 +1,6 @@
-use holdfast_common::proto::kv::{Action, ActionKind, Txn};
+use holdfast_common::proto::kv::{Action, ActionKind, Operand, Relation, Txn};
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnTimestamp};
+use holdfast_common::types::key::Span;
 use proptest::prelude::*;
 
 use super::*;
@@ -19,6 +20,23 @@ fn any_id() -> impl Strategy<Value = TxnId> {
     })
 }
 
+fn any_comparison() -> impl Strategy<Value = Condition> {
+    use Relation::{Equal, Greater, Less, NotEqual};
+    let operand = prop_oneof![
+        any::<i64>().prop_map(Operand::Revision),
+        any::<i64>().prop_map(Operand::CreateRevision),
+        any::<i64>().prop_map(Operand::Version),
+        any::<i64>().prop_map(Operand::Lease),
+        any_bytes(30).prop_map(Operand::Value),
+    ];
+    (
+        prop::sample::select(vec![Equal, NotEqual, Less, Greater]),
+        operand,
+    )
+        .prop_map(|(relation, operand)| Condition::Compare(relation, operand))
+        .boxed()
+}
+
 fn any_condition() -> impl Strategy<Value = Condition> {
     prop_oneof![
         Just(Condition::None),
@@ -26,7 +44,12 @@ fn any_condition() -> impl Strategy<Value = Condition> {
         Just(Condition::Exists),
         any::<u64>().prop_map(|revision| Condition::Revision(Revision(revision))),
         any_bytes(30).prop_map(Condition::Value),
-        (any_id(), any::<u64>()).prop_map(|(txn, at)| Condition::Locked(txn, Revision(at))),
+        (any_id(), any::<u64>(), any::<u32>()).prop_map(|(txn, at, position)| Condition::Locked(
+            txn,
+            Revision(at),
+            position
+        )),
+        any_comparison(),
         (any_id(), any_key(), any::<bool>()).prop_map(|(txn, from, conditions_met)| {
             Condition::Prepared(Box::new(PreparedTxn {
                 txn,
@@ -39,7 +62,13 @@ fn any_condition() -> impl Strategy<Value = Condition> {
 
 fn any_mutation() -> impl Strategy<Value = Mutation> {
     prop_oneof![
-        (any_bytes(200), any::<u64>()).prop_map(|(value, ttl_ms)| Mutation::Put { value, ttl_ms }),
+        (any_bytes(200), any::<u64>(), (0..3u64).prop_map(LeaseId)).prop_map(
+            |(value, ttl_ms, lease)| Mutation::Put {
+                value,
+                ttl_ms,
+                lease
+            }
+        ),
         Just(Mutation::Delete),
         Just(Mutation::Expire),
         any_txn().prop_map(|txn| Mutation::Txn(Box::new(txn))),
@@ -65,11 +94,26 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
                 conditions,
                 reads,
                 writes,
+                spans: Vec::new(),
+                grace_ms: 0,
                 wait,
             }))
         });
+    let span_lock = (any_id(), any_key(), any::<u32>()).prop_map(|(txn, anchor, grace_ms)| {
+        TxnStep::Lock(Box::new(LockKeys {
+            txn,
+            spans: vec![Span::prefix(anchor.clone())],
+            anchor,
+            conditions: Vec::new(),
+            reads: Vec::new(),
+            writes: Vec::new(),
+            grace_ms,
+            wait: true,
+        }))
+    });
     prop_oneof![
         lock,
+        span_lock,
         Just(TxnStep::Unlock),
         any_id().prop_map(TxnStep::Decide),
         any_id().prop_map(TxnStep::Forget),
@@ -78,9 +122,16 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
 
 fn any_txn() -> impl Strategy<Value = Txn> {
     let act = prop_oneof![
-        (any_bytes(50), any::<u64>()).prop_map(|(value, ttl_ms)| ActionKind::Put { value, ttl_ms }),
+        (any_bytes(50), any::<u64>(), (0..3u64).prop_map(LeaseId)).prop_map(
+            |(value, ttl_ms, lease)| ActionKind::Put {
+                value,
+                ttl_ms,
+                lease
+            }
+        ),
         Just(ActionKind::Delete),
         Just(ActionKind::Get),
+        Just(ActionKind::Expire),
     ];
     let action = (any_key(), act).prop_map(|(key, act)| Action { key, kind: act });
     let branch = prop::collection::vec(action, 0..4).boxed();
@@ -218,6 +269,7 @@ fn decoded_values_share_the_entry_buffer() {
         mutation: Mutation::Put {
             value: Bytes::from_static(b"some value"),
             ttl_ms: 0,
+            lease: LeaseId::NONE,
         },
         idempotency_key: None,
     };
@@ -236,6 +288,7 @@ fn fingerprint_covers_the_request_but_not_the_sender() {
     let put = |value: &'static str, ttl_ms| Mutation::Put {
         value: Bytes::from_static(value.as_bytes()),
         ttl_ms,
+        lease: LeaseId::NONE,
     };
     let write = |sequence, key: &'static str, condition, mutation| Write {
         session: SessionId(sequence),

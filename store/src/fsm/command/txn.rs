@@ -2,14 +2,16 @@
 //!
 //! ```text
 //! conditions u16 × (key (u16 + bytes) | condition u8 | payload, as in a write)
-//! then u16 × action | otherwise u16 × action
-//! action: key (u16 + bytes) | op u8 | op 1, put: ttl u64, value (u32 + bytes); 2, delete; 3, get
+//! then u32 × action | otherwise u32 × action
+//! action: key (u16 + bytes) | op u8 | op 1, put: ttl u64, value (u32 + bytes), lease u64;
+//!         2, delete; 3, get; 4, expire
 //! ```
 
 use bytes::{BufMut, BytesMut};
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::MAX_TXN_ITEMS;
+use holdfast_common::types::limits::MAX_SPAN_TXN_WRITES;
 
 use super::{condition, read_key, read_value};
 use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
@@ -18,6 +20,7 @@ use crate::storage::corruption::Corruption;
 const PUT: u8 = 1;
 const DELETE: u8 = 2;
 const GET: u8 = 3;
+const EXPIRE: u8 = 4;
 
 /// Fixed size of a condition or action: the key's length prefix and a code.
 const ITEM_OVERHEAD_BYTES: usize = 3;
@@ -28,15 +31,17 @@ pub(super) fn encoded_len(txn: &Txn) -> usize {
 }
 
 /// Returns the number of bytes that [`put_branch`] appends.
-pub(crate) fn branch_len(branch: &[Action]) -> usize {
-    let actions = branch.iter().map(|action| {
-        let value = match &action.kind {
-            ActionKind::Put { value, .. } => 12 + value.len(),
-            ActionKind::Delete | ActionKind::Get => 0,
-        };
-        ITEM_OVERHEAD_BYTES + action.key.as_bytes().len() + value
-    });
-    2 + actions.sum::<usize>()
+fn branch_len(branch: &[Action]) -> usize {
+    4 + branch.iter().map(action_len).sum::<usize>()
+}
+
+/// Returns the number of bytes that [`put_action`] appends.
+pub(crate) fn action_len(action: &Action) -> usize {
+    let value = match &action.kind {
+        ActionKind::Put { value, .. } => 20 + value.len(),
+        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
+    };
+    ITEM_OVERHEAD_BYTES + action.key.as_bytes().len() + value
 }
 
 /// Returns the number of bytes that [`put_conditions`] appends.
@@ -48,7 +53,9 @@ pub(super) fn conditions_len(conditions: &[(Key, Condition)]) -> usize {
 }
 
 pub(super) fn put(buffer: &mut BytesMut, txn: &Txn) {
-    debug_assert!(txn.conditions.len() + txn.then.len() + txn.otherwise.len() <= MAX_TXN_ITEMS);
+    debug_assert!(
+        txn.conditions.len() + txn.then.len() + txn.otherwise.len() <= MAX_SPAN_TXN_WRITES
+    );
     put_conditions(buffer, &txn.conditions);
     put_branch(buffer, &txn.then);
     put_branch(buffer, &txn.otherwise);
@@ -64,23 +71,30 @@ pub(super) fn put_conditions(buffer: &mut BytesMut, conditions: &[(Key, Conditio
 }
 
 /// Appends a count followed by the actions.
-pub(crate) fn put_branch(buffer: &mut BytesMut, branch: &[Action]) {
-    buffer.put_u16_le(branch.len() as u16);
+fn put_branch(buffer: &mut BytesMut, branch: &[Action]) {
+    buffer.put_u32_le(branch.len() as u32);
     for action in branch {
         put_action(buffer, action);
     }
 }
 
-fn put_action(buffer: &mut BytesMut, action: &Action) {
+/// Appends one action.
+pub(crate) fn put_action(buffer: &mut BytesMut, action: &Action) {
     put_bytes_u16(buffer, action.key.as_bytes());
     match &action.kind {
-        ActionKind::Put { value, ttl_ms } => {
+        ActionKind::Put {
+            value,
+            ttl_ms,
+            lease,
+        } => {
             buffer.put_u8(PUT);
             buffer.put_u64_le(*ttl_ms);
             put_bytes_u32(buffer, value);
+            buffer.put_u64_le(lease.0);
         }
         ActionKind::Delete => buffer.put_u8(DELETE),
         ActionKind::Get => buffer.put_u8(GET),
+        ActionKind::Expire => buffer.put_u8(EXPIRE),
     }
 }
 
@@ -91,7 +105,7 @@ pub(super) fn read(reader: &mut Reader) -> Result<Txn, Corruption> {
         otherwise: read_branch(reader)?,
     };
     let items = txn.conditions.len() + txn.then.len() + txn.otherwise.len();
-    if items > MAX_TXN_ITEMS {
+    if items > MAX_SPAN_TXN_WRITES {
         return Err(reader.corruption(format!(
             "too many conditions and actions in the transaction: {items}"
         )));
@@ -110,24 +124,23 @@ pub(super) fn read_conditions(reader: &mut Reader) -> Result<Vec<(Key, Condition
 }
 
 /// Reads a branch written by [`put_branch`].
-pub(crate) fn read_branch(reader: &mut Reader) -> Result<Vec<Action>, Corruption> {
-    let count = reader.u16()? as usize;
-    let mut branch = Vec::with_capacity(reader.capacity(count, ITEM_OVERHEAD_BYTES));
-    for _ in 0..count {
-        let (key, op) = (read_key(reader)?, reader.u8()?);
-        let op = match op {
-            PUT => {
-                let ttl_ms = reader.u64()?;
-                ActionKind::Put {
-                    value: read_value(reader)?,
-                    ttl_ms,
-                }
-            }
-            DELETE => ActionKind::Delete,
-            GET => ActionKind::Get,
-            other => return Err(reader.corruption(format!("unknown action code {other}"))),
-        };
-        branch.push(Action { key, kind: op });
-    }
-    Ok(branch)
+fn read_branch(reader: &mut Reader) -> Result<Vec<Action>, Corruption> {
+    (0..reader.u32()?).map(|_| read_action(reader)).collect()
+}
+
+/// Reads an action written by [`put_action`].
+pub(crate) fn read_action(reader: &mut Reader) -> Result<Action, Corruption> {
+    let key = read_key(reader)?;
+    let kind = match reader.u8()? {
+        PUT => ActionKind::Put {
+            ttl_ms: reader.u64()?,
+            value: read_value(reader)?,
+            lease: LeaseId(reader.u64()?),
+        },
+        DELETE => ActionKind::Delete,
+        GET => ActionKind::Get,
+        EXPIRE => ActionKind::Expire,
+        other => return Err(reader.corruption(format!("unknown action code {other}"))),
+    };
+    Ok(Action { key, kind })
 }

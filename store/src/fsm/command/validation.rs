@@ -3,13 +3,14 @@
 
 use std::collections::HashSet;
 
-use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, Txn};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, Operand, Txn};
 use holdfast_common::proto::txn::{LockKeys, TxnStep};
 use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::types::ids::SessionId;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, MAX_BOUND_BYTES, Span};
 use holdfast_common::types::limits::{
-    MAX_ENTRY_BYTES, MAX_IDEMPOTENCY_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS, MAX_VALUE_BYTES,
+    MAX_ENTRY_BYTES, MAX_IDEMPOTENCY_KEY_BYTES, MAX_KEY_BYTES, MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES,
+    MAX_TXN_BYTES, MAX_TXN_ITEMS, MAX_VALUE_BYTES,
 };
 
 use super::Write;
@@ -20,7 +21,7 @@ const MAX_VALUE_PAIR_BYTES: usize = MAX_BODY_BYTES - 2 * MAX_ENTRY_BYTES;
 
 /// Returns true if the write consumes disk space and may be rejected when the disk is almost full.
 /// The remaining writes of a committed transaction are exempt, because their keys stay locked until
-/// they are applied.
+/// they are applied. So are span locks, which range deletes need.
 pub(crate) fn needs_disk_space(write: &Write) -> bool {
     if matches!(write.condition, Condition::Locked(..)) {
         return false;
@@ -66,11 +67,18 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
     match (&write.mutation, &write.condition) {
         (Mutation::Txn(txn), _) => check_txn(write, txn),
         (Mutation::Step(step), _) => check_step(write, step),
+        (Mutation::Expire, Condition::Locked(..)) => Ok(()),
         (Mutation::Expire, _) if *write == Write::expire(write.key.clone()) => Ok(()),
         (Mutation::Expire, _) => {
             Err("an expiry must not have a session, an idempotency key or a condition".to_owned())
         }
         (_, Condition::Prepared(_)) => Err("only a transaction can be prepared".to_owned()),
+        (_, Condition::Compare(..)) => Err("a comparison requires a transaction".to_owned()),
+        (Mutation::Put { lease, .. }, condition)
+            if lease.is_some() && !is_txn_condition(condition) =>
+        {
+            Err("a put with a lease requires a lock condition".to_owned())
+        }
         (Mutation::Put { value, .. }, condition) => check_values(value.len(), condition),
         (Mutation::Delete, condition) => check_values(0, condition),
     }
@@ -93,15 +101,32 @@ fn check_values(put_bytes: usize, condition: &Condition) -> Result<(), String> {
     Ok(())
 }
 
+/// Returns true if the transaction has the form of a commit under span locks: it only writes, and
+/// its anchor and all its keys are secondaries.
+fn is_span_commit(write: &Write, txn: &Txn) -> bool {
+    let is_secondary = |key| write.condition.is_secondary(key);
+    is_secondary(&write.key)
+        && txn.conditions.is_empty()
+        && txn.otherwise.is_empty()
+        && txn
+            .then
+            .iter()
+            .all(|action| action.kind.is_write() && is_secondary(&action.key))
+}
+
 fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
     let items = txn.conditions.len() + txn.then.len() + txn.otherwise.len();
-    if items > MAX_TXN_ITEMS {
+    let (max_items, has_anchor) = match is_span_commit(write, txn) {
+        true => (MAX_SPAN_TXN_WRITES, true),
+        false => (MAX_TXN_ITEMS, txn.keys().any(|key| *key == write.key)),
+    };
+    if items > max_items {
         return Err(format!(
             "too many conditions and actions in the transaction: {items}"
         ));
     }
     let condition_allowed = matches!(write.condition, Condition::None | Condition::Prepared(_));
-    if !condition_allowed || !txn.keys().any(|key| *key == write.key) {
+    if !condition_allowed || !has_anchor {
         return Err(
             "a transaction must be addressed to one of its own keys and have no outer condition"
                 .to_owned(),
@@ -145,7 +170,8 @@ fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
     }
 }
 
-fn check_lock(write: &Write, lock: &LockKeys) -> Result<(), String> {
+/// Checks the numbers of keys and spans in a lock request, and that its locks cannot overlap.
+pub(super) fn check_lock_lists(lock: &LockKeys) -> Result<(), String> {
     let longest = lock
         .conditions
         .len()
@@ -154,7 +180,30 @@ fn check_lock(write: &Write, lock: &LockKeys) -> Result<(), String> {
     if longest > MAX_TXN_ITEMS {
         return Err(format!("too many keys to lock: {longest}"));
     }
-    if !lock.keys().any(|key| *key == write.key) {
+    if lock.spans.len() > MAX_LOCK_SPANS {
+        return Err(format!("too many spans to lock: {}", lock.spans.len()));
+    }
+    if longest > 0 && !lock.spans.is_empty() {
+        return Err("a lock request must not have both keys and spans".to_owned());
+    }
+    let has_valid_bounds = |span: &Span| {
+        (1..=MAX_KEY_BYTES).contains(&span.start().len()) && span.end().len() <= MAX_BOUND_BYTES
+    };
+    let precedes = |a: &Span, b: &Span| !a.end().is_empty() && a.end() <= b.start();
+    if !lock.spans.iter().all(has_valid_bounds) || !lock.spans.is_sorted_by(precedes) {
+        return Err("spans to lock must be sorted and disjoint, and start with a key".to_owned());
+    }
+    Ok(())
+}
+
+fn check_lock(write: &Write, lock: &LockKeys) -> Result<(), String> {
+    check_lock_lists(lock)?;
+    if !lock.keys().any(|key| *key == write.key)
+        && !lock
+            .spans
+            .iter()
+            .any(|span| span.contains(write.key.as_ref()))
+    {
         return Err("a lock request must be addressed to one of the keys it locks".to_owned());
     }
     check_conditions(&lock.conditions)?;
@@ -193,13 +242,13 @@ fn check_txn_size<'a>(
 fn action_bytes(action: &Action) -> usize {
     match &action.kind {
         ActionKind::Put { value, .. } => value.len(),
-        ActionKind::Delete | ActionKind::Get => 0,
+        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
     }
 }
 
 fn condition_bytes(condition: &Condition) -> usize {
     match condition {
-        Condition::Value(value) => value.len(),
+        Condition::Value(value) | Condition::Compare(_, Operand::Value(value)) => value.len(),
         _ => 0,
     }
 }
@@ -209,10 +258,10 @@ mod tests {
     use std::sync::LazyLock;
 
     use bytes::Bytes;
-    use holdfast_common::proto::kv::IdempotencyKey;
+    use holdfast_common::proto::kv::{IdempotencyKey, Relation};
     use holdfast_common::proto::txn::{PreparedTxn, TxnId, TxnTimestamp};
     use holdfast_common::raft::types::LogId;
-    use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+    use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, StoreId};
     use holdfast_common::types::limits::MAX_KEY_BYTES;
     use holdfast_common::types::range::Descriptor;
     use holdfast_common::types::revision::Revision;
@@ -258,6 +307,7 @@ mod tests {
         Mutation::Put {
             value: Bytes::from_static(b"v"),
             ttl_ms: 0,
+            lease: LeaseId::NONE,
         }
     }
 
@@ -276,21 +326,35 @@ mod tests {
             conditions,
             reads,
             writes,
+            spans: Vec::new(),
+            grace_ms: 0,
             wait: false,
         })))
     }
 
     #[test]
     fn conditions_must_match_the_mutation() {
+        let compare = |length| Condition::Compare(Relation::Less, Operand::Value(zeroes(length)));
+        let leased = || Mutation::Put {
+            value: Bytes::new(),
+            ttl_ms: 0,
+            lease: LeaseId(1),
+        };
         let unlock = || Mutation::Step(TxnStep::Unlock);
-        let locked = || Condition::Locked(TXN, Revision(9));
+        let locked = || Condition::Locked(TXN, Revision(9), 0);
         for (condition, mutation, is_valid) in [
             (prepared(), txn(Condition::Exists), true),
             (prepared(), put(), false),
             (prepared(), Mutation::Delete, false),
             (locked(), txn(Condition::Exists), false),
             (locked(), put(), true),
-            (locked(), Mutation::Expire, false),
+            (locked(), Mutation::Expire, true),
+            (Condition::Exists, Mutation::Expire, false),
+            (locked(), leased(), true),
+            (Condition::None, leased(), false),
+            (compare(1), put(), false),
+            (Condition::None, txn(compare(1)), true),
+            (Condition::None, txn(compare(MAX_VALUE_BYTES + 1)), false),
             (Condition::None, Mutation::Expire, true),
             (locked(), unlock(), true),
             (Condition::None, unlock(), false),
@@ -369,7 +433,7 @@ mod tests {
         let writes = [
             (Condition::None, put(), true),
             (Condition::None, Mutation::Expire, false),
-            (Condition::Locked(TXN, Revision(9)), put(), false),
+            (Condition::Locked(TXN, Revision(9), 0), put(), false),
             (
                 Condition::None,
                 lock(Vec::new(), Vec::new(), vec![key("k")]),
@@ -395,6 +459,7 @@ mod tests {
         let put = |bytes| Mutation::Put {
             value: value(bytes),
             ttl_ms: 0,
+            lease: LeaseId::NONE,
         };
         let (max_len, too_long) = (MAX_VALUE_BYTES, MAX_VALUE_BYTES + 1);
         for (expected_len, mutation, is_decodable) in [
@@ -440,7 +505,7 @@ mod tests {
             1 => Condition::Absent,
             2 => Condition::Revision(Revision(u64::MAX)),
             3 => Condition::Value(zeroes(expected_len)),
-            4 => Condition::Locked(TXN, Revision(9)),
+            4 => Condition::Locked(TXN, Revision(9), 0),
             _ => prepared(),
         }
     }
@@ -460,7 +525,11 @@ mod tests {
         });
         let keys: Vec<_> = std::iter::once(key("k")).chain(keys).collect();
         match kind {
-            0 => Mutation::Put { value, ttl_ms },
+            0 => Mutation::Put {
+                value,
+                ttl_ms,
+                lease: LeaseId::NONE,
+            },
             1 => Mutation::Delete,
             2 => {
                 let get = |key| Action {
@@ -468,7 +537,11 @@ mod tests {
                     kind: ActionKind::Get,
                 };
                 let mut then: Vec<_> = keys.into_iter().map(get).collect();
-                then[items - 1].kind = ActionKind::Put { value, ttl_ms };
+                then[items - 1].kind = ActionKind::Put {
+                    value,
+                    ttl_ms,
+                    lease: LeaseId::NONE,
+                };
                 Mutation::Txn(Box::new(Txn {
                     conditions: vec![(key("k"), condition)],
                     then,

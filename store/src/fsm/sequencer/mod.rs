@@ -30,6 +30,9 @@ const MAX_TENANT_EXTENSION_MS: u64 = 3_600_000;
 
 const MIN_RETENTION_MS: u64 = MIN_RETENTION_SECONDS * 1_000;
 
+/// Age up to which history outlasts [`SequencerOp::CompactNow`], for the watches that lag.
+const WATCH_GRACE_MS: u64 = 60_000;
+
 /// A change to the sequencer's state. Every command also expires holds and compacts history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequencerCommand {
@@ -56,6 +59,8 @@ pub enum SequencerOp {
     Compact(Revision),
     /// Moves the compact revision above every allocated revision, and removes all holds.
     InvalidateHistory,
+    /// Advances the compact revision to this one as soon as the holds allow.
+    CompactNow(Revision),
 }
 
 /// The sequencer's replicated state. It is part of the system range's row.
@@ -65,11 +70,15 @@ pub struct SequencerState {
     pub(crate) ceiling: Revision,
     /// The oldest readable revision.
     pub(crate) compact: Revision,
+    /// The oldest revision that stores keep. At most `compact`.
+    pub(crate) retained: Revision,
     /// The sequencer clock as of the last command.
     pub(crate) clock_ms: u64,
     pub(crate) retention_ms: u64,
     pub(crate) index: TimeIndex,
     holds: BTreeMap<u64, ActiveHold>,
+    /// The highest target of [`SequencerOp::CompactNow`].
+    requested_compact: Revision,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,10 +94,12 @@ impl SequencerState {
         Self {
             ceiling: initial_revision(generation),
             compact: initial_revision(generation),
+            retained: initial_revision(generation),
             clock_ms: 0,
             retention_ms: DEFAULT_RETENTION_SECONDS * 1_000,
             index: TimeIndex::default(),
             holds: BTreeMap::new(),
+            requested_compact: Revision::ZERO,
         }
     }
 
@@ -113,18 +124,27 @@ impl SequencerState {
         });
         let result = self.apply_op(command.op);
         let expired = self.index.revision_before(now_ms, self.retention_ms);
-        self.compact = self.compactable(expired, now_ms);
-        self.index.truncate(self.compact);
+        let requested = self
+            .index
+            .revision_before(now_ms, WATCH_GRACE_MS)
+            .min(self.requested_compact);
+        self.retained = self.compactable(expired.max(requested), now_ms);
+        let held = self.holds.values().map(|hold| hold.revision);
+        self.compact = self
+            .compact
+            .max(self.retained)
+            .max(held.fold(self.requested_compact, Ord::min));
+        self.index.truncate(self.retained);
         result
     }
 
-    /// Returns the compact revision that a request to compact up to `target` would produce.
+    /// Returns the retained revision that a request to compact up to `target` would produce.
     pub(crate) fn compactable(&self, target: Revision, now_ms: u64) -> Revision {
         let limit = target.min(self.index.revision_before(now_ms, MIN_RETENTION_MS));
         let live = self.holds.values().filter(|hold| hold.expires_ms > now_ms);
         live.map(|hold| hold.revision)
             .fold(limit, Ord::min)
-            .max(self.compact)
+            .max(self.retained)
     }
 
     fn apply_op(&mut self, op: SequencerOp) -> Result<(), Error> {
@@ -136,11 +156,14 @@ impl SequencerState {
             SequencerOp::Release(id) => {
                 self.holds.remove(&id);
             }
-            SequencerOp::Compact(target) => self.compact = self.compactable(target, self.clock_ms),
+            SequencerOp::Compact(target) => self.retained = self.compactable(target, self.clock_ms),
+            SequencerOp::CompactNow(target) => {
+                self.requested_compact = self.requested_compact.max(target);
+            }
             SequencerOp::InvalidateHistory => {
                 // A watch that has reached the ceiling resumes one above it, and must fail too.
                 self.reserve(self.ceiling.next().next())?;
-                self.compact = self.ceiling;
+                self.retained = self.ceiling;
                 self.holds.clear();
             }
         }

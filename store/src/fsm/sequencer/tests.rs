@@ -111,6 +111,31 @@ fn compaction_respects_holds_and_minimum_retention() {
 }
 
 #[test]
+fn explicit_compaction_waits_only_for_holds() {
+    let mut state = written_for(30, |_| WALL_MS);
+    apply(&mut state, 30, hold(1, ADMIN, 5)).unwrap();
+    for target in [29, 7] {
+        let compact = SequencerOp::CompactNow(Revision(target));
+        assert_eq!(apply(&mut state, 30, compact), Ok(5));
+    }
+    assert_eq!(apply(&mut state, 30, SequencerOp::Release(1)), Ok(29));
+}
+
+#[test]
+fn explicit_compaction_retains_history_for_running_watches() {
+    let mut state = written_for(100, |_| WALL_MS);
+    for (second, op, compact, retained) in [
+        (100, SequencerOp::CompactNow(Revision(95)), 95, 40),
+        (100, SequencerOp::Compact(Revision(100)), 95, 90),
+        (200, SequencerOp::Release(0), 95, 95),
+        (200, SequencerOp::InvalidateHistory, 102, 102),
+    ] {
+        assert_eq!(apply(&mut state, second, op), Ok(compact));
+        assert_eq!(state.retained, Revision(retained));
+    }
+}
+
+#[test]
 fn only_admins_hold_history_indefinitely() {
     let (mut state, tenant) = (written_for(30, |_| WALL_MS), PrincipalId::Tenant(1));
     for second in [30, 3_000] {

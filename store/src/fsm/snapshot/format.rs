@@ -6,7 +6,7 @@
 //!   kind 1, header (first, once):  range u64 | GC revision u64 | range row
 //!   kind 2, rows:                  (key u16 + bytes, value u32 + bytes)*, by ascending engine key:
 //!                                  records, outcome rows, idempotency rows, locks, decisions,
-//!                                  history
+//!                                  leases, history
 //!   kind 3, end (last, once):      rows u64 | bytes of keys and values u64
 //! ```
 //!
@@ -21,7 +21,7 @@ use std::path::Path;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::types::ids::RangeId;
-use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use holdfast_common::types::limits::{MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -40,8 +40,10 @@ const END: u8 = 3;
 
 /// Target size of a row block, in bytes.
 const BLOCK_BYTES: usize = 64 << 10;
-/// Maximum block size: a full block plus the largest possible row.
-const MAX_BLOCK_BYTES: usize = BLOCK_BYTES + MAX_KEY_BYTES + MAX_VALUE_BYTES + (1 << 20);
+/// Maximum block size: a full block plus the largest possible row. That is a commit decision, which
+/// needs up to 27 bytes per action in addition to its keys and values.
+pub(crate) const MAX_BLOCK_BYTES: usize =
+    BLOCK_BYTES + MAX_TXN_BYTES + 27 * MAX_SPAN_TXN_WRITES + (1 << 20);
 
 /// An engine key and its value.
 pub type SnapshotRow = (Bytes, Bytes);

@@ -2,7 +2,7 @@
 //! behind to catch up from the log.
 
 mod builder;
-mod format;
+pub(super) mod format;
 mod install;
 
 pub(crate) use builder::take;

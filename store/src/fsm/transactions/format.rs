@@ -2,19 +2,21 @@
 //!
 //! ```text
 //! lock:     version u8 = 1 | start timestamp u64 | router u64 | revision u64 | blocks reads u8
-//!           | anchor (u16 + bytes)
+//!           | anchor (u16 + bytes) | grace u32 | is span u8 | if 1: end (u16 + bytes)
 //! decision: version u8 = 1 | conditions met u8 | revision u64
-//!           | remaining u16 × action, as in a command; a get only unlocks its key
+//!           | remaining u32 × (position u32 | action, as in a command); a get only unlocks its key
 //! ```
+
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::Action;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
 use super::{Lock, TxnDecision};
-use crate::fsm::command::txn::{branch_len, put_branch, read_branch};
+use crate::fsm::command::txn::{action_len, put_action, read_action};
 use crate::storage::codec::{Reader, put_bytes_u16};
 use crate::storage::corruption::Corruption;
 
@@ -26,18 +28,23 @@ pub(super) const DECISION: &str = "decision";
 
 pub(super) fn encode_lock(lock: &Lock) -> Bytes {
     let anchor = lock.anchor.as_bytes();
-    let mut row = BytesMut::with_capacity(28 + anchor.len());
+    let mut row = BytesMut::with_capacity(33 + anchor.len());
     row.put_u8(VERSION);
     row.put_u64_le(lock.txn.started_at.0);
     row.put_u64_le(lock.txn.router);
     row.put_u64_le(lock.revision.0);
     row.put_u8(u8::from(lock.blocks_reads));
     put_bytes_u16(&mut row, anchor);
+    row.put_u32_le(lock.grace_ms);
+    row.put_u8(u8::from(lock.span.is_some()));
+    if let Some(span) = &lock.span {
+        put_bytes_u16(&mut row, span.end());
+    }
     row.freeze()
 }
 
-/// Decodes a lock. Its anchor is a slice of `row`.
-pub(crate) fn read_lock(row: Bytes) -> Result<Lock, Corruption> {
+/// Decodes the lock that is stored under `key`. Its anchor and end are slices of `row`.
+pub(crate) fn read_lock(key: &Key, row: Bytes) -> Result<Lock, Corruption> {
     let mut reader = open_row(row, LOCK)?;
     let txn = TxnId {
         started_at: TxnTimestamp(reader.u64()?),
@@ -47,37 +54,51 @@ pub(crate) fn read_lock(row: Bytes) -> Result<Lock, Corruption> {
     let blocks_reads = reader.bool()?;
     let anchor =
         Key::new(reader.bytes_u16()?).map_err(|error| reader.corruption(error.to_string()))?;
+    let grace_ms = reader.u32()?;
+    let span = match reader.bool()? {
+        true => Span::new(key.clone(), reader.bytes_u16()?)
+            .map(|span| Some(Arc::new(span)))
+            .map_err(|error| reader.corruption(error.to_string()))?,
+        false => None,
+    };
     reader.finish()?;
     Ok(Lock {
         txn,
         anchor,
         revision,
         blocks_reads,
+        grace_ms,
+        span,
     })
 }
 
 /// Returns the size of a decision row with these remaining actions, in bytes.
-pub(super) fn decision_len(remaining: &[Action]) -> usize {
-    10 + branch_len(remaining)
+pub(super) fn decision_len(remaining: &[(u32, Action)]) -> usize {
+    let actions = remaining.iter().map(|(_, action)| 4 + action_len(action));
+    14 + actions.sum::<usize>()
 }
 
 pub(super) fn encode_decision(
     conditions_met: bool,
     revision: Revision,
-    remaining: &[Action],
+    remaining: &[(u32, Action)],
 ) -> Bytes {
     let length = decision_len(remaining);
     let mut row = BytesMut::with_capacity(length);
     row.put_u8(VERSION);
     row.put_u8(u8::from(conditions_met));
     row.put_u64_le(revision.0);
-    put_branch(&mut row, remaining);
+    row.put_u32_le(remaining.len() as u32);
+    for (position, action) in remaining {
+        row.put_u32_le(*position);
+        put_action(&mut row, action);
+    }
     debug_assert_eq!(row.len(), length);
     row.freeze()
 }
 
 /// Decodes a decision and its remaining actions.
-pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<Action>), Corruption> {
+pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<(u32, Action)>), Corruption> {
     let bytes = row.len();
     let mut reader = open_row(row, DECISION)?;
     let decision = TxnDecision {
@@ -85,7 +106,10 @@ pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<Action>), Co
         revision: Revision(reader.u64()?),
         bytes,
     };
-    let remaining = read_branch(&mut reader)?;
+    let mut remaining = Vec::new();
+    for _ in 0..reader.u32()? {
+        remaining.push((reader.u32()?, read_action(&mut reader)?));
+    }
     reader.finish()?;
     Ok((decision, remaining))
 }

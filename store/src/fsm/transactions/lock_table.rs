@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use holdfast_common::proto::kv::{self, Condition, Mutation, Txn};
-use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
+use holdfast_common::proto::txn::{LockInfo, LockKeys, TxnId, TxnStep};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
@@ -17,7 +17,7 @@ use crate::fsm::command::Write;
 /// Maximum number of locks per chunk.
 const MAX_CHUNK_LOCKS: usize = 128;
 
-/// A transaction's lock on a key. It blocks all other writers.
+/// A transaction's lock on a key or a span. It blocks all other writers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lock {
     /// The transaction that holds the lock.
@@ -29,9 +29,20 @@ pub struct Lock {
     pub revision: Revision,
     /// True if the transaction may write the key, so that the lock also blocks readers.
     pub blocks_reads: bool,
+    /// See [`LockInfo::grace_ms`].
+    pub grace_ms: u32,
+    /// For a span lock, the locked span. It starts with the key under which the lock is stored.
+    pub span: Option<Arc<Span>>,
 }
 
 impl Lock {
+    /// Returns the span that this lock covers, given the key under which it is stored.
+    pub(crate) fn extent(&self, key: &Key) -> Span {
+        self.span
+            .as_deref()
+            .map_or_else(|| Span::single(key), Span::clone)
+    }
+
     /// Returns the error for a request that conflicts with this lock on `key`.
     pub fn conflict_error(&self, key: &Key) -> kv::Error {
         kv::Error::Locked(self.holder(key))
@@ -43,11 +54,12 @@ impl Lock {
             key: key.clone(),
             txn: self.txn,
             anchor: self.anchor.clone(),
+            grace_ms: self.grace_ms,
         })
     }
 }
 
-/// A copy-on-write map of locks by key, which may hold tens of thousands of locks.
+/// A copy-on-write map of disjoint locks by their first key. It may hold tens of thousands.
 ///
 /// A clone is a cheap, immutable snapshot. An entry that changes locks copies only the chunks that
 /// it modifies, once each.
@@ -67,9 +79,21 @@ impl PartialEq for LockTable {
 impl Eq for LockTable {}
 
 impl LockTable {
-    /// Returns the lock on `key`, if any.
+    /// Returns the lock that covers `key`, if any.
     pub fn get(&self, key: &[u8]) -> Option<&Lock> {
-        self.0.get(self.chunk_index(key))?.get(key)
+        self.covering(key).map(|(_, lock)| lock)
+    }
+
+    /// Returns the lock that covers `key`, with its first key.
+    pub(super) fn covering(&self, key: &[u8]) -> Option<(&Key, &Lock)> {
+        let chunk = self.0.get(self.chunk_index(key))?;
+        let mut preceding = chunk.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
+        preceding
+            .next_back()
+            .filter(|(first, lock)| match &lock.span {
+                Some(span) => span.contains(key),
+                None => first.as_ref() == key,
+            })
     }
 
     /// Returns true if no key is locked.
@@ -87,20 +111,21 @@ impl LockTable {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Iterates over the locks in `span` that block readers.
+    /// Iterates over the locks that overlap `span` and block readers. The first may start earlier.
     pub fn blocking_reads(&self, span: &Span) -> impl DoubleEndedIterator<Item = (&Key, &Lock)> {
+        self.overlapping(span).filter(|(_, lock)| lock.blocks_reads)
+    }
+
+    fn overlapping(&self, span: &Span) -> impl DoubleEndedIterator<Item = (&Key, &Lock)> {
+        let start = span.start();
         let (end, count) = match span.end() {
             end if end.is_empty() => (Bound::Unbounded, self.0.len()),
             end => (Bound::Excluded(&end[..]), self.chunk_index(end) + 1),
         };
-        let bounds = (Bound::Included(&span.start()[..]), end);
-        let chunks = self
-            .0
-            .iter()
-            .take(count)
-            .skip(self.chunk_index(span.start()));
-        let within = chunks.flat_map(move |chunk| chunk.range::<[u8], _>(bounds));
-        within.filter(|(_, lock)| lock.blocks_reads)
+        let bounds = (Bound::Excluded(&start[..]), end);
+        let chunks = self.0.iter().take(count).skip(self.chunk_index(start));
+        let later = chunks.flat_map(move |chunk| chunk.range::<[u8], _>(bounds));
+        self.covering(start).into_iter().chain(later)
     }
 
     /// Checks a write for lock conflicts.
@@ -115,10 +140,25 @@ impl LockTable {
                 self.check_unlocked([&write.key])
             }
             (condition, Mutation::Txn(txn)) => self.check_txn(condition, txn),
-            (_, Mutation::Step(TxnStep::Lock(lock))) => self.check_unlocked(lock.keys()),
+            (_, Mutation::Step(TxnStep::Lock(lock))) => self.check_lock(lock),
             (_, Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_))) => {
                 Ok(())
             }
+        }
+    }
+
+    /// Checks that no lock overlaps the keys or spans of a lock request.
+    ///
+    /// # Errors
+    /// Returns `Locked` for the first conflict.
+    pub(crate) fn check_lock(&self, request: &LockKeys) -> Result<(), kv::Error> {
+        match request
+            .spans
+            .iter()
+            .find_map(|span| self.overlapping(span).next())
+        {
+            Some((key, lock)) => Err(lock.conflict_error(key)),
+            None => self.check_unlocked(request.keys()),
         }
     }
 
@@ -192,7 +232,7 @@ impl LockTable {
         lock
     }
 
-    /// Removes and returns the locks at or after `at`.
+    /// Removes and returns the locks that start at or after `at`.
     pub(super) fn split_off(&mut self, at: &Key) -> Self {
         let (original, mut right) = (std::mem::take(self), Self::default());
         for (key, lock) in original.iter() {
@@ -241,6 +281,8 @@ mod tests {
             anchor: key(0),
             revision: Revision(1),
             blocks_reads,
+            grace_ms: 0,
+            span: None,
         }
     }
 

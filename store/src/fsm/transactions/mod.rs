@@ -8,6 +8,8 @@
 //! ([`TxnWatermarks`]). All changes depend only on log entries, and the state rebuilt from the rows
 //! equals the one in memory.
 //!
+//! A span lock is stored under its first key and lies within one range. A split cuts it in two.
+//!
 //! # Limits
 //!
 //! Each range is limited by [`MAX_LOCK_BYTES`], [`MAX_DECISION_DISK_BYTES`] and
@@ -19,6 +21,7 @@ pub(crate) mod format;
 mod lock_table;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{self, Action};
@@ -92,8 +95,11 @@ pub struct TxnDecision {
     pub bytes: usize,
 }
 
-fn lock_memory_size(key: &Key, anchor: &Key) -> usize {
-    key.as_bytes().len() + anchor.as_bytes().len() + OVERHEAD_BYTES
+fn lock_memory_size(key: &Key, lock: &Lock) -> usize {
+    let span = lock.span.as_ref().map_or(0, |span| {
+        span.start().len() + span.end().len() + OVERHEAD_BYTES
+    });
+    key.as_bytes().len() + lock.anchor.as_bytes().len() + span + OVERHEAD_BYTES
 }
 
 fn decision_memory_size(anchor: &Key) -> usize {
@@ -142,18 +148,13 @@ impl TxnTable {
         kv::Error::TxnAborted { floor }
     }
 
-    /// Checks that there is capacity to lock `keys` for a transaction with this anchor.
+    /// Checks that there is capacity for these locks.
     ///
     /// # Errors
     /// If the lock table is full, returns `Locked` for the first lock at or after `near`, wrapping
     /// around.
-    pub fn check_lock_capacity<'a>(
-        &self,
-        near: &Key,
-        anchor: &Key,
-        keys: impl IntoIterator<Item = &'a Key>,
-    ) -> Result<(), kv::Error> {
-        let sizes = keys.into_iter().map(|key| lock_memory_size(key, anchor));
+    pub fn check_lock_capacity(&self, near: &Key, locks: &[(Key, Lock)]) -> Result<(), kv::Error> {
+        let sizes = locks.iter().map(|(key, lock)| lock_memory_size(key, lock));
         if self.sizes.locks + sizes.sum::<usize>() <= MAX_LOCK_BYTES {
             return Ok(());
         }
@@ -171,7 +172,7 @@ impl TxnTable {
     pub fn check_decision_capacity(
         &self,
         anchor: &Key,
-        remaining: &[Action],
+        remaining: &[(u32, Action)],
     ) -> Result<(), kv::Error> {
         let fits = || {
             self.sizes.decision_disk + format::decision_len(remaining) <= MAX_DECISION_DISK_BYTES
@@ -190,24 +191,54 @@ impl TxnTable {
                 key: anchor.clone(),
                 txn: *txn,
                 anchor: anchor.clone(),
+                grace_ms: 0,
             }))),
             None => Ok(()),
         }
     }
 
-    /// Locks a key, which must be unlocked.
+    /// Adds a lock that starts at `key`. It must not overlap another lock.
     pub fn lock(&mut self, key: &Key, lock: Lock, rows: &mut WriteBatch) {
         // The row does not exist: any earlier lock's row was deleted.
         rows.put_new(keys::lock(key.as_bytes()), format::encode_lock(&lock));
-        self.sizes.locks += lock_memory_size(key, &lock.anchor);
+        self.sizes.locks += lock_memory_size(key, &lock);
         self.locks.insert(key.copied(), lock);
     }
 
-    /// Unlocks a key, if it is locked.
+    /// Removes the lock that starts at `key`, if any.
     pub fn unlock(&mut self, key: &Key, rows: &mut WriteBatch) {
         if let Some(lock) = self.locks.remove(key) {
-            self.sizes.locks -= lock_memory_size(key, &lock.anchor);
+            self.sizes.locks -= lock_memory_size(key, &lock);
             rows.delete(keys::lock(key.as_bytes()));
+        }
+    }
+
+    /// Removes all span locks of a transaction.
+    pub fn unlock_spans(&mut self, txn: TxnId, rows: &mut WriteBatch) {
+        for (key, lock) in self.locks.clone().iter() {
+            if lock.txn == txn && lock.span.is_some() {
+                self.unlock(key, rows);
+            }
+        }
+    }
+
+    /// Replaces the span lock that crosses `at`, if any, with one lock on each side.
+    pub fn cut_span_lock(&mut self, at: &Key, rows: &mut WriteBatch) {
+        if let Some((first, lock)) = self.locks.clone().covering(at.as_ref())
+            && let Some((left, right)) = lock.extent(first).split_at(&at.copied())
+        {
+            self.unlock(first, rows);
+            for (key, half) in [(first, left), (at, right)] {
+                let span = Some(Arc::new(half));
+                self.lock(
+                    key,
+                    Lock {
+                        span,
+                        ..lock.clone()
+                    },
+                    rows,
+                );
+            }
         }
     }
 
@@ -223,7 +254,7 @@ impl TxnTable {
         txn: TxnId,
         conditions_met: bool,
         revision: Revision,
-        remaining: &[Action],
+        remaining: &[(u32, Action)],
         rows: &mut WriteBatch,
     ) {
         self.watermarks.max_committed = self.watermarks.max_committed.max(txn.started_at);
@@ -269,7 +300,8 @@ impl TxnTable {
 
     /// Removes and returns the state of the right half of a split. Both halves keep the watermarks.
     #[must_use]
-    pub fn split_off(&mut self, at: &Key) -> Self {
+    pub fn split_off(&mut self, at: &Key, rows: &mut WriteBatch) -> Self {
+        self.cut_span_lock(at, rows);
         let mut right = Self {
             locks: self.locks.split_off(at),
             decisions: self.decisions.split_off(&(at.clone(), MIN_TXN_ID)),
@@ -324,9 +356,10 @@ impl TxnTable {
             let (key, row) = stored?;
             let key = keys::locked_key(&key).and_then(|key| Key::new(key).ok());
             let key = key.ok_or_else(|| Corruption::new(format::LOCK, "malformed key"))?;
-            let lock = format::read_lock(row)?;
-            let anchor = lock.anchor.copied();
-            table.locks.insert(key.copied(), Lock { anchor, ..lock });
+            // Slices would keep a whole SST block in memory.
+            let key = key.copied();
+            let lock = format::read_lock(&key, Bytes::copy_from_slice(&row))?;
+            table.locks.insert(key, lock);
         }
         for stored in decisions {
             let (key, row) = stored?;
@@ -349,6 +382,14 @@ impl TxnTable {
         if let Some(key) = keys.find(|key| !span.contains(key.as_bytes())) {
             return Err(format!("lock or decision outside the range: {key:?}"));
         }
+        let mut previous: Option<Span> = None;
+        for (key, lock) in self.locks.iter() {
+            let extent = lock.extent(key);
+            if !span.covers(&extent) || previous.is_some_and(|it| it.overlaps(&extent)) {
+                return Err(format!("lock overlaps another lock or range: {extent}"));
+            }
+            previous = Some(extent);
+        }
         if self.sizes != self.compute_sizes() {
             return Err("tracked sizes do not match the locks and decisions".into());
         }
@@ -360,7 +401,7 @@ impl TxnTable {
             locks: self
                 .locks
                 .iter()
-                .map(|(key, lock)| lock_memory_size(key, &lock.anchor))
+                .map(|(key, lock)| lock_memory_size(key, lock))
                 .sum(),
             decision_memory: self
                 .decisions
@@ -372,8 +413,8 @@ impl TxnTable {
     }
 }
 
-fn has_writes(remaining: &[Action]) -> bool {
-    remaining.iter().any(|action| action.kind.is_write())
+fn has_writes(remaining: &[(u32, Action)]) -> bool {
+    remaining.iter().any(|(_, action)| action.kind.is_write())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 use holdfast_common::proto::kv::{ActionKind, Condition, Mutation, Txn};
 use holdfast_common::proto::txn::{PreparedTxn, TxnStep};
-use holdfast_common::types::ids::SessionId;
+use holdfast_common::types::ids::{LeaseId, SessionId};
 
 use super::*;
 use crate::fsm::command::Write;
@@ -23,11 +23,17 @@ fn lock(started_at: u64, anchor: &Key) -> Lock {
         txn: id(started_at),
         anchor: anchor.clone(),
         blocks_reads: true,
+        grace_ms: 70,
+        span: None,
     }
 }
 
 fn put(key: &Key, value: Bytes) -> Action {
-    let act = ActionKind::Put { value, ttl_ms: 0 };
+    let act = ActionKind::Put {
+        value,
+        ttl_ms: 0,
+        lease: LeaseId::NONE,
+    };
     Action {
         key: key.clone(),
         kind: act,
@@ -49,7 +55,8 @@ fn full_lock_table_reports_a_lock_to_resolve() {
     let many: Vec<Key> = (0..2_000).map(long_key).collect();
     let (near, far) = (long_key(5), long_key(90_000));
     let check_capacity = |transactions: &TxnTable, near: &Key, keys: &[Key]| {
-        transactions.check_lock_capacity(near, &anchor, keys)
+        let locks = keys.iter().map(|key| (key.clone(), lock(9, &anchor)));
+        transactions.check_lock_capacity(near, &Vec::from_iter(locks))
     };
     assert_eq!(
         check_capacity(&transactions, &near, &many),
@@ -80,8 +87,8 @@ fn decisions_are_bounded_by_size_and_count() {
     let (mut transactions, mut rows) = (TxnTable::default(), WriteBatch::default());
     let other = Key::new("z").unwrap();
     let value = Bytes::from(vec![7; 8 << 20]);
-    let large: Vec<_> = (0..9).map(|_| put(&other, value.clone())).collect();
-    let small = [put(&other, Bytes::new())];
+    let large: Vec<_> = (0..9).map(|at| (at, put(&other, value.clone()))).collect();
+    let small = [(0, put(&other, Bytes::new()))];
     assert_eq!(
         transactions.check_decision_capacity(&long_key(0), &large),
         Ok(()),
@@ -113,7 +120,7 @@ fn decisions_are_bounded_by_size_and_count() {
         kind: ActionKind::Get,
     };
     assert_eq!(
-        transactions.check_decision_capacity(&long_key(count), &[unlock]),
+        transactions.check_decision_capacity(&long_key(count), &[(0, unlock)]),
         Ok(()),
         "a decision without remaining writes is not stored"
     );
@@ -172,7 +179,7 @@ fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
     for (condition, mutation, is_blocked) in [
         (Condition::None, Mutation::Delete, true),
         (
-            Condition::Locked(id(9), Revision(10)),
+            Condition::Locked(id(9), Revision(10), 0),
             Mutation::Delete,
             false,
         ),
@@ -209,10 +216,13 @@ fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
 #[test]
 fn truncated_or_unknown_rows_are_corruption() {
     let anchor = Key::new("anchor").unwrap();
-    let written = lock(9, &anchor);
+    let written = Lock {
+        span: Some(Arc::new(Span::prefix("anchor"))),
+        ..lock(9, &anchor)
+    };
     let row = format::encode_lock(&written);
-    assert_eq!(format::read_lock(row.clone()), Ok(written));
-    let remaining = vec![put(&anchor, Bytes::from_static(b"value"))];
+    assert_eq!(format::read_lock(&anchor, row.clone()), Ok(written));
+    let remaining = vec![(70_000, put(&anchor, Bytes::from_static(b"value")))];
     let decision_row = format::encode_decision(true, Revision(10), &remaining);
     let decision = TxnDecision {
         conditions_met: true,
@@ -225,7 +235,7 @@ fn truncated_or_unknown_rows_are_corruption() {
     );
     for len in 0..row.len() {
         assert!(
-            format::read_lock(row.slice(..len)).is_err(),
+            format::read_lock(&anchor, row.slice(..len)).is_err(),
             "truncated to {len} bytes"
         );
     }
@@ -238,7 +248,7 @@ fn truncated_or_unknown_rows_are_corruption() {
     for row in [row, decision_row] {
         let mut newer = row.to_vec();
         newer[0] += 1;
-        assert!(format::read_lock(newer.clone().into()).is_err());
+        assert!(format::read_lock(&anchor, newer.clone().into()).is_err());
         assert!(format::read_decision(newer.into()).is_err());
     }
     let short_row = Ok((keys::lock(b"k"), Bytes::from_static(b"\x01")));

@@ -2,9 +2,9 @@
 //! specific to one replica.
 //!
 //! The rows and their order are those of a Raft snapshot: the range row, records, outcomes,
-//! idempotency keys, locks and decisions. The replica ID is the only field of the range row that
-//! differs between replicas, so it is hashed as zero. Expired records are included, because only
-//! log entries delete them.
+//! idempotency keys, locks, decisions and leases. The replica ID is the only field of the range row
+//! that differs between replicas, so it is hashed as zero. Expired records are included, because
+//! only log entries delete them.
 //!
 //! Undo rows follow, from the revision that the check names: below it, each store collects garbage
 //! on its own schedule. Index entries and size samples are derived data and are not hashed.
@@ -81,6 +81,7 @@ impl RangeHasher {
             hash: Box::new(Xxh3::new()),
             remaining: vec![
                 keys::undo_rows(&row.span),
+                keys::lease_rows(&row.span),
                 keys::decisions(&row.span),
                 keys::locks(&row.span),
                 keys::idempotency_keys(&row.span),
@@ -191,7 +192,7 @@ mod tests {
     }
 
     fn undo(key: &[u8], revision: u64) -> Bytes {
-        format::undo_key(key, Revision(revision), format::UndoKind::Put)
+        format::undo_key(key, Revision(revision), 0, format::UndoKind::Put)
     }
 
     fn rows_of(replica: u64) -> Vec<(Bytes, Bytes)> {

@@ -14,7 +14,7 @@ impl LoadTotals {
         let mut totals = Self::default();
         match (&write.mutation, outcome) {
             (Mutation::Put { value, .. }, _) => totals.add_write(&write.key, value.len()),
-            (Mutation::Delete, _) => totals.add_write(&write.key, 0),
+            (Mutation::Delete | Mutation::Expire, _) => totals.add_write(&write.key, 0),
             (Mutation::Txn(txn), WriteOutcome::Committed(committed)) => {
                 for (key, _) in &txn.conditions {
                     if !write.condition.is_secondary(key) {
@@ -24,7 +24,7 @@ impl LoadTotals {
                 for action in txn.local_actions(&write.condition, committed.conditions_met) {
                     match &action.kind {
                         ActionKind::Put { value, .. } => totals.add_write(&action.key, value.len()),
-                        ActionKind::Delete => totals.add_write(&action.key, 0),
+                        ActionKind::Delete | ActionKind::Expire => totals.add_write(&action.key, 0),
                         ActionKind::Get => totals.add_read(&action.key),
                     }
                 }
@@ -37,7 +37,7 @@ impl LoadTotals {
                 }
                 totals.add_read_values(&locked.reads);
             }
-            (Mutation::Txn(_) | Mutation::Step(_) | Mutation::Expire, _) => {}
+            (Mutation::Txn(_) | Mutation::Step(_), _) => {}
         }
         totals
     }
@@ -62,7 +62,7 @@ impl LoadTotals {
 #[cfg(test)]
 mod tests {
     use holdfast_common::proto::kv::{Action, CommittedTxn, Condition, Txn};
-    use holdfast_common::types::ids::SessionId;
+    use holdfast_common::types::ids::{LeaseId, SessionId};
     use holdfast_common::types::revision::Revision;
 
     use super::*;
@@ -77,6 +77,7 @@ mod tests {
         let put = ActionKind::Put {
             value: "value".into(),
             ttl_ms: 0,
+            lease: LeaseId::NONE,
         };
         let write = Write {
             session: SessionId::NONE,

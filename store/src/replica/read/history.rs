@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use holdfast_common::env::blocking;
 use holdfast_common::proto;
-use holdfast_common::proto::history::{Change, HistoryRequest, HistoryResponse};
+use holdfast_common::proto::feed::{FeedChange, Projection};
+use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{Error, Record};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::{Key, Span};
@@ -51,15 +52,15 @@ pub(crate) async fn changes(
     after: Revision,
     through: Revision,
     max_bytes: usize,
-    with_previous: bool,
-) -> Result<(Vec<Change>, Revision), Error> {
+    projection: Projection,
+) -> Result<(Vec<FeedChange>, Revision), Error> {
     let last = replica.shared.read().last_revision.min(through);
     if last <= after {
         return Ok((Vec::new(), through));
     }
     let owned = span.clone();
     let read = move |view: &EngineSnapshot| {
-        history::changes(view, &owned, after, last, max_bytes, with_previous)
+        history::changes(view, &owned, after, last, max_bytes, projection)
     };
     let (changes, complete) = read_blocking(replica, span, read).await?;
     Ok((changes, if complete == last { through } else { complete }))
@@ -95,7 +96,7 @@ async fn key_history(
 }
 
 /// Runs `read` on a blocking thread, with an engine snapshot in which the replica owns `span`.
-async fn read_blocking<T: Send + 'static>(
+pub(super) async fn read_blocking<T: Send + 'static>(
     replica: &Replica,
     span: &Span,
     read: impl FnOnce(&EngineSnapshot) -> Result<T, ReadError> + Send + 'static,

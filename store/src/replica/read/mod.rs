@@ -13,6 +13,7 @@
 //! sealed batches and transactions that hold locks. A stale read of a locked key succeeds and
 //! reports unknown staleness.
 
+pub(crate) mod count;
 pub(crate) mod history;
 pub(crate) mod lease;
 pub(crate) mod page;

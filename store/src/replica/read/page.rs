@@ -93,7 +93,7 @@ pub(super) fn resume_key(key: &Bytes, reverse: bool) -> Bytes {
 mod tests {
     use bytes::BytesMut;
     use holdfast_common::proto::kv::{Consistency, TargetRange};
-    use holdfast_common::types::ids::RangeId;
+    use holdfast_common::types::ids::{LeaseId, RangeId};
     use holdfast_common::types::revision::Revision;
 
     use super::*;
@@ -121,6 +121,7 @@ mod tests {
             create_revision: Revision(1),
             version: 1,
             expires_ms,
+            lease: LeaseId::NONE,
         }
         .put(&mut buffer);
         buffer.extend_from_slice(value.as_bytes());

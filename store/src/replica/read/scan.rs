@@ -24,7 +24,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
 use super::history::{open_view, range_row, read_failed};
-use super::page::{ScanPage, resume_key, span_before};
+use super::page::{ScanPage, span_before};
 use super::stale::UNKNOWN_STALENESS_MS;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
@@ -125,18 +125,22 @@ async fn scan_snapshot(
         .await?;
     // Locks that are taken from now on have higher revisions.
     let mut has_waited = false;
-    while let Some((key, _)) = replica.first_lock_before(span, revision, reverse) {
-        let end = resume_key(key.as_bytes(), reverse);
-        if let Some(unlocked) = span_before(span, &end, reverse) {
+    while let Some((key, lock)) = replica.first_lock_before(span, revision, reverse) {
+        let locked = lock.extent(&key);
+        let end = match reverse {
+            true => locked.end().clone(),
+            false => locked.start().clone(),
+        };
+        if !end.is_empty()
+            && let Some(unlocked) = span_before(span, &end, reverse)
+        {
             let (rows, resume) = read_page(replica, request, &unlocked, revision).await?;
             // One wait per page keeps the request within its deadline.
             if has_waited || !rows.is_empty() || resume.is_some() {
                 return Ok((rows, resume.or(Some(end))));
             }
         }
-        replica
-            .wait_for_locks(&Span::single(&key), revision)
-            .await?;
+        replica.wait_for_locks(&locked, revision).await?;
         has_waited = true;
     }
     read_page(replica, request, span, revision).await
@@ -175,7 +179,7 @@ async fn read_page(
 }
 
 /// Returns the cheapest source of the keys in `span` that were deleted after `revision`.
-fn deleted_keys(
+pub(super) fn deleted_keys(
     replica: &Replica,
     view: &EngineSnapshot,
     span: &Span,

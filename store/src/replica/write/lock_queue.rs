@@ -4,17 +4,22 @@
 //! A write waits if one of its keys is locked, is claimed by a lock request that is being
 //! replicated, or is needed by an earlier waiter. Waiters are not sealed, so they block no reads.
 //! The queue only provides fairness: apply checks the locks again.
+//!
+//! A transaction that already holds a lock in this range passes the waiters, which may be waiting
+//! for it. It then waits only for locks on smaller keys, so the queue adds no deadlocks.
 
-use std::collections::BTreeMap;
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Error, Mutation};
+use holdfast_common::proto::kv::{Condition, Error, Mutation};
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnStep};
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::Span;
 
 use super::pending::PendingWrite;
+use super::span_map::SpanMap;
 use crate::fsm::command::{Write, validation};
 use crate::fsm::transactions::LockTable;
 
@@ -26,7 +31,7 @@ pub(crate) const MAX_LOCK_WAIT: Duration = Duration::from_millis(500);
 /// not applied.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
-/// Maximum number of keys of all waiters. It bounds the work per completed entry.
+/// Maximum number of keys and spans of all waiters. It bounds the work per completed entry.
 const MAX_WAITING_KEYS: usize = 8_192;
 
 /// A write that leaves the queue, with an error if it must be rejected rather than proposed.
@@ -42,9 +47,11 @@ pub(super) struct LockQueue {
     waiters: Vec<(PendingWrite, Wait)>,
     key_count: usize,
     /// The keys of all waiters, each with the lock that its last waiter waits for.
-    needed: BTreeMap<Key, Arc<LockInfo>>,
+    needed: SpanMap<Arc<LockInfo>>,
     /// The keys of admitted lock requests. A claim ends when its request is dropped.
-    claimed: BTreeMap<Key, Weak<LockInfo>>,
+    claimed: SpanMap<Weak<LockInfo>>,
+    /// The transactions with locks in this range, computed at most once between two wakes.
+    holders: OnceCell<BTreeSet<TxnId>>,
 }
 
 impl LockQueue {
@@ -56,7 +63,7 @@ impl LockQueue {
 
     /// Returns the waiters that no longer wait, in arrival order.
     pub(super) fn wake(&mut self, locks: &LockTable, now: Instant) -> Vec<Dequeued> {
-        self.claimed.retain(|_, claim| claim.strong_count() > 0);
+        self.claimed.retain(|claim| claim.strong_count() > 0);
         let waiters = self.take_waiters().into_iter();
         waiters
             .filter_map(|(pending, wait)| self.evaluate(pending, Some(wait), locks, now))
@@ -74,7 +81,8 @@ impl LockQueue {
     }
 
     fn take_waiters(&mut self) -> Vec<(PendingWrite, Wait)> {
-        self.needed.clear();
+        self.needed = SpanMap::default();
+        self.holders.take();
         self.key_count = 0;
         std::mem::take(&mut self.waiters)
     }
@@ -109,9 +117,9 @@ impl LockQueue {
         if self.key_count >= MAX_WAITING_KEYS {
             return Some((pending, Err(super::QUEUE_FULL)));
         }
-        for key in pending.write.keys() {
+        for span in spans(&pending.write) {
             self.key_count += 1;
-            self.needed.insert(key.clone(), blocker.clone());
+            self.needed.insert(&span, blocker.clone());
         }
         self.waiters.push((pending, (txn, since)));
         None
@@ -123,9 +131,11 @@ impl LockQueue {
                 key: pending.write.key.clone(),
                 txn: lock.txn,
                 anchor: lock.anchor.clone(),
+                grace_ms: lock.grace_ms,
             }));
-            self.claimed
-                .extend(lock.keys().map(|key| (key.clone(), Arc::downgrade(claim))));
+            for span in spans(&pending.write) {
+                self.claimed.insert(&span, Arc::downgrade(claim));
+            }
         }
         (pending, Ok(()))
     }
@@ -139,26 +149,49 @@ impl LockQueue {
         if let Err(Error::Locked(holder)) = locks.check_write(write) {
             return Some(holder.into());
         }
-        write.keys().find_map(|key| {
-            let claim = self.claimed.get(key).and_then(Weak::upgrade);
-            // Copy it, because another reference would keep the claim alive.
-            let claim = claim.map(|claim| Arc::new(LockInfo::clone(&claim)));
-            // Reads depend on an expiry, and the waiter would have to commit it first anyway.
-            let waiter = self
-                .needed
-                .get(key)
-                .filter(|_| write.mutation != Mutation::Expire);
-            claim.or_else(|| waiter.cloned())
+        spans(write).find_map(|span| {
+            let mut claims = self.claimed.overlapping(&span);
+            if let Some(claim) = claims.find_map(|(_, claim)| claim.upgrade()) {
+                // Copy it, because another reference would keep the claim alive.
+                return Some(Arc::new(LockInfo::clone(&claim)));
+            }
+            let (_, blocker) = self.needed.overlapping(&span).next()?;
+            (!self.passes_waiters(write, locks)).then(|| blocker.clone())
         })
     }
+
+    fn passes_waiters(&self, write: &Write, locks: &LockTable) -> bool {
+        let txn = match (&write.condition, &write.mutation) {
+            (Condition::Prepared(prepared), _) => prepared.txn,
+            (_, Mutation::Step(TxnStep::Lock(lock))) => lock.txn,
+            // Reads depend on an expiry, and the waiter would have to commit it first anyway.
+            (_, mutation) => return *mutation == Mutation::Expire,
+        };
+        let holders = || locks.iter().map(|(_, lock)| lock.txn).collect();
+        self.holders.get_or_init(holders).contains(&txn)
+    }
+}
+
+/// Returns the keys and spans that a write needs, with duplicates.
+fn spans(write: &Write) -> impl Iterator<Item = Span> {
+    let spans = match &write.mutation {
+        Mutation::Step(TxnStep::Lock(lock)) => &lock.spans[..],
+        _ => &[],
+    };
+    write.keys().map(Span::single).chain(spans.iter().cloned())
 }
 
 #[cfg(test)]
 mod tests {
     use holdfast_common::env::clock;
-    use holdfast_common::proto::txn::{LockKeys, TxnTimestamp};
+    use holdfast_common::proto::kv::Txn;
+    use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnTimestamp};
+    use holdfast_common::types::key::Key;
+    use holdfast_common::types::revision::Revision;
 
     use super::*;
+    use crate::fsm::transactions::{Lock, TxnTable};
+    use crate::storage::engine::WriteBatch;
 
     /// Returns the lock request of transaction `number`.
     fn lock(number: u64, keys: &[&'static str], wait: bool) -> PendingWrite {
@@ -174,8 +207,19 @@ mod tests {
             conditions: Vec::new(),
             reads: Vec::new(),
             writes,
+            spans: Vec::new(),
+            grace_ms: 0,
             wait,
         })));
+        pending
+    }
+
+    fn lock_span(number: u64, start: &'static str, end: &'static str) -> PendingWrite {
+        let mut pending = lock(number, &[start], true);
+        if let Mutation::Step(TxnStep::Lock(lock)) = &mut pending.write.mutation {
+            lock.writes.clear();
+            lock.spans.push(Span::new(start, end).unwrap());
+        }
         pending
     }
 
@@ -202,6 +246,56 @@ mod tests {
         drop(first);
         assert_eq!(admitted(&queue.wake(&locks, now)), [2]);
         assert_eq!(admitted(&queue.wake(&locks, now)), [3]);
+    }
+
+    #[test]
+    fn later_requests_do_not_overtake_a_waiter_for_a_span() {
+        let (mut queue, locks, now) = (LockQueue::default(), LockTable::default(), clock::now());
+        let first = queue.offer(lock(1, &["c"], true), &locks);
+        for waiter in [
+            lock_span(2, "b", "m"),
+            lock(3, &["d"], true),
+            lock_span(4, "k", ""),
+        ] {
+            assert!(queue.offer(waiter, &locks).is_none());
+        }
+        assert!(queue.offer(lock_span(5, "a", "b"), &locks).is_some());
+        drop(first);
+        assert_eq!(admitted(&queue.wake(&locks, now)), [2]);
+        assert_eq!(admitted(&queue.wake(&locks, now)), [3, 4]);
+    }
+
+    #[test]
+    fn lock_holder_does_not_queue_behind_its_waiters() {
+        let (mut queue, mut table) = (LockQueue::default(), TxnTable::default());
+        let txn = TxnId {
+            started_at: TxnTimestamp(1),
+            router: 1,
+        };
+        let anchor = Key::new("b").unwrap();
+        let held = Lock {
+            txn,
+            anchor: anchor.clone(),
+            revision: Revision(1),
+            blocks_reads: true,
+            grace_ms: 0,
+            span: None,
+        };
+        table.lock(&Key::new("m").unwrap(), held, &mut WriteBatch::default());
+        assert!(queue.offer(lock_span(2, "a", ""), table.locks()).is_none());
+        let (mut commit, _) = PendingWrite::expire(anchor.clone());
+        commit.write.condition = Condition::Prepared(Box::new(PreparedTxn {
+            txn,
+            first_locked_key: anchor,
+            conditions_met: true,
+        }));
+        commit.write.mutation = Mutation::Txn(Box::new(Txn {
+            conditions: Vec::new(),
+            then: Vec::new(),
+            otherwise: Vec::new(),
+        }));
+        let dequeued = [lock_span(1, "b", "m"), commit].map(|it| queue.offer(it, table.locks()));
+        assert!(matches!(dequeued, [Some((_, Ok(()))), Some((_, Ok(())))]));
     }
 
     #[test]

@@ -13,13 +13,14 @@ pub(crate) mod lock_queue;
 mod pending;
 mod proposal_queue;
 mod sealed;
+mod span_map;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Condition, Error, WriteOutcome};
+use holdfast_common::proto::kv::{Condition, Error, Mutation, WriteOutcome};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_ENTRY_WRITES;
 use holdfast_common::types::revision::Revision;
@@ -84,7 +85,8 @@ impl Replica {
     /// lock. Rejects it immediately if the queue is full.
     pub(crate) fn enqueue(self: &Arc<Self>, pending: PendingWrite) {
         let mut writes = self.writes.lock();
-        if failpoint::secondaries_overtake() {
+        let is_put = matches!(pending.write.mutation, Mutation::Put { .. });
+        if failpoint::secondaries_overtake() || is_put && failpoint::span_locks_admit_inserts() {
             // The lock queue would hide the bug, except after its timeout.
             return writes.push((pending, Ok(())));
         }
@@ -145,7 +147,7 @@ impl Replica {
             proposed: clock::now(),
         };
         if let [(_, only)] = &entry.batch[..]
-            && let Condition::Locked(_, revision) = only.write.condition
+            && let Condition::Locked(_, revision, _) = only.write.condition
             && failpoint::secondaries_overtake()
         {
             drop(writes);

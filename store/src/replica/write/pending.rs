@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto;
-use holdfast_common::proto::kv::{ActionKind, Error, ExplainWriteResponse, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Error, ExplainWriteResponse, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::{LockInfo, TxnStep};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
@@ -14,6 +14,7 @@ use tokio::sync::oneshot;
 use crate::context::write_limits::MemoryPermit;
 use crate::failpoint;
 use crate::fsm::command::Write;
+use crate::fsm::command::txn::action_len;
 use crate::metrics::{self, Op, OpResult};
 
 /// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
@@ -145,17 +146,14 @@ fn returns_values(write: &Write) -> bool {
     }
 }
 
-/// Returns the total size of the values in a response.
+/// Returns the total size of the values or actions in a response.
 fn read_bytes(result: &Result<WriteOutcome, Error>) -> usize {
     let records = match result {
         Ok(WriteOutcome::Committed(committed)) => committed.reads.as_deref().unwrap_or_default(),
         Ok(WriteOutcome::Locked(locked)) => &locked.reads,
         Ok(WriteOutcome::Decided(Some(remaining))) => {
-            let values = remaining.actions.iter().map(|action| match &action.kind {
-                ActionKind::Put { value, .. } => value.len(),
-                ActionKind::Delete | ActionKind::Get => 0,
-            });
-            return values.sum();
+            let actions = remaining.actions.iter();
+            return actions.map(|(_, action)| action_len(action)).sum();
         }
         _ => return 0,
     };

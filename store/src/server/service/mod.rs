@@ -20,8 +20,8 @@ use holdfast_common::proto::hibernation::{
 };
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    Consistency, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest, ScanRequest,
-    TargetRange, WriteRequest,
+    Consistency, CountRequest, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest,
+    ScanRequest, TargetRange, WriteRequest,
 };
 use holdfast_common::proto::merge::CommitMergeRequest;
 use holdfast_common::proto::placement::{Step, StepError};
@@ -41,7 +41,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::{history, point};
+use crate::replica::read::{count, history, point};
 use crate::sequencer::Sequencer;
 use crate::worker::full_compaction;
 
@@ -125,6 +125,16 @@ impl StoreService {
                 self.find_reader(Op::Scan, scan.target, scan.span.start(), reply)
         {
             serve_scan(replica, scan, reply);
+        }
+    }
+
+    fn count(&self, request: &Request, reply: Reply) {
+        if let Some((query, reply)) = decode::<CountRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Scan, query.target, query.span.start(), reply)
+        {
+            let deadline = request.deadline.unwrap_or(request.arrived);
+            count::start(replica, query, deadline, reply);
         }
     }
 
@@ -330,7 +340,13 @@ impl StoreService {
             method::KV_FEED => self.feed(request, reply),
             method::KV_SUBSCRIBE => self.subscribe(request, reply),
             method::KV_SCAN => self.scan(request, reply),
+            method::KV_COUNT => self.count(request, reply),
             method::KV_HISTORY => self.history(request, reply),
+            method::LEASE => {
+                if let Some((request, reply)) = decode(request, reply) {
+                    self.sequencer.serve_lease(request, reply);
+                }
+            }
             method::STORE_STEP => self.step(request, reply),
             method::STORE_COMMIT_MERGE => self.commit_merge(request, reply),
             method::STORE_RECOVERY_STATUS => self.survey(request, reply),

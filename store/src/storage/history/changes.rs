@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::history::Change;
+use holdfast_common::proto::feed::{FeedChange, Projection};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
@@ -21,25 +21,33 @@ const MAX_SORT_BYTES: usize = 1 << 20;
 
 /// Returns the changes to `span` after revision `after`, in revision and key order, and the
 /// revision through which the list is complete. That is less than `through` if the list reached
-/// `max_bytes` or a work limit, but then greater than `after`. Blocks.
+/// `max_bytes` or a work limit, but then greater than `after`. The rest of the last revision has
+/// its values omitted. Blocks.
 pub(crate) fn changes(
     view: &EngineSnapshot,
     span: &Span,
     mut after: Revision,
     through: Revision,
     max_bytes: usize,
-    with_previous: bool,
-) -> Result<(Vec<Change>, Revision), ReadError> {
+    projection: Projection,
+) -> Result<(Vec<FeedChange>, Revision), ReadError> {
     read::check_retained(view, after.next())?;
     let (mut changes, mut bytes) = (Vec::new(), 0);
     // Returns true if the list is full.
     let mut add = |undo_key: &[u8], value: Bytes| -> Result<bool, ReadError> {
         let mut change = read::read_change(view, undo_key)?;
-        if with_previous && let Some(stored) = read::previous(undo_key, value)? {
+        if projection.previous
+            && let Some(stored) = read::previous(undo_key, value)?
+        {
             change.previous = Some(read::detach(record::decode(&stored)?));
         }
-        bytes += read::change_bytes(&change);
-        changes.push(change);
+        let size = change.size();
+        let mut item = FeedChange::new(change, projection);
+        if bytes > max_bytes {
+            item.omit_values();
+        }
+        bytes += size;
+        changes.push(item);
         Ok(bytes >= max_bytes)
     };
     if *span.end() == keys::successor(span.start()) {

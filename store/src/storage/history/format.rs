@@ -1,12 +1,14 @@
 //! Encoding of history rows. Performs no I/O.
 //!
 //! ```text
-//! undo row:    0x10 | escaped user key | revision u64 | kind u8  →  the previous record, if any
-//! size sample: 0x11 | undo key                                   →  weight u64, in bytes
-//! index entry: 0x12 | revision / 1024 u64 | undo key             →  nothing
+//! undo row:    0x10 | escaped user key | suffix        →  the previous record, if any
+//! size sample: 0x11 | undo key                         →  weight u64, in bytes
+//! index entry: 0x12 | revision / 1024 u64 | undo key   →  nothing
+//!
+//! suffix:      revision u64 | position u32 | kind u8
 //! ```
 //!
-//! All three keys end with the revision and the kind, so the compaction filter needs no value.
+//! All three keys end with the suffix, so the compaction filter needs no value.
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Key, Span};
@@ -21,6 +23,9 @@ pub(super) const BUCKET_REVISIONS: u64 = 1024;
 
 /// Length of the tag and the bucket in an index key.
 pub(super) const INDEX_PREFIX_BYTES: usize = 9;
+
+/// Length of the revision, the position and the kind at the end of every key.
+const SUFFIX_BYTES: usize = 13;
 
 /// Average bytes of history per size sample.
 const SAMPLE_BYTES: u64 = 128 << 10;
@@ -43,16 +48,19 @@ pub enum UndoKind {
 pub(crate) struct UndoKey {
     pub(crate) key: Key,
     pub(crate) revision: Revision,
+    pub(crate) position: u32,
     pub(crate) kind: UndoKind,
 }
 
 impl UndoKey {
     pub(crate) fn decode(stored: &[u8]) -> Result<Self, Corruption> {
         let decoded = keys::unescape(UNDO, stored).and_then(|(key, suffix)| {
-            let (revision, kind) = suffix.split_first_chunk()?;
+            let (revision, rest) = suffix.split_first_chunk()?;
+            let (position, kind) = rest.split_first_chunk()?;
             Some(Self {
                 key: Key::new(key).ok()?,
                 revision: Revision(u64::from_be_bytes(*revision)),
+                position: u32::from_be_bytes(*position),
                 kind: match kind {
                     [1] => UndoKind::Put,
                     [2] => UndoKind::Delete,
@@ -65,31 +73,38 @@ impl UndoKey {
     }
 }
 
-fn position(user_key: &[u8], revision: Revision, kind: u8) -> Bytes {
-    let mut suffix = [kind; 9];
+fn encode_key(user_key: &[u8], revision: Revision, position: u32, kind: u8) -> Bytes {
+    let mut suffix = [kind; SUFFIX_BYTES];
     suffix[..8].copy_from_slice(&revision.0.to_be_bytes());
+    suffix[8..12].copy_from_slice(&position.to_be_bytes());
     keys::escape_with_suffix(UNDO, user_key, &suffix)
 }
 
 /// Returns the key of the undo row for a change.
-pub(crate) fn undo_key(user_key: &[u8], revision: Revision, kind: UndoKind) -> Bytes {
-    position(user_key, revision, kind as u8)
+pub(crate) fn undo_key(
+    user_key: &[u8],
+    revision: Revision,
+    position: u32,
+    kind: UndoKind,
+) -> Bytes {
+    encode_key(user_key, revision, position, kind as u8)
 }
 
 /// Returns the interval of a key's undo rows from revision `first` to `last`, inclusive.
 pub(super) fn versions(user_key: &[u8], first: Revision, last: Revision) -> Interval {
     Interval {
-        start: position(user_key, first, 0),
-        end: position(user_key, last, u8::MAX),
+        start: encode_key(user_key, first, 0, 0),
+        end: encode_key(user_key, last, u32::MAX, u8::MAX),
     }
 }
 
 /// Returns the revision in the key of a history row, or `None` for any other key.
 pub(crate) fn revision_of(key: &[u8]) -> Option<Revision> {
-    let [UNDO | SIZE_SAMPLE | REVISION_INDEX, rest @ .., _kind] = key else {
+    let [UNDO | SIZE_SAMPLE | REVISION_INDEX, rest @ ..] = key else {
         return None;
     };
-    Some(Revision(u64::from_be_bytes(*rest.last_chunk()?)))
+    let suffix = rest.last_chunk::<SUFFIX_BYTES>()?;
+    Some(Revision(u64::from_be_bytes(*suffix.first_chunk()?)))
 }
 
 /// Returns true for the key of a history row whose revision is less than `revision`.

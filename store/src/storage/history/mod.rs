@@ -32,6 +32,7 @@ pub fn record_change(
     rows: &mut WriteBatch,
     key: &Key,
     revision: Revision,
+    position: u32,
     kind: UndoKind,
     previous: Option<&Bytes>,
 ) {
@@ -40,5 +41,8 @@ pub fn record_change(
         Some(stored) if stored.len() < COPY_BELOW_BYTES => Bytes::copy_from_slice(stored),
         Some(stored) => stored.clone(),
     };
-    rows.put(format::undo_key(key.as_bytes(), revision, kind), value);
+    rows.put(
+        format::undo_key(key.as_bytes(), revision, position, kind),
+        value,
+    );
 }

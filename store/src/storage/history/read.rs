@@ -87,6 +87,7 @@ pub(super) fn read_change(view: &EngineSnapshot, undo_key: &[u8]) -> Result<Chan
     let UndoKey {
         key,
         revision,
+        position,
         kind,
     } = UndoKey::decode(undo_key)?;
     let kind = match kind {
@@ -101,22 +102,10 @@ pub(super) fn read_change(view: &EngineSnapshot, undo_key: &[u8]) -> Result<Chan
     Ok(Change {
         key,
         revision,
+        position,
         kind,
         previous: None,
     })
-}
-
-/// Returns the approximate memory that a change uses, in bytes.
-pub(super) fn change_bytes(change: &Change) -> usize {
-    let new = match &change.kind {
-        ChangeKind::Put(record) => record.value.len(),
-        ChangeKind::Deleted | ChangeKind::Expired => 0,
-    };
-    let old = change
-        .previous
-        .as_ref()
-        .map_or(0, |record| record.value.len());
-    size_of::<Change>() + change.key.as_bytes().len() + new + old
 }
 
 /// Returns one page of a key's versions, newest first. Blocks.
@@ -136,6 +125,7 @@ pub(crate) fn key_history(
         Ok(record.map(|record| Change {
             key: request.key.clone(),
             revision: record.revision,
+            position: 0,
             kind: ChangeKind::Put(record),
             previous: None,
         }))
@@ -149,7 +139,7 @@ pub(crate) fn key_history(
             resume = Some(change.revision.max(compact));
             break;
         }
-        bytes += change_bytes(&change);
+        bytes += change.size();
         changes.push(change);
     }
     Ok(HistoryResponse { changes, resume })

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_common::proto::feed::{FeedChange, Projection};
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
 use holdfast_common::proto::kv::{Record, TargetRange};
 use holdfast_common::storage::lsm::SEEK_COST;
-use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Span;
 use rand::prelude::*;
 use tempfile::TempDir;
@@ -15,6 +16,11 @@ use super::*;
 use crate::storage::engine::{Engine, EngineSnapshot, Options};
 use crate::storage::keys;
 use crate::storage::record::{self, Header};
+
+const PREVIOUS: Projection = Projection {
+    keys_only: false,
+    previous: true,
+};
 
 /// An engine and all changes that were written to it.
 struct Model {
@@ -41,12 +47,21 @@ impl Model {
     fn write(&mut self, name: &str, revision: u64, kind: UndoKind, value: &[u8]) {
         let (key, row, revision) = (key(name), keys::record(name.as_bytes()), Revision(revision));
         let (previous, mut batch) = (self.engine.get(&row).unwrap(), WriteBatch::default());
-        record_change(&mut batch, &key, revision, kind, previous.as_ref());
+        let position = u32::MAX - self.changes.len() as u32;
+        record_change(
+            &mut batch,
+            &key,
+            revision,
+            position,
+            kind,
+            previous.as_ref(),
+        );
         let stored = Header {
             revision,
             create_revision: revision,
             version: 1,
             expires_ms: 0,
+            lease: LeaseId::NONE,
         }
         .encode(value);
         let kind = match kind {
@@ -66,6 +81,7 @@ impl Model {
             Change {
                 key,
                 revision,
+                position,
                 kind,
                 previous,
             },
@@ -128,17 +144,23 @@ impl Model {
     ) -> usize {
         let mut pages = 0;
         while after < through {
-            let (page, complete) = changes(view, span, after, through, max_bytes, true).unwrap();
+            let (page, complete) =
+                changes(view, span, after, through, max_bytes, PREVIOUS).unwrap();
             assert!(after < complete && complete <= through);
             let expected = self.changes.values().filter(|change| {
                 span.contains(change.key.as_bytes())
                     && (after.next()..=complete).contains(&change.revision)
             });
-            assert_eq!(
-                page,
-                Vec::from_iter(expected.cloned()),
-                "{span} after {after}"
-            );
+            let mut bytes = 0;
+            let expected = expected.map(|change| {
+                let mut item = FeedChange::new(change.clone(), PREVIOUS);
+                if bytes > max_bytes {
+                    item.omit_values();
+                }
+                bytes += change.size();
+                item
+            });
+            assert_eq!(page, Vec::from_iter(expected), "{span} after {after}");
             (after, pages) = (complete, pages + 1);
         }
         pages
@@ -152,6 +174,8 @@ impl Model {
         let expected: Vec<_> = all
             .filter(|change| change.key == key && revisions.contains(&change.revision))
             .map(|change| Change {
+                // Only an undo row has the position.
+                position: change.position * u32::from(change.revision >= compact),
                 previous: None,
                 ..change
             })
@@ -254,7 +278,7 @@ async fn gc_is_durable_and_keeps_rows_at_its_revision() {
     assert!(record_at(&view, b"a", Revision(4)).unwrap().is_some());
     for error in [
         record_at(&view, b"a", Revision(3)).err(),
-        changes(&view, &all, Revision(3), Revision(9), 1, true).err(),
+        changes(&view, &all, Revision(3), Revision(9), 1, PREVIOUS).err(),
         RevisionCursor::new(&view, &all, false, Revision(4), DeletedKeys::Unknown).err(),
     ] {
         assert!(
@@ -309,11 +333,21 @@ async fn discarded_value_fails_only_the_reads_that_need_it() {
     let view = model.view().await;
     model.check_scans(&view, &Span::prefix("a"), Revision(1));
     model.check_scans(&view, &all, Revision(3));
-    assert!(changes(&view, &all, Revision(2), Revision(3), 1, false).is_ok());
+    assert!(
+        changes(
+            &view,
+            &all,
+            Revision(2),
+            Revision(3),
+            1,
+            Projection::default()
+        )
+        .is_ok()
+    );
     let scan = RevisionCursor::new(&view, &all, false, Revision(1), DeletedKeys::Unknown);
     for error in [
         record_at(&view, b"b", Revision(2)).err(),
-        changes(&view, &all, Revision(2), Revision(3), 1, true).err(),
+        changes(&view, &all, Revision(2), Revision(3), 1, PREVIOUS).err(),
         scan.unwrap().find_map(Result::err),
     ] {
         assert!(matches!(error, Some(ReadError::Compacted(_))), "{error:?}");

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::kv;
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Key;
 use tokio::sync::Semaphore;
@@ -208,7 +209,9 @@ fn unlocked_keys(replica: &Replica, keys: &[Key]) -> Vec<Key> {
             unlocked.push(key.clone());
             continue;
         };
-        if reported.len() < MAX_REPORTED_LOCKS && reported.iter().all(|lock| lock.key != *key) {
+        // One report suffices for all keys under a transaction's span locks.
+        let is_new = |it: &LockInfo| it.key != *key && (lock.span.is_none() || it.txn != lock.txn);
+        if reported.len() < MAX_REPORTED_LOCKS && reported.iter().all(is_new) {
             reported.push(*lock.holder(key));
         }
     }

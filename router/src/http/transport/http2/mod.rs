@@ -31,8 +31,13 @@ use super::timeout_io::{ConnState, TimeoutSocket};
 use crate::http::codec::request_id::X_REQUEST_ID;
 use crate::http::{ConnError, HttpService, MAX_HEAD_BYTES};
 
-/// Maximum number of concurrent streams per connection.
-const MAX_STREAMS: u32 = 128;
+/// Maximum number of concurrent streams per connection. A gRPC client uses one connection for all
+/// its watches, lock waits and other calls.
+const MAX_STREAMS: u32 = 2_048;
+
+/// Bytes of overhead allowed for small DATA frames that have arrived together, at 256 each. A gRPC
+/// client can fill a stream's window with lease keep-alives of 15 bytes.
+const DATA_FRAME_BUDGET_BYTES: usize = 8 << 20;
 
 /// Maximum number of request futures per connection, including those that the client has reset.
 /// `h2` no longer counts reset streams, and their futures end only when next polled.
@@ -69,6 +74,9 @@ impl Http2Connection<'_> {
     ) -> Result<(), ConnError> {
         let mut connection = Builder::new()
             .max_concurrent_streams(MAX_STREAMS)
+            // A gRPC client cancels many calls at once when their common deadline expires.
+            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            .data_frame_budget(DATA_FRAME_BUDGET_BYTES)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_header_list_size(MAX_HEAD_BYTES as u32)

@@ -21,6 +21,7 @@ use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
 use super::date;
+use crate::http::grpc::Trailers;
 use crate::http::transport::body;
 use crate::http::transport::body::{Body, BodyAborted};
 
@@ -55,23 +56,34 @@ pub(super) async fn send(
     let (mut head, body) = response.into_parts();
     let (length, is_long) = (body.known_len(), body.is_long());
     head.headers.insert(DATE, date::now());
-    if let Some(length @ 1..) = length {
+    let trailers = head.extensions.remove::<Trailers>();
+    if let (Some(length @ 1..), None) = (length, &trailers) {
         head.headers.insert(CONTENT_LENGTH, length.into());
     }
     let mut stream = reply.send_response(Response::from_parts(head, ()), length == Some(0))?;
     match body {
-        _ if length == Some(0) => Ok(()),
-        Body::Full(Some(bytes)) if !is_long => Ok(stream.send_data(bytes, true)?),
+        _ if length == Some(0) => return Ok(()),
+        Body::Full(Some(bytes)) if !is_long => stream.send_data(bytes, trailers.is_none())?,
         long => {
             // Boxed to keep the future of short responses small.
             let result = Box::pin(send_long(long, &mut stream, write_timeout)).await;
             result.inspect_err(|error| match error {
-                SendResponseError::Body(_) => stream.send_reset(Reason::INTERNAL_ERROR),
-                SendResponseError::WriteTimeout => stream.send_reset(Reason::CANCEL),
                 SendResponseError::Stream(_) => {}
-            })
+                // An etcd client does not resume its watches after `CANCEL`.
+                SendResponseError::WriteTimeout if trailers.is_none() => {
+                    stream.send_reset(Reason::CANCEL)
+                }
+                _ => stream.send_reset(Reason::INTERNAL_ERROR),
+            })?;
+            if trailers.is_none() {
+                stream.send_data(Bytes::new(), true)?;
+            }
         }
     }
+    if let Some(trailers) = trailers {
+        stream.send_trailers(trailers.to_headers())?;
+    }
+    Ok(())
 }
 
 async fn send_long(
@@ -89,7 +101,7 @@ async fn send_long(
             part = parts.next() => part.transpose()?,
         };
         let Some(mut part) = part else {
-            return Ok(stream.send_data(Bytes::new(), true)?);
+            return Ok(());
         };
         while !part.is_empty() {
             // `h2` drops a chunk once it is written or never will be, which closes the channel.

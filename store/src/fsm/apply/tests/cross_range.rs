@@ -3,12 +3,13 @@
 //! Routers crash at any step, ranges split and merge, time advances, messages are delayed and
 //! duplicated, other clients read and write, and blocked requests resolve locks. Every response
 //! must be consistent with a single map to which each transaction is applied atomically at its
-//! commit point.
+//! commit point. Some transactions lock and read a whole span instead of their keys.
 
 use holdfast_common::proto::kv::{Action, ActionKind, CommittedTxn, Txn};
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep, TxnTimestamp};
 use proptest::prelude::*;
 
+use super::span_locks::lock_spans;
 use super::splits::split_at;
 use super::txns::{delete_key, get, key, set};
 use super::*;
@@ -28,6 +29,8 @@ type Plan = BTreeMap<usize, u8>;
 enum Event {
     /// A router advances its transaction by one step, or starts this one if it is idle.
     Step(usize, Plan),
+    /// An idle router starts a transaction that locks the span from the first key to the last.
+    BeginSpan(usize, Plan),
     /// A router crashes. If it was ready to commit, the commit was sent and is delayed in the
     /// network.
     Crash(usize),
@@ -58,6 +61,8 @@ struct Attempt {
     /// The smallest locked key.
     locked_from: Option<Key>,
     conditions_met: bool,
+    /// The span to lock instead of the keys.
+    span: Option<Span>,
 }
 
 /// The actions that remain to finish a transaction.
@@ -65,7 +70,8 @@ struct PendingFinish {
     id: TxnId,
     anchor: Key,
     revision: Revision,
-    remaining: Vec<Action>,
+    /// Applied from last to first.
+    remaining: Vec<(u32, Action)>,
 }
 
 /// A record as every reader should see it.
@@ -165,6 +171,7 @@ fn transaction(plan: &Plan, value: &str) -> Txn {
                 kind: ActionKind::Put {
                     value: value.to_owned().into(),
                     ttl_ms: TTL_MS,
+                    lease: LeaseId::NONE,
                 },
             }),
             _ => {
@@ -175,6 +182,12 @@ fn transaction(plan: &Plan, value: &str) -> Txn {
         }
     }
     txn
+}
+
+fn names_in(span: &Span) -> impl Iterator<Item = &'static str> {
+    KEY_NAMES
+        .into_iter()
+        .filter(|name| span.contains(name.as_bytes()))
 }
 
 impl Attempt {
@@ -195,11 +208,18 @@ impl Attempt {
 
     fn pending_finish(&self, conditions_met: bool, revision: Revision) -> Option<PendingFinish> {
         let from = self.locked_from.as_ref()?;
+        let unlocks = self
+            .span
+            .iter()
+            .flat_map(names_in)
+            .map(|name| (0, get(name)));
         Some(PendingFinish {
             id: self.id,
             anchor: self.txn.keys().min().expect("at least one key").clone(),
             revision,
-            remaining: self.txn.secondary_actions(from, conditions_met),
+            remaining: unlocks
+                .chain(self.txn.secondary_actions(from, conditions_met))
+                .collect(),
         })
     }
 }
@@ -235,6 +255,9 @@ impl Simulation {
                     self.routers[router] = Some(self.begin(transaction(&plan, &value)));
                 }
             },
+            Event::BeginSpan(router, plan) if self.routers[router].is_none() => {
+                self.routers[router] = Some(self.begin_span(&plan));
+            }
             Event::Crash(router) => {
                 let crashed = self.routers[router].take();
                 let commits = crashed.filter(|attempt| self.next_span_to_lock(attempt).is_none());
@@ -252,7 +275,7 @@ impl Simulation {
             Event::Finish(index) if !self.pending.is_empty() => {
                 self.finish(index % self.pending.len())
             }
-            Event::Deliver(_) | Event::Finish(_) => {}
+            Event::Deliver(_) | Event::Finish(_) | Event::BeginSpan(..) => {}
             Event::Resolve(index) => self.resolve(KEY_NAMES[index]),
             Event::Read(index) => self.read(KEY_NAMES[index]),
             Event::Write(index, ttl_ms) => self.overwrite(KEY_NAMES[index], ttl_ms),
@@ -331,6 +354,46 @@ impl Simulation {
             unlocked: keys.into_iter().collect(),
             locked_from: None,
             conditions_met: true,
+            span: None,
+        }
+    }
+
+    fn begin_span(&mut self, plan: &Plan) -> Attempt {
+        let value = format!("{}", self.last_started_at + 1);
+        let writes = plan.iter().map(|(index, op)| (*index, 3 + op % 3));
+        let mut txn = transaction(&writes.collect(), &value);
+        txn.otherwise.clear();
+        let mut attempt = self.begin(txn);
+        let last = Span::prefix(attempt.unlocked.last().unwrap().clone());
+        let span = Span::new(attempt.unlocked[0].clone(), last.end().clone()).unwrap();
+        attempt.unlocked = names_in(&span).map(key).collect();
+        attempt.span = Some(span);
+        attempt
+    }
+
+    /// Locks and reads the part of the transaction's span that is in `range` and not yet locked.
+    fn lock_span(&mut self, attempt: &mut Attempt, range: &Span) {
+        let last = Span::prefix(attempt.unlocked.last().unwrap().clone());
+        let anchor = attempt.unlocked[0].clone();
+        let part = Span::new(anchor.clone(), last.end().clone()).unwrap();
+        let part = part.intersection(range).unwrap();
+        // Span locks keep overdue records, which the model has already removed.
+        for name in names_in(&part) {
+            self.read(name);
+        }
+        match self.deliver(&lock_spans(attempt.id, anchor, vec![part.clone()])) {
+            Ok(WriteOutcome::Locked(_)) => attempt.locked_from = part.first_key(),
+            Err(kv::Error::Locked(_)) => return,
+            other => panic!("{other:?}"),
+        }
+        for name in names_in(&part) {
+            let record = self.range_of(&key(name)).record(name);
+            let reads = self
+                .locked_reads
+                .entry(attempt.id.started_at.0)
+                .or_default();
+            reads.push((key(name), record.map(|record| record.value)));
+            attempt.unlocked.pop();
         }
     }
 
@@ -346,14 +409,17 @@ impl Simulation {
         let spans = self.ranges.iter().map(|range| &range.state.descriptor.span);
         let mut with_last = spans.filter(|span| span.contains(last.as_ref()));
         with_last
-            .find(|span| !span.contains(first.as_ref()))
+            .find(|span| attempt.span.is_some() || !span.contains(first.as_ref()))
             .cloned()
     }
 
     /// Runs the next step of a transaction. Returns `None` once its router is done with it.
     fn advance(&mut self, mut attempt: Attempt) -> Option<Attempt> {
         if let Some(span) = self.next_span_to_lock(&attempt) {
-            self.lock(&mut attempt, &span);
+            match attempt.span {
+                Some(_) => self.lock_span(&mut attempt, &span),
+                None => self.lock(&mut attempt, &span),
+            }
             return Some(attempt);
         }
         let commit = attempt.commit();
@@ -374,7 +440,7 @@ impl Simulation {
             }
             Err(kv::Error::TxnAborted { .. }) => {
                 let mut rollback = attempt.pending_finish(true, Revision::ZERO);
-                for action in rollback
+                for (_, action) in rollback
                     .iter_mut()
                     .flat_map(|finishing| &mut finishing.remaining)
                 {
@@ -411,6 +477,8 @@ impl Simulation {
             conditions: conditions.cloned().collect(),
             reads: keys_of_actions(false),
             writes: keys_of_actions(true),
+            spans: Vec::new(),
+            grace_ms: 0,
             wait: false,
         };
         let (first, reads) = (
@@ -462,7 +530,7 @@ impl Simulation {
                 self.record_commit(write, txn, committed);
             }
             (
-                Mutation::Put { value, ttl_ms },
+                Mutation::Put { value, ttl_ms, .. },
                 Ok(WriteOutcome::Created(_) | WriteOutcome::Replaced(_)),
             ) if write.condition != Condition::None => {
                 self.record_finish(&write.key, value, *ttl_ms);
@@ -512,7 +580,7 @@ impl Simulation {
         }
         for action in txn.branch(conditions_met) {
             match &action.kind {
-                ActionKind::Put { value, ttl_ms } => {
+                ActionKind::Put { value, ttl_ms, .. } => {
                     let is_finished_later = write.condition.is_secondary(&action.key);
                     let expected = ExpectedRecord {
                         revision: committed.revision,
@@ -521,7 +589,7 @@ impl Simulation {
                     };
                     self.records.insert(action.key.clone(), expected);
                 }
-                ActionKind::Delete => drop(self.records.remove(&action.key)),
+                ActionKind::Delete | ActionKind::Expire => drop(self.records.remove(&action.key)),
                 ActionKind::Get => {}
             }
         }
@@ -530,7 +598,7 @@ impl Simulation {
     fn finish(&mut self, index: usize) {
         let pending = &mut self.pending[index];
         let id = pending.id;
-        let Some(action) = pending.remaining.pop() else {
+        let Some((position, action)) = pending.remaining.pop() else {
             let done = self.pending.swap_remove(index);
             let forget = Mutation::Step(TxnStep::Forget(id));
             self.deliver(&write(&done.anchor, Condition::None, forget))
@@ -538,17 +606,33 @@ impl Simulation {
             return;
         };
         let mutation = match action.kind {
-            ActionKind::Put { value, ttl_ms } => Mutation::Put { value, ttl_ms },
+            ActionKind::Put {
+                value,
+                ttl_ms,
+                lease,
+            } => Mutation::Put {
+                value,
+                ttl_ms,
+                lease,
+            },
+            ActionKind::Expire => Mutation::Expire,
             ActionKind::Delete => Mutation::Delete,
             ActionKind::Get => Mutation::Step(TxnStep::Unlock),
         };
         let last = write(
             &action.key,
-            Condition::Locked(id, pending.revision),
+            Condition::Locked(id, pending.revision, position),
             mutation,
         );
         self.sent.push(last.clone());
         self.deliver(&last).unwrap();
+        let before = self.range_of(&last.key).rows.0.borrow().clone();
+        self.deliver(&last).unwrap();
+        assert_eq!(
+            *self.range_of(&last.key).rows.0.borrow(),
+            before,
+            "a duplicate changes nothing"
+        );
     }
 
     fn resolve(&mut self, name: &str) {
@@ -563,11 +647,13 @@ impl Simulation {
             return;
         };
         let decide = Mutation::Step(TxnStep::Decide(txn));
-        let (revision, remaining) = match self.deliver(&write(&anchor, Condition::None, decide)) {
+        let (revision, mut remaining) = match self.deliver(&write(&anchor, Condition::None, decide))
+        {
             Ok(WriteOutcome::Decided(Some(remaining))) => (remaining.revision, remaining.actions),
-            Ok(WriteOutcome::Decided(None)) => (Revision::ZERO, vec![get(name)]),
+            Ok(WriteOutcome::Decided(None)) => (Revision::ZERO, Vec::new()),
             other => panic!("{other:?}"),
         };
+        remaining.insert(0, (0, get(name)));
         self.pending.push(PendingFinish {
             id: txn,
             anchor,
@@ -633,6 +719,7 @@ impl Simulation {
 fn any_event() -> impl Strategy<Value = Event> {
     let plan = prop::collection::btree_map(0..KEY_NAMES.len(), 0u8..7, 1..6);
     prop_oneof![
+        3 => (0..ROUTERS, plan.clone()).prop_map(|(router, plan)| Event::BeginSpan(router, plan)),
         12 => (0..ROUTERS, plan).prop_map(|(router, plan)| Event::Step(router, plan)),
         1 => (0..ROUTERS).prop_map(Event::Crash),
         2 => any::<usize>().prop_map(Event::Deliver),

@@ -3,7 +3,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{self, Condition, Mutation, WriteOutcome};
-use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
+use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
@@ -186,6 +186,7 @@ fn put_ttl(value: &str, ttl_ms: u64) -> Mutation {
     Mutation::Put {
         value: value.to_owned().into(),
         ttl_ms,
+        lease: LeaseId::NONE,
     }
 }
 
@@ -452,6 +453,7 @@ fn results_round_trip() {
 
 mod cross_range;
 mod model;
+mod span_locks;
 mod splits;
 mod txn_steps;
 mod txns;

@@ -40,17 +40,24 @@ impl Model {
             Condition::Exists => current.is_some(),
             Condition::Revision(revision) => current.is_some_and(|old| old.revision == *revision),
             Condition::Value(value) => current.is_some_and(|old| old.value == *value),
-            Condition::Locked(..) | Condition::Prepared(_) => unreachable!("not generated"),
+            Condition::Locked(..) | Condition::Prepared(_) | Condition::Compare(..) => {
+                unreachable!("not generated")
+            }
         };
         let outcome = match &write.mutation {
             Mutation::Txn(_) | Mutation::Step(_) => unreachable!("not generated"),
             _ if !holds => WriteOutcome::ConditionFailed(current.map(|old| old.revision)),
-            Mutation::Put { value, ttl_ms } => {
+            Mutation::Put {
+                value,
+                ttl_ms,
+                lease,
+            } => {
                 let record = kv::Record {
                     revision,
                     create_revision: current.map_or(revision, |old| old.create_revision),
                     version: current.map_or(1, |old| old.version + 1),
                     expires_ms: if *ttl_ms == 0 { 0 } else { ms + ttl_ms },
+                    lease: *lease,
                     value: value.clone(),
                 };
                 match self.records.insert(key.clone(), record) {
@@ -79,8 +86,9 @@ fn any_write() -> impl Strategy<Value = Write> {
         1 => (0u8..3).prop_map(|value| Condition::Value(vec![value; 3].into())),
     ];
     let mutation = prop_oneof![
-        3 => (0u8..3, prop_oneof![Just(0u64), 1u64..20])
-            .prop_map(|(value, ttl_ms)| Mutation::Put { value: vec![value; 3].into(), ttl_ms }),
+        3 => (0u8..3, prop_oneof![Just(0u64), 1u64..20], 0u64..3).prop_map(|(value, ttl_ms, id)| {
+            Mutation::Put { value: vec![value; 3].into(), ttl_ms, lease: LeaseId(id) }
+        }),
         1 => Just(Mutation::Delete),
         1 => Just(Mutation::Expire),
     ];

@@ -10,14 +10,19 @@ use crate::fsm::sessions::MAX_SESSIONS;
 /// The revision at which [`finish`] writes.
 const COMMITTED: Revision = Revision(7_500);
 
-fn id(started_at: u64) -> TxnId {
+pub(super) fn id(started_at: u64) -> TxnId {
     TxnId {
         started_at: TxnTimestamp(started_at),
         router: 7,
     }
 }
 
-fn lock(txn: TxnId, conditions: &[(&str, Condition)], reads: &[&str], writes: &[&str]) -> Write {
+pub(super) fn lock(
+    txn: TxnId,
+    conditions: &[(&str, Condition)],
+    reads: &[&str],
+    writes: &[&str],
+) -> Write {
     let keys = |names: &[&str]| names.iter().map(|name| key(name)).collect();
     let conditions = conditions
         .iter()
@@ -28,6 +33,8 @@ fn lock(txn: TxnId, conditions: &[(&str, Condition)], reads: &[&str], writes: &[
         conditions: conditions.collect(),
         reads: keys(reads),
         writes: keys(writes),
+        spans: Vec::new(),
+        grace_ms: 0,
         wait: false,
     };
     let first = request.keys().next().expect("at least one key").clone();
@@ -37,16 +44,16 @@ fn lock(txn: TxnId, conditions: &[(&str, Condition)], reads: &[&str], writes: &[
     }
 }
 
-fn step(name: &str, step: TxnStep) -> Write {
+pub(super) fn step(name: &str, step: TxnStep) -> Write {
     sessionless(name, Condition::None, Mutation::Step(step))
 }
 
-fn finish(txn: TxnId, name: &str, mutation: Mutation) -> Write {
-    sessionless(name, Condition::Locked(txn, COMMITTED), mutation)
+pub(super) fn finish(txn: TxnId, name: &str, mutation: Mutation) -> Write {
+    sessionless(name, Condition::Locked(txn, COMMITTED, 0), mutation)
 }
 
 /// Marks a transaction as prepared: all its keys at or after `from` are locked in other ranges.
-fn prepared(txn: TxnId, from: &str, conditions_met: bool, write: Write) -> Write {
+pub(super) fn prepared(txn: TxnId, from: &str, conditions_met: bool, write: Write) -> Write {
     let from = key(from);
     Write {
         condition: Condition::Prepared(Box::new(PreparedTxn {
@@ -80,6 +87,7 @@ fn lock_excludes_other_writers_until_released() {
             key: key(name),
             txn: id(100),
             anchor: key("a"),
+            grace_ms: 0,
         })));
         assert_eq!(range.write(7, put(name, "2")), conflict);
         let other = txn(&[], vec![set(name, "2")], vec![]);
@@ -219,7 +227,7 @@ fn commit_decision_is_kept_until_the_txn_finishes() {
     let first = as_duplicate(results.swap_remove(0));
     assert!(committed(first.clone()).conditions_met);
     assert_eq!(range.record("x"), None, "x belongs to another range");
-    let actions = vec![set("x", "2"), delete_key("y"), get("z")];
+    let actions = vec![(2, set("x", "2")), (3, delete_key("y")), (4, get("z"))];
     assert_eq!(
         range.write(7, decide()),
         Ok(WriteOutcome::Decided(Some(Box::new(SecondaryActions {

@@ -19,6 +19,7 @@ pub(super) fn set(name: &str, value: &str) -> Action {
         kind: ActionKind::Put {
             value: value.to_owned().into(),
             ttl_ms: 0,
+            lease: LeaseId::NONE,
         },
     }
 }

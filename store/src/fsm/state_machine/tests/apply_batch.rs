@@ -9,7 +9,11 @@ fn single_write(index: u64, at_ms: u64, write: Write) -> Entry {
 
 fn value(index: u64, ttl_ms: u64) -> Mutation {
     let value = index.to_string().into();
-    Mutation::Put { value, ttl_ms }
+    Mutation::Put {
+        value,
+        ttl_ms,
+        lease: LeaseId::NONE,
+    }
 }
 
 /// Returns entries whose outcomes depend on their predecessors: few keys, conditions, short TTLs

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_common::proto::kv::{Condition, Mutation};
 use holdfast_common::raft::types::{self, Entry, Membership, Node, Payload};
-use holdfast_common::types::ids::SessionId;
+use holdfast_common::types::ids::{LeaseId, SessionId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
@@ -210,6 +210,7 @@ fn put_with_bounds(bounds: u64, index: u64, key: &str, value: &str) -> Entry {
     let mutation = Mutation::Put {
         value: value.to_owned().into(),
         ttl_ms: 0,
+        lease: LeaseId::NONE,
     };
     command(
         index,
@@ -230,6 +231,7 @@ fn workload(indexes: std::ops::RangeInclusive<u64>) -> Vec<Entry> {
         let put = |salt: u64| Mutation::Put {
             value: format!("{index}.{salt}").into(),
             ttl_ms: salt * 1_000,
+            lease: LeaseId::NONE,
         };
         let writes = vec![
             write(3 * index, &key(0), put(0)),

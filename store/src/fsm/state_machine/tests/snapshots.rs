@@ -258,6 +258,8 @@ pub(super) fn lock_and_commit_entry(index: u64) -> Entry {
         conditions: Vec::new(),
         reads: Vec::new(),
         writes: vec![key("m")],
+        spans: Vec::new(),
+        grace_ms: 0,
         wait: false,
     };
     let prepared = PreparedTxn {

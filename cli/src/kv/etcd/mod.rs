@@ -1,0 +1,405 @@
+//! `holdfast kv import --from-etcd`: copies a running etcd cluster and follows its changes.
+//! `docs/operations/migrate-from-etcd.md` describes the procedure.
+//!
+//! A pass makes the target equal to one revision of the source, and then applies the events of a
+//! watch. If the source compacts a revision that is still needed, or a lease ends too early on the
+//! target, another pass starts. It writes only the keys that differ.
+
+mod leases;
+mod source;
+mod writes;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::time::Duration;
+
+use clap::Args;
+use futures::{StreamExt, TryStreamExt};
+use holdfast_client::{Client, Scan, ScanItem};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_TXN_ITEMS};
+use holdfast_grpc::mvccpb::Event;
+use indicatif::ProgressBar;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use self::leases::Leases;
+use self::source::{Page, Source};
+use self::writes::Write;
+use super::arg_bytes;
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
+use crate::signals::StopSignals;
+
+/// Distance by which the target's revision is advanced beyond the source's, so that few changes
+/// need another advance.
+const REVISION_HEADROOM: u64 = 1_000_000;
+
+/// Maximum number of passes in a row that end within [`STABLE_AFTER`] of their copy.
+const MAX_PASSES: u32 = 5;
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// Time without events after which the import checks for a cutover.
+const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval at which the leases are compared with the source's.
+const LEASE_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Import from etcd")]
+pub(super) struct EtcdArgs {
+    /// Copy keys and leases from this etcd client URL; requires the admin role in Holdfast
+    #[arg(long, value_name = "URL")]
+    from_etcd: Option<String>,
+    /// After the copy, apply changes until Ctrl-C, then catch up and exit
+    #[arg(long)]
+    follow: bool,
+    /// Copy only the keys with this prefix, and their leases
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// Delete the Holdfast keys (within --prefix) that etcd does not have
+    #[arg(long)]
+    prune: bool,
+    /// CA certificate (PEM) used to verify etcd; required for https
+    #[arg(long, value_name = "FILE")]
+    etcd_ca: Option<PathBuf>,
+    /// Client certificate for etcd (PEM)
+    #[arg(long, value_name = "FILE", requires_all = ["etcd_key", "etcd_ca"])]
+    etcd_cert: Option<PathBuf>,
+    /// Private key of the client certificate for etcd (PEM)
+    #[arg(long, value_name = "FILE", requires = "etcd_cert")]
+    etcd_key: Option<PathBuf>,
+    /// etcd user; the password is read from the variable ETCDCTL_PASSWORD
+    #[arg(long, value_name = "NAME")]
+    etcd_user: Option<String>,
+}
+
+/// The reason that a pass ended early.
+enum PassError {
+    /// The source has compacted a revision that the pass needs.
+    Compacted,
+    /// A lease has ended on the target, with its keys, but not at the source.
+    LeaseLost,
+    /// Another pass would not help.
+    Fatal(CliError),
+}
+
+type PassResult<T = ()> = Result<T, PassError>;
+
+impl From<CliError> for PassError {
+    fn from(error: CliError) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+impl From<holdfast_client::Error> for PassError {
+    fn from(error: holdfast_client::Error) -> Self {
+        match error.is_lease_not_found() {
+            true => Self::LeaseLost,
+            false => Self::Fatal(error.into()),
+        }
+    }
+}
+
+/// A revision of the source, and the number of selected keys at that revision.
+#[derive(Clone, Copy, Default)]
+struct Position {
+    revision: i64,
+    keys: i64,
+}
+
+/// State of a running import.
+struct Import<'a> {
+    source: &'a Source,
+    target: &'a Client,
+    leases: Leases<'a>,
+    /// True if keys that the source does not have may be deleted.
+    prune: bool,
+    /// With `--follow`, cancelled to start the cutover.
+    cutover: Option<CancellationToken>,
+    /// The target's revision exceeds this one. It is 0 until the import changes the target.
+    advanced_to: u64,
+    /// Number of passes since the import last followed the source for [`STABLE_AFTER`].
+    passes: u32,
+    progress: ProgressBar,
+}
+
+/// Runs the import. `timeout` limits the retries of each request to the source.
+pub(super) async fn run(args: EtcdArgs, target: Client, timeout: Duration) -> CliResult {
+    let prefix = args.prefix.as_ref().map(arg_bytes).unwrap_or_default();
+    let span = Span::prefix(prefix.to_vec());
+    let source = Source::new(&args, span, timeout)?;
+    let existing = target.scan(Scan::prefix(prefix.to_vec()).keys_only().limit(1));
+    let is_empty = pin!(existing).try_next().await?.is_none();
+    let cutover = CancellationToken::new();
+    let mut import = Import {
+        source: &source,
+        target: &target,
+        leases: Leases::new(&source, &target, prefix.is_empty()),
+        prune: args.prune || is_empty,
+        cutover: args.follow.then(|| cutover.clone()),
+        advanced_to: 0,
+        passes: 0,
+        progress: ProgressBar::new_spinner().with_style(super::import::spinner_style()?),
+    };
+    let (mut signals, progress) = (StopSignals::install()?, import.progress.clone());
+    let interrupted = async {
+        if args.follow {
+            signals.next().await;
+            progress.suspend(|| output::note("catching up; press Ctrl-C again to abort"));
+            cutover.cancel();
+        }
+        signals.next().await
+    };
+    let result = tokio::select! {
+        result = import.run() => result,
+        _ = interrupted => Err(CliError::new(ExitKind::OutcomeUnknown, "interrupted")),
+    };
+    progress.finish_and_clear();
+    match result {
+        Ok(Position { revision, keys }) => {
+            let leases = import.leases.count();
+            output::note(format!(
+                "imported {keys} keys and {leases} leases as of etcd revision {revision}"
+            ));
+            Ok(())
+        }
+        Err(error) if import.advanced_to == 0 => Err(error),
+        Err(error) => {
+            // `Unavailable` would mean that nothing was applied.
+            let kind = match error.kind() {
+                ExitKind::Unavailable => ExitKind::OutcomeUnknown,
+                kind => kind,
+            };
+            let advice = "rerun it, with --prune to delete the keys that etcd does not have";
+            Err(CliError::new(
+                kind,
+                format!("the import is incomplete: {error}; {advice}"),
+            ))
+        }
+    }
+}
+
+impl Import<'_> {
+    async fn run(&mut self) -> CliResult<Position> {
+        loop {
+            let reason = match self.pass().await {
+                Ok(position) => return Ok(position),
+                Err(PassError::Fatal(error)) => return Err(error),
+                Err(PassError::Compacted) => "etcd has compacted a revision that the import needs",
+                Err(PassError::LeaseLost) => "a lease has ended in Holdfast but not in etcd",
+            };
+            self.passes += 1;
+            // Another pass must delete the keys whose delete events it skips.
+            if !self.prune || self.passes >= MAX_PASSES {
+                return Err(CliError::new(ExitKind::PreconditionFailed, reason));
+            }
+            self.note(format!("{reason}; comparing all keys again"));
+            self.leases.forget_ended().await?;
+        }
+    }
+
+    async fn pass(&mut self) -> PassResult<Position> {
+        let revision = self.source.revision().await?;
+        self.advance(revision).await?;
+        let mut position = self.copy(revision).await?;
+        if let Some(cutover) = self.cutover.clone() {
+            self.note(format!(
+                "copied {} keys at etcd revision {revision}; following changes, press Ctrl-C to \
+                 cut over",
+                position.keys
+            ));
+            position = self.follow(position, &cutover).await?;
+        }
+        self.leases.finish().await?;
+        self.advance(self.source.revision().await?).await?;
+        Ok(position)
+    }
+
+    /// Ensures that later writes to the target get revisions above the source's `revision`.
+    async fn advance(&mut self, revision: i64) -> PassResult {
+        if revision.unsigned_abs() >= self.advanced_to {
+            let goal = revision.unsigned_abs() + REVISION_HEADROOM;
+            self.target.advance_revision(goal).await?;
+            if self.advanced_to == 0 && self.source.revision().await?.unsigned_abs() > goal {
+                return Err(
+                    CliError::usage("--from-etcd and --router are the same cluster").into(),
+                );
+            }
+            self.advanced_to = goal;
+        }
+        Ok(())
+    }
+
+    /// Makes the target equal to the source at `revision`.
+    async fn copy(&mut self, revision: i64) -> PassResult<Position> {
+        let (mut keys, mut extra_keys, mut leased) = (0, 0u64, Vec::new());
+        let mut pages = pin!(self.source.pages(revision, false));
+        while let Some(Page { span, kvs }) = pages.try_next().await? {
+            keys += kvs.len() as i64;
+            self.leases.copy(kvs.iter().map(|kv| kv.lease)).await?;
+            // Each row has the target's create revision, or 0, and whether it is up to date.
+            let mut rows: BTreeMap<_, _> = kvs
+                .into_iter()
+                .map(|kv| (kv.key.clone(), (kv, 0, false)))
+                .collect();
+            let mut batch = Vec::new();
+            let mut existing = pin!(self.target.scan(span));
+            while let Some(ScanItem { key, record }) = existing.try_next().await? {
+                match rows.get_mut(&key) {
+                    Some((kv, created, is_current)) => {
+                        *created = record.create_revision;
+                        *is_current = record.value == kv.value
+                            && record.lease.unwrap_or(0) == kv.lease.cast_unsigned()
+                            && record.expires_ms.is_none()
+                            && record.revision > kv.mod_revision.unsigned_abs();
+                    }
+                    None if self.prune => batch.push(Write::delete(key)),
+                    None => extra_keys += 1,
+                }
+                if batch.len() == MAX_BATCH_OPS {
+                    writes::send_batches(self.target, &std::mem::take(&mut batch)).await?;
+                }
+            }
+            for (kv, created, is_current) in rows.into_values() {
+                if kv.lease != 0 {
+                    leased.push((kv.create_revision, Write::put(&kv), created, is_current));
+                } else if !is_current {
+                    batch.push(Write::put(&kv));
+                }
+            }
+            writes::send_batches(self.target, &batch).await?;
+            self.progress
+                .set_position(keys.unsigned_abs() - leased.len() as u64);
+        }
+        // Locks and elections order their keys by create revision, and use it as a fencing token.
+        leased.sort_by_key(|(source_created, ..)| *source_created);
+        let mut previous = 0;
+        for (source_created, write, created, is_current) in leased {
+            let is_in_order = created > previous.max(source_created.unsigned_abs());
+            if !is_in_order && created != 0 {
+                self.target.delete(&write.key).await?;
+            }
+            if !is_in_order || !is_current {
+                write.send(self.target).await?;
+            }
+            previous = if is_in_order { created } else { u64::MAX };
+            self.progress.inc(1);
+        }
+        if extra_keys > 0 {
+            self.note(format!(
+                "warning: kept {extra_keys} keys that etcd does not have; --prune deletes them"
+            ));
+        }
+        Ok(Position { revision, keys })
+    }
+
+    /// Applies changes until the target has reached the revision that is current at the cutover.
+    async fn follow(
+        &mut self,
+        mut applied: Position,
+        cutover: &CancellationToken,
+    ) -> PassResult<Position> {
+        let mut watch = self
+            .source
+            .watch(applied.revision)
+            .await?
+            .ready_chunks(MAX_TXN_ITEMS);
+        let (started, mut leases_due) = (Instant::now(), Instant::now());
+        let (mut goal, mut last_put) = (None, None::<Position>);
+        loop {
+            if goal.is_none() && cutover.is_cancelled() {
+                goal = Some(self.source.revision().await?);
+            }
+            if let Some(goal) = goal
+                && (applied.revision >= goal
+                    || last_put.is_some_and(|last| {
+                        applied.revision >= last.revision && applied.keys == last.keys
+                    }))
+            {
+                applied.revision = applied.revision.max(goal);
+                return Ok(applied);
+            }
+            if started.elapsed() >= STABLE_AFTER {
+                self.passes = 0;
+            }
+            if Instant::now() >= leases_due {
+                self.leases.reconcile().await?;
+                let current = self.source.revision().await?;
+                self.advance(current).await?;
+                self.progress.set_position(applied.keys.unsigned_abs());
+                self.progress.set_message(format!(
+                    "at etcd revision {} of {current}",
+                    applied.revision
+                ));
+                leases_due = Instant::now() + LEASE_INTERVAL;
+            }
+            match (timeout(IDLE_INTERVAL, watch.next()).await, goal) {
+                (Ok(Some(responses)), _) => {
+                    let mut events = Vec::new();
+                    for response in responses {
+                        events.extend(response?);
+                    }
+                    self.apply(&events, &mut applied).await?;
+                }
+                (Ok(None), _) => {
+                    self.note("the watch on etcd was interrupted; reconnecting".to_owned());
+                    sleep(IDLE_INTERVAL).await;
+                    watch = self
+                        .source
+                        .watch(applied.revision)
+                        .await?
+                        .ready_chunks(MAX_TXN_ITEMS);
+                }
+                (Err(_), Some(goal)) if last_put.is_none() => {
+                    last_put = Some(self.last_put(goal).await?)
+                }
+                (Err(_), _) => {}
+            }
+        }
+    }
+
+    /// Applies the events of whole revisions.
+    async fn apply(&mut self, events: &[Event], applied: &mut Position) -> PassResult {
+        for group in writes::group(events) {
+            self.advance(group.revision).await?;
+            let writes: Vec<_> = group.writes.into_values().collect();
+            self.leases
+                .copy(writes.iter().map(|write| write.lease))
+                .await?;
+            if !writes::send_atomically(self.target, &writes).await? {
+                self.note(format!(
+                    "warning: etcd revision {} is too large to apply atomically",
+                    group.revision
+                ));
+                writes::send_batches(self.target, &writes).await?;
+            }
+            applied.revision = group.revision;
+            applied.keys += group.added_keys;
+        }
+        Ok(())
+    }
+
+    /// Returns the highest mod revision and the number of keys at `revision`. A copy that includes
+    /// that put and has as many keys is equal to the source.
+    ///
+    /// This detects the end of a cutover whose revision has no event under the prefix. A progress
+    /// request cannot, because older etcd versions send the response ahead of pending events.
+    async fn last_put(&self, revision: i64) -> PassResult<Position> {
+        let mut last = Position::default();
+        let mut pages = pin!(self.source.pages(revision, true));
+        while let Some(page) = pages.try_next().await? {
+            for kv in page.kvs {
+                last.revision = last.revision.max(kv.mod_revision);
+                last.keys += 1;
+            }
+        }
+        Ok(last)
+    }
+
+    fn note(&self, text: String) {
+        self.progress.suspend(|| output::note(text));
+    }
+}

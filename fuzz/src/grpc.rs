@@ -1,0 +1,37 @@
+//! Fuzzes the decoding of gRPC requests ([`target`]) and JSON gateway requests
+//! ([`gateway_target`]). Decoding must stay within the memory that the router reserves for it.
+
+use holdfast_router::fuzzing as router;
+
+use crate::MEMORY;
+use crate::input::Input;
+
+/// Gateway routes, selected by the first byte of the input.
+const ROUTES: [&str; 4] = ["kv/txn", "watch", "lease/keepalive", "election/proclaim"];
+
+/// Bytes allowed for error messages and for the target's own copies, per input and per byte.
+const SLACK_BYTES: usize = 16 << 10;
+const SLACK_PER_BYTE: usize = 16;
+
+pub(crate) fn target(data: &[u8]) {
+    check_reservation(data, router::grpc);
+}
+
+pub(crate) fn gateway_target(data: &[u8]) {
+    let mut input = Input::new(data);
+    let route = ROUTES[usize::from(input.byte()) % ROUTES.len()];
+    check_reservation(input.rest(), |body| router::gateway(route, body));
+}
+
+fn check_reservation(input: &[u8], decode: impl FnOnce(&[u8]) -> usize) {
+    // The first call loads the descriptors.
+    router::grpc(&[]);
+    let before = MEMORY.current_usage();
+    MEMORY.reset_peak_usage();
+    let reserved = decode(input);
+    let used = MEMORY.peak_usage().saturating_sub(before);
+    assert!(
+        used <= reserved + SLACK_BYTES + SLACK_PER_BYTE * input.len(),
+        "decoding used {used} bytes, but the router reserves {reserved}"
+    );
+}

@@ -1,0 +1,345 @@
+//! The services that describe the cluster: members, status, alarms, login, health, reflection and
+//! `holdfast.v1.Cluster`.
+//!
+//! etcd's members are the routers. The list comes from the latest heartbeat response, so it remains
+//! available while the placement driver is down.
+
+use std::time::Duration;
+
+use futures::future::{BoxFuture, ready};
+use futures::stream::BoxStream;
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::proto::method;
+use holdfast_common::proto::router::{ClusterSummary, StoreSummary};
+use holdfast_common::security::acl::AccessAction;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::alarm_request::AlarmAction;
+use holdfast_grpc::{etcdserverpb as pb, holdfast_v1 as v1};
+use http::uri::Authority;
+use tonic::{Request, Response, Status, Streaming};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::Health;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
+
+use super::call::RAFT_TERM;
+use super::methods::{METHODS, unsupported};
+use super::{Call, Services, status};
+use crate::auth::authorizer::AuthError;
+use crate::http::compat;
+use crate::membership::member_id;
+
+/// The etcd release whose API the router serves. Kubernetes uses progress requests from this one.
+pub(crate) const ETCD_VERSION: &str = "3.5.13";
+
+/// Time that `Status` waits for the sequencer before it reports that there is no leader.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval at which a health watch checks the router's readiness.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Memory in bytes for the descriptors of one reflection stream.
+const REFLECTION_BYTES: usize = 512 * 1024;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl pb::cluster_server::Cluster for Services {
+    async fn member_list(
+        &self,
+        request: Request<pb::MemberListRequest>,
+    ) -> Reply<pb::MemberListResponse> {
+        let call = Call::of(&request)?;
+        let membership = &call.service().membership;
+        let summary = membership.summary();
+        let dialed = call
+            .authority()
+            .filter(|_| membership.has_wildcard_address());
+        let members = summary.routers.iter().map(|address| {
+            let reachable = client_address(address, &summary, dialed);
+            pb::Member {
+                id: member_id(address),
+                name: address.clone(),
+                client_ur_ls: vec![format!("{}://{reachable}", membership.scheme)],
+                ..pb::Member::default()
+            }
+        });
+        Ok(Response::new(pb::MemberListResponse {
+            header: call.header(Revision::ZERO),
+            members: members.collect(),
+        }))
+    }
+}
+
+/// Returns the address at which a client reaches the router that is registered at `address`.
+///
+/// A router on a wildcard address is registered under the IP address that the placement driver
+/// sees, which may be loopback or behind NAT. `dialed` is then the address that the client used.
+fn client_address(address: &str, summary: &ClusterSummary, dialed: Option<&Authority>) -> String {
+    // A client with several endpoints may name the first one on all its connections.
+    let dialed = dialed.filter(|dialed| {
+        dialed.port().is_some()
+            && !summary
+                .routers
+                .iter()
+                .any(|router| router == dialed.as_str())
+    });
+    match (
+        dialed,
+        address.rsplit_once(':'),
+        summary.address.rsplit_once(':'),
+    ) {
+        (Some(dialed), ..) if address == summary.address => dialed.to_string(),
+        (Some(dialed), Some((host, port)), Some((own_host, _))) if host == own_host => {
+            format!("{}:{port}", dialed.host())
+        }
+        _ => address.to_owned(),
+    }
+}
+
+#[tonic::async_trait]
+impl pb::maintenance_server::Maintenance for Services {
+    async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
+        let call = Call::of(&request)?;
+        let deadline = call.deadline().min(clock::now() + STATUS_TIMEOUT);
+        let bounds = call.sender().revision_bounds(deadline).await.ok();
+        let revision = bounds.map_or(Revision::ZERO, |bounds| bounds.current);
+        let summary = call.service().membership.summary();
+        // Routers have no leader, but tools expect all endpoints to name the same member.
+        let leader = bounds.and(summary.routers.first());
+        let errors = [
+            leader
+                .is_none()
+                .then(|| status::no_leader().message().to_owned()),
+            summary.has_full_store.then(|| "alarm:NOSPACE".to_owned()),
+        ];
+        // Some clients divide by the size.
+        let size = i64::try_from(summary.used_bytes.max(1)).unwrap_or(i64::MAX);
+        Ok(Response::new(pb::StatusResponse {
+            header: call.header(revision),
+            version: ETCD_VERSION.to_owned(),
+            db_size: size,
+            db_size_in_use: size,
+            leader: leader.map_or(0, |address| member_id(address)),
+            raft_index: revision.0,
+            raft_applied_index: revision.0,
+            raft_term: RAFT_TERM,
+            errors: errors.into_iter().flatten().collect(),
+            is_learner: false,
+        }))
+    }
+
+    async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
+        let (call, request) = (Call::of(&request)?, request.into_inner());
+        if request.action != AlarmAction::Get as i32 {
+            return Err(unsupported(
+                "NOSPACE clears automatically when the stores have free space",
+            ));
+        }
+        let membership = &call.service().membership;
+        let is_raised =
+            membership.summary().has_full_store && request.alarm() != pb::AlarmType::Corrupt;
+        let alarm = is_raised.then(|| pb::AlarmMember {
+            member_id: membership.member_id(),
+            alarm: pb::AlarmType::Nospace.into(),
+        });
+        Ok(Response::new(pb::AlarmResponse {
+            header: call.header(Revision::ZERO),
+            alarms: alarm.into_iter().collect(),
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl pb::auth_server::Auth for Services {
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Reply<pb::AuthStatusResponse> {
+        let call = Call::of(&request)?;
+        let authorizer = &call.service().authorizer;
+        Ok(Response::new(pb::AuthStatusResponse {
+            header: call.header(Revision::ZERO),
+            enabled: !authorizer.allows_anonymous(),
+            auth_revision: authorizer.version(),
+        }))
+    }
+
+    /// Returns the password as the token, which is therefore valid on every router.
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Reply<pb::AuthenticateResponse> {
+        let (call, token) = (Call::of(&request)?, request.into_inner().password);
+        let authorizer = &call.service().authorizer;
+        let timeout = call.deadline().saturating_duration_since(clock::now());
+        authorizer.wait_until_ready(timeout).await;
+        if authorizer.allows_anonymous() {
+            return Err(status::auth_not_enabled());
+        }
+        match authorizer.admit(Some(&format!("Bearer {token}")), None) {
+            Ok(_) => Ok(Response::new(pb::AuthenticateResponse {
+                header: call.header(Revision::ZERO),
+                token: token.trim().to_owned(),
+            })),
+            Err(AuthError::Denied(denied)) => {
+                call.requester().audit_unauthenticated(denied);
+                Err(status::auth_failed())
+            }
+            Err(error) => Err(call.reject(error.into())),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl v1::cluster_server::Cluster for Services {
+    async fn join_cluster(
+        &self,
+        request: Request<v1::JoinClusterRequest>,
+    ) -> Reply<v1::JoinClusterResponse> {
+        let peer_address = request.into_inner().peer_address;
+        if peer_address.is_empty() {
+            return Err(Status::invalid_argument("peer_address is missing"));
+        }
+        Ok(Response::new(v1::JoinClusterResponse {
+            peer_address,
+            message: compat::JOIN_MESSAGE.to_owned(),
+            command: compat::JOIN_COMMAND.to_owned(),
+        }))
+    }
+
+    async fn leave_cluster(
+        &self,
+        request: Request<v1::LeaveClusterRequest>,
+    ) -> Reply<v1::LeaveClusterResponse> {
+        let call = Call::of(&request)?;
+        call.authorize_admin()?;
+        let (metadata, _, request) = request.into_parts();
+        let (headers, request_id) = (metadata.into_headers(), call.requester().request_id);
+        let store = compat::decommission(call.service(), request.node_id, &headers, request_id);
+        Ok(Response::new(v1::LeaveClusterResponse {
+            id: store.await?.0,
+            state: "decommissioning".to_owned(),
+        }))
+    }
+
+    async fn list_stores(
+        &self,
+        request: Request<v1::ListStoresRequest>,
+    ) -> Reply<v1::ListStoresResponse> {
+        let call = Call::of(&request)?;
+        // The admin API requires the same for its store list.
+        call.authorize_span(AccessAction::Read, Some(&Span::everything()))?;
+        let placement = &call.service().membership.placement;
+        let stores: Vec<StoreSummary> = placement
+            .call(method::PLACEMENT_STORES, &(), call.deadline())
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let stores = stores.into_iter().map(|store| v1::Store {
+            id: store.id.0,
+            name: store.name,
+            rpc_address: store.rpc_address,
+            state: store.state,
+            replicas: store.replicas,
+            leaders: store.leaders,
+            used_bytes: store.capacity.used,
+            available_bytes: store.capacity.available,
+        });
+        Ok(Response::new(v1::ListStoresResponse {
+            stores: stores.collect(),
+        }))
+    }
+}
+
+/// Returns the router's readiness. An empty `service` means all services.
+fn health(call: &Call, service: &str) -> HealthCheckResponse {
+    let mut services = METHODS.iter().map(|method| method.path.split('/').nth(1));
+    let status = if !service.is_empty() && !services.any(|name| name == Some(service)) {
+        ServingStatus::ServiceUnknown
+    } else if call.service().membership.not_ready_reason().is_some() {
+        ServingStatus::NotServing
+    } else {
+        ServingStatus::Serving
+    };
+    HealthCheckResponse {
+        status: status.into(),
+    }
+}
+
+#[tonic::async_trait]
+impl Health for Services {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    async fn check(&self, request: Request<HealthCheckRequest>) -> Reply<HealthCheckResponse> {
+        let response = health(&Call::of(&request)?, &request.get_ref().service);
+        match response.status() {
+            ServingStatus::ServiceUnknown => Err(Status::not_found("unknown service")),
+            _ => Ok(Response::new(response)),
+        }
+    }
+
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> Reply<Self::WatchStream> {
+        let state = (Call::of(&request)?, request.into_inner().service, None);
+        let changes = stream::unfold(state, |(call, service, sent)| async move {
+            loop {
+                let current = health(&call, &service);
+                if sent != Some(current) {
+                    return Some((Ok(current), (call, service, Some(current))));
+                }
+                clock::sleep(HEALTH_INTERVAL).await;
+            }
+        });
+        Ok(Response::new(changes.boxed()))
+    }
+}
+
+impl Services {
+    /// Serves reflection. tonic exposes its implementation only as an HTTP service, so this calls
+    /// it through an in-process client.
+    pub(super) fn reflect(
+        &self,
+        request: Request<Streaming<ServerReflectionRequest>>,
+    ) -> BoxFuture<'static, Reply<Streaming<ServerReflectionResponse>>> {
+        Box::pin(async move {
+            Call::of(&request)?.reserve(REFLECTION_BYTES)?;
+            let server = tonic_reflection::server::Builder::configure()
+                .register_encoded_file_descriptor_set(holdfast_grpc::DESCRIPTORS)
+                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+                .build_v1()
+                .map_err(|error| Status::internal(error.to_string()))?;
+            let requests = request
+                .into_inner()
+                .scan((), |(), request| ready(request.ok()));
+            ServerReflectionClient::new(server)
+                .server_reflection_info(requests)
+                .await
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wildcard_routers_are_listed_under_the_dialed_host() {
+        let routers = ["127.0.0.1:7400", "127.0.0.1:7401", "10.0.0.2:7400"];
+        let summary = ClusterSummary {
+            address: routers[0].to_owned(),
+            routers: routers.map(str::to_owned).into(),
+            ..ClusterSummary::default()
+        };
+        for (dialed, expected) in [
+            ("kv:2379", ["kv:2379", "kv:7401", routers[2]]),
+            (routers[2], routers),
+            ("etcd-endpoints", routers),
+        ] {
+            let dialed = Authority::from_static(dialed);
+            let listed = routers.map(|address| client_address(address, &summary, Some(&dialed)));
+            assert_eq!(listed, expected);
+        }
+    }
+}

@@ -1,0 +1,384 @@
+//! etcd's Lock and Election services.
+//!
+//! They use the same keys as the Go client's `concurrency` package. Each contender puts
+//! `NAME/LEASE`, with the lease ID in hexadecimal, and the key that was created first is the owner.
+//! A waiter watches only the key before its own, so a release wakes one waiter.
+
+use std::future::ready;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use holdfast_common::env::clock;
+use holdfast_common::proto::feed::Projection;
+use holdfast_common::proto::history::{Change, ChangeKind};
+use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
+use holdfast_grpc::etcdserverpb::request_op::Request as Op;
+use holdfast_grpc::etcdserverpb::{
+    Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+    ResponseHeader, TxnRequest,
+};
+use holdfast_grpc::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse, election_server,
+};
+use holdfast_grpc::v3lockpb::{
+    LockRequest, LockResponse, UnlockRequest, UnlockResponse, lock_server,
+};
+use tokio::runtime::Handle;
+use tonic::{Request, Response, Status};
+
+use super::call::Call;
+use super::{Services, kv, lease, status};
+use crate::dispatch::retry::FailureCode;
+use crate::watch::{self, WatchEvent, WatchFilter};
+
+/// TTL of the lease for a contender that names none, in seconds. Nothing renews it.
+const DEFAULT_TTL_SECONDS: i64 = 60;
+
+/// Attempts to delete an abandoned key, and the pause between them. The key then stays until its
+/// lease ends.
+const CLEANUP_ATTEMPTS: usize = 20;
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+#[tonic::async_trait]
+impl lock_server::Lock for Services {
+    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+        let (call, LockRequest { name, lease }) = (Call::of(&request)?, request.into_inner());
+        let (header, LeaderKey { key, .. }) = acquire(&call, name, lease, Bytes::new()).await?;
+        Ok(Response::new(LockResponse { header, key }))
+    }
+
+    async fn unlock(
+        &self,
+        request: Request<UnlockRequest>,
+    ) -> Result<Response<UnlockResponse>, Status> {
+        let (call, key) = (Call::of(&request)?, request.into_inner().key);
+        let header = kv::delete_range(&call, delete(&key)).await?.header;
+        Ok(Response::new(UnlockResponse { header }))
+    }
+}
+
+#[tonic::async_trait]
+impl election_server::Election for Services {
+    type ObserveStream = BoxStream<'static, Result<LeaderResponse, Status>>;
+
+    async fn campaign(
+        &self,
+        request: Request<CampaignRequest>,
+    ) -> Result<Response<CampaignResponse>, Status> {
+        let (call, request) = (Call::of(&request)?, request.into_inner());
+        let (header, key) = acquire(&call, request.name, request.lease, request.value).await?;
+        let leader = Some(key);
+        Ok(Response::new(CampaignResponse { header, leader }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<ProclaimRequest>,
+    ) -> Result<Response<ProclaimResponse>, Status> {
+        let (call, request) = (Call::of(&request)?, request.into_inner());
+        let leader = request.leader.ok_or_else(missing_leader)?;
+        let op = Op::RequestPut(put(&leader.key, request.value, leader.lease));
+        let response = kv::txn(&call, if_leader(leader, op)).await?;
+        let header = response.header;
+        match response.succeeded {
+            true => Ok(Response::new(ProclaimResponse { header })),
+            false => Err(Status::unknown("election: not leader")),
+        }
+    }
+
+    async fn leader(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Response<LeaderResponse>, Status> {
+        let call = Call::of(&request)?;
+        let response = read_leader(&call, &contenders(&request.get_ref().name)).await?;
+        match response.kv {
+            Some(_) => Ok(Response::new(response)),
+            None => Err(Status::unknown("election: no leader")),
+        }
+    }
+
+    async fn observe(
+        &self,
+        request: Request<LeaderRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        let (call, span) = (Call::of(&request)?, contenders(&request.get_ref().name));
+        call.authorize_span(AccessAction::Read, Some(&span))?;
+        let observer = Observer {
+            _permit: call.reserve_watch()?,
+            call,
+            span,
+            leader: None,
+            changes: stream::empty().boxed(),
+        };
+        let responses = stream::try_unfold(observer, |mut observer| async move {
+            Ok(Some((observer.next().await?, observer)))
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+
+    async fn resign(
+        &self,
+        request: Request<ResignRequest>,
+    ) -> Result<Response<ResignResponse>, Status> {
+        let call = Call::of(&request)?;
+        let leader = request.into_inner().leader.ok_or_else(missing_leader)?;
+        let op = Op::RequestDeleteRange(delete(&leader.key));
+        let header = kv::txn(&call, if_leader(leader, op)).await?.header;
+        Ok(Response::new(ResignResponse { header }))
+    }
+}
+
+/// Puts a contender's key and waits until it is the oldest.
+async fn acquire(
+    call: &Call,
+    name: Bytes,
+    mut lease: i64,
+    value: Bytes,
+) -> Result<(Option<ResponseHeader>, LeaderKey), Status> {
+    let span = contenders(&name);
+    call.authorize_span(AccessAction::Read, Some(&span))?;
+    let _permit = call.reserve_watch()?;
+    if lease == 0 {
+        let ttl = DEFAULT_TTL_SECONDS;
+        lease = lease::grant(call, LeaseGrantRequest { ttl, id: 0 })
+            .await?
+            .id;
+    }
+    let sign = if lease < 0 { "-" } else { "" };
+    let suffix = format!("{sign}{:x}", lease.unsigned_abs());
+    let key = Bytes::from([&span.start()[..], suffix.as_bytes()].concat());
+    // Spawned, so that the key is also deleted if the client disconnects during the put.
+    let tasks = &call.sender().txn_manager().detached_tasks;
+    let joining = tasks.spawn(Contender::join(
+        call.clone(),
+        put(&key, value.clone(), lease),
+    ));
+    let mut contender = joining.await.map_err(|_| status::stopped())??;
+    let rev = contender.create_revision;
+    loop {
+        let request = RangeRequest {
+            max_create_revision: rev - 1,
+            keys_only: true,
+            ..first_by_creation(&span, SortOrder::Descend)
+        };
+        let ahead = kv::range(call, request).await?;
+        let Some(span) = ahead
+            .kvs
+            .first()
+            .and_then(|it| kv::span(&it.key, &Bytes::new()))
+        else {
+            break;
+        };
+        contender.deletes_on_drop = true;
+        changes_after(call, span, ahead.header)
+            .try_any(|it| ready(!matches!(it.kind, ChangeKind::Put(_))))
+            .await?;
+    }
+    call.revalidate()?;
+    let request = RangeRequest {
+        key: key.clone(),
+        keys_only: true,
+        ..RangeRequest::default()
+    };
+    let own = kv::range(call, request).await?;
+    let leader = LeaderKey {
+        name,
+        key,
+        rev,
+        lease,
+    };
+    let is_held = match own.kvs.first() {
+        Some(own) if own.mod_revision == contender.mod_revision => true,
+        // Another call with this lease has put the key since, and would delete it if it is
+        // cancelled. A new revision prevents that.
+        Some(_) => {
+            let op = Op::RequestPut(put(&leader.key, value, lease));
+            kv::txn(call, if_leader(leader.clone(), op))
+                .await?
+                .succeeded
+        }
+        None => false,
+    };
+    contender.deletes_on_drop = false;
+    match is_held {
+        true => Ok((own.header, leader)),
+        false => Err(Status::unknown("mutex: session is expired")),
+    }
+}
+
+/// The key of a call that waits.
+struct Contender {
+    call: Call,
+    key: Bytes,
+    create_revision: i64,
+    /// The revision of this call's put. A retry with the same lease keeps the key's place but
+    /// changes this revision, so that a late cleanup cannot release the lock that the retry got.
+    mod_revision: i64,
+    /// False if the client may hold the lock.
+    deletes_on_drop: bool,
+}
+
+impl Contender {
+    async fn join(call: Call, mut request: PutRequest) -> Result<Self, Status> {
+        let key = request.key.clone();
+        request.prev_kv = true;
+        let response = kv::put(&call, request).await?;
+        let mod_revision = response.header.unwrap_or_default().revision;
+        Ok(Self {
+            call,
+            key,
+            deletes_on_drop: response.prev_kv.is_none(),
+            create_revision: response
+                .prev_kv
+                .map_or(mod_revision, |it| it.create_revision),
+            mod_revision,
+        })
+    }
+}
+
+impl Drop for Contender {
+    fn drop(&mut self) {
+        let (true, Ok(runtime)) = (self.deletes_on_drop, Handle::try_current()) else {
+            return;
+        };
+        let (call, op) = (self.call.clone(), Op::RequestDeleteRange(delete(&self.key)));
+        let revision = TargetUnion::ModRevision(self.mod_revision);
+        let request = if_equal(self.key.clone(), CompareTarget::Mod, revision, op);
+        let cleanup = async move {
+            for _ in 0..CLEANUP_ATTEMPTS {
+                if kv::txn(&call, request.clone()).await.is_ok() {
+                    break;
+                }
+                clock::sleep(clock::jittered(CLEANUP_RETRY_DELAY)).await;
+            }
+        };
+        let tasks = &self.call.sender().txn_manager().detached_tasks;
+        tasks.spawn_on(cleanup, &runtime);
+    }
+}
+
+/// Follows the leaders of an election and their values.
+struct Observer {
+    call: Call,
+    span: Span,
+    leader: Option<Bytes>,
+    changes: BoxStream<'static, Result<Change, Status>>,
+    _permit: Reservation,
+}
+
+impl Observer {
+    async fn next(&mut self) -> Result<LeaderResponse, Status> {
+        loop {
+            while let Some(change) = self.changes.try_next().await? {
+                let key = change.key.as_bytes();
+                if *self.leader.get_or_insert_with(|| key.clone()) != *key {
+                    continue;
+                }
+                let ChangeKind::Put(record) = change.kind else {
+                    break;
+                };
+                return Ok(LeaderResponse {
+                    header: self.call.header(change.revision),
+                    kv: Some(kv::key_value(change.key, record)),
+                });
+            }
+            let response = read_leader(&self.call, &self.span).await?;
+            self.changes = changes_after(&self.call, self.span.clone(), response.header);
+            self.leader = response.kv.as_ref().map(|it| it.key.clone());
+            if self.leader.is_some() {
+                return Ok(response);
+            }
+        }
+    }
+}
+
+/// Returns the changes to `span` after a read. The stream ends if they are compacted.
+fn changes_after(
+    call: &Call,
+    span: Span,
+    read: Option<ResponseHeader>,
+) -> BoxStream<'static, Result<Change, Status>> {
+    let (call, projection) = (call.clone(), Projection::default());
+    let from = Some(Revision(read.unwrap_or_default().revision.cast_unsigned()).next());
+    let filter = WatchFilter { span, projection };
+    let start = async move {
+        watch::start(call.feeds(), filter, from, call.memory(), call.deadline()).await
+    };
+    let changes = stream::once(start).try_flatten().filter_map(|event| {
+        ready(match event {
+            Ok(WatchEvent::Change { change, .. }) => Some(Ok(change)),
+            Err(error) if error.code != FailureCode::Compacted => Some(Err(error.into())),
+            Ok(WatchEvent::Progress(_)) | Err(_) => None,
+        })
+    });
+    changes.boxed()
+}
+
+async fn read_leader(call: &Call, span: &Span) -> Result<LeaderResponse, Status> {
+    let mut response = kv::range(call, first_by_creation(span, SortOrder::Ascend)).await?;
+    Ok(LeaderResponse {
+        header: response.header,
+        kv: response.kvs.pop(),
+    })
+}
+
+fn contenders(name: &[u8]) -> Span {
+    Span::prefix([name, b"/"].concat())
+}
+
+fn first_by_creation(span: &Span, order: SortOrder) -> RangeRequest {
+    RangeRequest {
+        key: span.start().clone(),
+        range_end: span.end().clone(),
+        limit: 1,
+        sort_order: order.into(),
+        sort_target: SortTarget::Create.into(),
+        ..RangeRequest::default()
+    }
+}
+
+fn put(key: &Bytes, value: Bytes, lease: i64) -> PutRequest {
+    PutRequest {
+        key: key.clone(),
+        value,
+        lease,
+        ..PutRequest::default()
+    }
+}
+
+fn delete(key: &Bytes) -> DeleteRangeRequest {
+    DeleteRangeRequest {
+        key: key.clone(),
+        ..DeleteRangeRequest::default()
+    }
+}
+
+fn if_leader(leader: LeaderKey, op: Op) -> TxnRequest {
+    let revision = TargetUnion::CreateRevision(leader.rev);
+    if_equal(leader.key, CompareTarget::Create, revision, op)
+}
+
+fn if_equal(key: Bytes, target: CompareTarget, operand: TargetUnion, op: Op) -> TxnRequest {
+    TxnRequest {
+        compare: vec![Compare {
+            key,
+            target: target.into(),
+            target_union: Some(operand),
+            ..Compare::default()
+        }],
+        success: vec![RequestOp { request: Some(op) }],
+        failure: Vec::new(),
+    }
+}
+
+fn missing_leader() -> Status {
+    Status::unknown(r#""leader" field must be provided"#)
+}

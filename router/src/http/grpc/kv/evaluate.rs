@@ -1,0 +1,328 @@
+//! Computes a transaction's branches, writes and responses.
+//!
+//! Comparisons and writes depend only on the state before the transaction. Range reads also see its
+//! earlier writes, but influence nothing, so they run after the commit.
+
+use std::collections::BTreeSet;
+
+use holdfast_common::env::clock;
+use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::limits::MAX_SPAN_TXN_WRITES;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::response_op::Response;
+use holdfast_grpc::etcdserverpb::{
+    DeleteRangeResponse, PutResponse, ResponseHeader, ResponseOp, TxnResponse,
+};
+use tonic::Status;
+
+use super::key_value;
+use super::reader::{Parts, Reader};
+use super::request::{Comparison, Delete, Op, Put, Transaction, single_key};
+use crate::dispatch::retry::AttemptFailure;
+use crate::dispatch::sender::RequestError;
+use crate::http::grpc::status;
+use crate::routing::directory::remaining_span;
+use crate::txn::LockedSpans;
+
+/// The source of the state before a transaction.
+pub(super) enum InitialState {
+    At(Revision),
+    Locked(LockedSpans),
+}
+
+impl InitialState {
+    fn parts(&self, span: Option<&Span>) -> Parts {
+        match (self, span) {
+            (_, None) => Vec::new(),
+            (Self::At(revision), Some(span)) => vec![(span.clone(), *revision)],
+            (Self::Locked(locked), Some(span)) => locked.parts(span),
+        }
+    }
+}
+
+/// One evaluation of a transaction: it selects the branches, evaluates the writes, and responds.
+pub(super) struct Evaluation {
+    pub reader: Reader,
+    initial: InitialState,
+    /// The result of each transaction that runs, in request order.
+    pub succeeded: Vec<bool>,
+    /// The changes in event order.
+    pub writes: Vec<Action>,
+    deleted: BTreeSet<Key>,
+    /// One entry per operation that runs, which is `None` for a range.
+    responses: Vec<Option<Response>>,
+    /// Index of the first operation that changes a key.
+    first_change: Option<usize>,
+}
+
+impl Evaluation {
+    pub(super) fn new(reader: Reader, initial: InitialState) -> Self {
+        Self {
+            reader,
+            initial,
+            succeeded: Vec::new(),
+            writes: Vec::new(),
+            deleted: BTreeSet::new(),
+            responses: Vec::new(),
+            first_change: None,
+        }
+    }
+
+    /// Evaluates the comparisons of `txn` and of the nested transactions that run.
+    pub(super) async fn select_branches(&mut self, txn: &Transaction) -> Result<(), Status> {
+        let mut stack = vec![txn];
+        while let Some(txn) = stack.pop() {
+            let mut succeeded = true;
+            for comparison in &txn.comparisons {
+                succeeded = succeeded && self.compare(comparison).await?;
+            }
+            self.succeeded.push(succeeded);
+            for op in txn.branch(succeeded).iter().rev() {
+                if let Op::Txn(nested) = op {
+                    stack.push(nested);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn compare(&mut self, comparison: &Comparison) -> Result<bool, Status> {
+        let parts = self.initial.parts(comparison.span.as_ref());
+        let keys_only = !matches!(comparison.operand, Operand::Value(_));
+        let mut holds = comparison.holds(None);
+        let read = self.reader.for_each(parts, keys_only, |_, row| {
+            holds = comparison.holds(Some(&row.record));
+            Ok(holds)
+        });
+        read.await?;
+        Ok(holds)
+    }
+
+    /// Returns the ranges, puts and deletes of the selected branches, in order.
+    pub(super) fn ops<'a>(&self, txn: &'a Transaction) -> Vec<&'a Op> {
+        let mut succeeded = self.succeeded.iter();
+        let mut branch = |txn: &'a Transaction| txn.branch(succeeded.next() == Some(&true));
+        let (mut ops, mut stack) = (Vec::new(), Vec::from_iter(branch(txn).iter().rev()));
+        while let Some(op) = stack.pop() {
+            match op {
+                Op::Txn(nested) => stack.extend(branch(nested).iter().rev()),
+                _ => ops.push(op),
+            }
+        }
+        ops
+    }
+
+    /// Computes the changes and responses of the puts and deletes in the selected branches.
+    pub(super) async fn evaluate_writes(&mut self, txn: &Transaction) -> Result<(), Status> {
+        for op in self.ops(txn) {
+            let response = match op {
+                Op::Put(put) => Some(self.put(put).await?),
+                Op::Delete(delete) => Some(self.delete(delete, txn).await?),
+                Op::Range(_) | Op::Txn(_) => None,
+            };
+            if !self.writes.is_empty() {
+                self.first_change.get_or_insert(self.responses.len());
+            }
+            self.responses.push(response);
+        }
+        Ok(())
+    }
+
+    async fn put(&mut self, put: &Put) -> Result<Response, Status> {
+        let (needs_value, mut previous) = (put.prev_kv || put.value.is_none(), None);
+        if needs_value || put.lease.is_none() {
+            let parts = self.initial.parts(Some(&Span::single(&put.key)));
+            let read = self.reader.for_each(parts, !needs_value, |reader, row| {
+                reader.keep(&row)?;
+                previous = Some(row.record);
+                Ok(true)
+            });
+            read.await?;
+        }
+        let write = put_action(put, previous.as_ref()).ok_or_else(status::key_not_found)?;
+        self.writes.push(write);
+        let previous = previous.filter(|_| put.prev_kv);
+        Ok(Response::ResponsePut(PutResponse {
+            header: None,
+            prev_kv: previous.map(|record| key_value(put.key.clone(), record)),
+        }))
+    }
+
+    async fn delete(&mut self, delete: &Delete, txn: &Transaction) -> Result<Response, Status> {
+        let (writes_before, mut prev_kvs) = (self.writes.len(), Vec::new());
+        let mut delete_once = |key: &Key| {
+            let is_new = self.deleted.insert(key.clone());
+            self.writes.extend(is_new.then(|| Action {
+                key: key.clone(),
+                kind: ActionKind::Delete,
+            }));
+            match self.writes.len() {
+                ..=MAX_SPAN_TXN_WRITES => Ok(is_new),
+                _ => Err(RequestError::from(AttemptFailure::TxnTooLarge)),
+            }
+        };
+        let needs_key = |other: &Comparison| other.span == delete.span && !other.holds(None);
+        let exists = self.succeeded.first() == Some(&true) && txn.comparisons.iter().any(needs_key);
+        if exists
+            && !delete.prev_kv
+            && let Some(key) = delete.span.as_ref().and_then(single_key)
+        {
+            delete_once(&key)?;
+        } else {
+            let parts = self.initial.parts(delete.span.as_ref());
+            let read = self.reader.for_each(parts, !delete.prev_kv, |reader, row| {
+                if delete_once(&row.key)? {
+                    reader.keep(&row)?;
+                    prev_kvs.extend(delete.prev_kv.then(|| key_value(row.key, row.record)));
+                }
+                Ok(true)
+            });
+            read.await?;
+        }
+        Ok(Response::ResponseDeleteRange(DeleteRangeResponse {
+            header: None,
+            deleted: (self.writes.len() - writes_before) as i64,
+            prev_kvs,
+        }))
+    }
+
+    /// Serves the ranges of a transaction that took effect at `revision`, and returns its response.
+    pub(super) async fn respond(
+        mut self,
+        txn: &Transaction,
+        revision: Revision,
+    ) -> Result<TxnResponse, Status> {
+        let ops = self.ops(txn);
+        let written = Vec::from_iter(ops.iter().map(|op| op.written_span()));
+        for (index, response) in self.responses.iter_mut().enumerate() {
+            let current = match self.first_change {
+                Some(first) if index < first => revision.previous(),
+                _ => revision,
+            };
+            if let Op::Range(range) = ops[index] {
+                let parts = match (&range.span, range.revision()) {
+                    (None, _) => Vec::new(),
+                    (Some(span), Some(chosen)) => vec![(span.clone(), chosen)],
+                    (Some(span), None) => visible_parts(span, written.split_at(index), revision),
+                };
+                *response = Some(Response::ResponseRange(
+                    self.reader.range(range, parts).await?,
+                ));
+            }
+            let header = match response {
+                Some(Response::ResponseRange(range)) => &mut range.header,
+                Some(Response::ResponsePut(put)) => &mut put.header,
+                Some(Response::ResponseDeleteRange(delete)) => &mut delete.header,
+                Some(Response::ResponseTxn(_)) | None => continue,
+            };
+            // etcd sets no other field of an inner header.
+            header.get_or_insert_default().revision = current.0.cast_signed();
+        }
+        let mut responses = self.responses.into_iter().flatten();
+        Ok(nest(txn, &mut self.succeeded.into_iter(), &mut responses))
+    }
+}
+
+/// Returns the write for `put`, or `None` if it needs a `previous` record and there is none.
+pub(super) fn put_action(put: &Put, previous: Option<&Record>) -> Option<Action> {
+    let value = put
+        .value
+        .as_ref()
+        .or(previous.map(|record| &record.value))?
+        .clone();
+    let (lease, ttl_ms) = match put.lease {
+        Some(lease) => (lease, 0),
+        None if previous?.expires_ms == 0 => (previous?.lease, 0),
+        // A native TTL takes the place of a lease, so the key keeps it too.
+        None => (
+            LeaseId::NONE,
+            previous?.expires_ms.saturating_sub(clock::wall_ms()).max(1),
+        ),
+    };
+    Some(Action {
+        key: put.key.clone(),
+        kind: ActionKind::Put {
+            value,
+            ttl_ms,
+            lease,
+        },
+    })
+}
+
+/// Returns the snapshots that show `span` between the `earlier` and `later` writes of a transaction
+/// at `revision`. No later write changes a key in the span of an earlier one.
+fn visible_parts(
+    span: &Span,
+    (earlier, later): (&[Option<Span>], &[Option<Span>]),
+    revision: Revision,
+) -> Parts {
+    let overlap = |written: &Option<Span>| written.as_ref()?.intersection(span);
+    if later.iter().find_map(overlap).is_none() {
+        return vec![(span.clone(), revision)];
+    }
+    let mut earlier = Vec::from_iter(earlier.iter().filter_map(overlap));
+    earlier.sort_unstable_by(|a, b| a.start().cmp(b.start()));
+    let (mut parts, mut remaining) = (Vec::new(), Some(span.clone()));
+    for written in earlier {
+        if let Some(rest) = &remaining
+            && let Some(written) = written.intersection(rest)
+        {
+            let gap = remaining_span(rest, &written, true);
+            parts.extend(gap.map(|gap| (gap, revision.previous())));
+            remaining = remaining_span(rest, &written, false);
+            parts.push((written, revision));
+        }
+    }
+    parts.extend(remaining.map(|rest| (rest, revision.previous())));
+    parts
+}
+
+/// Arranges the responses of the operations in the shape of `txn`. As in etcd, a nested
+/// transaction's header is empty.
+fn nest(
+    txn: &Transaction,
+    results: &mut impl Iterator<Item = bool>,
+    responses: &mut impl Iterator<Item = Response>,
+) -> TxnResponse {
+    let succeeded = results.next() == Some(true);
+    let respond = |op: &Op| ResponseOp {
+        response: match op {
+            Op::Txn(nested) => Some(Response::ResponseTxn(nest(nested, results, responses))),
+            _ => responses.next(),
+        },
+    };
+    TxnResponse {
+        header: Some(ResponseHeader::default()),
+        succeeded,
+        responses: txn.branch(succeeded).iter().map(respond).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn range_sees_exactly_the_earlier_writes(bounds in vec((1..12u8, 0..12u8), 1..7)) {
+            let spans = Vec::from_iter(bounds.into_iter().map(|(start, end)| {
+                Span::new(vec![start], if end == 0 { vec![] } else { vec![end] }).ok()
+            }));
+            let span = spans[0].clone().unwrap_or_else(Span::everything);
+            let (earlier, later) = (&spans[1..], [Some(Span::everything())]);
+            let parts = visible_parts(&span, (earlier, &later), Revision(1));
+            prop_assert!(parts.is_sorted_by(|a, b| a.0.end() == b.0.start()));
+            for key in 0..13 {
+                let is_written = earlier.iter().flatten().any(|span| span.contains(&[key]));
+                let expected = span.contains(&[key]).then_some(Revision(is_written.into()));
+                let part = parts.iter().find(|part| part.0.contains(&[key]));
+                prop_assert_eq!(part.map(|part| part.1), expected);
+            }
+        }
+    }
+}

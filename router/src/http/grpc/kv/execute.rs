@@ -1,0 +1,289 @@
+//! Authorizes a transaction, and runs it as a snapshot read, as a native transaction, or under
+//! span locks.
+
+use std::mem;
+use std::sync::Arc;
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto;
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
+use holdfast_common::proto::sequencer::RevisionBounds;
+use holdfast_common::security::acl::AccessAction::{Read, Write};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::etcdserverpb::TxnResponse;
+use parking_lot::Mutex;
+use tonic::Status;
+
+use super::check_revision;
+use super::evaluate::{Evaluation, InitialState, put_action};
+use super::reader::{Memory, Reader};
+use super::request::{Comparison, Op, Put, Transaction, single_key};
+use crate::dispatch::sender::RequestError;
+use crate::http::grpc::call::Call;
+use crate::http::problem::{Problem, ProblemCode};
+use crate::http::v1::operations::check_value_limit;
+use crate::lease;
+use crate::metrics::{OperationKind, RequestOp};
+use crate::txn::{self, ActionResult};
+
+/// Checks the principal's rights and the value limit for all branches, whichever will run.
+pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Status> {
+    for span in txn.compared_spans() {
+        call.authorize_span(Read, Some(span))?;
+    }
+    txn.all_ops().try_for_each(|op| match op {
+        Op::Range(range) => call.authorize_span(Read, range.span.as_ref()),
+        Op::Put(put) => admit_put(call, put),
+        Op::Delete(delete) => {
+            call.authorize_span(Write, delete.span.as_ref())?;
+            call.authorize_span(Read, delete.span.as_ref().filter(|_| delete.prev_kv))
+        }
+        Op::Txn(_) => Ok(()),
+    })
+}
+
+/// Like [`admit`], for one put.
+pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Status> {
+    call.authorize_key(Write, put.key.as_ref())?;
+    if put.prev_kv {
+        call.authorize_key(Read, put.key.as_ref())?;
+    }
+    if let Some(value) = &put.value {
+        check_value_limit(value, call.service().read_limits.bytes)?;
+    }
+    Ok(())
+}
+
+/// Runs an admitted transaction.
+///
+/// # Errors
+/// Nothing was applied, unless the error is that of an unknown outcome.
+pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
+    let (txn, deadline) = (Arc::new(txn), call.deadline());
+    let (revision, evaluation) = if txn.all_ops().all(|op| op.written_span().is_none()) {
+        let bounds = call.sender().revision_bounds(deadline).await?;
+        let initial = InitialState::At(bounds.current);
+        let mut evaluation = Evaluation::new(Reader::new(call, deadline), initial);
+        plan(&mut evaluation, &txn, Some(bounds)).await?;
+        (bounds.current, evaluation)
+    } else if let Some(native) = native_txn(&txn) {
+        commit_native(call, &txn, native, deadline).await?
+    } else {
+        commit_locked(call, txn.clone(), deadline).await?
+    };
+    let ops = evaluation.ops(&txn);
+    let writes = ops.iter().filter_map(|op| op.written_span()).count();
+    let response = match evaluation.respond(&txn, revision).await {
+        Err(error) if writes > 0 => return Err(outcome_unknown(revision, &error)),
+        response => response?,
+    };
+    // The transport counts a Put as one write.
+    if call.method().op != RequestOp::Put {
+        let metrics = call.sender().metrics();
+        let reads = txn.comparisons.len() + ops.len() - writes;
+        metrics.record_operations(OperationKind::Read, 200, reads);
+        metrics.record_operations(OperationKind::Write, 200, writes);
+    }
+    let header = call.header(revision);
+    Ok(TxnResponse { header, ..response })
+}
+
+/// Selects the branches and evaluates their writes. Then checks their explicit revisions.
+async fn plan(
+    evaluation: &mut Evaluation,
+    txn: &Transaction,
+    bounds: Option<RevisionBounds>,
+) -> Result<(), Status> {
+    evaluation.select_branches(txn).await?;
+    evaluation.evaluate_writes(txn).await?;
+    let Some(bounds) = bounds else { return Ok(()) };
+    let mut revisions = evaluation
+        .ops(txn)
+        .into_iter()
+        .filter_map(explicit_revision);
+    revisions.try_for_each(|revision| check_revision(bounds, revision))
+}
+
+/// Returns the revision that a range names. Within a transaction, etcd also checks a negative one.
+fn explicit_revision(op: &Op) -> Option<i64> {
+    match op {
+        Op::Range(range) if range.options.revision != 0 => Some(range.options.revision),
+        _ => None,
+    }
+}
+
+/// Translates a transaction that the stores can decide by themselves.
+fn native_txn(txn: &Transaction) -> Option<Txn> {
+    let condition = |comparison: &Comparison| {
+        let condition = Condition::Compare(comparison.relation, comparison.operand.clone());
+        Some((single_key(comparison.span.as_ref()?)?, condition))
+    };
+    let conditions: Vec<_> = txn
+        .comparisons
+        .iter()
+        .map(condition)
+        .collect::<Option<_>>()?;
+    let native = Txn {
+        then: native_branch(&txn.success, &conditions)?,
+        otherwise: native_branch(&txn.failure, &conditions)?,
+        conditions,
+    };
+    let fits =
+        native.keys().count() <= MAX_TXN_ITEMS && proto::encoded_len(&native) <= MAX_TXN_BYTES;
+    fits.then_some(native)
+}
+
+fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Action>> {
+    let (mut actions, mut reads) = (Vec::<Action>::new(), Vec::new());
+    let mut add = |Action { key, kind }| {
+        if actions.iter().all(|other| other.key != key) {
+            actions.push(Action { key, kind });
+        }
+    };
+    for op in ops {
+        match op {
+            Op::Put(put) => add(put_action(put, None)?),
+            Op::Delete(delete) => add(Action {
+                key: single_key(delete.span.as_ref()?)?,
+                kind: ActionKind::Delete,
+            }),
+            Op::Range(range) if range.options.revision == 0 => {
+                reads.extend(range.span.as_ref().and_then(single_key));
+            }
+            Op::Range(_) | Op::Txn(_) => return None,
+        }
+    }
+    // Reading a compared key in the commit saves a round trip. Another key might need a lock.
+    for (key, _) in conditions.iter().filter(|(key, _)| reads.contains(key)) {
+        let (key, kind) = (key.clone(), ActionKind::Get);
+        add(Action { key, kind });
+    }
+    Some(actions)
+}
+
+async fn commit_native(
+    call: &Call,
+    txn: &Transaction,
+    native: Txn,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    let (mut read_memory, mut write_memory) = (Memory::new(call), Memory::new(call));
+    // Secondaries are written after the call has released its memory. Until then the bytes are
+    // charged twice, which is no reason to reject the request.
+    write_memory.cover(proto::encoded_len(&native));
+    let result = txn::execute(
+        call.sender(),
+        native.clone(),
+        call.caller(),
+        None,
+        deadline,
+        (call.reserve_txn()?, write_memory),
+        move |bytes| read_memory.cover(bytes),
+    )
+    .await?;
+    let (revision, mut reader) = (result.revision, Reader::new(call, deadline));
+    for (action, result) in native.branch(result.succeeded).iter().zip(result.results) {
+        if let ActionResult::Read(record) = result {
+            reader.known.insert(action.key.clone(), record);
+        }
+    }
+    let mut evaluation = Evaluation::new(reader, InitialState::At(revision.previous()));
+    evaluation.succeeded.push(result.succeeded);
+    let evaluated = evaluation.evaluate_writes(txn).await;
+    evaluated.map_err(|error| outcome_unknown(revision, &error))?;
+    Ok((revision, evaluation))
+}
+
+/// The failure of a transaction under span locks.
+struct Failure {
+    status: Status,
+    /// Leases that etcd would have checked before it found the request invalid.
+    leases: Vec<LeaseId>,
+}
+
+impl Failure {
+    fn of_plan(status: Status, writes: &[Action]) -> Self {
+        let leases = writes.iter().filter_map(|write| match write.kind {
+            ActionKind::Put { lease, .. } => Some(lease),
+            _ => None,
+        });
+        let leases = leases.collect();
+        Self { status, leases }
+    }
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        Self::of_plan(error.into(), &[])
+    }
+}
+
+async fn commit_locked(
+    call: &Call,
+    txn: Arc<Transaction>,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    let sender = call.sender();
+    let has_revisions = txn.all_ops().find_map(explicit_revision).is_some();
+    let bounds = match has_revisions {
+        true => Some(sender.revision_bounds(deadline).await?),
+        false => None,
+    };
+    let mut spans = Vec::from_iter(txn.compared_spans().cloned());
+    spans.extend(txn.all_ops().filter_map(Op::written_span));
+    // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
+    // the memory of the writes, but not the call, whose quota slot the client's next request needs.
+    let held = Arc::new((call.reserve_txn()?, Mutex::new(Memory::new(call))));
+    let request = Arc::new((call.clone(), txn));
+    let weak_request = Arc::downgrade(&request);
+    let attempt = move |locked| {
+        let (request, held) = (weak_request.upgrade(), held.clone());
+        async move {
+            let Some((call, txn)) = request.as_deref() else {
+                return Err(Failure::of_plan(
+                    Status::cancelled("the call has ended"),
+                    &[],
+                ));
+            };
+            let reader = Reader::new(call, deadline);
+            let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
+            evaluation.reader.holds_locks = true;
+            let planned = plan(&mut evaluation, txn, bounds).await;
+            planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
+            evaluation.reader.holds_locks = false;
+            let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
+            for span in written.filter(|span| single_key(span).is_none()) {
+                call.audit_range_delete(&span);
+            }
+            held.1.lock().cover(proto::encoded_len(&evaluation.writes));
+            Ok((mem::take(&mut evaluation.writes), evaluation))
+        }
+    };
+    match txn::execute_locked(sender, spans, Some(call.caller()), deadline, attempt).await {
+        Ok(committed) => Ok(committed),
+        // The plan cannot check leases, because finishing an ended lease needs locks.
+        Err(Failure { status, leases }) => check_leases(call, leases).await.and(Err(status)),
+    }
+}
+
+/// Checks that the principal can use each of `leases`. Skips [`LeaseId::NONE`].
+pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<(), Status> {
+    for id in leases {
+        if id != LeaseId::NONE {
+            lease::get(call.sender(), call.caller(), id, call.deadline()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Converts an error after the commit, because every other error means "not applied".
+fn outcome_unknown(revision: Revision, error: &Status) -> Status {
+    let detail = format!(
+        "the transaction committed at revision {revision}, but reading its results failed: {}",
+        error.message()
+    );
+    Problem::new(ProblemCode::OutcomeUnknown, detail).into()
+}

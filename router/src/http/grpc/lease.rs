@@ -1,0 +1,170 @@
+//! etcd's Lease service, on top of [`crate::lease`].
+
+use futures::future::{FutureExt, try_join};
+use futures::stream::{BoxStream, StreamExt};
+use holdfast_common::security::acl::AccessAction;
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
+use holdfast_grpc::etcdserverpb::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader, lease_server,
+};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::call::Call;
+use super::{Services, status};
+use crate::dispatch::retry::FailureCode;
+use crate::dispatch::sender::RequestError;
+use crate::lease;
+
+/// etcd raises a shorter TTL to this many seconds, given its default election timeout.
+const MIN_TTL_SECONDS: i64 = 2;
+
+/// Maximum number of keep-alives in progress on one stream.
+const MAX_PIPELINED: usize = 128;
+
+/// Number of leases that a listing requests at once.
+const LIST_PAGE_LEN: u32 = 10_000;
+
+#[tonic::async_trait]
+impl lease_server::Lease for Services {
+    type LeaseKeepAliveStream = BoxStream<'static, Result<LeaseKeepAliveResponse, Status>>;
+
+    async fn lease_grant(
+        &self,
+        request: Request<LeaseGrantRequest>,
+    ) -> Result<Response<LeaseGrantResponse>, Status> {
+        let call = Call::of(&request)?;
+        grant(&call, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<LeaseRevokeRequest>,
+    ) -> Result<Response<LeaseRevokeResponse>, Status> {
+        let (call, id) = (Call::of(&request)?, lease_id(request.get_ref().id));
+        authorize_write(&call)?;
+        let _slot = call.reserve_txn()?;
+        lease::revoke(call.sender(), call.caller(), id, call.deadline()).await?;
+        // The revision must cover the deletes, and an error must not imply that nothing changed.
+        let header = header(&call).await.map_err(|_| status::timed_out())?;
+        Ok(Response::new(LeaseRevokeResponse { header }))
+    }
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<LeaseKeepAliveRequest>>,
+    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
+        let call = Call::of(&request)?;
+        authorize_write(&call)?;
+        let responses = request.into_inner().map(move |request| {
+            let call = call.clone();
+            async move { keep_alive(&call, request?.id).await }
+        });
+        Ok(Response::new(responses.buffered(MAX_PIPELINED).boxed()))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<LeaseTimeToLiveRequest>,
+    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
+        let (call, request) = (Call::of(&request)?, request.into_inner());
+        let (sender, caller, id) = (call.sender(), call.caller(), lease_id(request.id));
+        let result = if request.keys {
+            let _slot = call.reserve_scan()?;
+            lease::keys(sender, caller, id, call.deadline()).await
+        } else {
+            let lease = lease::get(sender, caller, id, call.deadline()).await;
+            lease.map(|lease| (lease, Vec::new()))
+        };
+        let found = if_found(result)?;
+        let mut response = LeaseTimeToLiveResponse {
+            header: header(&call).await?,
+            id: request.id,
+            ttl: -1,
+            ..LeaseTimeToLiveResponse::default()
+        };
+        if let Some((lease, keys)) = found {
+            // An admin can attach keys that the lease's owner may not read.
+            for key in &keys {
+                call.authorize_key(AccessAction::Read, key.as_bytes())?;
+            }
+            response.ttl = (lease.remaining_ms / 1_000).cast_signed();
+            response.granted_ttl = lease.ttl_seconds.cast_signed();
+            response.keys = keys.into_iter().map(Key::into_bytes).collect();
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<LeaseLeasesRequest>,
+    ) -> Result<Response<LeaseLeasesResponse>, Status> {
+        let call = Call::of(&request)?;
+        let (sender, caller, _slot) = (call.sender(), call.caller(), call.reserve_scan()?);
+        let mut leases = Vec::<LeaseStatus>::new();
+        loop {
+            let after = leases.last().map_or(LeaseId::NONE, |it| lease_id(it.id));
+            let page = lease::list(sender, caller, after, LIST_PAGE_LEN, call.deadline()).await?;
+            let ids = page.iter().map(|lease| lease.id.0.cast_signed());
+            leases.extend(ids.map(|id| LeaseStatus { id }));
+            if page.len() < LIST_PAGE_LEN as usize {
+                let header = header(&call).await?;
+                return Ok(Response::new(LeaseLeasesResponse { header, leases }));
+            }
+        }
+    }
+}
+
+/// Serves `LeaseGrant`.
+pub(super) async fn grant(
+    call: &Call,
+    request: LeaseGrantRequest,
+) -> Result<LeaseGrantResponse, Status> {
+    authorize_write(call)?;
+    let (id, ttl) = (lease_id(request.id), request.ttl.max(MIN_TTL_SECONDS));
+    let seconds = ttl.cast_unsigned();
+    if seconds > MAX_LEASE_TTL_SECONDS {
+        return Err(status::lease_ttl_too_large());
+    }
+    let header = header(call).await?;
+    let lease = lease::grant(call.sender(), call.caller(), id, seconds, call.deadline()).await?;
+    Ok(LeaseGrantResponse {
+        header,
+        id: lease.id.0.cast_signed(),
+        ttl,
+        error: String::new(),
+    })
+}
+
+async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    let renewal = lease::keep_alive(call.sender(), call.caller(), lease_id(id), call.deadline());
+    let (header, lease) = try_join(header(call), renewal.map(if_found)).await?;
+    let ttl = lease.map_or(0, |lease| lease.ttl_seconds.cast_signed());
+    Ok(LeaseKeepAliveResponse { header, id, ttl })
+}
+
+/// Checks that the principal may write some key.
+fn authorize_write(call: &Call) -> Result<(), Status> {
+    let credential = call.requester().principal.credential();
+    let prefix = credential.and_then(|credential| credential.prefixes.first());
+    call.authorize_key(AccessAction::Write, prefix.map_or(&[], Vec::as_slice))
+}
+
+async fn header(call: &Call) -> Result<Option<ResponseHeader>, RequestError> {
+    let bounds = call.sender().revision_bounds(call.deadline()).await?;
+    Ok(call.header(bounds.current))
+}
+
+fn if_found<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
+    match result {
+        Err(error) if error.code == FailureCode::LeaseNotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn lease_id(id: i64) -> LeaseId {
+    LeaseId(id.cast_unsigned())
+}

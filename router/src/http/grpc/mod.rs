@@ -1,0 +1,331 @@
+//! The etcd v3 API, as gRPC and as JSON, and Holdfast's own gRPC services.
+//!
+//! A call is an HTTP request on the router's usual connections and passes the same admission.
+//! [`Services`] implements tonic's generated service traits. [`methods`] calls them directly,
+//! without tonic's server, so that the router can reserve memory before it decodes or encodes a
+//! message. The [`gateway`] only translates the messages.
+
+mod call;
+mod cluster;
+mod concurrency;
+pub(super) mod fuzzing;
+mod gateway;
+mod kv;
+mod lease;
+mod methods;
+mod status;
+mod streams;
+mod watch;
+mod wire;
+
+use std::mem;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_TXN_ITEMS};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::request::Parts;
+use http::{Extensions, HeaderMap, HeaderValue, Response, Version};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status};
+
+use self::call::Call;
+pub(super) use self::cluster::ETCD_VERSION;
+use self::methods::{Handler, Kind, Method, Reply};
+use self::streams::{Frames, ResponseStream, Supervisor};
+use super::problem::Problem;
+use super::transport::body::{self, Body, ReceivedBody};
+use super::transport::timeout_io::ConnState;
+use super::{BodyReadLimits, RequestBody, RequestContext};
+use crate::metrics::RequestOp;
+
+const GRPC_CONTENT_TYPE: &str = "application/grpc";
+
+/// Bytes by which a request may exceed the value size limit.
+const ENVELOPE_BYTES: usize = MAX_TXN_ITEMS * MAX_KEY_BYTES;
+
+/// Maximum size in bytes of a request that needs no credential.
+const MAX_PUBLIC_BYTES: usize = 1024;
+
+/// The result of a write is sent even if memory is exhausted, unless it needs more than this.
+const MAX_UNRESERVED_RESULT_BYTES: usize = 1024 * 1024;
+
+/// Implements all services. Their state is in the [`Call`] of each request.
+struct Services;
+
+/// The encoding of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Grpc,
+    Json,
+}
+
+impl Protocol {
+    /// Returns the protocol of a request, or `None` if it is not a call.
+    pub(super) fn of(head: &Parts) -> Option<Self> {
+        if gateway::route(head.uri.path()).is_some() {
+            return Some(Self::Json);
+        }
+        let content_type = head.headers.get(CONTENT_TYPE)?.to_str().ok()?;
+        let subtype = content_type.strip_prefix(GRPC_CONTENT_TYPE)?;
+        let is_protobuf = matches!(subtype.split(';').next(), Some("" | "+proto"));
+        (is_protobuf && head.version == Version::HTTP_2).then_some(Self::Grpc)
+    }
+
+    fn find_method(self, head: &Parts) -> Result<&'static Method, Status> {
+        if head.method != http::Method::POST {
+            return Err(Status::unimplemented("Method Not Allowed"));
+        }
+        let path = head.uri.path();
+        gateway::route(path).map_or_else(|| Method::by_path(path), Method::by_route)
+    }
+
+    fn response(self, body: Body, trailers: Trailers) -> Response<Body> {
+        let mut response = Response::new(body);
+        let content_type = match self {
+            Self::Grpc => {
+                response.extensions_mut().insert(trailers);
+                GRPC_CONTENT_TYPE
+            }
+            Self::Json => "application/json",
+        };
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        response
+    }
+
+    fn error_response(self, status: Status, is_stream: bool) -> Response<Body> {
+        if self == Self::Grpc {
+            return status.into_http::<()>().map(|()| Body::Empty);
+        }
+        let body = Body::full(gateway::error(&status, is_stream));
+        let mut response = self.response(body, Trailers::default());
+        *response.status_mut() = status::describe(status.code()).1;
+        response
+            .headers_mut()
+            .extend(status.metadata().clone().into_headers());
+        response
+    }
+}
+
+/// Response extension with the status that follows the body. It is OK unless an error is set.
+#[derive(Clone, Default)]
+pub(super) struct Trailers(Arc<OnceLock<Status>>);
+
+impl Trailers {
+    /// Returns the trailers to send once the body has ended.
+    pub(super) fn to_headers(&self) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        match self.0.get() {
+            // The message is percent-encoded, so it is always a valid header value.
+            Some(status) => drop(status.add_header(&mut headers)),
+            None => drop(headers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
+        }
+        headers
+    }
+}
+
+/// Records a call in the metrics when dropped.
+struct Outcome {
+    method: &'static Method,
+    started: Instant,
+    /// `None` once a response stream is responsible for the call.
+    code: Option<Code>,
+}
+
+impl Drop for Outcome {
+    fn drop(&mut self) {
+        let (Some(code), method) = (self.code, self.method) else {
+            return;
+        };
+        let duration = (!method.is_long_lived()).then(|| clock::now() - self.started);
+        method
+            .metrics
+            .record(code as usize, status::describe(code).0, duration);
+    }
+}
+
+/// Serves a call. Every failure becomes a status in the client's protocol.
+pub(super) async fn handle(
+    ctx: &mut RequestContext<'_>,
+    conn_state: &Arc<ConnState>,
+    protocol: Protocol,
+) -> Response<Body> {
+    let method = protocol.find_method(&ctx.head);
+    let mut outcome = Outcome {
+        method: method.as_ref().map_or(&methods::UNKNOWN, |method| *method),
+        started: ctx.started,
+        code: Some(Code::Cancelled),
+    };
+    let result = match method {
+        Ok(_) => serve(ctx, conn_state, protocol, &mut outcome).await,
+        Err(status) => Err(status),
+    };
+    let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
+    outcome.code = outcome.code.and(Some(code));
+    ctx.metrics_guard.status = Some(status::describe(code).1);
+    result.unwrap_or_else(|status| protocol.error_response(status, outcome.method.is_stream()))
+}
+
+async fn serve(
+    ctx: &mut RequestContext<'_>,
+    conn_state: &Arc<ConnState>,
+    protocol: Protocol,
+    outcome: &mut Outcome,
+) -> Result<Response<Body>, Status> {
+    let (method, service) = (outcome.method, ctx.service);
+    ctx.metrics_guard.op = method.op;
+    let timeout = ctx.head.headers.get("grpc-timeout");
+    let timeout = timeout
+        .map(|value| wire::timeout(value.as_bytes()))
+        .transpose()?;
+    let admitted = admit(ctx, conn_state, protocol, method).await;
+    admitted
+        .inspect_err(|problem| service.record_rejection(problem))
+        .map_err(status::not_admitted)?;
+    let _in_flight = ctx.reserve_in_flight(&service.operations, 1)?;
+    if method.op != RequestOp::Other {
+        service.foreground_load.record_request(ctx.started);
+    }
+    let call = Call::new(ctx, method, timeout);
+    let expiry = timeout.and_then(|timeout| ctx.started.checked_add(timeout));
+    match method.handler {
+        Handler::Unary(handler) => {
+            let received = read_body(ctx, &call, protocol).await?;
+            let message = match protocol {
+                Protocol::Grpc => wire::only_message(received.bytes)?,
+                Protocol::Json => gateway::read_requests(&call, received.bytes)
+                    .await?
+                    .remove(0),
+            };
+            call.reserve(wire::decoded_bytes(method, &message)?)?;
+            let replying = handler(request(ctx, &call, message));
+            let reply = match method.is_long_lived() {
+                true => {
+                    Supervisor::new(&call, conn_state, expiry)?
+                        .run(replying)
+                        .await?
+                }
+                false => replying.await?,
+            };
+            let body = unary_body(call, protocol, reply).await?;
+            Ok(protocol.response(body, Trailers::default()))
+        }
+        Handler::Stream(handler) => {
+            let mut supervisor = Supervisor::new(&call, conn_state, expiry)?;
+            let frames = request_frames(ctx, &call, protocol).await?;
+            let replies = supervisor.run(handler(request(ctx, &call, frames))).await?;
+            let outcome = Outcome {
+                code: outcome.code.take(),
+                ..*outcome
+            };
+            ResponseStream::new(call, protocol, replies, supervisor, outcome)
+                .into_response()
+                .await
+        }
+    }
+}
+
+async fn admit(
+    ctx: &mut RequestContext<'_>,
+    conn_state: &ConnState,
+    protocol: Protocol,
+    method: &Method,
+) -> Result<(), Problem> {
+    ctx.check_origin()?;
+    if method.kind != Kind::Public {
+        normalize_token(&mut ctx.head.headers);
+        ctx.admit(conn_state).await?;
+    }
+    // The host check protects plaintext listeners from browsers, which use HTTP/2 only with TLS.
+    // gRPC clients often send the name of another endpoint, or of none.
+    match protocol {
+        Protocol::Grpc => Ok(()),
+        Protocol::Json => ctx.check_host(),
+    }
+}
+
+/// Turns the bare token that etcd clients send into an `Authorization: Bearer` header.
+fn normalize_token(headers: &mut HeaderMap) {
+    let values = [headers.remove("token"), headers.remove(AUTHORIZATION)];
+    let Some(mut value) = values.into_iter().flatten().find(|value| !value.is_empty()) else {
+        return;
+    };
+    if !value.as_bytes().contains(&b' ') {
+        value = HeaderValue::try_from([b"Bearer ", value.as_bytes()].concat()).unwrap_or(value);
+    }
+    headers.insert(AUTHORIZATION, value);
+}
+
+fn request<T>(ctx: &mut RequestContext<'_>, call: &Call, message: T) -> Request<T> {
+    let metadata = MetadataMap::from_headers(mem::take(&mut ctx.head.headers));
+    let mut extensions = Extensions::new();
+    extensions.insert(call.clone());
+    Request::from_parts(metadata, extensions, message)
+}
+
+async fn read_body(
+    ctx: &mut RequestContext<'_>,
+    call: &Call,
+    protocol: Protocol,
+) -> Result<ReceivedBody, Status> {
+    let (method, limits) = (call.method(), ctx.service.read_limits);
+    let bytes = match (method.kind, protocol) {
+        (Kind::Public, _) => MAX_PUBLIC_BYTES,
+        (_, Protocol::Grpc) => limits.bytes + ENVELOPE_BYTES,
+        (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
+    };
+    let RequestBody::Unread(body) = &mut ctx.body else {
+        return Ok(ReceivedBody::empty());
+    };
+    let received = body::read(body, BodyReadLimits { bytes, ..limits }, &call.memory()).await;
+    ctx.body = received
+        .as_ref()
+        .map_or(RequestBody::Failed, |_| RequestBody::Read);
+    let received = received.map_err(|problem| call.reject(problem))?;
+    call.record_received(received.bytes.len());
+    // The credential may have been revoked while the body was arriving.
+    if method.kind != Kind::Public {
+        call.revalidate()?;
+    }
+    Ok(received)
+}
+
+async fn request_frames(
+    ctx: &mut RequestContext<'_>,
+    call: &Call,
+    protocol: Protocol,
+) -> Result<Frames, Status> {
+    let frames = if protocol == Protocol::Json {
+        let received = read_body(ctx, call, protocol).await?;
+        let messages = gateway::read_requests(call, received.bytes).await?;
+        stream::iter(messages)
+            .map(|message| Ok(wire::frame(&message)))
+            .boxed()
+    } else if let RequestBody::Unread(body) = mem::replace(&mut ctx.body, RequestBody::Read) {
+        streams::receive(call.clone(), body)
+    } else {
+        stream::empty().boxed()
+    };
+    Ok(streams::throttle(call.clone(), frames))
+}
+
+async fn unary_body(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result<Body, Status> {
+    // After a write, the client would take the memory error to mean that nothing was applied.
+    let reserve = |bytes| match call.reserve_total(bytes) {
+        Err(status) if call.method().kind == Kind::Read => Err(status),
+        Err(_) if bytes > MAX_UNRESERVED_RESULT_BYTES => Err(status::timed_out()),
+        _ => Ok(()),
+    };
+    reserve(reply.size())?;
+    let mut bytes: Bytes = reply.into_frame();
+    if protocol == Protocol::Json {
+        reserve(gateway::response_memory(call.method(), &bytes))?;
+        bytes = gateway::write_response(call.method(), bytes).await?;
+    }
+    call.charge_bytes(bytes.len());
+    Ok(Body::full(bytes).with_guard(call))
+}

@@ -1,0 +1,142 @@
+//! gRPC statuses with etcd's codes and texts.
+//!
+//! Clients recognize an error by its exact text, so Holdfast's own explanation goes into the
+//! `holdfast-detail` trailer.
+
+use holdfast_common::security::acl::AccessDenied;
+use tonic::{Code, Status};
+
+use crate::dispatch::sender::RequestError;
+use crate::http::problem::{Problem, ProblemCode};
+
+/// Metadata that carries Holdfast's explanation of an etcd error.
+const DETAIL: &str = "holdfast-detail";
+
+macro_rules! etcd_errors {
+    ($($name:ident: $code:ident, $text:literal;)*) => {$(
+        pub(super) fn $name() -> Status {
+            Status::new(Code::$code, concat!("etcdserver: ", $text))
+        }
+    )*};
+}
+
+etcd_errors! {
+    empty_key: InvalidArgument, "key is not provided";
+    key_not_found: InvalidArgument, "key not found";
+    value_provided: InvalidArgument, "value is provided";
+    lease_provided: InvalidArgument, "lease is provided";
+    too_many_ops: InvalidArgument, "too many operations in txn request";
+    duplicate_key: InvalidArgument, "duplicate key given in txn request";
+    invalid_sort_option: InvalidArgument, "invalid sort option";
+    request_too_large: InvalidArgument, "request is too large";
+    compacted: OutOfRange, "mvcc: required revision has been compacted";
+    future_revision: OutOfRange, "mvcc: required revision is a future revision";
+    no_space: ResourceExhausted, "mvcc: database space exceeded";
+    too_many_requests: ResourceExhausted, "too many requests";
+    lease_not_found: NotFound, "requested lease not found";
+    lease_exists: FailedPrecondition, "lease already exists";
+    lease_ttl_too_large: OutOfRange, "too large lease TTL";
+    user_empty: InvalidArgument, "user name is empty";
+    auth_failed: InvalidArgument, "authentication failed, invalid user ID or password";
+    auth_not_enabled: FailedPrecondition, "authentication is not enabled";
+    invalid_auth_token: Unauthenticated, "invalid auth token";
+    permission_denied: PermissionDenied, "permission denied";
+    no_leader: Unavailable, "no leader";
+    stopped: Unavailable, "server stopped";
+    timed_out: Unavailable, "request timed out";
+}
+
+impl From<Problem> for Status {
+    fn from(Problem { code, detail, .. }: Problem) -> Self {
+        use ProblemCode as P;
+        let mut status = match code {
+            // In etcd too, a write that timed out may have been applied.
+            P::OutcomeUnknown => timed_out(),
+            P::Unavailable => no_leader(),
+            P::Overloaded | P::LimitExceeded => too_many_requests(),
+            P::DiskFull => no_space(),
+            P::ValueTooLarge | P::TxnTooLarge => request_too_large(),
+            P::Compacted => compacted(),
+            P::FutureRevision => future_revision(),
+            P::LeaseNotFound => lease_not_found(),
+            P::LeaseExists => lease_exists(),
+            P::Unauthenticated if detail == AccessDenied::Missing.to_string() => user_empty(),
+            P::Unauthenticated => invalid_auth_token(),
+            P::Forbidden | P::LeaseNotOwned => permission_denied(),
+            // etcd has no counterparts of the other errors.
+            P::InvalidKey
+            | P::KeyTooLong
+            | P::InvalidParameter
+            | P::InvalidHeader
+            | P::InvalidBody
+            | P::IdempotencyKeyReused => return Self::invalid_argument(detail),
+            P::ResponseTooLarge | P::TooManyLeases | P::TooManyLeaseKeys => {
+                return Self::resource_exhausted(detail);
+            }
+            P::UnknownPath | P::MethodNotAllowed | P::NotImplemented => {
+                return Self::unimplemented(detail);
+            }
+            P::NotFound => return Self::not_found(detail),
+            P::PreconditionFailed => return Self::failed_precondition(detail),
+            P::RequestTimeout => return Self::deadline_exceeded(detail),
+            P::Internal => return Self::internal(detail),
+        };
+        if let Ok(detail) = detail.parse() {
+            status.metadata_mut().insert(DETAIL, detail);
+        }
+        status
+    }
+}
+
+/// Converts a failed access check. Missing or stale access rules are not reported as "no leader",
+/// after which Go clients would not resume their watches.
+pub(super) fn not_admitted(problem: Problem) -> Status {
+    match problem.code {
+        ProblemCode::Unavailable => Status::unavailable(problem.detail),
+        _ => problem.into(),
+    }
+}
+
+impl From<RequestError> for Status {
+    fn from(error: RequestError) -> Self {
+        Problem::from(error).into()
+    }
+}
+
+/// Returns the name of `code` in etcd's metrics, and its HTTP status in the JSON gateway.
+pub(super) fn describe(code: Code) -> (&'static str, http::StatusCode) {
+    use http::StatusCode as Http;
+    match code {
+        Code::Ok => ("OK", Http::OK),
+        Code::Cancelled => ("Canceled", Http::REQUEST_TIMEOUT),
+        Code::Unknown => ("Unknown", Http::INTERNAL_SERVER_ERROR),
+        Code::InvalidArgument => ("InvalidArgument", Http::BAD_REQUEST),
+        Code::DeadlineExceeded => ("DeadlineExceeded", Http::GATEWAY_TIMEOUT),
+        Code::NotFound => ("NotFound", Http::NOT_FOUND),
+        Code::AlreadyExists => ("AlreadyExists", Http::CONFLICT),
+        Code::PermissionDenied => ("PermissionDenied", Http::FORBIDDEN),
+        Code::ResourceExhausted => ("ResourceExhausted", Http::TOO_MANY_REQUESTS),
+        Code::FailedPrecondition => ("FailedPrecondition", Http::BAD_REQUEST),
+        Code::Aborted => ("Aborted", Http::CONFLICT),
+        Code::OutOfRange => ("OutOfRange", Http::BAD_REQUEST),
+        Code::Unimplemented => ("Unimplemented", Http::NOT_IMPLEMENTED),
+        Code::Internal => ("Internal", Http::INTERNAL_SERVER_ERROR),
+        Code::Unavailable => ("Unavailable", Http::SERVICE_UNAVAILABLE),
+        Code::DataLoss => ("DataLoss", Http::INTERNAL_SERVER_ERROR),
+        Code::Unauthenticated => ("Unauthenticated", Http::UNAUTHORIZED),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_outcome_differs_from_every_rejection() {
+        for code in ProblemCode::ALL {
+            let status = Status::from(Problem::new(code, "detail"));
+            let is_timeout = status.message() == timed_out().message();
+            assert_eq!(is_timeout, code == ProblemCode::OutcomeUnknown, "{code:?}");
+        }
+    }
+}

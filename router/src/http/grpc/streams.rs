@@ -1,0 +1,273 @@
+//! Calls without a time limit: request and response streams, and the events that end them.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::{Bytes, BytesMut};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::security::budget::Reservation;
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
+use http::Response;
+use tokio::sync::mpsc;
+use tonic::{Code, Status};
+
+use super::methods::{Replies, Reply};
+use super::{Call, Outcome, Protocol, Trailers, gateway, status, wire};
+use crate::http::problem::Problem;
+use crate::http::transport::body::{Body, SMALL_BYTES, attach_guard};
+use crate::http::transport::incoming_body::IncomingBody;
+use crate::http::transport::timeout_io::{ConnState, IdleExemption};
+
+/// Memory in bytes that is charged for each long-lived call. This bounds their number.
+const CALL_BYTES: usize = 8 * 1024;
+
+/// Maximum bytes of requests that a stream has received and not yet handled.
+const MAX_BACKLOG_BYTES: usize = 4 << 20;
+
+/// Number of requests that are passed to a handler ahead of time.
+const QUEUED_FRAMES: usize = 4;
+
+/// The requests of a stream, one complete frame each.
+pub(super) type Frames = BoxStream<'static, Result<Bytes, Status>>;
+
+fn reserve(call: &Call, bytes: usize) -> Result<Reservation, Status> {
+    let reservation = call.memory().reserve(bytes);
+    reservation.ok_or_else(|| call.reject(Problem::memory_exhausted()))
+}
+
+/// Ends a long-lived call at shutdown, at its `grpc-timeout`, or when its credential is revoked.
+pub(super) struct Supervisor {
+    interrupted: BoxFuture<'static, Status>,
+    _memory: Reservation,
+    _exemption: IdleExemption,
+}
+
+impl Supervisor {
+    pub(super) fn new(
+        call: &Call,
+        conn_state: &Arc<ConnState>,
+        expiry: Option<Instant>,
+    ) -> Result<Self, Status> {
+        Ok(Self {
+            _memory: reserve(call, CALL_BYTES)?,
+            interrupted: interruption(call.clone(), expiry).boxed(),
+            _exemption: conn_state.exempt_from_idle_timeout(),
+        })
+    }
+
+    /// Runs `work` unless the call is interrupted. Must not be called again after an error.
+    pub(super) async fn run<T>(
+        &mut self,
+        work: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        tokio::select! {
+            biased;
+            status = &mut self.interrupted => Err(status),
+            result = work => result,
+        }
+    }
+}
+
+async fn interruption(call: Call, expiry: Option<Instant>) -> Status {
+    let shutdown = call.shutdown().child_token();
+    loop {
+        let next_check = clock::now() + call.service().keepalive_interval;
+        let due = expiry.map_or(next_check, |expiry| expiry.min(next_check));
+        if clock::timeout_at(due, shutdown.cancelled()).await.is_ok() {
+            return status::stopped();
+        }
+        if Some(due) == expiry {
+            return Status::deadline_exceeded("context deadline exceeded");
+        }
+        if let Err(status) = call.revalidate() {
+            return status;
+        }
+    }
+}
+
+/// Reads a request stream on its own task, however slowly the handler consumes it. Unread data
+/// would fill the connection's flow-control window and block the client's other calls.
+pub(super) fn receive(call: Call, body: IncomingBody) -> Frames {
+    let (sender, mut receiver) = mpsc::channel(QUEUED_FRAMES);
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = sender.closed() => {}
+            result = forward_frames(&call, body, &sender) => if let Err(status) = result {
+                // The send fails only if the call has ended.
+                let _ = sender.send(Err(status)).await;
+            },
+        }
+    });
+    stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+}
+
+async fn forward_frames(
+    call: &Call,
+    mut body: IncomingBody,
+    sender: &mpsc::Sender<Result<Bytes, Status>>,
+) -> Result<(), Status> {
+    let (mut backlog, mut memory) = (BytesMut::new(), reserve(call, 0)?);
+    let (mut next, mut is_open) = (None, true);
+    loop {
+        if next.is_none() {
+            next = wire::split_frame(&mut backlog)?;
+        }
+        if backlog.is_empty() && memory.amount() > 0 {
+            (backlog, memory) = (BytesMut::new(), reserve(call, 0)?);
+        }
+        let chunk = tokio::select! {
+            biased;
+            Ok(permit) = sender.reserve(), if next.is_some() => {
+                permit.send(Ok(next.take().unwrap_or_default()));
+                continue;
+            }
+            chunk = poll_fn(|context| body.poll_next(context)), if is_open => chunk,
+            else => break,
+        };
+        let Some(chunk) = chunk.map_err(|error| Status::unavailable(error.to_string()))? else {
+            is_open = false;
+            continue;
+        };
+        call.record_received(chunk.len());
+        backlog.extend_from_slice(&chunk);
+        let uncharged = backlog
+            .capacity()
+            .saturating_sub(SMALL_BYTES + memory.amount());
+        if backlog.len() > MAX_BACKLOG_BYTES || !memory.grow(uncharged) {
+            return Err(status::too_many_requests());
+        }
+    }
+    match backlog.is_empty() {
+        true => Ok(()),
+        false => Err(wire::malformed("truncated message")),
+    }
+}
+
+/// Admits each request of a stream. The admission of the call has charged the first one.
+pub(super) fn throttle(call: Call, frames: Frames) -> Frames {
+    let admit = move |(index, frame)| {
+        let call = call.clone();
+        async move {
+            if index > 0 {
+                call.throttle().await;
+            }
+            call.revalidate().and(frame)
+        }
+    };
+    frames.enumerate().then(admit).boxed()
+}
+
+/// The body of a streamed response.
+pub(super) struct ResponseStream {
+    call: Call,
+    protocol: Protocol,
+    messages: stream::Peekable<Frames>,
+    supervisor: Supervisor,
+    outcome: Outcome,
+}
+
+impl ResponseStream {
+    pub(super) fn new(
+        call: Call,
+        protocol: Protocol,
+        replies: Replies,
+        supervisor: Supervisor,
+        outcome: Outcome,
+    ) -> Self {
+        let owner = call.clone();
+        let messages = replies.and_then(move |reply| encode(owner.clone(), protocol, reply));
+        Self {
+            call,
+            protocol,
+            messages: messages.boxed().peekable(),
+            supervisor,
+            outcome,
+        }
+    }
+
+    pub(super) async fn into_response(mut self) -> Result<Response<Body>, Status> {
+        let (protocol, trailers) = (self.protocol, Trailers::default());
+        // JSON clients take a 200 without a TTL to mean that their lease has expired, so the first
+        // message determines the HTTP status.
+        let first = match protocol {
+            Protocol::Grpc => None,
+            Protocol::Json => self.next_chunk().await?,
+        };
+        let chunks = stream::try_unfold(self, |mut this| async move {
+            Ok::<_, Status>(this.next_chunk().await?.map(|chunk| (chunk, this)))
+        });
+        let error = trailers.0.clone();
+        let chunks = chunks.filter_map(move |result| {
+            std::future::ready(match (result, protocol) {
+                (Ok(chunk), _) => Some(chunk),
+                (Err(status), Protocol::Json) => Some(gateway::error(&status, true)),
+                (Err(status), Protocol::Grpc) => {
+                    error.get_or_init(|| status);
+                    None
+                }
+            })
+        });
+        Ok(protocol.response(Body::stream(stream::iter(first).chain(chunks)), trailers))
+    }
+
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
+        let result = self.supervisor.run(self.messages.try_next()).await;
+        let result = result.and_then(|message| self.call.revalidate().map(|()| message));
+        let Ok(Some(mut chunk)) = result else {
+            self.outcome.code = Some(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+            return result;
+        };
+        // Some JSON clients need exactly one message per chunk.
+        if self.protocol == Protocol::Grpc && chunk.len() < SMALL_BYTES {
+            chunk = self.append_ready(chunk.into()).await.freeze();
+        }
+        self.call.charge_bytes(chunk.len());
+        let metrics = &self.call.service().metrics;
+        metrics.record_response_bytes(self.call.method().op, chunk.len());
+        Ok(Some(chunk))
+    }
+
+    /// Appends the small messages that are ready, because each chunk costs a write.
+    async fn append_ready(&mut self, mut chunk: BytesMut) -> BytesMut {
+        loop {
+            let room = SMALL_BYTES - chunk.len();
+            let next = std::pin::Pin::new(&mut self.messages)
+                .next_if(|message| message.as_ref().is_ok_and(|message| message.len() <= room));
+            match futures::poll!(next) {
+                Poll::Ready(Some(Ok(message))) => chunk.extend_from_slice(&message),
+                _ => return chunk,
+            }
+        }
+    }
+}
+
+/// Encodes a streamed response. A large one holds memory until it is written.
+async fn encode(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result<Bytes, Status> {
+    let needed = match protocol {
+        Protocol::Grpc => reply.size(),
+        Protocol::Json => reply.size() * gateway::EXPANSION,
+    };
+    let mut reservation = call.replace_response_memory(None);
+    if needed > SMALL_BYTES && reservation.is_none() {
+        // The handler may hold the memory that this waits for. Clients resume after `Unavailable`.
+        let memory = call.memory();
+        let reserving = memory.reserve_when_available(needed.min(memory.limit() / 4));
+        let reserved = clock::timeout(DEFAULT_DEADLINE, reserving).await;
+        reservation =
+            Some(reserved.map_err(|_| Status::unavailable(Problem::memory_exhausted().detail))?);
+    }
+    let mut bytes = reply.into_frame();
+    if protocol == Protocol::Json {
+        bytes = gateway::write_response(call.method(), bytes).await?;
+    }
+    Ok(match reservation {
+        Some(reservation) => attach_guard(bytes, reservation),
+        None => bytes,
+    })
+}

@@ -1,0 +1,266 @@
+//! Tests of the gRPC transport with raw HTTP/2 frames: invalid input, limits and idle connections.
+
+use h2::client::{ResponseFuture, SendRequest};
+use h2::{RecvStream, SendStream};
+use holdfast_grpc::etcdserverpb::request_op::Request as Op;
+use holdfast_grpc::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use http::Request;
+use prost::Message;
+use tonic::{Code, Status};
+
+use super::slow_readers::connect_with_window;
+use super::*;
+
+const PUT: &str = "etcdserverpb.KV/Put";
+const TXN: &str = "etcdserverpb.KV/Txn";
+const CHECK: &str = "grpc.health.v1.Health/Check";
+const HEALTH_WATCH: &str = "grpc.health.v1.Health/Watch";
+const REFLECT: &str = "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
+
+/// A reflection request for the list of services.
+const LIST_SERVICES: &[u8] = b"\x3a\0";
+
+type Client = SendRequest<Bytes>;
+type Headers<'a> = &'a [(&'a str, &'a str)];
+
+fn frame(message: &[u8]) -> Vec<u8> {
+    [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
+}
+
+fn put(value_bytes: usize) -> Vec<u8> {
+    let request = PutRequest {
+        key: "k".into(),
+        value: vec![b'v'; value_bytes].into(),
+        ..PutRequest::default()
+    };
+    frame(&request.encode_to_vec())
+}
+
+fn nested_txn(levels: usize) -> Vec<u8> {
+    let txn = (0..levels).fold(TxnRequest::default(), |inner, _| TxnRequest {
+        success: vec![RequestOp {
+            request: Some(Op::RequestTxn(inner)),
+        }],
+        ..TxnRequest::default()
+    });
+    frame(&txn.encode_to_vec())
+}
+
+/// Starts a call to a host name that the HTTP API would reject.
+async fn open(
+    client: &Client,
+    path: &str,
+    headers: Headers<'_>,
+) -> (ResponseFuture, SendStream<Bytes>) {
+    let mut request = Request::post(format!("http://etcd-endpoints/{path}"))
+        .header("content-type", "application/grpc");
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
+    let mut client = client.clone().ready().await.expect("connection is open");
+    let request = request.body(()).expect("valid request");
+    client
+        .send_request(request, false)
+        .expect("send the request")
+}
+
+async fn send(
+    client: &Client,
+    path: &str,
+    headers: Headers<'_>,
+    body: Vec<u8>,
+) -> http::Response<RecvStream> {
+    let (response, mut upload) = open(client, path, headers).await;
+    upload.send_data(body.into(), true).expect("send the body");
+    response.await.expect("receive a response")
+}
+
+/// Reads a response to its end.
+async fn status_of(response: http::Response<RecvStream>) -> Status {
+    let (head, mut body) = response.into_parts();
+    assert_eq!(head.status, 200);
+    if let Some(status) = Status::from_header_map(&head.headers) {
+        return status;
+    }
+    while let Some(data) = body.data().await {
+        let len = data.expect("receive data").len();
+        body.flow_control()
+            .release_capacity(len)
+            .expect("release capacity");
+    }
+    let trailers = body.trailers().await.expect("receive trailers");
+    trailers
+        .as_ref()
+        .and_then(Status::from_header_map)
+        .expect("a status")
+}
+
+async fn call(client: &Client, path: &str, headers: Headers<'_>, body: Vec<u8>) -> Code {
+    status_of(send(client, path, headers, body).await)
+        .await
+        .code()
+}
+
+#[tokio::test]
+async fn invalid_calls_get_a_status_and_change_nothing() {
+    use Code::{InvalidArgument, ResourceExhausted, Unimplemented};
+    let limits = Limits {
+        max_value_bytes: 1_000,
+        max_body_bytes_in_flight: 4 << 20,
+        ..Limits::default()
+    };
+    let (_cluster, router, mut http) = start_with(limits).await;
+    let client = connect_with_window(&router, 1 << 16).await;
+    let operations = |count| frame(&b"\x12\0".repeat(count));
+    for (path, body, code, text) in [
+        (PUT, Vec::new(), InvalidArgument, "one complete message"),
+        (
+            PUT,
+            put(9)[..12].to_vec(),
+            InvalidArgument,
+            "one complete message",
+        ),
+        (
+            PUT,
+            put(9).repeat(2),
+            InvalidArgument,
+            "one complete message",
+        ),
+        (PUT, frame(b"\xff"), InvalidArgument, "malformed"),
+        (PUT, vec![1, 0, 0, 0, 0], Unimplemented, "compress"),
+        (PUT, put(1_001), InvalidArgument, "request is too large"),
+        (PUT, put(2 << 20), InvalidArgument, "request is too large"),
+        (CHECK, put(2_000), InvalidArgument, "request is too large"),
+        (
+            TXN,
+            operations(40_000),
+            InvalidArgument,
+            "too many operations",
+        ),
+        (
+            TXN,
+            operations(30_000),
+            ResourceExhausted,
+            "too many requests",
+        ),
+        (TXN, nested_txn(33), InvalidArgument, "too many operations"),
+        (
+            HEALTH_WATCH,
+            vec![0, 255, 0, 0, 0],
+            InvalidArgument,
+            "too large",
+        ),
+        (HEALTH_WATCH, vec![0, 0], InvalidArgument, "truncated"),
+        (
+            "etcdserverpb.Auth/UserAdd",
+            frame(b""),
+            Unimplemented,
+            "holdfast token",
+        ),
+        (
+            "no.Such/Method",
+            frame(b""),
+            Unimplemented,
+            "unknown method",
+        ),
+    ] {
+        let status = status_of(send(&client, path, &[], body).await).await;
+        assert!(
+            status.code() == code && status.message().contains(text),
+            "{text}: {status}"
+        );
+    }
+    let cross_site = [("origin", "http://example.com")];
+    assert_eq!(
+        call(&client, PUT, &cross_site, put(1)).await,
+        Code::PermissionDenied
+    );
+    assert_eq!(http.get("/v1/kv/k").await.status, 404);
+    assert_eq!(call(&client, TXN, &[], nested_txn(32)).await, Code::Ok);
+    assert_eq!(call(&client, PUT, &[], put(1_000)).await, Code::Ok);
+}
+
+#[tokio::test]
+async fn timeout_ends_streams_and_leaves_a_write_unknown() {
+    let (cluster, router, _) = start().await;
+    let client = connect_with_window(&router, 1 << 16).await;
+    assert_eq!(call(&client, PUT, &[], put(1)).await, Code::Ok);
+    cluster.state.lock().gate = Some(CancellationToken::new());
+    let timeout = [("grpc-timeout", "1S")];
+    let stream = send(&client, HEALTH_WATCH, &timeout, frame(b"")).await;
+    let status = status_of(send(&client, PUT, &timeout, put(1)).await).await;
+    assert_eq!(status.message(), "etcdserver: request timed out");
+    assert_eq!(status_of(stream).await.code(), Code::DeadlineExceeded);
+}
+
+#[tokio::test]
+async fn quiet_streams_outlive_the_idle_timeout_and_end_at_shutdown() {
+    let limits = Limits {
+        idle_timeout_ms: 1_000,
+        header_timeout_ms: 1_000,
+        ..Limits::default()
+    };
+    let (_cluster, router, _) = start_with(limits).await;
+    let client = connect_with_window(&router, 1 << 16).await;
+    let mut streams = Vec::new();
+    for _ in 0..150 {
+        streams.push(send(&client, HEALTH_WATCH, &[], frame(b"")).await);
+    }
+    // This connection became idle later.
+    assert!(router.client().await.is_closed().await);
+    assert_eq!(call(&client, CHECK, &[], frame(b"")).await, Code::Ok);
+    router.shutdown.cancel();
+    for stream in streams {
+        assert_eq!(
+            status_of(stream).await.message(),
+            "etcdserver: server stopped"
+        );
+    }
+    router.stop().await;
+}
+
+#[tokio::test]
+async fn stalled_streams_do_not_block_the_connection() {
+    let (_cluster, router, _) = start().await;
+    let client = connect_with_window(&router, 1_000).await;
+    let mut stalled = Vec::new();
+    // Together these exceed the connection's window, and the client reads no responses.
+    for _ in 0..5 {
+        let (response, mut upload) = open(&client, REFLECT, &[]).await;
+        let requests = frame(LIST_SERVICES).repeat(50_000);
+        upload
+            .send_data(requests.into(), false)
+            .expect("send requests");
+        stalled.push((response, upload));
+    }
+    assert_eq!(call(&client, PUT, &[], put(1 << 20)).await, Code::Ok);
+}
+
+#[tokio::test]
+async fn stream_holds_its_quota_slot_until_its_token_is_revoked() {
+    let limits = Limits {
+        idle_timeout_ms: 3_000,
+        ..Limits::default()
+    };
+    let (_cluster, router, mut http) = start_with(limits).await;
+    let mut rules = access::rules(1);
+    rules.credentials[1].limits.concurrent_requests = 1;
+    let publish = |rules| {
+        router
+            .rules
+            .send(AccessUpdate::Rules(rules))
+            .expect("router is running")
+    };
+    publish(rules.clone());
+    while http.get("/v1/kv/k").await.status != 401 {}
+    let client = connect_with_window(&router, 1 << 16).await;
+    let token = [("token", "writer")];
+    let stream = send(&client, HEALTH_WATCH, &token, frame(b"")).await;
+    assert_eq!(
+        call(&client, PUT, &token, put(1)).await,
+        Code::ResourceExhausted
+    );
+    rules.credentials.remove(1);
+    publish(rules);
+    assert_eq!(status_of(stream).await.code(), Code::Unauthenticated);
+}

@@ -1,0 +1,234 @@
+//! One client's position in the changes to a span.
+
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::proto::feed::FeedChange;
+use holdfast_common::proto::history::Change;
+use holdfast_common::proto::kv::Consistency;
+use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::types::limits::MAX_DEADLINE;
+use holdfast_common::types::revision::Revision;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::WatchFilter;
+use super::feed::{Feed, Feeds};
+use super::inbox::{Batch, Inbox, PAGE_BYTES};
+use super::reader::Reader;
+use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::kv::point::GetOp;
+
+/// Maximum number of concurrent reads of omitted values, and their size in bytes unless there is
+/// only one.
+const MAX_VALUE_READS: usize = 128;
+const MAX_VALUE_READ_BYTES: usize = 2 * 1024 * 1024;
+
+/// Yields the changes to a span in order.
+pub(crate) struct Watcher {
+    reader: Reader,
+    feed: Arc<Feed>,
+    inbox: Arc<Inbox>,
+    position: Revision,
+    /// A batch with changes that have not been taken, and the index of the first of them.
+    batch: Option<(Arc<Batch>, usize)>,
+}
+
+/// Consecutive changes with their values.
+pub(crate) struct Chunk {
+    /// The changes, possibly none.
+    pub changes: Vec<Change>,
+    /// False if the next chunk continues the last revision.
+    pub ends_revision: bool,
+    /// Memory for a large chunk. It must be released before the next chunk is taken.
+    pub memory: Option<Reservation>,
+}
+
+impl Watcher {
+    /// Starts after `position`, which may be in the future. The caller has just read the `current`
+    /// revision and checked `position` against the compact revision.
+    pub(crate) fn new(
+        feeds: &Feeds,
+        filter: WatchFilter,
+        position: Revision,
+        current: Revision,
+        budget: Budget,
+    ) -> Self {
+        let (feed, inbox) = feeds.join(&filter, current, &budget);
+        Self {
+            reader: Reader::new(feeds.sender.clone(), filter, budget, None),
+            feed,
+            inbox,
+            position,
+            batch: None,
+        }
+    }
+
+    /// Returns the revision up to which every change has been taken.
+    pub(crate) fn position(&self) -> Revision {
+        self.position
+    }
+
+    /// Returns the feed that supplies new changes.
+    pub(crate) fn feed(&self) -> Arc<Feed> {
+        self.feed.clone()
+    }
+
+    /// Returns true if there are changes to take.
+    pub(crate) fn has_changes(&self) -> bool {
+        self.batch.is_some()
+    }
+
+    /// Waits until there are changes to take or the position has advanced.
+    ///
+    /// # Errors
+    /// The next changes are no longer retained, or the sequencer is unavailable for a minute.
+    pub(crate) async fn ready(&mut self) -> Result<(), RequestError> {
+        if self.has_changes() {
+            return Ok(());
+        }
+        let batch = match self.inbox.next(self.position).await {
+            Ok(batch) => batch,
+            // Boxed, so that an idle watcher uses little memory.
+            Err(gap_end) => Arc::new(Box::pin(self.reader.read(self.position, gap_end)).await?),
+        };
+        let changes = &batch.page.changes;
+        let index = changes.partition_point(|item| item.change.revision <= self.position);
+        self.seek(batch, index);
+        Ok(())
+    }
+
+    /// Takes some of the changes that are ready, up to revision `through`. Divides a revision only
+    /// if it exceeds `max_bytes`. Waits for memory if the chunk is large.
+    ///
+    /// # Errors
+    /// An omitted value is no longer retained, or its range is unavailable for a minute.
+    pub(crate) async fn take(
+        &mut self,
+        through: Revision,
+        max_bytes: usize,
+    ) -> Result<Chunk, RequestError> {
+        let (mut changes, mut memory) = (Vec::new(), None);
+        if let Some((batch, index)) = self.batch.clone() {
+            let rest = &batch.page.changes[index..];
+            let due = rest.iter().take_while(|it| it.change.revision <= through);
+            let len = chunk_len(due.map(|it| (it.change.revision, full_size(it))), max_bytes);
+            (changes, memory) = self.load(&rest[..len]).await?;
+            self.seek(batch, index + len);
+        }
+        Ok(Chunk {
+            ends_revision: changes.last().is_none_or(|it| it.revision <= self.position),
+            changes,
+            memory,
+        })
+    }
+
+    fn seek(&mut self, batch: Arc<Batch>, index: usize) {
+        (self.position, self.batch) = match batch.page.changes.get(index) {
+            Some(next) => (next.change.revision.previous(), Some((batch, index))),
+            None => (batch.page.through, None),
+        };
+    }
+
+    /// Copies `items` and reads their omitted values, once the memory budget has room for them.
+    async fn load(
+        &self,
+        items: &[FeedChange],
+    ) -> Result<(Vec<Change>, Option<Reservation>), RequestError> {
+        let bytes: usize = items.iter().map(full_size).sum();
+        let largest = items.iter().map(|it| it.omitted_bytes).fold(0, usize::max);
+        if bytes <= PAGE_BYTES && largest == 0 {
+            return Ok((items.iter().map(|it| it.change.clone()).collect(), None));
+        }
+        let (sender, budget) = (self.reader.sender.clone(), self.reader.budget.clone());
+        // Batches can hold the other half until this watcher continues.
+        let bytes = bytes.min(budget.limit() / 2);
+        let memory = detach(async move { budget.reserve_when_available(bytes).await }).await?;
+        let (items, concurrency) = (items.to_vec(), MAX_VALUE_READ_BYTES / largest.max(1));
+        let reads = stream::iter(items)
+            .map(move |item| read_values(sender.clone(), item))
+            .buffered(concurrency.clamp(1, MAX_VALUE_READS));
+        Ok((detach(reads.try_collect()).await??, Some(memory)))
+    }
+}
+
+/// Runs `work` in a task, so that a client that stops polling neither blocks the budget's other
+/// waiters nor makes reads time out.
+async fn detach<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, RequestError> {
+    let result = AbortOnDropHandle::new(tokio::spawn(work)).await;
+    result.map_err(|_| RequestError::new(FailureCode::Unavailable, AttemptFailure::ShuttingDown))
+}
+
+fn full_size(item: &FeedChange) -> usize {
+    item.change.size() + item.omitted_bytes
+}
+
+/// Given the revisions and sizes of changes, returns the number in the first chunk: the whole
+/// revisions that fit in [`PAGE_BYTES`], or else up to `max_bytes` of one, or else one change.
+fn chunk_len(changes: impl Iterator<Item = (Revision, usize)>, max_bytes: usize) -> usize {
+    let (mut len, mut whole, mut bytes, mut last) = (0, 0, 0, None);
+    for (revision, size) in changes {
+        if last.replace(revision) != Some(revision) {
+            whole = len;
+        }
+        bytes += size;
+        if bytes > PAGE_BYTES && whole > 0 {
+            return whole;
+        }
+        if bytes > max_bytes && len > 0 {
+            break;
+        }
+        len += 1;
+    }
+    len
+}
+
+async fn read_values(sender: Arc<RequestSender>, item: FeedChange) -> Result<Change, RequestError> {
+    let mut change = item.change;
+    if item.omitted_bytes == 0 {
+        return Ok(change);
+    }
+    let (key, before) = (change.key.clone(), change.revision.previous());
+    for record in change.records_mut() {
+        // The previous record's own revision may be compacted.
+        let snapshot = Consistency::Snapshot(record.revision.max(before));
+        let mut get = GetOp::new(&sender, key.clone(), snapshot);
+        let found = sender
+            .send(&mut get, clock::now() + MAX_DEADLINE)
+            .await?
+            .record;
+        // Only unsafe recovery changes what a snapshot returns.
+        *record = found
+            .filter(|found| found.revision == record.revision)
+            .ok_or(RequestError::new(
+                FailureCode::Unavailable,
+                AttemptFailure::InvalidResponse,
+            ))?;
+    }
+    Ok(change)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunk_divides_only_a_revision_above_the_limit() {
+        for (changes, expected) in [
+            (&[][..], 0),
+            (&[(1, 1), (2, 1), (2, 1)], 3),
+            (&[(1, 1), (2, 1), (2, 200)], 1),
+            (&[(1, 200), (1, 200), (2, 1)], 2),
+            (&[(1, 400), (1, 400), (1, 400)], 2),
+            (&[(1, 2_000), (1, 1)], 1),
+        ] {
+            let sizes = changes
+                .iter()
+                .map(|&(at, kib): &(u64, usize)| (Revision(at), kib << 10));
+            assert_eq!(chunk_len(sizes, 1 << 20), expected, "{changes:?}");
+        }
+    }
+}

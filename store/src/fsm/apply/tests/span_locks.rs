@@ -1,0 +1,225 @@
+use holdfast_common::proto::history::ChangeKind;
+use holdfast_common::proto::kv::{Action, ActionKind, Operand, Relation, Txn};
+use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep};
+use holdfast_common::rpc::MAX_BODY_BYTES;
+use holdfast_common::types::limits::{
+    MAX_ENTRY_BYTES, MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES,
+};
+
+use super::txn_steps::{finish, id, lock, prepared, step};
+use super::txns::{committed, delete_key, get, key, set, txn};
+use super::*;
+use crate::fsm::command::validation;
+use crate::fsm::snapshot::format::MAX_BLOCK_BYTES;
+
+pub(super) fn lock_spans(txn: TxnId, anchor: Key, spans: Vec<Span>) -> Write {
+    let key = spans[0].first_key().unwrap();
+    let request = LockKeys {
+        txn,
+        anchor,
+        conditions: Vec::new(),
+        reads: Vec::new(),
+        writes: Vec::new(),
+        spans,
+        grace_ms: 70,
+        wait: true,
+    };
+    Write {
+        key,
+        ..step("a", TxnStep::Lock(Box::new(request)))
+    }
+}
+
+fn lock_bounds(number: u64, bounds: &[(&'static str, &'static str)]) -> Write {
+    let spans = bounds
+        .iter()
+        .map(|&(start, end)| Span::new(start, end).unwrap());
+    lock_spans(id(number), key("a"), spans.collect())
+}
+
+fn commit(then: Vec<Action>) -> Write {
+    let txn = Box::new(Txn {
+        conditions: Vec::new(),
+        then,
+        otherwise: Vec::new(),
+    });
+    prepared(
+        id(1),
+        "a",
+        true,
+        sessionless("a", Condition::None, Mutation::Txn(txn)),
+    )
+}
+
+#[test]
+fn span_locks_exclude_overlapping_requests_until_one_unlock() {
+    let mut range = TestRange::new(Span::new("", "x").unwrap());
+    let outside = range.write(4, lock_bounds(1, &[("c", "")]));
+    assert!(matches!(outside, Err(kv::Error::StaleEpoch { .. })));
+    let locked = range.write(5, lock_bounds(1, &[("c", "f"), ("m", "p")]));
+    assert!(matches!(locked, Ok(WriteOutcome::Locked(it)) if it.revision == at(5, 0)));
+    range.write(6, lock_bounds(2, &[("f", "m")])).unwrap();
+    range.write(6, finish(id(1), "c", put_value("1"))).unwrap();
+    let requests = vec![
+        put("c", "2"),
+        expire("d"),
+        txn(&[], vec![get("n")], vec![]),
+        lock(id(3), &[], &["e"], &[]),
+        lock_bounds(4, &[("a", "d")]),
+        lock_bounds(5, &[("o", "q")]),
+    ];
+    for result in range.writes(7, requests.clone()) {
+        assert!(
+            matches!(result, Err(kv::Error::Locked(it)) if it.txn == id(1) && it.grace_ms == 70)
+        );
+    }
+    range
+        .write(8, finish(id(1), "n", Mutation::Step(TxnStep::Unlock)))
+        .unwrap();
+    assert!(range.writes(9, requests).iter().all(Result::is_ok));
+    assert!(range.write(10, put("g", "1")).is_err());
+    assert!(
+        range.write(10, lock_bounds(6, &[("d", "f")])).is_err(),
+        "e has a key lock"
+    );
+}
+
+#[test]
+fn malformed_spans_are_rejected() {
+    let many = (0..=MAX_LOCK_SPANS as u8).map(|byte| Span::prefix(vec![byte]));
+    for write in [
+        lock_bounds(1, &[("", "c")]),
+        lock_bounds(1, &[("a", ""), ("c", "d")]),
+        lock_bounds(1, &[("a", "d"), ("c", "e")]),
+        lock_bounds(1, &[("c", "d"), ("a", "b")]),
+        lock_spans(id(1), key("a"), many.collect()),
+    ] {
+        assert!(validation::check(&write).is_err(), "{write:?}");
+    }
+}
+
+#[test]
+fn range_delete_is_valid_on_a_full_disk() {
+    for write in [
+        lock_bounds(1, &[("a", "c"), ("c", "")]),
+        commit(vec![]),
+        commit(vec![delete_key("b")]),
+    ] {
+        assert_eq!(validation::check(&write), Ok(()));
+        assert!(!validation::needs_disk_space(&write));
+    }
+}
+
+#[test]
+fn largest_commit_and_its_decision_fit_in_messages_and_snapshots() {
+    let width = MAX_TXN_BYTES / MAX_SPAN_TXN_WRITES - 1;
+    let action = |number| set(&format!("k{number:0width$}"), "");
+    let mut then: Vec<_> = (0..=MAX_SPAN_TXN_WRITES).map(action).collect();
+    assert!(validation::check(&commit(then.clone())).is_err());
+    then.pop();
+    let write = commit(then.clone());
+    assert_eq!(validation::check(&write), Ok(()));
+    let mut range = TestRange::new(Span::everything());
+    let entry = Command::Writes {
+        header: range.header(5),
+        writes: vec![write],
+    }
+    .encode();
+    assert!(entry.len() + MAX_ENTRY_BYTES < MAX_BODY_BYTES);
+    range.apply(&Command::decode(&entry).unwrap());
+    let stored = range.state.transactions.decision(&key("a"), id(1)).unwrap();
+    assert!(stored.bytes + (512 << 10) < MAX_BLOCK_BYTES);
+    let decided = range.write(6, step("a", TxnStep::Decide(id(1)))).unwrap();
+    let response = holdfast_common::proto::encode(&decided);
+    assert!(response.len() < MAX_BODY_BYTES);
+    let Ok(WriteOutcome::Decided(Some(decision))) = holdfast_common::proto::decode(&response)
+    else {
+        panic!("expected a decision");
+    };
+    assert!(decision.actions.into_iter().eq((0..).zip(then)));
+}
+
+#[test]
+fn only_a_locked_key_gets_a_lease() {
+    let mut range = TestRange::new(Span::everything());
+    let (value, ttl_ms, lease) = (Bytes::new(), 0, LeaseId(u64::MAX));
+    let kind = ActionKind::Put {
+        value: value.clone(),
+        ttl_ms,
+        lease,
+    };
+    let unlocked = txn(
+        &[],
+        vec![Action {
+            key: key("a"),
+            kind,
+        }],
+        vec![],
+    );
+    assert_eq!(range.write(4, unlocked.clone()), Err(kv::Error::CrossRange));
+    range.write(5, lock(id(1), &[], &[], &["a"])).unwrap();
+    committed(range.write(6, prepared(id(1), "a", true, unlocked)));
+    range
+        .write(
+            8,
+            finish(
+                id(1),
+                "a",
+                Mutation::Put {
+                    value,
+                    ttl_ms,
+                    lease,
+                },
+            ),
+        )
+        .unwrap();
+    // The put in the first round detaches the key.
+    for is_leased in [true, false] {
+        let condition = Condition::Compare(Relation::Equal, Operand::Lease(-1));
+        let write = txn(&[("a", condition)], vec![set("a", "2")], vec![]);
+        assert_eq!(committed(range.write(9, write)).conditions_met, is_leased);
+    }
+}
+
+#[test]
+fn changes_have_the_positions_of_their_actions() {
+    let mut range = TestRange::new(Span::everything());
+    range.writes(
+        5,
+        vec![put("b", "1"), put("n", "1"), lock_bounds(1, &[("m", "")])],
+    );
+    let expiry = Action {
+        key: key("b"),
+        kind: ActionKind::Expire,
+    };
+    let secondary = sessionless("n", Condition::Locked(id(1), at(6, 0), 9), Mutation::Expire);
+    let writes = vec![
+        txn(&[], vec![get("a"), set("c", "1"), expiry], vec![]),
+        secondary.clone(),
+        secondary,
+    ];
+    let command = Command::Writes {
+        header: range.header(7),
+        writes,
+    };
+    let (log_id, mut changes) = (LogId::new_term_index(1, 20), Vec::new());
+    apply_with_changes(
+        &mut range.state,
+        log_id,
+        &command,
+        &range.rows,
+        Some(&mut changes),
+    )
+    .unwrap();
+    let changes = changes
+        .iter()
+        .map(|it| (it.revision, it.position, it.kind == ChangeKind::Expired));
+    assert_eq!(
+        Vec::from_iter(changes),
+        [
+            (at(7, 0), 1, false),
+            (at(7, 0), 2, true),
+            (at(6, 0), 9, true)
+        ]
+    );
+}

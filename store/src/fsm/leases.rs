@@ -1,0 +1,108 @@
+//! The rows of client leases in the system range, and the Raft command that writes them
+//! (`docs/internals/leases.md`). Performs no I/O.
+//!
+//! The leader evaluates requests and replicates the resulting rows, like CockroachDB's
+//! proposer-evaluated KV. Apply therefore reads nothing, and followers keep no lease in memory.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use holdfast_common::proto;
+use holdfast_common::proto::lease::LeaseState;
+use holdfast_common::security::fair_share::PrincipalId;
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Key;
+use serde::{Deserialize, Serialize};
+
+use crate::storage::codec::Reader;
+use crate::storage::corruption::Corruption;
+use crate::storage::engine::WriteBatch;
+use crate::storage::keys;
+
+/// The counters that continue from one leader to the next.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LeaseCounters {
+    /// The lease clock: the total time for which leaders have served, in milliseconds.
+    pub clock_ms: u64,
+    /// Increases with every entry. An attachment records the version that last wrote it.
+    pub version: u64,
+}
+
+/// The replicated part of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LeaseRow {
+    pub nonce: u64,
+    pub owner: PrincipalId,
+    pub ttl_seconds: u64,
+    pub state: LeaseState,
+    /// The deadline on the lease clock. While it is set, a keep-alive must be logged.
+    pub checkpoint_ms: Option<u64>,
+    /// Number of attachments.
+    pub keys: usize,
+    /// Total size of the attached keys.
+    pub key_bytes: usize,
+}
+
+/// The rows that a batch of lease requests writes. `None` deletes a row.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseCommand {
+    /// The term in which the leader evaluated the batch. Apply rejects an entry of another term.
+    pub(crate) term: u64,
+    /// The new counters, if they change.
+    pub(crate) counters: Option<LeaseCounters>,
+    pub(crate) leases: BTreeMap<LeaseId, Option<LeaseRow>>,
+    /// The version of each attachment.
+    pub(crate) attachments: BTreeMap<(LeaseId, Key), Option<u64>>,
+}
+
+impl LeaseCommand {
+    /// Returns the command's engine writes.
+    pub(crate) fn rows(&self) -> WriteBatch {
+        fn write(rows: &mut WriteBatch, key: Bytes, value: &Option<impl Serialize>) {
+            match value {
+                Some(value) => rows.put(key, proto::encode(value)),
+                None => rows.delete(key),
+            }
+        }
+        let mut rows = WriteBatch::default();
+        if let Some(counters) = &self.counters {
+            rows.put([keys::LEASE_COUNTERS], proto::encode(counters));
+        }
+        for (id, row) in &self.leases {
+            write(&mut rows, keys::lease(*id), row);
+        }
+        for ((id, key), version) in &self.attachments {
+            write(&mut rows, keys::attachment(*id, key.as_bytes()), version);
+        }
+        rows
+    }
+}
+
+/// A decoded row of [`keys::lease_rows`].
+pub(crate) enum StoredRow {
+    Counters(LeaseCounters),
+    Lease(LeaseId, LeaseRow),
+    /// A key that may be attached to the lease, and the attachment's version.
+    Attachment(LeaseId, Key, u64),
+}
+
+impl StoredRow {
+    /// Decodes a row from its engine key and value.
+    pub(crate) fn decode(key: &[u8], value: Bytes) -> Result<Self, Corruption> {
+        let mut value = Reader::new(value, "lease row");
+        if key == [keys::LEASE_COUNTERS] {
+            return value.message().map(Self::Counters);
+        }
+        let malformed = || Corruption::new("lease row", "malformed key");
+        let (&[tag, id @ ..], rest) = key.split_first_chunk::<9>().ok_or_else(malformed)?;
+        let id = LeaseId(u64::from_be_bytes(id));
+        match tag {
+            keys::LEASE if rest.is_empty() => Ok(Self::Lease(id, value.message()?)),
+            keys::ATTACHMENT => {
+                let key = Key::new(Bytes::copy_from_slice(rest)).map_err(|_| malformed())?;
+                Ok(Self::Attachment(id, key, value.message()?))
+            }
+            _ => Err(malformed()),
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! The service for client leases, which runs on the leader of the system range
+//! (`docs/internals/leases.md`).
+//!
+//! Keep-alives and reads are served from the [`LeaseTable`] after a leadership check. Other
+//! requests are queued, and one task commits them in [batches](batch), one entry at a time.
+
+mod batch;
+mod rows;
+mod table;
+mod usage;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use holdfast_common::proto;
+use holdfast_common::proto::lease::{CLAIM_WAIT, Error, Lease, Op, Request, Response};
+use holdfast_common::rpc::Reply;
+use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::types::limits::MAX_LEASE_KEYS;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+
+use self::table::LeaseTable;
+use self::usage::attached_bytes;
+use super::Sequencer;
+use crate::fsm::command::Command;
+use crate::fsm::leases::LeaseCommand;
+use crate::metrics::leases as metrics;
+use crate::replica::Replica;
+use crate::storage::engine;
+
+/// Interval at which the leader checks its timers, and other replicas check if they lead.
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum time for which a request waits. The router then sends it again.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The size that a queued request counts for in addition to its keys, in bytes.
+const REQUEST_BYTES: usize = 512;
+
+/// Maximum size of the queued requests, in bytes.
+const MAX_QUEUED_BYTES: usize = 64 << 20;
+
+/// Size in bytes from which a batch takes no more requests.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// Maximum number of concurrent reads of a lease's keys.
+const MAX_KEY_READS: usize = 16;
+
+impl Sequencer {
+    /// Serves a router's lease request.
+    pub(crate) fn serve_lease(&self, request: Request, reply: Reply) {
+        let Some(service) = self.leases.lock().clone() else {
+            return reply.send(proto::encode(&Err::<Response, _>(not_leader())));
+        };
+        metrics::record_request(&request.op);
+        tokio::spawn(async move {
+            let result = tokio::select! {
+                biased;
+                () = service.queue.closed() => Err(not_leader()),
+                result = service.execute(request, &reply) => result,
+                () = clock::sleep(TIMEOUT) => Err(unavailable("the request timed out")),
+            };
+            reply.send(proto::encode(&result));
+        });
+    }
+
+    /// Runs the lease service whenever this store leads the system range. Never returns.
+    pub(super) async fn run_leases(&self) {
+        loop {
+            clock::sleep(TICK_INTERVAL).await;
+            let Some(replica) = self.replica().filter(|replica| replica.is_leader()) else {
+                continue;
+            };
+            let leadership = Leadership {
+                term: replica.term(),
+                replica,
+            };
+            tokio::select! {
+                biased;
+                () = leadership.ended() => {}
+                result = self.lead(leadership.clone()) => {
+                    tracing::debug!(?result, "lease service stopped");
+                }
+            }
+            *self.leases.lock() = None;
+            metrics::set_totals(0, 0, 0);
+        }
+    }
+
+    /// Loads the leases and serves them until a proposal fails.
+    async fn lead(&self, leadership: Leadership) -> Result<(), Error> {
+        // Once this empty entry is applied, no earlier proposal can change the rows.
+        leadership.commit(LeaseCommand::default()).await?;
+        let table = rows::load_table(&leadership.replica.ctx.engine).await;
+        let (queue, queued) = mpsc::unbounded_channel();
+        let service = Arc::new(LeaseService {
+            table: Mutex::new(table.map_err(|error| leadership.read_failed(error))?),
+            leadership,
+            queue,
+            queue_budget: Budget::new(MAX_QUEUED_BYTES),
+            claimable: Notify::new(),
+            key_reads: Semaphore::new(MAX_KEY_READS),
+        });
+        *self.leases.lock() = Some(service.clone());
+        service.run_batches(queued).await
+    }
+}
+
+/// One term of a replica's leadership of the system range.
+#[derive(Clone)]
+struct Leadership {
+    replica: Arc<Replica>,
+    term: u64,
+}
+
+impl Leadership {
+    fn is_current(&self) -> bool {
+        self.replica.is_leader() && self.replica.term() == self.term && !self.replica.is_stopped()
+    }
+
+    async fn ended(&self) {
+        while self.is_current() {
+            clock::sleep(TICK_INTERVAL).await;
+        }
+    }
+
+    /// Confirms that no later term had a leader when the call began.
+    async fn confirm(&self) -> Result<(), Error> {
+        self.replica
+            .confirm_leadership()
+            .await
+            .map_err(unavailable)?;
+        self.is_current().then_some(()).ok_or_else(not_leader)
+    }
+
+    /// Proposes `command` in this term and waits until it is applied.
+    async fn commit(&self, command: LeaseCommand) -> Result<(), Error> {
+        // Appends would keep the followers from electing a leader with a working disk.
+        while self.replica.rejects_writes_for_log_stall() {
+            clock::sleep(TICK_INTERVAL).await;
+        }
+        let term = self.term;
+        let command = Command::Leases(LeaseCommand { term, ..command });
+        let proposal = self.replica.propose_in_term(term, &command, || ());
+        let (_, is_applied): (_, bool) = proposal.await.map_err(unavailable)?;
+        is_applied.then_some(()).ok_or_else(not_leader)
+    }
+
+    fn read_failed(&self, error: engine::Error) -> Error {
+        match error {
+            engine::Error::Closed => not_leader(),
+            error => unavailable(self.replica.engine_failed(error)),
+        }
+    }
+}
+
+/// The recipient of a queued request's result.
+struct Waiter {
+    result: oneshot::Sender<Result<Lease, Error>>,
+    reservation: Reservation,
+}
+
+/// The lease service of a leader that has loaded the leases.
+pub(super) struct LeaseService {
+    leadership: Leadership,
+    table: Mutex<LeaseTable>,
+    /// Bounded by `queue_budget`. Closed when the service stops.
+    queue: mpsc::UnboundedSender<(Request, Waiter)>,
+    queue_budget: Budget,
+    /// Notified while there are ended leases to claim.
+    claimable: Notify,
+    key_reads: Semaphore,
+}
+
+impl LeaseService {
+    async fn execute(&self, request: Request, reply: &Reply) -> Result<Response, Error> {
+        let mut response = Response::default();
+        if matches!(request.op, Op::List(_) | Op::Keys) {
+            reply.wait_for_capacity().await;
+        }
+        self.confirm().await?;
+        response.leases = match request.op {
+            Op::List(limit) => self.table.lock().list(request.caller, request.id, limit),
+            Op::ClaimEnded(limit) => clock::timeout(CLAIM_WAIT, self.claim(limit))
+                .await
+                .unwrap_or_default(),
+            Op::Keys => {
+                let lease = self.execute_on_lease(request).await?;
+                let _permit = self.key_reads.acquire().await;
+                // Waiting here would let a slow router keep the permit from the others.
+                if !reply.has_capacity() {
+                    return Err(unavailable("the router is not reading its responses"));
+                }
+                response.version = self.table.lock().committed.version;
+                let keys = rows::attached_keys(&self.leadership.replica.ctx.engine, lease).await;
+                let keys = keys.map_err(|error| self.leadership.read_failed(error))?;
+                // The rows of a replica that is being destroyed are incomplete.
+                self.confirm().await?;
+                response.keys = keys.ok_or(Error::NotFound)?;
+                vec![lease]
+            }
+            _ => vec![self.execute_on_lease(request).await?],
+        };
+        Ok(response)
+    }
+
+    async fn confirm(&self) -> Result<(), Error> {
+        self.leadership.confirm().await?;
+        self.table.lock().advance(clock::now());
+        Ok(())
+    }
+
+    async fn claim(&self, limit: u32) -> Vec<Lease> {
+        loop {
+            let notified = self.claimable.notified();
+            let claimed = self.table.lock().claim(limit);
+            if !claimed.is_empty() {
+                return claimed;
+            }
+            notified.await;
+        }
+    }
+
+    async fn execute_on_lease(&self, request: Request) -> Result<Lease, Error> {
+        if let Some(lease) = self.table.lock().try_serve(&request)? {
+            return Ok(lease);
+        }
+        let (keys, key_bytes) = match &request.op {
+            Op::Attach(keys) | Op::Detach { keys, .. } => (
+                keys.len(),
+                keys.iter().map(|key| key.as_bytes().len()).sum(),
+            ),
+            Op::Remove(_) => {
+                let row = self.table.lock().get(request.id).map(|entry| entry.row);
+                row.map(|row| (row.keys, row.key_bytes))
+                    .ok_or(Error::NotFound)?
+            }
+            _ => (0, 0),
+        };
+        if keys > MAX_LEASE_KEYS {
+            return Err(Error::TooManyKeys);
+        }
+        let reservation = self
+            .queue_budget
+            .share(request.caller.unwrap_or_default())
+            .reserve(REQUEST_BYTES + attached_bytes(keys, key_bytes))
+            .ok_or_else(|| unavailable("too many requests are queued"))?;
+        let (result, committed) = oneshot::channel();
+        // If the service has stopped, this drops the waiter.
+        let _ = self.queue.send((
+            request,
+            Waiter {
+                result,
+                reservation,
+            },
+        ));
+        committed.await.map_err(|_| not_leader())?
+    }
+
+    /// Commits queued requests and due timers until a proposal fails.
+    async fn run_batches(
+        &self,
+        mut queued: mpsc::UnboundedReceiver<(Request, Waiter)>,
+    ) -> Result<(), Error> {
+        loop {
+            let mut first = None;
+            if self.table.lock().has_due_timer() {
+                tokio::task::yield_now().await;
+            } else {
+                first = clock::timeout(TICK_INTERVAL, queued.recv())
+                    .await
+                    .unwrap_or_default();
+            }
+            if first.is_none() && self.table.lock().usage.total.leases == 0 {
+                continue;
+            }
+            while self.confirm().await.is_err() {
+                clock::sleep(TICK_INTERVAL).await;
+            }
+            let (mut requests, mut waiters, mut bytes) = (Vec::new(), Vec::new(), 0);
+            while bytes < BATCH_BYTES
+                && let Some((request, waiter)) = first.take().or_else(|| queued.try_recv().ok())
+            {
+                if !waiter.result.is_closed() {
+                    bytes += waiter.reservation.amount();
+                    requests.push(request);
+                    waiters.push(waiter);
+                }
+            }
+            let results = self.commit_batch(&requests).await?;
+            for (waiter, result) in waiters.into_iter().zip(results) {
+                // The request may have timed out.
+                let _ = waiter.result.send(result);
+            }
+        }
+    }
+
+    async fn commit_batch(&self, requests: &[Request]) -> Result<Vec<Result<Lease, Error>>, Error> {
+        let replica = &self.leadership.replica;
+        let attachments = rows::attachments_for(&replica.ctx.engine, requests).await;
+        let attachments = attachments.map_err(|error| self.leadership.read_failed(error))?;
+        let is_disk_full = replica.is_disk_full();
+        let batch = batch::evaluate(&mut self.table.lock(), requests, attachments, is_disk_full);
+        if self.table.lock().has_claimable() {
+            self.claimable.notify_waiters();
+        }
+        if let Some(command) = batch.command {
+            self.leadership.commit(command.clone()).await?;
+            metrics::record_entry(batch.expirations);
+            let mut table = self.table.lock();
+            table.advance(clock::now());
+            table.commit(&command);
+        }
+        let usage = &self.table.lock().usage;
+        let (open, total) = (usage.open, usage.total);
+        metrics::set_totals(open, total.leases - open, total.attached_bytes);
+        Ok(batch.results)
+    }
+}
+
+fn not_leader() -> Error {
+    unavailable("its leader is changing")
+}
+
+fn unavailable(reason: impl ToString) -> Error {
+    Error::Unavailable(reason.to_string())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,320 @@
+//! The leader's table of committed leases, with their deadlines. Performs no I/O.
+//!
+//! Times are on the *lease clock*, which runs only while a leader serves. Every entry carries it,
+//! and the next leader continues from the last entry. It can lose time, but it never gains any.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::time::Duration;
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
+use holdfast_common::security::fair_share::PrincipalId;
+use holdfast_common::types::ids::LeaseId;
+
+use super::usage::Usage;
+use crate::failpoint;
+use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
+
+/// The longest gap between two leadership checks that counts in full. During a longer one the
+/// leader was paused or had no quorum, so clients could not renew.
+const MAX_CLOCK_STEP: Duration = Duration::from_millis(500);
+
+/// Bounds of the interval at which the clock is logged while any lease has a checkpoint.
+const MIN_CLOCK_INTERVAL_MS: u64 = 40;
+const MAX_CLOCK_INTERVAL_MS: u64 = 60_000;
+
+/// Bounds of the time without a keep-alive after which a lease gets a checkpoint.
+const MIN_OVERDUE_MS: u64 = 5_000;
+const MAX_OVERDUE_MS: u64 = 300_000;
+
+/// Time for clients to reach a new leader. It extends a checkpoint by at most this much in total.
+const ELECTION_GRACE_MS: u64 = 2_000;
+
+/// Time that a router has to finish an ended lease before it is offered to the others.
+const FINISH_TIMEOUT_MS: u64 = 2_000;
+
+/// Maximum number of leases in a response.
+const MAX_LISTED: u32 = 10_000;
+
+/// A committed lease, and what only the leader knows about it.
+#[derive(Clone, Copy)]
+pub(super) struct Entry {
+    pub row: LeaseRow,
+    /// The expiry time of an open lease, or the time at which it ended. Once it has passed, the
+    /// leader never extends it.
+    pub deadline_ms: u64,
+    /// True if a checkpoint is committed or in flight.
+    has_checkpoint: bool,
+    /// The time of the lease's next checkpoint, expiry or offer to the routers.
+    timer_ms: u64,
+    offers: u32,
+}
+
+impl Entry {
+    /// Returns true if the lease's expiry is due and not yet committed.
+    pub(super) fn is_due(&self, now_ms: u64) -> bool {
+        self.row.state == LeaseState::Open && self.deadline_ms <= now_ms
+    }
+
+    fn restart_ttl(&mut self, now_ms: u64) {
+        let ttl_ms = ttl_ms(&self.row);
+        // The clock is rounded down.
+        self.deadline_ms = now_ms.saturating_add(ttl_ms).saturating_add(1);
+        // Clients renew after a third or half of the TTL.
+        let overdue_ms = (ttl_ms / 3 * 2).clamp(MIN_OVERDUE_MS, MAX_OVERDUE_MS);
+        self.timer_ms = match overdue_ms < ttl_ms {
+            true => now_ms + overdue_ms,
+            false => self.deadline_ms,
+        };
+    }
+
+    /// Fewer offers go first, and then later ends. Leases that cannot be finished thus do not delay
+    /// one that ends after them.
+    fn offer_order(&self, id: LeaseId) -> OfferOrder {
+        (self.offers, Reverse(self.deadline_ms), id)
+    }
+}
+
+type OfferOrder = (u32, Reverse<u64>, LeaseId);
+
+/// All leases, from one load until the leadership ends or a proposal fails.
+#[derive(Default)]
+pub(super) struct LeaseTable {
+    /// Includes the batch in flight.
+    pub usage: Usage,
+    pub committed: LeaseCounters,
+    entries: BTreeMap<LeaseId, Entry>,
+    open_by_tenant: BTreeSet<(PrincipalId, LeaseId)>,
+    timers: BTreeSet<(u64, LeaseId)>,
+    claimable: BTreeSet<OfferOrder>,
+    /// The clock at the load, and the time served since then.
+    started_ms: u64,
+    served: Duration,
+    last_confirmed: Option<Instant>,
+}
+
+impl LeaseTable {
+    /// Creates an empty table that continues from `committed`.
+    pub(super) fn new(committed: LeaseCounters) -> Self {
+        Self {
+            committed,
+            started_ms: committed.clock_ms,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a stored lease.
+    pub(super) fn load(&mut self, id: LeaseId, row: LeaseRow) {
+        let (mut entry, now_ms) = (self.new_entry(row), self.now_ms());
+        if let Some(checkpoint_ms) = row.checkpoint_ms {
+            let grace_ms = ELECTION_GRACE_MS.min(ttl_ms(&row));
+            entry.deadline_ms = checkpoint_ms.max(checkpoint_ms.min(now_ms) + grace_ms);
+            entry.timer_ms = entry.deadline_ms;
+        } else {
+            // The last leader may just have renewed the lease, so it has its whole TTL. An
+            // immediate checkpoint keeps the next leader from restarting the TTL again.
+            entry.timer_ms = now_ms;
+            if failpoint::lease_ttls_shortened() {
+                entry.deadline_ms = now_ms.midpoint(entry.deadline_ms);
+            }
+        }
+        self.usage.replace(None, Some(&row));
+        self.set(id, Some(entry));
+    }
+
+    /// Advances the clock. Call it after each successful leadership check.
+    pub(super) fn advance(&mut self, now: Instant) {
+        let last = self.last_confirmed.replace(now).unwrap_or(now);
+        self.served += now.saturating_duration_since(last).min(MAX_CLOCK_STEP);
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.started_ms + self.served.as_millis() as u64
+    }
+
+    /// Returns true if the clock must be logged. An election loses at most an eighth of the term.
+    pub(super) fn is_clock_due(&self) -> bool {
+        let interval_ms = (self.now_ms() - self.started_ms) / 8;
+        let interval_ms = interval_ms.clamp(MIN_CLOCK_INTERVAL_MS, MAX_CLOCK_INTERVAL_MS);
+        self.usage.checkpoints > 0 && self.now_ms() - self.committed.clock_ms >= interval_ms
+    }
+
+    pub(super) fn get(&self, id: LeaseId) -> Option<&Entry> {
+        self.entries.get(&id)
+    }
+
+    /// Serves a keep-alive or a read from memory. Returns `None` if the request needs a log entry.
+    pub(super) fn try_serve(&mut self, request: &Request) -> Result<Option<Lease>, Error> {
+        if !matches!(request.op, Op::KeepAlive | Op::Get | Op::Keys) {
+            return Ok(None);
+        }
+        let entry = *self.get(request.id).ok_or(Error::NotFound)?;
+        check_owner(request.caller, &entry.row)?;
+        let is_renewal = request.op == Op::KeepAlive;
+        if is_renewal {
+            // Also if it is logged, so that the lease does not expire while the request is queued.
+            self.renew(request.id);
+        }
+        let needs_entry = entry.is_due(self.now_ms()) || (is_renewal && entry.has_checkpoint);
+        Ok((!needs_entry).then(|| self.describe(request.id, &entry.row)))
+    }
+
+    /// Restarts the TTL in memory, unless the deadline has passed.
+    pub(super) fn renew(&mut self, id: LeaseId) {
+        let now_ms = self.now_ms();
+        if let Some(entry) = self.entries.get_mut(&id)
+            && entry.deadline_ms > now_ms
+        {
+            self.timers.remove(&(entry.timer_ms, id));
+            entry.restart_ttl(now_ms);
+            self.timers.insert((entry.timer_ms, id));
+        }
+    }
+
+    /// Returns the wire form of a row, which need not be committed.
+    pub(super) fn describe(&self, id: LeaseId, row: &LeaseRow) -> Lease {
+        let remaining_ms = match self.get(id).filter(|entry| entry.row.nonce == row.nonce) {
+            _ if row.state != LeaseState::Open => 0,
+            Some(entry) => entry.deadline_ms.saturating_sub(self.now_ms()),
+            None => u64::MAX,
+        };
+        Lease {
+            id,
+            nonce: row.nonce,
+            owner: row.owner,
+            ttl_seconds: row.ttl_seconds,
+            remaining_ms: remaining_ms.min(ttl_ms(row)),
+            state: row.state,
+        }
+    }
+
+    /// Returns the open leases above `after` that `caller` may use.
+    pub(super) fn list(
+        &self,
+        caller: Option<PrincipalId>,
+        after: LeaseId,
+        limit: u32,
+    ) -> Vec<Lease> {
+        let entries: &mut dyn Iterator<Item = (&LeaseId, &Entry)> = match caller {
+            Some(tenant @ PrincipalId::Tenant(_)) => &mut self
+                .open_by_tenant
+                .range((
+                    Excluded((tenant, after)),
+                    Included((tenant, LeaseId(u64::MAX))),
+                ))
+                .filter_map(|(_, id)| self.entries.get_key_value(id)),
+            _ => &mut self.entries.range((Excluded(after), Unbounded)),
+        };
+        entries
+            .filter(|(_, entry)| entry.row.state == LeaseState::Open)
+            .take(limit.min(MAX_LISTED) as usize)
+            .map(|(id, entry)| self.describe(*id, &entry.row))
+            .collect()
+    }
+
+    pub(super) fn has_claimable(&self) -> bool {
+        !self.claimable.is_empty()
+    }
+
+    /// Returns ended leases for a router to finish.
+    pub(super) fn claim(&mut self, limit: u32) -> Vec<Lease> {
+        let mut claimed = Vec::new();
+        while claimed.len() < limit.min(MAX_LISTED) as usize
+            && let Some((_, _, id)) = self.claimable.pop_first()
+            && let Some(mut entry) = self.get(id).copied()
+        {
+            entry.offers = entry.offers.saturating_add(1);
+            entry.timer_ms = self.now_ms() + FINISH_TIMEOUT_MS;
+            self.set(id, Some(entry));
+            claimed.push(self.describe(id, &entry.row));
+        }
+        claimed
+    }
+
+    pub(super) fn has_due_timer(&self) -> bool {
+        self.timers
+            .first()
+            .is_some_and(|(ms, _)| *ms <= self.now_ms())
+    }
+
+    /// Fires the next timer that is due. If the lease is open, the caller must log its expiry or a
+    /// checkpoint. If it has ended and has no keys, the caller must remove it.
+    pub(super) fn fire_timer(&mut self) -> Option<(LeaseId, Entry)> {
+        if !self.has_due_timer() {
+            return None;
+        }
+        let (now_ms, (_, id)) = (self.now_ms(), self.timers.pop_first()?);
+        let entry = self.entries.get_mut(&id)?;
+        if entry.deadline_ms > now_ms {
+            (entry.has_checkpoint, entry.timer_ms) = (true, entry.deadline_ms);
+            self.timers.insert((entry.timer_ms, id));
+        } else if entry.row.state != LeaseState::Open && entry.row.keys > 0 {
+            self.claimable.insert(entry.offer_order(id));
+        }
+        Some((id, *entry))
+    }
+
+    /// Updates the table after `command` has been applied.
+    pub(super) fn commit(&mut self, command: &LeaseCommand) {
+        self.committed = command.counters.unwrap_or(self.committed);
+        for (id, row) in &command.leases {
+            let entry = row.map(|row| match self.get(*id) {
+                Some(old) if (old.row.nonce, old.row.state) == (row.nonce, row.state) => Entry {
+                    row,
+                    has_checkpoint: row.checkpoint_ms.is_some(),
+                    ..*old
+                },
+                _ => self.new_entry(row),
+            });
+            self.set(*id, entry);
+        }
+    }
+
+    /// Returns the entry of a lease that has just entered its state.
+    fn new_entry(&self, row: LeaseRow) -> Entry {
+        let now_ms = self.now_ms();
+        let mut entry = Entry {
+            row,
+            deadline_ms: now_ms,
+            has_checkpoint: row.checkpoint_ms.is_some(),
+            timer_ms: now_ms,
+            offers: 0,
+        };
+        match row.state {
+            LeaseState::Open => entry.restart_ttl(now_ms),
+            // The router that revoked the lease normally finishes it.
+            LeaseState::Revoked => entry.timer_ms += FINISH_TIMEOUT_MS,
+            LeaseState::Expired => {}
+        }
+        entry
+    }
+
+    fn set(&mut self, id: LeaseId, entry: Option<Entry>) {
+        if let Some(old) = self.entries.remove(&id) {
+            self.timers.remove(&(old.timer_ms, id));
+            self.claimable.remove(&old.offer_order(id));
+            self.open_by_tenant.remove(&(old.row.owner, id));
+        }
+        if let Some(entry) = entry {
+            self.timers.insert((entry.timer_ms, id));
+            if entry.row.owner.is_tenant() && entry.row.state == LeaseState::Open {
+                self.open_by_tenant.insert((entry.row.owner, id));
+            }
+            self.entries.insert(id, entry);
+        }
+    }
+}
+
+/// Fails if `caller` is a tenant that did not grant the lease.
+pub(super) fn check_owner(caller: Option<PrincipalId>, row: &LeaseRow) -> Result<(), Error> {
+    match caller {
+        Some(caller) if caller.is_tenant() && caller != row.owner => Err(Error::NotOwner),
+        _ => Ok(()),
+    }
+}
+
+fn ttl_ms(row: &LeaseRow) -> u64 {
+    row.ttl_seconds.saturating_mul(1_000)
+}

@@ -1,0 +1,315 @@
+use std::collections::BTreeMap;
+
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::lease::LeaseState::{self, Expired, Open, Revoked};
+use holdfast_common::security::fair_share::PrincipalId::{self, Admin, Tenant};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::Key;
+use proptest::prelude::*;
+
+use super::batch::Attachments;
+use super::usage::{MAX_LEASES, Usage};
+use super::*;
+use crate::fsm::leases::LeaseRow;
+
+/// The replicated rows and their current leader.
+struct Model {
+    rows: BTreeMap<LeaseId, LeaseRow>,
+    attachments: Attachments,
+    table: LeaseTable,
+    now: Instant,
+    entries: usize,
+    caller: PrincipalId,
+    is_disk_full: bool,
+}
+
+impl Model {
+    fn with_lease(ttl_seconds: u64) -> Self {
+        let mut model = Self {
+            rows: BTreeMap::new(),
+            attachments: Attachments::new(),
+            table: LeaseTable::default(),
+            now: clock::now(),
+            entries: 0,
+            caller: Tenant(1),
+            is_disk_full: false,
+        };
+        model.elect();
+        model.send(1, grant(ttl_seconds)).unwrap();
+        model
+    }
+
+    fn elect(&mut self) {
+        let old = std::mem::take(&mut self.table);
+        self.table = LeaseTable::new(old.committed);
+        for (id, row) in &self.rows {
+            self.table.load(*id, *row);
+        }
+        assert_eq!(self.table.usage, old.usage);
+        self.pause(0);
+    }
+
+    fn commit(&mut self, requests: &[Request]) -> Vec<Result<Lease, Error>> {
+        let attachments = self.attachments.clone();
+        let batch = batch::evaluate(&mut self.table, requests, attachments, self.is_disk_full);
+        if let Some(command) = batch.command {
+            self.entries += 1;
+            self.table.commit(&command);
+            for (id, row) in command.leases {
+                self.rows.remove(&id);
+                self.rows.extend(row.map(|row| (id, row)));
+            }
+            for ((id, key), version) in command.attachments {
+                let attached = self.attachments.entry(id).or_default();
+                attached.remove(&key);
+                attached.extend(version.map(|version| (key, version)));
+            }
+        }
+        batch.results
+    }
+
+    fn request(&self, id: u64, op: Op) -> Request {
+        let (caller, id) = (Some(self.caller), LeaseId(id));
+        Request { caller, id, op }
+    }
+
+    fn send(&mut self, id: u64, op: Op) -> Result<LeaseState, Error> {
+        let request = self.request(id, op);
+        let served = self.table.try_serve(&request).transpose();
+        Ok(served
+            .unwrap_or_else(|| self.commit(&[request]).remove(0))?
+            .state)
+    }
+
+    /// Lets time pass without running timers.
+    fn pause(&mut self, ms: u64) {
+        self.now += Duration::from_millis(ms);
+        self.table.advance(self.now);
+    }
+
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / 50 {
+            self.pause(50);
+            self.commit(&[]);
+        }
+    }
+
+    fn claim(&mut self, limit: u32) -> Vec<u64> {
+        self.table
+            .claim(limit)
+            .iter()
+            .map(|lease| lease.id.0)
+            .collect()
+    }
+}
+
+const NONCE: u64 = 7;
+
+fn grant(ttl_seconds: u64) -> Op {
+    Op::Grant {
+        nonce: NONCE,
+        ttl_seconds,
+    }
+}
+
+fn keys(numbers: std::ops::Range<usize>) -> Vec<Key> {
+    numbers.map(|n| Key::new(n.to_string()).unwrap()).collect()
+}
+
+#[test]
+fn regular_keep_alives_are_not_logged() {
+    for ttl in [1, 10, 60] {
+        let mut model = Model::with_lease(ttl);
+        for _ in 0..2 {
+            let entries = model.entries;
+            for _ in 0..10 {
+                model.run(ttl * 500);
+                assert_eq!(model.send(1, Op::KeepAlive), Ok(Open));
+            }
+            assert_eq!(model.entries, entries);
+            model.elect();
+            model.run(100);
+            model.send(1, Op::KeepAlive).unwrap();
+        }
+        model.run(ttl * 1_000);
+        assert_eq!(model.rows.len(), 1);
+        model.run(50);
+        assert!(model.rows.is_empty() && model.claim(1).is_empty());
+    }
+}
+
+#[test]
+fn frequent_elections_do_not_keep_a_lease_alive() {
+    for (ttl, term_ms) in [(1, 50), (1, 900), (10, 300), (10, 3_000), (600, 100_000)] {
+        let mut model = Model::with_lease(ttl);
+        for _ in 0..(ttl * 1_150 + 2_000) / term_ms + 2 {
+            model.run(term_ms);
+            model.elect();
+        }
+        assert!(model.rows.is_empty(), "{ttl} {term_ms}");
+    }
+}
+
+#[test]
+fn overdue_lease_keeps_its_deadline_across_an_election() {
+    let mut model = Model::with_lease(3_600);
+    model.run(3_000_000);
+    model.elect();
+    model.run(661_000);
+    assert!(model.rows.is_empty());
+}
+
+#[test]
+fn clients_have_time_to_renew_after_an_outage() {
+    let mut model = Model::with_lease(2);
+    model.pause(60_000);
+    assert_eq!(model.send(1, Op::KeepAlive), Ok(Open));
+    model.elect();
+    model.run(1_950);
+    model.elect();
+    model.run(1_900);
+    assert_eq!(model.send(1, Op::KeepAlive), Ok(Open));
+}
+
+#[test]
+fn keep_alive_is_logged_while_a_checkpoint_is_in_flight() {
+    let mut model = Model::with_lease(10);
+    model.elect();
+    let request = model.request(1, Op::KeepAlive);
+    batch::evaluate(&mut model.table, [], Attachments::new(), false);
+    assert_eq!(model.table.try_serve(&request), Ok(None));
+}
+
+#[test]
+fn request_after_the_deadline_logs_the_expiry() {
+    for op in [
+        Op::KeepAlive,
+        Op::Get,
+        Op::Attach(keys(1..2)),
+        Op::Revoke(NONCE),
+    ] {
+        let mut model = Model::with_lease(1);
+        model.send(1, Op::Attach(keys(0..1))).unwrap();
+        model.run(1_000);
+        model.pause(1);
+        assert_eq!(model.send(1, op), Ok(Expired));
+        let row = model.rows[&LeaseId(1)];
+        assert_eq!((row.state, row.keys), (Expired, 1));
+    }
+}
+
+#[test]
+fn unfinished_leases_are_offered_again_behind_new_ones() {
+    let mut model = Model::with_lease(1);
+    for (id, ttl) in [(1, 1), (2, 1), (3, 5)] {
+        model.send(id, grant(ttl)).unwrap();
+        model.send(id, Op::Attach(keys(0..1))).unwrap();
+    }
+    model.run(1_100);
+    assert_eq!(model.claim(1), [1]);
+    model.run(4_000);
+    assert_eq!(model.claim(9), [3, 2, 1]);
+    assert!(model.claim(9).is_empty());
+    model.send(2, Op::Remove(NONCE)).unwrap();
+    model.elect();
+    model.run(50);
+    assert_eq!(model.claim(9), [1, 3]);
+}
+
+#[test]
+fn detach_spares_keys_that_were_attached_again() {
+    let mut model = Model::with_lease(60);
+    let attach_more = |count| Op::Attach(keys(MAX_LEASE_KEYS..MAX_LEASE_KEYS + count));
+    model.send(1, Op::Attach(keys(0..MAX_LEASE_KEYS))).unwrap();
+    let version = model.table.committed.version;
+    assert_eq!(model.send(1, Op::Attach(keys(0..1))), Ok(Open));
+    model
+        .send(
+            1,
+            Op::Detach {
+                version,
+                keys: keys(0..2),
+            },
+        )
+        .unwrap();
+    assert_eq!(model.send(1, attach_more(2)), Err(Error::TooManyKeys));
+    assert_eq!(model.send(1, attach_more(1)), Ok(Open));
+}
+
+#[test]
+fn requests_of_a_batch_see_each_other() {
+    let mut model = Model::with_lease(60);
+    let steps = [
+        (Op::Attach(keys(0..3)), Ok(Open)),
+        (Op::Remove(NONCE), Ok(Open)),
+        (Op::Revoke(NONCE + 1), Err(Error::NotFound)),
+        (Op::Revoke(NONCE), Ok(Revoked)),
+        (grant(5), Ok(Revoked)),
+        (Op::Remove(NONCE), Ok(Revoked)),
+        (Op::KeepAlive, Err(Error::NotFound)),
+    ];
+    let results = model.commit(&steps.clone().map(|(op, _)| model.request(1, op)));
+    for (result, (op, expected)) in results.into_iter().zip(steps) {
+        assert_eq!(result.map(|lease| lease.state), expected, "{op:?}");
+    }
+    assert!(model.attachments[&LeaseId(1)].is_empty());
+    assert_eq!(model.table.usage, Usage::default());
+}
+
+#[test]
+fn tenants_are_isolated() {
+    let mut model = Model::with_lease(60);
+    let row = model.rows[&LeaseId(1)];
+    (1..MAX_LEASES / 2).for_each(|_| model.table.usage.replace(None, Some(&row)));
+    assert_eq!(model.send(2, grant(5)), Err(Error::TooManyLeases));
+    model.caller = Tenant(2);
+    assert_eq!(model.send(2, grant(5)), Ok(Open));
+    for op in [
+        Op::KeepAlive,
+        Op::Keys,
+        Op::Attach(keys(0..1)),
+        Op::Revoke(NONCE),
+    ] {
+        assert_eq!(model.send(1, op), Err(Error::NotOwner));
+    }
+    let listed = |(caller, after)| model.table.list(Some(caller), LeaseId(after), 9).len();
+    let lists = [
+        (Tenant(2), 0),
+        (Tenant(2), u64::MAX),
+        (Admin(1), 0),
+        (Admin(1), 1),
+    ];
+    assert_eq!(lists.map(listed), [1, 0, 2, 1]);
+}
+
+#[test]
+fn full_disk_rejects_only_growth() {
+    let mut model = Model::with_lease(60);
+    model.is_disk_full = true;
+    assert_eq!(model.send(2, grant(5)), Err(Error::DiskFull));
+    assert_eq!(model.send(1, Op::Attach(keys(0..1))), Err(Error::DiskFull));
+    assert_eq!(model.send(1, Op::Revoke(NONCE)), Ok(Revoked));
+    model.run(2_000);
+    assert!(model.rows.is_empty());
+}
+
+proptest! {
+    #[test]
+    fn lease_never_ends_early(
+        ttl in 1..12_u64,
+        steps in prop::collection::vec((0..4, 0..3_000_u64), 0..40),
+    ) {
+        let mut model = Model::with_lease(ttl);
+        let mut renewed = model.now;
+        for (step, ms) in steps {
+            match step {
+                0 => model.run(ms),
+                1 => model.pause(ms),
+                2 => model.elect(),
+                _ if model.send(1, Op::KeepAlive).is_ok() => renewed = model.now,
+                _ => {}
+            }
+            prop_assert!(!model.rows.is_empty() || (model.now - renewed).as_secs() >= ttl);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Totals over all leases, and each principal's share of their limits.
+
+use std::collections::BTreeMap;
+
+use holdfast_common::proto::lease::LeaseState;
+use holdfast_common::security::fair_share::{self, PrincipalId};
+
+use crate::fsm::leases::LeaseRow;
+
+/// Maximum number of leases. Each takes about 300 bytes of the leader's memory.
+pub(super) const MAX_LEASES: usize = 400_000;
+
+/// Maximum total of [`attached_bytes`]. It bounds the size of the system range, which never splits.
+const MAX_ATTACHED_BYTES: usize = 512 << 20;
+
+/// Returns the size that attachments count for, including the overhead of their rows.
+pub(super) fn attached_bytes(keys: usize, key_bytes: usize) -> usize {
+    64 * keys + key_bytes
+}
+
+/// An amount of the limited resources.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Amount {
+    pub leases: usize,
+    pub attached_bytes: usize,
+}
+
+/// Totals over a set of leases.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Usage {
+    pub total: Amount,
+    pub open: usize,
+    pub checkpoints: usize,
+    by_owner: BTreeMap<PrincipalId, Amount>,
+}
+
+impl Usage {
+    /// Returns how much more `owner` may take.
+    pub(super) fn available(&self, owner: PrincipalId) -> Amount {
+        let held = self.by_owner.get(&owner).copied().unwrap_or_default();
+        let available = |limit, of: fn(Amount) -> usize| {
+            fair_share::available(owner, limit, of(self.total), of(held))
+        };
+        Amount {
+            leases: available(MAX_LEASES, |amount| amount.leases),
+            attached_bytes: available(MAX_ATTACHED_BYTES, |amount| amount.attached_bytes),
+        }
+    }
+
+    /// Accounts for a change to one lease.
+    pub(super) fn replace(&mut self, old: Option<&LeaseRow>, new: Option<&LeaseRow>) {
+        if let Some(row) = new {
+            self.count(row, usize::saturating_add);
+        }
+        if let Some(row) = old {
+            self.count(row, usize::saturating_sub);
+        }
+    }
+
+    fn count(&mut self, row: &LeaseRow, op: fn(usize, usize) -> usize) {
+        self.open = op(self.open, (row.state == LeaseState::Open).into());
+        self.checkpoints = op(self.checkpoints, row.checkpoint_ms.is_some().into());
+        let bytes = attached_bytes(row.keys, row.key_bytes);
+        let held = self.by_owner.entry(row.owner).or_default();
+        for amount in [&mut self.total, &mut *held] {
+            amount.leases = op(amount.leases, 1);
+            amount.attached_bytes = op(amount.attached_bytes, bytes);
+        }
+        if held.leases == 0 {
+            self.by_owner.remove(&row.owner);
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! The lease service on its Raft group: replica moves, leader changes and mass expiry.
+
+use futures::future::join_all;
+use holdfast_common::proto::lease::{self, LeaseState, Op};
+use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::{Key, Span};
+
+use super::sequencer::replicated;
+use super::*;
+use crate::storage::keys;
+
+const NONCE: u64 = 7;
+
+type LeaseResult = Result<lease::Response, lease::Error>;
+
+fn request(id: u64, op: Op) -> lease::Request {
+    let (caller, id) = (None, LeaseId(id));
+    lease::Request { caller, id, op }
+}
+
+async fn send(cluster: &Cluster, id: u64, op: Op) -> LeaseResult {
+    cluster
+        .sequencer
+        .lease(request(id, op), clock::now() + TIMEOUT)
+        .await
+}
+
+/// Grants a lease with one key. Returns false if it expired before the key was attached.
+async fn grant(cluster: &Cluster, id: u64, ttl_seconds: u64) -> bool {
+    send(
+        cluster,
+        id,
+        Op::Grant {
+            nonce: NONCE,
+            ttl_seconds,
+        },
+    )
+    .await
+    .unwrap();
+    send(cluster, id, Op::Attach(vec![Key::new("k").unwrap()]))
+        .await
+        .is_ok()
+}
+
+async fn transfer(cluster: &Cluster, store: usize) {
+    let (range, to) = (SYSTEM, replica(SYSTEM, store));
+    cluster
+        .step_on_leader(range, Step::TransferLeader { range, to })
+        .await;
+}
+
+async fn stored_rows(cluster: &Cluster, store: usize) -> usize {
+    let view = cluster.store(store).host.ctx.engine.snapshot().await;
+    view.unwrap()
+        .rows(&keys::lease_rows(&Span::system()))
+        .count()
+}
+
+#[tokio::test]
+async fn leases_move_with_the_system_range() {
+    let mut cluster = Cluster::without_sequencer(2, Timers::default()).await;
+    cluster.create_system_range(1).await;
+    assert!(grant(&cluster, u64::MAX, 600).await);
+    let (range, replica) = (SYSTEM, replica(SYSTEM, 1));
+    cluster.add_voter(range, 2).await;
+    // The snapshot of a user range must leave the rows alone.
+    cluster.create_first_range().await;
+    transfer(&cluster, 2).await;
+    cluster.change_voters(range, &[], &[replica]).await;
+    cluster
+        .step(1, Step::DestroyReplica { range, replica })
+        .await;
+    assert_eq!(stored_rows(&cluster, 1).await, 0);
+    cluster.stop(2).await;
+    cluster.start(2).await;
+    let listing = send(&cluster, u64::MAX, Op::Keys).await.unwrap();
+    assert_eq!(listing.leases[0].state, LeaseState::Open);
+    assert_eq!(listing.keys, [Key::new("k").unwrap()]);
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn abandoned_lease_expires_during_constant_transfers() {
+    let cluster = replicated().await;
+    grant(&cluster, 1, 600).await;
+    grant(&cluster, 2, 1).await;
+    eventually("the expiry", || async {
+        transfer(&cluster, cluster.await_leader(SYSTEM).await % 3 + 1).await;
+        send(&cluster, 1, Op::KeepAlive).await.unwrap();
+        let open = send(&cluster, 0, Op::List(9)).await.unwrap().leases;
+        (open.len() == 1).then_some(())
+    })
+    .await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn deposed_leader_renews_nothing() {
+    let cluster = replicated().await;
+    grant(&cluster, 1, 600).await;
+    let old = cluster.await_leader(SYSTEM).await;
+    cluster.isolate(old).await;
+    send(&cluster, 1, Op::Revoke(NONCE)).await.unwrap();
+    let (address, request) = (cluster.address(old), request(1, Op::KeepAlive));
+    let result: LeaseResult = cluster
+        .call(&address, method::LEASE, &request)
+        .await
+        .unwrap();
+    assert!(matches!(result, Err(lease::Error::Unavailable(_))));
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn ten_thousand_leases_expire_in_batches() {
+    let cluster = Cluster::of(0).await;
+    join_all((1..=10_000).map(|id| grant(&cluster, id, 2))).await;
+    eventually("only the counters remain", || async {
+        let ended = send(&cluster, 0, Op::ClaimEnded(10_000)).await.unwrap();
+        let remove = |lease: &lease::Lease| send(&cluster, lease.id.0, Op::Remove(NONCE));
+        join_all(ended.leases.iter().map(remove)).await;
+        (stored_rows(&cluster, SEQUENCER_STORE).await == 1).then_some(())
+    })
+    .await;
+    let leader = cluster.store(SEQUENCER_STORE).host.replica(SYSTEM).unwrap();
+    assert!(leader.shared.get().applied.unwrap().index < 10_000);
+    cluster.stop_all().await;
+}

@@ -1,0 +1,301 @@
+"""Processes, clusters and assertions shared by the compatibility tests."""
+
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import random
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+import tools
+
+HOLDFAST = Path(os.environ.get("HOLDFAST", tools.TARGET / "release/holdfast")).resolve()
+
+# Bound on each wait, in seconds. It detects hangs and is far above the usual times.
+TIMEOUT = 180
+
+# Errors that a request gets while a server starts or fails.
+NETWORK_ERRORS = (OSError, http.client.HTTPException)
+
+# Below the ephemeral ports, so that no outgoing connection takes the port of a stopped server.
+_ports = itertools.count(random.randrange(20_000, 30_000))
+
+
+class CommandFailed(Exception):
+    """A command exited with a nonzero code. The message includes its output."""
+
+
+def log(message):
+    print(time.strftime("%H:%M:%S"), message, flush=True)
+
+
+def assert_equal(actual, expected):
+    assert actual == expected, f"expected {expected!r:.2000}, got {actual!r:.2000}"
+
+
+@contextlib.contextmanager
+def fails_with(text):
+    """Asserts that a command in the block fails with `text` in its output."""
+    try:
+        yield
+    except CommandFailed as error:
+        assert text in str(error), f"expected {text!r}, got {error}"
+    else:
+        raise AssertionError(f"expected {text!r}, but the command succeeded")
+
+
+def wait_for(description, condition, timeout=TIMEOUT):
+    """Polls until `condition` returns a true value, and returns it. Retries after errors."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            if result := condition():
+                return result
+        except (CommandFailed, *NETWORK_ERRORS) as error:
+            result = error
+        assert time.monotonic() < deadline, f"timed out waiting for {description}: {result}"
+        time.sleep(0.2)
+
+
+def command(*argv, timeout=TIMEOUT, **options):
+    """Runs a command and returns its standard output. Raises CommandFailed."""
+    argv = [str(argument) for argument in argv]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=timeout, **options)
+    if done.returncode != 0:
+        output = done.stdout[-2000:] + done.stderr[-2000:]
+        raise CommandFailed(f"{' '.join(argv)} exited with {done.returncode}:\n{output}")
+    return done.stdout
+
+
+def http_get(url):
+    with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
+        return response.read().decode()
+
+
+def free_address():
+    """Returns an unused `127.0.0.1:PORT`."""
+    while True:
+        port = next(_ports)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return f"127.0.0.1:{port}"
+
+
+class Process:
+    """A restartable background process that writes its output to a log file."""
+
+    def __init__(self, name, argv, log_path, options):
+        self.name = name
+        self.argv = [str(argument) for argument in argv]
+        self.log_path = log_path
+        self.options = {"stdin": subprocess.DEVNULL, "start_new_session": True, **options}
+        self.start()
+
+    def start(self):
+        with open(self.log_path, "ab") as output:
+            self.child = subprocess.Popen(self.argv, stdout=output, stderr=output, **self.options)
+
+    def is_running(self):
+        return self.child.poll() is None
+
+    def kill(self):
+        """Sends SIGKILL to the process group."""
+        if self.is_running():
+            os.killpg(self.child.pid, signal.SIGKILL)
+            self.child.wait()
+
+    def interrupt(self):
+        """Sends SIGINT and returns the exit code."""
+        self.child.send_signal(signal.SIGINT)
+        return self.child.wait(TIMEOUT)
+
+    def output(self):
+        return self.log_path.read_text(errors="replace")
+
+    def wait_for(self, description, condition):
+        """Like `wait_for`, but fails at once if the process exits."""
+
+        def check():
+            assert self.is_running(), f"{self.name} exited:\n{self.output()[-2000:]}"
+            return condition()
+
+        return wait_for(f"{self.name}: {description}", check)
+
+    def wait_for_output(self, text):
+        self.wait_for(repr(text), lambda: text in self.output())
+
+    def cpu_seconds(self):
+        user, system = Path(f"/proc/{self.child.pid}/stat").read_text().split()[13:15]
+        return (int(user) + int(system)) // os.sysconf("SC_CLK_TCK")
+
+    def memory_mib(self):
+        """Returns the current and the peak resident set size."""
+        status = Path(f"/proc/{self.child.pid}/status").read_text()
+        return [int(re.search(rf"{name}:\s*(\d+)", status)[1]) >> 10 for name in ("VmRSS", "VmHWM")]
+
+
+class Sandbox(contextlib.ExitStack):
+    """Owns the processes and the temporary directory of one test. Only the logs outlive it."""
+
+    def __init__(self, name):
+        super().__init__()
+        self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="compat-")))
+        self.logs = tools.DIRECTORY / "logs" / name
+        shutil.rmtree(self.logs, ignore_errors=True)
+        self.logs.mkdir(parents=True)
+
+    def spawn(self, name, *argv, **options):
+        process = Process(name, argv, self.logs / f"{name}.log", options)
+        self.callback(process.kill)
+        return process
+
+
+class Etcdctl:
+    """Runs etcdctl with fixed endpoints and flags."""
+
+    def __init__(self, urls, *flags):
+        timeouts = ["--dial-timeout=60s", "--command-timeout=60s"]
+        program = tools.install("etcd") / "etcdctl"
+        self.argv = [program, f"--endpoints={','.join(urls)}", *timeouts, *flags]
+
+    def __call__(self, *arguments, **options):
+        """Returns the words of the output."""
+        return command(*self.argv, *arguments, **options).split()
+
+    def json(self, *arguments, **options):
+        return json.loads(command(*self.argv, "--write-out=json", *arguments, **options))
+
+
+class Etcd:
+    """A real etcd with one member. `endpoints` are `HOST:PORT`, and `urls` add the scheme."""
+
+    def __init__(self, sandbox, *flags):
+        self.endpoints = [free_address()]
+        self.urls = [f"http://{self.endpoints[0]}"]
+        self.process = sandbox.spawn(
+            "etcd",
+            tools.install("etcd") / "etcd",
+            f"--data-dir={sandbox.directory}/etcd",
+            f"--listen-client-urls={self.urls[0]}",
+            f"--advertise-client-urls={self.urls[0]}",
+            f"--listen-peer-urls=http://{free_address()}",
+            *flags,
+        )
+        self.process.wait_for("health", lambda: "true" in http_get(f"{self.urls[0]}/health"))
+        self.version = json.loads(http_get(f"{self.urls[0]}/version"))["etcdserver"]
+
+
+class Holdfast:
+    """A Holdfast cluster. `endpoints` are the routers' `HOST:PORT`, and `urls` add the scheme.
+
+    With `tls`, the cluster also requires credentials.
+    """
+
+    def __init__(self, sandbox, stores=3, routers=2, tls=False):
+        self.sandbox = sandbox
+        self.tls = tls
+        self.pki = sandbox.directory / "pki"
+        self.ca = self.pki / "ca.pem"
+        scheme = "https" if tls else "http"
+        admin, rpc = free_address(), free_address()
+        self.endpoints = [free_address() for _ in range(routers)]
+        self.urls = [f"{scheme}://{endpoint}" for endpoint in self.endpoints]
+        self.cli_environment = {
+            "HOLDFAST_PLACEMENT": f"{scheme}://{admin}",
+            "HOLDFAST_ROUTER": self.urls[0],
+        }
+        if tls:
+            self.cli("cert", "create-ca", "--out", self.pki)
+            cert, key = self.certificate("create-client", "admin", "--admin")
+            self.cli_environment.update(
+                HOLDFAST_CA=self.ca, HOLDFAST_CERT=cert, HOLDFAST_CERT_KEY=key
+            )
+
+        bootstrap = [f"--rpc={rpc}", f"--members=placement-1={rpc}", "--bootstrap"]
+        join = f"--placement={rpc}"
+        self.placement = self._spawn("placement", 1, admin, *bootstrap)
+        self.stores = [
+            self._spawn("store", number, free_address(), f"--rpc={free_address()}", join)
+            for number in range(1, stores + 1)
+        ]
+        self.routers = [
+            self._spawn("router", number, endpoint, join)
+            for number, endpoint in enumerate(self.endpoints, 1)
+        ]
+        self.processes = [self.placement, *self.stores, *self.routers]
+        self.wait_until_ready()
+        if tls:
+            self.cli("token", "create", "--name=root", "--role=admin")
+
+    def certificate(self, kind, name, *flags):
+        """Runs `holdfast cert KIND` and returns the paths of the certificate and its key."""
+        self.cli("cert", kind, "--ca", self.pki, "--out", self.pki, "--name", name, *flags)
+        return self.pki / f"{name}.pem", self.pki / f"{name}-key.pem"
+
+    def _spawn(self, role, number, address, *flags):
+        name = f"{role}-{number}"
+        argv = [HOLDFAST, role, f"--http={address}", *flags]
+        if role != "router":
+            argv += [f"--name={name}", f"--data-dir={self.sandbox.directory / name}"]
+        if self.tls:
+            cert, key = self.certificate("create-node", name, "--role", role)
+            argv += [f"--tls-ca={self.ca}", f"--tls-cert={cert}", f"--tls-key={key}"]
+        # The default budget assumes that a store has the machine to itself.
+        environment = {"HOLDFAST_STORE_MEMORY_BYTES": "1GiB", **os.environ}
+        return self.sandbox.spawn(name, *argv, env=environment)
+
+    def wait_until_ready(self):
+        """Waits until every range is fully replicated and every router serves reads."""
+        for router, url in zip(self.routers, self.urls):
+            router.wait_for("a read", lambda: self.cli("kv", "count", "--router", url))
+        wait_for("full replication", self._is_replicated)
+
+    def _is_replicated(self):
+        status = self.cli_json("status")
+        return (
+            status["stores"].get("up") == len(self.stores)
+            and status["under_replicated_ranges"] == 0
+            and status["sequencer"] is not None
+            and status["sequencer"]["voters"] >= 3
+        )
+
+    def cli(self, *arguments):
+        """Runs a `holdfast` command as an admin and returns its output."""
+        return command(HOLDFAST, *arguments, env=self.cli_environment)
+
+    def cli_json(self, *arguments):
+        return json.loads(self.cli(*arguments, "--output=json"))
+
+    def client_certificate(self, name, role):
+        """Returns the paths of a new certificate and its key. The cluster must use TLS."""
+        grant = [f"--name={name}", f"--certificate={name}", f"--role={role}"]
+        self.cli("token", "create", *grant)
+        cert, key = self.certificate("create-client", name)
+        self._wait_for_access(f"--cert={cert}", f"--cert-key={key}")
+        return cert, key
+
+    def token(self, name, role="read-write", prefix=None):
+        """Returns a new token. The cluster must use TLS."""
+        flags = [f"--prefix={prefix}"] if prefix else []
+        token = self.cli("token", "create", f"--name={name}", f"--role={role}", *flags).strip()
+        self._wait_for_access(f"--token={token}", *flags)
+        return token
+
+    def _wait_for_access(self, *flags):
+        """Waits until a new credential has reached every router."""
+        count = [HOLDFAST, "kv", "count", f"--ca={self.ca}", *flags]
+        for url in self.urls:
+            wait_for("the credential", lambda: command(*count, f"--router={url}", env={}))
+
+    def split(self, *keys):
+        """Makes each key the start of a range."""
+        self.cli("range", "split", *(f"--key={key}" for key in keys))

@@ -1,0 +1,81 @@
+"""Tests Holdfast with real etcd clients: main.py [TEST...] [OPTION...]
+
+Each test is a module with a function `run(sandbox, options)` that raises if the test fails, and
+optionally `add_arguments(parser)`. HOLDFAST names the binary under test.
+"""
+
+import argparse
+import importlib
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+
+import tools
+from harness import Sandbox, log
+
+DEFAULT_TESTS = [
+    "etcdctl",
+    "grpcurl",
+    "examples",
+    "migration",
+    "traefik",
+    "patroni",
+    "differential",
+    "kubernetes",
+]
+# These need a lot of disk space, so they run only when named.
+LARGE_TESTS = ["kubernetes_large"]
+
+
+def enter_virtual_environment():
+    """Restarts this program with the interpreter that has the Python etcd client."""
+    programs = tools.install("python")
+    if Path(sys.prefix) != programs.parent:
+        os.execv(programs / "python", [programs / "python", "-B", *sys.argv])
+
+
+def run_test(name, module, options):
+    """Returns whether the test passed."""
+    log(f"{name}: running")
+    started = time.monotonic()
+    with Sandbox(name) as sandbox:
+        try:
+            module.run(sandbox, options)
+        except Exception:
+            traceback.print_exc()
+            log(f"{name}: FAILED; the logs are in {sandbox.logs}")
+            return False
+    log(f"{name}: passed in {time.monotonic() - started:.0f} s")
+    return True
+
+
+def main():
+    enter_virtual_environment()
+    # All servers are local, so clients must not use a proxy.
+    os.environ["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', 'localhost')}"
+    # Unwind on SIGTERM too, so that the sandbox stops its processes.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+
+    known = DEFAULT_TESTS + LARGE_TESTS
+    names = [argument for argument in sys.argv[1:] if argument in known] or DEFAULT_TESTS
+    modules = {name: importlib.import_module(name) for name in names}
+    parser = argparse.ArgumentParser(prog="just compat")
+    parser.add_argument("tests", nargs="*", metavar="TEST", help=", ".join(known))
+    parser.add_argument("--short", action="store_true", help="run the short forms, as CI does")
+    for module in modules.values():
+        if hasattr(module, "add_arguments"):
+            module.add_arguments(parser)
+    options = parser.parse_intermixed_args()
+    if unknown := set(options.tests) - set(known):
+        parser.error(f"unknown test {unknown.pop()}; choose from {', '.join(known)}")
+
+    failed = [name for name, module in modules.items() if not run_test(name, module, options)]
+    if failed:
+        sys.exit(f"failed: {', '.join(failed)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,213 @@
+//! The requests of the coordination workload.
+
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use parking_lot::Mutex;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::check::{CoordinationHistory, Grant};
+use super::{COMPARISON, GUARDED, LOCK, SET, SET_END, TIMEOUT, all_keys};
+use crate::HttpResponse;
+use crate::workload::{ClockMode, Recorder, SharedRecording, parse, retry_until};
+
+/// A client that records its operations. The methods return `None` if a request fails.
+#[derive(Clone)]
+pub struct CoordinationClient {
+    pub(super) recorder: Recorder,
+    history: Arc<Mutex<CoordinationHistory>>,
+    round: u64,
+}
+
+impl CoordinationClient {
+    pub(super) fn new(routers: &[String], round: u64) -> Self {
+        let shared = SharedRecording::new(format!("_{round}_"), ClockMode::Skewed);
+        Self {
+            recorder: Recorder::new(shared, routers),
+            history: Arc::default(),
+            round,
+        }
+    }
+
+    /// Returns a clone and switches to the next router.
+    pub fn fork(&mut self) -> Self {
+        let clone = self.clone();
+        self.recorder.next_router();
+        clone
+    }
+
+    pub(super) fn into_history(self) -> CoordinationHistory {
+        let mut history = std::mem::take(&mut *self.history.lock());
+        history.recording = std::mem::take(&mut self.recorder.shared.lock());
+        history
+    }
+
+    fn key(&self, prefix: &str, number: u64) -> String {
+        format!("{prefix}-{number}_{}_", self.round)
+    }
+
+    /// Sends a request, and reports a response that neither a fault nor an ended lease explains.
+    async fn send(&mut self, method: Method, path: &str, body: Value) -> Option<HttpResponse> {
+        let mut request = self.recorder.request(method, path);
+        if !body.is_null() {
+            request = request.json(&body);
+        }
+        let response = self.recorder.send(request).await.ok()?;
+        let text = String::from_utf8_lossy(&response.body);
+        let ended = ["lease_not_found", "lease not found", "session is expired"];
+        if response.status >= 300 && !ended.iter().any(|error| text.contains(error)) {
+            self.recorder.report_response(path, &response);
+            return None;
+        }
+        Some(response)
+    }
+
+    async fn gateway(&mut self, path: &str, body: Value) -> Option<Value> {
+        parse::json(&self.send(Method::POST, path, body).await?)
+    }
+
+    pub(super) async fn current_revision(&mut self) -> anyhow::Result<u64> {
+        let mut revision = None;
+        let read = async || {
+            revision = self.try_current_revision().await;
+            revision.is_some()
+        };
+        retry_until("the current revision is readable", TIMEOUT, read).await?;
+        Ok(revision.unwrap_or_default())
+    }
+
+    async fn try_current_revision(&mut self) -> Option<u64> {
+        let response = self.send(Method::GET, "/v1/revision", Value::Null).await?;
+        parse::revision(&parse::json(&response)?["revision"])
+    }
+
+    /// Puts a key with a lease, or with none if `lease` is 0. Returns the revision.
+    pub async fn put(&mut self, prefix: &str, number: u64, lease: u64) -> Option<u64> {
+        let key = self.key(prefix, number);
+        let mut path = format!("/v1/kv/{key}");
+        path.extend((lease != 0).then(|| format!("?lease={lease}")));
+        let revision = self
+            .send(Method::PUT, &path, json!(lease))
+            .await?
+            .revision?;
+        self.history.lock().puts.push((key, revision));
+        Some(revision)
+    }
+
+    /// Grants a lease and returns its ID. `id` reuses an ID whose only revocation has succeeded.
+    pub async fn grant(&mut self, id: Option<u64>, ttl_seconds: u64) -> Option<u64> {
+        let now = self.recorder.shared.now();
+        let id = id.unwrap_or((self.round << 40) + now);
+        self.history.lock().grants.push(Grant {
+            id,
+            ttl: ttl_seconds * 1_000_000,
+            renewed: now,
+            ..Grant::default()
+        });
+        let body = json!({"id": id.to_string(), "ttl": ttl_seconds});
+        self.send(Method::POST, "/v1/leases", body).await?;
+        Some(id)
+    }
+
+    /// Updates the latest grant of `id`.
+    fn update(&self, id: u64, change: impl FnOnce(&mut Grant)) {
+        let grants = &mut self.history.lock().grants;
+        if let Some(grant) = grants.iter_mut().rfind(|grant| grant.id == id) {
+            change(grant);
+        }
+    }
+
+    /// Renews a lease.
+    pub async fn keep_alive(&mut self, id: u64) -> Option<()> {
+        let (sent, path) = (
+            self.recorder.shared.now(),
+            format!("/v1/leases/{id}/keepalive"),
+        );
+        if self.send(Method::POST, &path, Value::Null).await?.status == 404 {
+            return self.record_end(id).await;
+        }
+        self.update(id, |grant| grant.renewed = sent);
+        Some(())
+    }
+
+    /// Revokes a lease. Also succeeds if it has already ended.
+    pub async fn revoke(&mut self, id: u64) -> Option<()> {
+        let (sent, path) = (self.recorder.shared.now(), format!("/v1/leases/{id}"));
+        self.update(id, |grant| grant.revoked = grant.revoked.or(Some(sent)));
+        self.send(Method::DELETE, &path, Value::Null).await?;
+        self.record_end(id).await
+    }
+
+    async fn record_end(&mut self, id: u64) -> Option<()> {
+        let now = self.recorder.shared.now();
+        self.update(id, |grant| grant.ended = grant.ended.or(Some(now)));
+        let revision = self.try_current_revision().await?;
+        self.update(id, |grant| {
+            grant.end_revision.get_or_insert(revision);
+        });
+        Some(())
+    }
+
+    /// Returns true if no lease and no leased key is left. It sends no request for a particular
+    /// lease, since that would make the router delete the keys.
+    pub(super) async fn have_leases_ended(&mut self) -> Option<bool> {
+        super::pause(100).await;
+        let leases = self.recorder.fetch("/v1/leases", None, parse::json).await?;
+        if leases["items"] != json!([]) {
+            return Some(false);
+        }
+        let records = self.recorder.scan(all_keys(), false, None).await?;
+        let has_no_lease = |value: &str| value == "0" || value.contains(' ');
+        Some(records.iter().all(|record| has_no_lease(&record.value)))
+    }
+
+    /// Acquires the lock with a new lease, and writes the guarded key unless it has lost the lock.
+    pub async fn lock(&mut self, lease: u64) -> Option<()> {
+        let request = json!({"name": encode(&self.key(LOCK, 0)), "lease": lease.to_string()});
+        let response = self.gateway("/v3/lock/lock", request).await?;
+        let key = response["key"].as_str()?;
+        let text = String::from_utf8(BASE64_STANDARD.decode(key).ok()?).ok()?;
+        let txn = json!({
+            "compare": [{"key": key, "target": "VERSION", "result": "GREATER", "version": "0"}],
+            "success": [self.put_op(GUARDED, &format!("{text} {lease}"))],
+        });
+        self.gateway("/v3/kv/txn", txn).await.map(drop)
+    }
+
+    /// Deletes all keys of the set.
+    pub async fn delete_set(&mut self) -> Option<()> {
+        let response = self.gateway("/v3/kv/deleterange", set_span()).await?;
+        let [revision, deleted] = [&response["header"]["revision"], &response["deleted"]]
+            .map(|field| parse::revision(field).unwrap_or_default());
+        self.history.lock().range_deletes.push((revision, deleted));
+        Some(())
+    }
+
+    /// Deletes all keys of the set if all were written before `revision`.
+    pub async fn delete_set_if_older(&mut self, revision: u64) -> Option<()> {
+        let mut compare = set_span();
+        compare["target"] = json!("MOD");
+        compare["result"] = json!("LESS");
+        compare["mod_revision"] = json!(revision.to_string());
+        let result = |held: bool| self.put_op(COMPARISON, &format!("{held} {revision}"));
+        let txn = json!({
+            "compare": [compare],
+            "success": [result(true), {"request_delete_range": set_span()}],
+            "failure": [result(false)],
+        });
+        self.gateway("/v3/kv/txn", txn).await.map(drop)
+    }
+
+    fn put_op(&self, prefix: &str, value: &str) -> Value {
+        json!({"request_put": {"key": encode(&self.key(prefix, 0)), "value": encode(value)}})
+    }
+}
+
+fn set_span() -> Value {
+    json!({"key": encode(SET[0]), "range_end": encode(SET_END)})
+}
+
+fn encode(text: &str) -> String {
+    BASE64_STANDARD.encode(text)
+}

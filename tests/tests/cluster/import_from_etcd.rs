@@ -1,0 +1,130 @@
+//! Tests `holdfast kv import --from-etcd`, with a second Holdfast cluster as the source.
+
+use anyhow::{Context, Result};
+use futures::TryStreamExt;
+use holdfast_client::{Client, Operation, Scan, ScanItem, Txn};
+use holdfast_grpc::etcdserverpb::CompactionRequest;
+use holdfast_grpc::etcdserverpb::kv_client::KvClient;
+use holdfast_tests::ClusterOptions;
+use rustix::process::Signal;
+use tonic::transport::Channel;
+
+use crate::locks::Process;
+use crate::start_cluster;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn import_copies_follows_and_cuts_over() -> Result<()> {
+    let options = ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    };
+    let cluster = start_cluster(options).await?;
+    let etcd = cluster.start_another(options)?;
+    let url = etcd.client().url().to_owned();
+    let (source, target) = (Client::new(&url)?, Client::new(cluster.client().url())?);
+    let command = format!("kv import --from-etcd {url}");
+    // This also puts the source's revision ahead of the target's.
+    Process::start(&etcd, &command, &[])?.expect_exit(2).await?;
+
+    let rows: Vec<_> = (0..300)
+        .map(|n| Operation::put(format!("app/{n}"), "1"))
+        .collect();
+    source.batch(&rows).await?;
+    source.put(b"app/\xff", vec![0; 100_000]).await?;
+    let enqueue = async |id| {
+        source.grant_lease_with_id(id, 600).await?;
+        source
+            .write(format!("app/lock/{id:x}"), "")
+            .lease(id)
+            .send()
+            .await
+    };
+    for id in [u64::MAX, 8, 9, 7] {
+        enqueue(id).await?;
+    }
+    source.grant_lease_with_id(100, 900).await?;
+    for key in ["app/1", "app/lock/7", "other"] {
+        target.put(key, "old").await?;
+    }
+    let mut import = Process::start(&cluster, &command, &[])?;
+    import.wait_for("kept 1 keys").await?;
+    import.expect_exit(0).await?;
+    assert_copied(&source, &target).await?;
+    assert_eq!(target.lease(100).await?.ttl, 900);
+
+    let unchanged = target.get("app/2").await?;
+    target.put("app/extra", "old").await?;
+    let mut import = Process::start(
+        &cluster,
+        &command,
+        &["--follow", "--prefix", "app/", "--prune"],
+    )?;
+    import.wait_for("following changes").await?;
+    assert_copied(&source, &target).await?;
+
+    // The source compacts a delete while the import is disconnected.
+    import.signal(Signal::STOP)?;
+    etcd.kill("router-1")?;
+    etcd.start_member("router-1").await?;
+    source.delete("app/3").await?;
+    let revision = source.put("app/4", "2").await?.revision.cast_signed();
+    let mut kv = KvClient::new(Channel::from_shared(url)?.connect().await?);
+    kv.compact(CompactionRequest {
+        revision,
+        physical: false,
+    })
+    .await?;
+    import.signal(Signal::CONT)?;
+    import.wait_for("comparing all keys again").await?;
+    import.wait_for("following changes").await?;
+
+    // The cutover starts with a backlog, and its revision has no event under the prefix.
+    import.signal(Signal::STOP)?;
+    source.advance_revision(50_000_000).await?;
+    for id in [6, 5] {
+        enqueue(id).await?;
+    }
+    source
+        .txn(
+            &Txn::new()
+                .then(Operation::put("app/a", "1"))
+                .then(Operation::put("app/z", "1")),
+        )
+        .await?;
+    source.revoke_lease(9).await?;
+    source.put("other", "new").await?;
+    import.signal(Signal::INT)?;
+    import.signal(Signal::CONT)?;
+    import.expect_exit(0).await?;
+    assert_copied(&source, &target).await?;
+    assert_eq!(target.get("app/a").await?, target.get("app/z").await?);
+    assert_eq!(target.get("app/2").await?, unchanged);
+    assert_eq!(target.get("other").await?.context("pruned")?.value, "old");
+    assert!(
+        target
+            .lease(9)
+            .await
+            .is_err_and(|error| error.is_lease_not_found())
+    );
+    cluster.assert_no_errors()
+}
+
+/// Compares the keys under `app/`, and the creation order of those with a lease.
+async fn assert_copied(source: &Client, target: &Client) -> Result<()> {
+    let read = async |client: &Client| {
+        let mut rows: Vec<ScanItem> = client.scan(Scan::prefix("app/")).try_collect().await?;
+        rows.sort_by_key(|row| row.record.lease.map(|_| row.record.create_revision));
+        anyhow::Ok(rows)
+    };
+    let (originals, copies) = (read(source).await?, read(target).await?);
+    assert_eq!(originals.len(), copies.len());
+    for (ScanItem { key, record }, copy) in originals.into_iter().zip(copies) {
+        assert_eq!(
+            (key, record.value, record.lease),
+            (copy.key, copy.record.value, copy.record.lease)
+        );
+        assert!(copy.record.revision > record.revision);
+    }
+    assert!(target.revision().await?.current > source.revision().await?.current);
+    Ok(())
+}

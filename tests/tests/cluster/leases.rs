@@ -1,0 +1,229 @@
+//! Tests leases through the HTTP API.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use holdfast_tests::{Client, Cluster, ClusterOptions, TlsCluster};
+use reqwest::{Certificate, Method};
+use serde_json::{Value, json};
+
+use crate::{PROGRAM, start_cluster};
+
+/// Sends a request such as `GET /path`, checks its status, and returns its JSON body or null.
+async fn call(http: &Client, request: &str, body: &str, status: u16) -> Result<Value> {
+    let (method, path) = request.split_once(' ').context("no method")?;
+    let response = http
+        .send(http.request(method.parse()?, path).body(body.to_owned()))
+        .await?;
+    let body = serde_json::from_slice(&response.body).unwrap_or(Value::Null);
+    ensure!(response.status == status, "{request}: {body}");
+    Ok(body)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_live_as_long_as_their_lease() -> Result<()> {
+    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let (admin, http) = (cluster.admin(), cluster.client());
+    admin.disable_schedulers().await?;
+    admin.split("m").await?;
+    call(&http, "POST /v1/leases", r#"{"id":"7","ttl":600}"#, 201).await?;
+    invalid_requests_change_nothing(&http).await?;
+    leased_puts_behave_like_plain_puts(&http).await?;
+    let advanced = call(
+        &http,
+        "POST /v1/revision",
+        r#"{"advance_to":"5000000000"}"#,
+        200,
+    )
+    .await?;
+    ensure!(advanced["revision"].as_str() > Some("5000000000"));
+    revocation_deletes_the_attached_keys(&http).await?;
+    expiry_survives_a_failover(&cluster).await?;
+    cluster.assert_no_errors()
+}
+
+async fn invalid_requests_change_nothing(http: &Client) -> Result<()> {
+    let txn = r#"{"then":[{"put":{"key":"a","value":""}},
+        {"put":{"key":"z","value":"","lease":"8"}}]}"#;
+    let batch = r#"{"ops":[{"put":{"key":"a","value":"","lease":"7","ttl":1}}]}"#;
+    let advance = r#"{"advance_to":"9000000000000000000"}"#;
+    for (request, body, status, code) in [
+        (
+            "POST /v1/leases",
+            r#"{"id":"7","ttl":5}"#,
+            409,
+            "lease_exists",
+        ),
+        (
+            "POST /v1/leases",
+            r#"{"id":"0","ttl":5}"#,
+            400,
+            "invalid_body",
+        ),
+        ("POST /v1/leases", r#"{"ttl":0}"#, 400, "invalid_body"),
+        ("GET /v1/leases/x", "", 400, "invalid_parameter"),
+        ("GET /v1/leases/7/x", "", 404, "unknown_path"),
+        ("GET /v1/leases/7/keepalive", "", 405, "method_not_allowed"),
+        ("GET /v1/leases/8", "", 404, "lease_not_found"),
+        ("DELETE /v1/leases/8", "", 404, "lease_not_found"),
+        ("PUT /v1/kv/a?lease=8", "", 404, "lease_not_found"),
+        ("PUT /v1/kv/a?lease=7&ttl=1", "", 400, "invalid_parameter"),
+        ("POST /v1/txn", txn, 404, "lease_not_found"),
+        ("POST /v1/batch", batch, 400, "invalid_body"),
+        ("POST /v1/revision", advance, 400, "invalid_body"),
+    ] {
+        let problem = call(http, request, body, status).await?;
+        ensure!(problem["code"] == code, "{request}: {problem}");
+    }
+    ensure!(http.scan_all().await?.is_empty());
+    Ok(())
+}
+
+/// Sends a put of `a` with lease 7 and one header. Returns the status and the revision.
+async fn put_with(http: &Client, header: &str, value: &str) -> Result<(u16, Option<u64>)> {
+    let request = http.request(Method::PUT, "/v1/kv/a?lease=7");
+    let response = http.send(request.header(header, value)).await?;
+    Ok((response.status, response.revision))
+}
+
+async fn leased_puts_behave_like_plain_puts(http: &Client) -> Result<()> {
+    ensure!(put_with(http, "if-match", "*").await? == (412, None));
+    let (status, revision) = put_with(http, "idempotency-key", "first").await?;
+    ensure!(status == 201);
+    ensure!(put_with(http, "idempotency-key", "first").await? == (201, revision));
+    ensure!(put_with(http, "if-none-match", "*").await? == (412, revision));
+    call(http, "POST /v1/leases/7/keepalive", "", 200).await?;
+    let read = http.get("a").await?;
+    ensure!((read.revision, read.number("holdfast-lease")) == (revision, Some(7)));
+    let etag = format!("\"{}\"", revision.context("no ETag")?);
+    ensure!(put_with(http, "if-match", &etag).await?.0 == 204);
+    call(http, "PUT /v1/kv/a?lease=7", "", 204).await?;
+    for status in [201, 204] {
+        call(
+            http,
+            "PUT /v1/kv/large?lease=7",
+            &"v".repeat(200_000),
+            status,
+        )
+        .await?;
+    }
+    http.delete("large").await?;
+    Ok(())
+}
+
+async fn revocation_deletes_the_attached_keys(http: &Client) -> Result<()> {
+    let put = |key| json!({"put": {"key": key, "value": "", "lease": "7"}});
+    let batch = json!({"ops": [put("n"), {"get": {"key": "n"}}]}).to_string();
+    let results = &call(http, "POST /v1/batch", &batch, 200).await?["results"];
+    ensure!(results[0]["status"] == 201 && results[1]["lease"] == "7");
+    let txn = json!({"then": [put("detached"), put("z")]}).to_string();
+    call(http, "POST /v1/txn", &txn, 200).await?;
+    http.put("detached", "").await?;
+    let lease = call(http, "GET /v1/leases/7", "", 200).await?;
+    ensure!(lease["keys"] == json!([{"key": "a"}, {"key": "n"}, {"key": "z"}]));
+    ensure!(call(http, "GET /v1/leases/7?keys=false", "", 200).await?["keys"].is_null());
+    ensure!(call(http, "GET /v1/export", "", 200).await?["key"] == "detached");
+
+    let other = call(http, "POST /v1/leases", r#"{"ttl":600}"#, 201).await?;
+    ensure!(call(http, "GET /v1/leases?limit=1", "", 200).await?["next_cursor"] == "7");
+    let page = call(http, "GET /v1/leases?cursor=7", "", 200).await?;
+    ensure!(page["items"][0]["id"] == other["id"] && page["next_cursor"].is_null());
+
+    let before = call(http, "GET /v1/revision", "", 200).await?;
+    call(http, "DELETE /v1/leases/7", "", 204).await?;
+    ensure!(put_with(http, "idempotency-key", "first").await?.0 == 201);
+    ensure!(http.scan_all().await?.len() == 1);
+    expect_removal(http, &before, "delete", &["a", "n", "z"]).await
+}
+
+/// Checks that the first revision after `before` removes exactly `keys`.
+async fn expect_removal(http: &Client, before: &Value, kind: &str, keys: &[&str]) -> Result<()> {
+    let watch = http.watch("prefix=", before["revision"].as_str()).await?;
+    let mut watch = watch.ok().context("the watch was rejected")?;
+    let mut removed = Vec::new();
+    loop {
+        let event = watch.next_event().await?;
+        if event.event == "progress" {
+            continue;
+        }
+        ensure!(event.event == kind, "{event:?}");
+        removed.push(serde_json::from_str::<Value>(&event.data)?["key"].take());
+        if event.id.is_some() {
+            ensure!(removed == keys);
+            return Ok(());
+        }
+    }
+}
+
+async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
+    let http = &cluster.client();
+    let leader = cluster.admin().cluster().await?["sequencer"]["leader_store"].as_u64();
+    call(http, "POST /v1/leases", r#"{"id":"7","ttl":5}"#, 201).await?;
+    let put = |key| json!({"put": {"key": key, "value": "", "lease": "7"}});
+    let txn = json!({"then": [put("b"), put("y")]}).to_string();
+    let written = call(http, "POST /v1/txn", &txn, 200).await?;
+    cluster.kill(&cluster.store(leader.context("no leader")?)?.name)?;
+    let expiry = expect_removal(http, &written, "expire", &["b", "y"]);
+    tokio::time::timeout(Duration::from_secs(60), expiry).await??;
+    call(http, "POST /v1/leases/7/keepalive", "", 404).await?;
+    let remaining = call(http, "GET /v1/leases", "", 200).await?;
+    ensure!(remaining["items"][0]["ttl"] == 600);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tenants_use_only_their_own_leases() -> Result<()> {
+    let cluster = TlsCluster::start(PROGRAM).await?;
+    let http = reqwest::Client::builder()
+        .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
+        .no_proxy()
+        .build()?;
+    let (_, admin) = &cluster.create_token("admin", "admin").await?;
+    let (_, owner) = &cluster
+        .create_token_for("owner", "read-write", &["a/"])
+        .await?;
+    let (_, other) = &cluster.create_token("other", "read-write").await?;
+    let (_, reader) = &cluster.create_token("reader", "read-only").await?;
+    let send = async |token: &str, request: &str| {
+        let (method, path) = request.split_once(' ').context("no method")?;
+        let request = http.request(method.parse()?, cluster.url("router-1")? + path);
+        let request = request.bearer_auth(token).body(r#"{"id":"7","ttl":600}"#);
+        let response = request.send().await?;
+        anyhow::Ok((response.status(), response.text().await?))
+    };
+    let is_known = async || {
+        Ok(send(reader, "GET /v1/leases").await?.0 == 200
+            && send("unknown", "GET /v1/leases").await?.0 == 401)
+    };
+    cluster
+        .admin()?
+        .wait_until(
+            "the router has the tokens",
+            Duration::from_secs(60),
+            is_known,
+        )
+        .await?;
+    for (token, request, status, text) in [
+        (reader, "POST /v1/leases", 403, "forbidden"),
+        (other, "POST /v1/revision", 403, "forbidden"),
+        (owner, "POST /v1/leases", 201, ""),
+        (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
+        (owner, "PUT /v1/kv/b/1?lease=7", 403, "forbidden"),
+        (admin, "PUT /v1/kv/b/1?lease=7", 201, ""),
+        (owner, "GET /v1/leases/7", 200, r#"[{"key":"a/1"}]"#),
+        (other, "GET /v1/leases", 200, "[]"),
+        (other, "GET /v1/leases/7", 403, "lease_not_owned"),
+        (other, "PUT /v1/kv/c?lease=7", 403, "lease_not_owned"),
+        (other, "POST /v1/leases/7/keepalive", 403, "lease_not_owned"),
+        (other, "DELETE /v1/leases/7", 403, "lease_not_owned"),
+        (admin, "GET /v1/leases", 200, r#""id":"7""#),
+        (admin, "DELETE /v1/leases/7", 204, ""),
+    ] {
+        let (actual, body) = send(token, request).await?;
+        ensure!(
+            actual == status && body.contains(text),
+            "{request}: {actual} {body}"
+        );
+    }
+    cluster.assert_no_errors()
+}
