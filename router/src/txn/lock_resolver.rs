@@ -18,6 +18,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
 use holdfast_common::types::key::Key;
+use holdfast_common::types::limits::MAX_TXN_ITEMS;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
@@ -26,7 +27,7 @@ use super::clock::TxnClock;
 use super::lock_order::ContentionTracker;
 use super::requests::{AnchorOp, send_despite_overload};
 use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, one_per_range, release_locks};
-use crate::dispatch::sender::RequestSender;
+use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::metrics::LockResolution;
 
 /// Maximum number of tracked blocking transactions.
@@ -42,6 +43,9 @@ const MAX_RESOLVING_RETRIES: usize = MAX_RESOLVING / 2;
 /// the lock timeout to twice the lock timeout: once the range is available again, its transactions
 /// should not block requests much longer.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
+
+/// Time per pending write that the coordinator of a large transaction gets to finish it.
+const FINISH_TIME_PER_WRITE: Duration = Duration::from_micros(50);
 
 /// Maximum number of conflicting keys recorded per transaction.
 const MAX_KEYS_PER_TXN: usize = 16;
@@ -197,33 +201,51 @@ pub(super) fn resolve_txn(
     timeout: Duration,
 ) -> BoxFuture<'static, bool> {
     Box::pin(async move {
-        let mut decide = AnchorOp::decide(anchor.clone(), id);
-        let (is_resolved, outcome) =
-            match send_despite_overload(&sender, &mut decide, clock::now() + timeout).await {
-                Ok(WriteOutcome::Decided(Some(pending))) => {
-                    // The other written ranges may have span locks too.
-                    let written = pending.actions.iter().map(|(_, action)| action.key.clone());
-                    keys.extend(one_per_range(&sender, written.collect()));
-                    let is_resolved =
-                        commit_secondaries(sender.clone_handle(), id, anchor, *pending, keys).await;
-                    (is_resolved, LockResolution::Finished)
-                }
-                Ok(WriteOutcome::Decided(None)) => {
-                    let is_resolved = release_locks(sender.clone_handle(), id, keys).await;
-                    (is_resolved, LockResolution::Released)
-                }
-                // The next request that hits the lock retries.
-                Ok(_) => return false,
-                Err(error) => {
-                    tracing::debug!(%anchor, %error, "cannot determine transaction status");
-                    return false;
-                }
-            };
+        let (is_resolved, outcome) = match decide(&sender, id, &anchor, timeout).await {
+            Ok(WriteOutcome::Decided(Some(pending))) => {
+                // The other written ranges may have span locks too.
+                let written = pending.actions.iter().map(|(_, action)| action.key.clone());
+                keys.extend(one_per_range(&sender, written.collect()));
+                let is_resolved =
+                    commit_secondaries(sender.clone_handle(), id, anchor, *pending, keys).await;
+                (is_resolved, LockResolution::Finished)
+            }
+            Ok(WriteOutcome::Decided(None)) => {
+                let is_resolved = release_locks(sender.clone_handle(), id, keys).await;
+                (is_resolved, LockResolution::Released)
+            }
+            // The next request that hits the lock retries.
+            Ok(_) => return false,
+            Err(error) => {
+                tracing::debug!(%anchor, %error, "cannot determine transaction status");
+                return false;
+            }
+        };
         if is_resolved {
             sender.metrics().record_lock_resolution(outcome);
         }
         is_resolved
     })
+}
+
+/// Asks the anchor range for a transaction's outcome. A large transaction holds its locks for long
+/// even if its coordinator is alive, and repeating its writes would only slow it down. In that case
+/// this waits and asks again.
+async fn decide(
+    sender: &RequestSender,
+    id: TxnId,
+    anchor: &Key,
+    timeout: Duration,
+) -> Result<WriteOutcome, RequestError> {
+    let mut request = AnchorOp::decide(anchor.clone(), id);
+    let writes = match send_despite_overload(sender, &mut request, clock::now() + timeout).await? {
+        WriteOutcome::Decided(Some(pending)) if pending.actions.len() > MAX_TXN_ITEMS => {
+            pending.actions.len() as u32
+        }
+        outcome => return Ok(outcome),
+    };
+    clock::sleep(FINISH_TIME_PER_WRITE * writes).await;
+    send_despite_overload(sender, &mut request, clock::now() + timeout).await
 }
 
 /// Tracks the transactions whose locks have blocked requests. Performs no I/O.

@@ -73,11 +73,12 @@ impl ApplyBatch {
         &self.entries
     }
 
-    /// Returns true if an entry deletes many expired records.
-    pub(super) fn has_bulk_expiry(&self) -> bool {
-        let is_expiry = |write: &&Write| matches!(write.mutation, Mutation::Expire);
+    /// Returns true if an entry deletes many records.
+    pub(super) fn has_bulk_delete(&self) -> bool {
+        let is_delete =
+            |write: &&Write| matches!(write.mutation, Mutation::Delete | Mutation::Expire);
         self.commands().any(|command| match command {
-            Command::Writes { writes, .. } => writes.iter().filter(is_expiry).count() > MAX_KEYS,
+            Command::Writes { writes, .. } => writes.iter().filter(is_delete).count() > MAX_KEYS,
             _ => false,
         })
     }

@@ -356,9 +356,9 @@ impl RangeStateMachine {
         }
         let started = clock::now();
         self.engine.admit().await;
-        // Always prefetch for expiry. Expired records have rarely been read recently, so these
+        // Always prefetch for bulk deletes. Their records have rarely been read recently, so these
         // lookups may all hit the disk, however fast recent reads were.
-        if self.engine.is_slow() || batch.has_bulk_expiry() {
+        if self.engine.is_slow() || batch.has_bulk_delete() {
             let keys = batch
                 .keys()
                 .map(|key| keys::record(key.as_bytes()))

@@ -136,14 +136,17 @@ impl Multiplexer {
                 self.end_barrier();
                 return Ok(());
             }
-            Some(barrier) => barrier.expires_at.unwrap_or(now + MAX_PAUSE),
+            Some(barrier) => barrier.expires_at.unwrap_or(self.notify_at),
             None if self.is_progress_requested => return self.begin_barrier().await,
             None => self.notify_at,
         };
         if due <= now {
             match self.barrier {
-                Some(_) => self.end_barrier(),
-                None => self.notify_idle(),
+                Some(Barrier {
+                    expires_at: Some(_),
+                    ..
+                }) => self.end_barrier(),
+                _ => self.notify_idle(),
             }
             return Ok(());
         }
