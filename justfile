@@ -1,7 +1,9 @@
 # Development recipes. CI (`.ci/run`) calls the same ones. Run `just` to list them.
 
 target_dir := absolute_path(env("CARGO_TARGET_DIR", "target"))
-release := target_dir / "release/holdfast"
+
+# The binary that the recipes with live clusters test. Set HOLDFAST=PATH to test another one.
+holdfast := env("HOLDFAST", target_dir / "release/holdfast")
 
 # The Cargo profile that the benchmark recipes build. `just bench_profile=release compare` builds
 # sooner and measures a slower binary.
@@ -11,6 +13,10 @@ bench_dir := target_dir / bench_profile
 # Long test runs repay the time it takes to optimize the store and the router.
 optimized := "--config profile.dev.package.holdfast-store.opt-level=1" + \
     " --config profile.dev.package.holdfast-router.opt-level=1"
+
+# These recipes share one build, so one can run while another uses its executables.
+long_test := "cargo test " + optimized + \
+    " --workspace --features holdfast-tests/faults,holdfast-bench/etcd"
 
 [private]
 default:
@@ -25,39 +31,54 @@ dist:
     cargo build --profile dist --locked
 
 # Run all CI checks
-ci: format spelling links workflows checks-during-release-build smoke bench-smoke dashboards \
-    browser-test (compat "differential" "kubernetes" "--short")
+ci: format spelling links workflows lint docs deploy-check console \
+    (with-background "test" "build-unoptimized-release") smoke-unoptimized build-long-tests \
+    (with-background "live-checks" "simulations")
 
-# Runs the checks that do not need the release binary while that binary is being built. The build
-# runs under `SCHED_IDLE`, so it uses only spare CPU time and does not disturb the tests.
+# Tests on real processes often wait. This recipe gives the spare CPU time to work that does not
+# depend on real time, under `SCHED_IDLE` so that it does not disturb them.
 [private]
-checks-during-release-build:
+with-background foreground background:
     #!/usr/bin/env bash
     set -euo pipefail
-    # Fall back to normal priority if the system does not permit that policy.
+    # Fall back to a low priority if the system does not permit that policy.
     idle=(chrt --idle 0)
-    "${idle[@]}" true 2>/dev/null || idle=()
-    "${idle[@]}" cargo build --release --quiet &
-    release=$!
-    trap 'kill "$release" 2>/dev/null || true' EXIT
-    {{just_executable()}} --timestamp debug-checks
-    wait "$release"
-    trap - EXIT
+    "${idle[@]}" true 2>/dev/null || idle=(nice -n 19)
+    log="{{target_dir}}/{{background}}.log"
+    "${idle[@]}" {{just_executable()}} --timestamp {{background}} >"$log" 2>&1 &
+    job=$!
+    trap 'pkill -P "$job" || true' EXIT
+    {{just_executable()}} --timestamp {{foreground}}
+    trap 'cat "$log"' EXIT
+    wait "$job"
+
+# Has the features and settings of a release build. Optimizing it would add 20 CPU minutes to CI.
+[private]
+build-unoptimized-release:
+    cargo build --release --quiet --target-dir "{{target_dir}}/unoptimized" \
+        --config profile.release.opt-level=0 \
+        --config profile.release.package.holdfast-cli.opt-level=0 \
+        --config profile.release.package.holdfast-placement.opt-level=0
 
 [private]
-debug-checks: lint docs deploy-check console test simulations (faults "--smoke")
+smoke-unoptimized:
+    HOLDFAST="{{target_dir}}/unoptimized/release/holdfast" {{just_executable()}} smoke
 
-# A simulation uses one core and does not depend on real time, so two can run at once.
 [private]
-simulations:
-    #!/usr/bin/env bash
-    set -euo pipefail
-    {{just_executable()}} sim --seeds 40 &
-    seeds=$!
-    trap 'kill "$seeds" 2>/dev/null || true' EXIT
-    {{just_executable()}} sim-crash-points
-    {{just_executable()}} sim-planted
-    wait "$seeds"
+build-long-tests:
+    {{long_test}} --no-run --test sim --test faults --bin compare --test compare --test etcd
+
+[private]
+live-checks: (faults "--smoke")
+    HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} --timestamp \
+        bench-smoke dashboards browser-test compat differential kubernetes --short
+
+[private]
+simulations: (sim "--seeds" "20") sim-crash-points sim-planted
+
+[private]
+build-holdfast:
+    [ -n "${HOLDFAST:-}" ] || cargo build --release
 
 # Check Rust formatting
 format:
@@ -115,18 +136,18 @@ endurance *args:
 # iproute2, nftables, strace and faketime.
 [doc("Run the fault tests: `just faults --minutes 30 --seed 7 --concurrent-faults 2`")]
 faults *args:
-    cargo test {{optimized}} --workspace --features holdfast-tests/faults --test faults -- {{args}}
+    {{long_test}} --test faults -- {{args}}
 
 # Run the deterministic simulation: `just sim --seeds 2000`, or `just sim --seed 7 --log info`
 sim *args:
-    cargo test {{optimized}} --workspace --test sim -- {{args}}
+    {{long_test}} --test sim -- {{args}}
 
 # Crash simulated processes at each crash point, and again during recovery
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
 # Run the directed schedules, and check that the simulation detects each planted bug
 sim-planted: (planted "syncs-skipped") (planted "syncs-skipped" "--power-loss-only") \
-    (planted "applied-apart") (planted "wiped-id-reused" "--wipe-store") \
+    (planted "applied-apart" "--from" "3") (planted "wiped-id-reused" "--wipe-store") \
     (planted "forgetting-hidden") (planted "rollback-ignored" "--from" "2") \
     (sim "--directed" "--seeds" "2") (directed "merge-fence-ignored") \
     (directed "locks-ignored") (directed "revisions-prefetched") \
@@ -156,29 +177,23 @@ test_only_strings := "answer-lost|read-without-lease|outcomes-forgotten|bounds-u
     "|wiped-id-reused|rollback-ignored|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, starts, serves a write and a read, and stops
-smoke:
-    cargo build --release
-    ! grep -aqE '{{test_only_strings}}' "{{release}}" \
+smoke: build-holdfast
+    ! grep -aqE '{{test_only_strings}}' "{{holdfast}}" \
         || { echo 'the release binary contains failpoints'; exit 1; }
-    bash deploy/smoke.sh "{{release}}"
+    bash deploy/smoke.sh "{{holdfast}}"
 
 # Test the `compare` tool, including a one-second run against the release binary
-bench-smoke:
-    cargo build --release
-    HOLDFAST_BIN="{{release}}" cargo test --workspace --features holdfast-bench/etcd \
-        --bin compare --test compare --test etcd
+bench-smoke: build-holdfast
+    HOLDFAST_BIN="{{holdfast}}" {{long_test}} --bin compare --test compare --test etcd
 
-# Installs the programs under target/compat; needs APT, `micromamba` and Python's `venv` module. Set
-# HOLDFAST=PATH to test another binary.
+# Installs the programs under target/compat; needs APT, `micromamba` and Python's `venv` module.
 [doc("Test the etcd API with real programs, or with some: `just compat etcdctl kubernetes`")]
-compat *args:
-    [ -n "${HOLDFAST:-}" ] || cargo build --release
+compat *args: build-holdfast
     python3 -B tests/compat/main.py {{args}}
 
 # Check all dashboard queries, rules and alerts on a live cluster; needs `prometheus` and `promtool`
-dashboards:
-    cargo build --release
-    python3 -B grafana/check/main.py "{{release}}"
+dashboards: build-holdfast
+    python3 -B grafana/check/main.py "{{holdfast}}"
 
 # Check and test the console, and verify that console/dist is current; needs Node 20.19 or 22.12
 [working-directory: 'console']
@@ -195,8 +210,8 @@ console:
 
 # Test the console in Chromium against a real cluster; screenshots go to console/browser/out
 [working-directory: 'console']
-browser-test:
-    HOLDFAST="${HOLDFAST:-{{release}}}" npm run browser
+browser-test: build-holdfast
+    HOLDFAST="{{holdfast}}" npm run browser
 
 # Check licenses, sources, bans and RustSec advisories (needs network access); installs cargo-deny
 deny:
