@@ -114,7 +114,7 @@ pub(crate) struct DataArgs {
 /// Router connection arguments.
 #[derive(Debug, Args)]
 pub(crate) struct ConnectionArgs {
-    /// Router URL
+    /// Router URL, or a comma-separated list of routers to fail over between
     #[arg(
         long = "router",
         value_name = "URL",
@@ -132,8 +132,8 @@ pub(crate) struct ConnectionArgs {
 impl ConnectionArgs {
     /// Builds a client for the router.
     pub(crate) fn client(&self) -> CliResult<Client> {
-        Ok(Client::with_options(
-            &with_default_scheme(&self.url),
+        Ok(Client::with_routers(
+            self.url.split(',').map(with_default_scheme),
             self.options()?,
         )?)
     }

@@ -22,6 +22,7 @@ pub(crate) struct BenchArgs {
         long,
         value_name = "URL",
         env = "HOLDFAST_ROUTER",
+        value_delimiter = ',',
         default_value = "http://127.0.0.1:7400"
     )]
     router: Vec<String>,

@@ -62,6 +62,11 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
         }
     }
     let command = spawn(&args.command);
+    // `pkill` can send these to both processes, and this one must survive to stop the command. The
+    // handlers are installed only now, so that the command inherits the effect of `nohup`.
+    for fatal in [Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2] {
+        let _ = signal(SignalKind::from_raw(fatal.as_raw()));
+    }
     // The command stays in the terminal's process group. Ctrl-Z must not stop this process too.
     // The call fails only for a session leader.
     let _ = setpgid(None, None);

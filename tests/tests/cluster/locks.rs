@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::pin::pin;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use futures::TryStreamExt;
@@ -115,7 +115,8 @@ async fn lease_commands(cluster: &Cluster, client: &Client) -> Result<()> {
     );
     assert!(run("lease show 16", 0).await?.ends_with("key        c"));
     assert!(run("lease ls", 0).await?.contains("600s"));
-    run("lease keep-alive 16 --once", 0).await?;
+    let routers = format!("127.0.0.1:1,{}", cluster.client().url());
+    run(&format!("lease keep-alive 16 --once --router {routers}"), 0).await?;
     run("lease revoke 16", 0).await?;
     for line in [
         "lease revoke 16",
@@ -244,8 +245,19 @@ async fn command_stops_before_expiry(
     let mut holder = Process::start(cluster, &format!("lock {name} --ttl 5 -- sh -c"), &[script])?;
     let process = Path::new("/proc").join(holder.wait_for("pid ").await?);
     holder.signal(signal)?;
-    // This session waits for longer than its own TTL.
-    let lock = client.session(4).await?.lock(name).await?;
+    // The first keep-alive is due during the wait, and has eight seconds to succeed.
+    let ttl = Duration::from_secs(12);
+    let session = client.session(ttl.as_secs()).await?;
+    let first_expiry = Instant::now() + ttl;
+    let lock = session.lock(name).await?;
     assert!(!process.exists(), "the {name} holder's command is running");
+    let is_renewed = async || {
+        let unrenewed = first_expiry.saturating_duration_since(Instant::now());
+        Ok(session.remaining() > unrenewed)
+    };
+    cluster
+        .admin()
+        .wait_until("the session is renewed", TIMEOUT, is_renewed)
+        .await?;
     Ok(lock.unlock().await?)
 }

@@ -173,7 +173,7 @@ pub(super) async fn run(args: EtcdArgs, target: Client, timeout: Duration) -> Cl
                 ExitKind::Unavailable => ExitKind::OutcomeUnknown,
                 kind => kind,
             };
-            let advice = "rerun it, with --prune to delete the keys that etcd does not have";
+            let advice = "fix the cause, then rerun it with --prune to delete outdated keys";
             Err(CliError::new(
                 kind,
                 format!("the import is incomplete: {error}; {advice}"),
