@@ -3,6 +3,8 @@
 //! Fields have their proto names, zero values are omitted, 64-bit numbers are strings and bytes are
 //! base64. Each message of a response stream is one line, wrapped in `result` or `error`.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
 use holdfast_common::env::blocking;
 use prost::Message;
@@ -64,7 +66,7 @@ pub(super) fn request_memory(body: &[u8]) -> Result<usize, Status> {
     let count = |wanted| body.iter().filter(|byte| **byte == wanted).count();
     match count(b'{') {
         objects if objects > wire::MAX_MESSAGES => Err(status::too_many_ops()),
-        objects => Ok(2 * body.len() + objects * OBJECT_BYTES + count(b',') * ELEMENT_BYTES),
+        objects => Ok(3 * body.len() + objects * OBJECT_BYTES + count(b',') * ELEMENT_BYTES),
     }
 }
 
@@ -74,7 +76,8 @@ pub(super) fn parse(method: &Method, body: &[u8]) -> Result<Vec<Bytes>, Status> 
         return Ok(vec![Bytes::new()]);
     }
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let (mut rest, mut messages) = (body, Vec::new());
+    let body = without_escaped_line_breaks(body);
+    let (mut rest, mut messages) = (&*body, Vec::new());
     loop {
         let mut json = Deserializer::from_slice(rest);
         let input = method.descriptor()?.input();
@@ -85,6 +88,23 @@ pub(super) fn parse(method: &Method, body: &[u8]) -> Result<Vec<Bytes>, Status> 
             return Ok(messages);
         }
     }
+}
+
+/// Removes `\n` and `\r` from all JSON strings, because etcd accepts line-wrapped base64. No text
+/// field of a supported request can contain a line break.
+fn without_escaped_line_breaks(json: &[u8]) -> Cow<'_, [u8]> {
+    if !json.contains(&b'\\') {
+        return json.into();
+    }
+    let (mut bytes, mut kept) = (json.iter().copied(), Vec::with_capacity(json.len()));
+    while let Some(byte) = bytes.next() {
+        let escaped = if byte == b'\\' { bytes.next() } else { None };
+        if !matches!(escaped, Some(b'n' | b'r')) {
+            kept.push(byte);
+            kept.extend(escaped);
+        }
+    }
+    kept.into()
 }
 
 /// Estimates the memory that [`write_response`] needs.

@@ -57,7 +57,8 @@ async fn gateway(client: &Client) -> Result<()> {
     };
     assert_eq!(next().await?["result"]["created"], true);
     post(client, "lease/grant", json!({"ID": 7, "TTL": "600"})).await?;
-    let (_, written) = post(client, "kv/put", json!({"key": "aw==", "lease": 7, "x": 1})).await?;
+    let put = json!({"key": "aw\r\n==\n", "lease": 7, "unknown": "\\n"});
+    let (_, written) = post(client, "kv/put", put).await?;
     let revision = written["header"]["revision"]
         .as_str()
         .context("no revision")?;
