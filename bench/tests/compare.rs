@@ -74,11 +74,16 @@ fn check_open_loop(mode: &str, cases: &str, target: &str) {
     let results: serde_json::Value = serde_json::from_slice(&results).expect("parse results");
     let runs = results["runs"].as_array().expect("runs");
     assert_eq!(runs.len(), cases.split(',').count());
+    // A stream message is in the window only if it arrives in that second, which a stall prevents.
+    let counter = match mode {
+        "--holdfast-grpc" => "total_operations",
+        _ => "operations",
+    };
     for report in runs.iter().map(|run| &run["report"]) {
         assert_eq!(report["target"], target);
         assert_eq!(report["rate"], 200.0);
         assert!(
-            report["operations"].as_u64().is_some_and(|count| count > 0),
+            report[counter].as_u64().is_some_and(|count| count > 0),
             "{report}"
         );
         assert_eq!(report["errors"], serde_json::json!({}));

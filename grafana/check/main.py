@@ -183,6 +183,13 @@ def main():
             )["result"],
         )
         wait_for("no alert is firing", 60, lambda: not prometheus.firing())
+        # The latency quantile has no value unless a scrape separates the two calls.
+        calls = "holdfast_router_grpc_call_duration_seconds_count"
+        wait_for(
+            "the first etcd call was scraped",
+            60,
+            lambda: prometheus.request("query", query=calls)["result"],
+        )
         grant_lease(cluster)
         os.kill(victim["pid"], signal.SIGKILL)
         killed = time.monotonic()

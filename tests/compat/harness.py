@@ -298,4 +298,6 @@ class Holdfast:
 
     def split(self, *keys):
         """Makes each key the start of a range."""
-        self.cli("range", "split", *(f"--key={key}" for key in keys))
+        flags = [f"--key={key}" for key in keys]
+        # A split can fail while the scheduler changes the range. A retry skips the finished ones.
+        wait_for("the splits", lambda: self.cli("range", "split", *flags))

@@ -2,6 +2,7 @@
 
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
+use holdfast_common::env::clock;
 use holdfast_grpc::etcdserverpb::request_op::Request as Op;
 use holdfast_grpc::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
 use http::Request;
@@ -51,17 +52,26 @@ async fn open(
     client: &Client,
     path: &str,
     headers: Headers<'_>,
-) -> (ResponseFuture, SendStream<Bytes>) {
+) -> Result<(ResponseFuture, SendStream<Bytes>), h2::Error> {
     let mut request = Request::post(format!("http://etcd-endpoints/{path}"))
         .header("content-type", "application/grpc");
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    let mut client = client.clone().ready().await.expect("connection is open");
+    let mut client = client.clone().ready().await?;
     let request = request.body(()).expect("valid request");
-    client
-        .send_request(request, false)
-        .expect("send the request")
+    client.send_request(request, false)
+}
+
+async fn try_send(
+    client: &Client,
+    path: &str,
+    headers: Headers<'_>,
+    body: Vec<u8>,
+) -> Result<http::Response<RecvStream>, h2::Error> {
+    let (response, mut upload) = open(client, path, headers).await?;
+    upload.send_data(body.into(), true)?;
+    response.await
 }
 
 async fn send(
@@ -70,9 +80,9 @@ async fn send(
     headers: Headers<'_>,
     body: Vec<u8>,
 ) -> http::Response<RecvStream> {
-    let (response, mut upload) = open(client, path, headers).await;
-    upload.send_data(body.into(), true).expect("send the body");
-    response.await.expect("receive a response")
+    try_send(client, path, headers, body)
+        .await
+        .expect("receive a response")
 }
 
 /// Reads a response to its end.
@@ -195,15 +205,23 @@ async fn timeout_ends_streams_and_leaves_a_write_unknown() {
 
 #[tokio::test]
 async fn quiet_streams_outlive_the_idle_timeout_and_end_at_shutdown() {
+    const TIMEOUT_MS: u64 = 1_000;
     let limits = Limits {
-        idle_timeout_ms: 1_000,
-        header_timeout_ms: 1_000,
+        idle_timeout_ms: TIMEOUT_MS,
+        header_timeout_ms: TIMEOUT_MS,
         ..Limits::default()
     };
     let (_cluster, router, _) = start_with(limits).await;
-    let client = connect_with_window(&router, 1 << 16).await;
-    let mut streams = Vec::new();
-    for _ in 0..150 {
+    // The timeouts apply until the first stream starts, so a stall requires a new connection.
+    let (client, mut streams) = loop {
+        let started = clock::now();
+        let client = connect_with_window(&router, 1 << 16).await;
+        let first = try_send(&client, HEALTH_WATCH, &[], frame(b"")).await;
+        if started.elapsed().as_millis() < u128::from(TIMEOUT_MS) {
+            break (client, vec![first.expect("receive a response")]);
+        }
+    };
+    for _ in 1..150 {
         streams.push(send(&client, HEALTH_WATCH, &[], frame(b"")).await);
     }
     // This connection became idle later.
@@ -226,7 +244,7 @@ async fn stalled_streams_do_not_block_the_connection() {
     let mut stalled = Vec::new();
     // Together these exceed the connection's window, and the client reads no responses.
     for _ in 0..5 {
-        let (response, mut upload) = open(&client, REFLECT, &[]).await;
+        let (response, mut upload) = open(&client, REFLECT, &[]).await.expect("start the call");
         let requests = frame(LIST_SERVICES).repeat(50_000);
         upload
             .send_data(requests.into(), false)

@@ -32,6 +32,19 @@ impl Cluster {
         Consistency::Snapshot(self.sequencer_revision().await)
     }
 
+    /// Sends a write to the leader. Retries only after a leader change or a sequencer timeout, so
+    /// that the tests still see rejections for locks and write stalls.
+    async fn write_when_ready(&self, request: &WriteRequest) -> Result<WriteOutcome, Error> {
+        eventually("a leader that accepts writes", || async {
+            let (address, _) = self.target(&request.key)?;
+            match self.try_write(&address, request).await {
+                Err(Error::NotReady(_) | Error::NotLeader { .. }) => None,
+                result => Some(result),
+            }
+        })
+        .await
+    }
+
     /// Locks `reads` and `writes` for the test transaction. Returns a revision for its commit.
     async fn lock(&self, target: TargetRange, reads: &[&str], writes: &[&str]) -> Revision {
         let keys = |names: &[&str]| names.iter().map(|name| key(name)).collect();
@@ -50,11 +63,7 @@ impl Cluster {
             mutation: Mutation::Step(step),
             ..self.put(target, writes[0], "")
         };
-        let address = self.address(1);
-        let locked: Result<WriteOutcome, Error> = self
-            .call(&address, method::KV_WRITE, &request)
-            .await
-            .unwrap();
+        let locked = self.write_when_ready(&request).await;
         assert!(matches!(locked, Ok(WriteOutcome::Locked(_))), "{locked:?}");
         self.write("Z", "anchor").await;
         self.sequencer_revision().await
@@ -72,13 +81,13 @@ impl Cluster {
             grace_ms: 0,
             wait: true,
         }));
-        let (address, target) = self.target(&key(start)).unwrap();
+        let (_, target) = eventually("a leader", || async { self.target(&key(start)) }).await;
         let request = WriteRequest {
             session: SessionId::NONE,
             mutation: Mutation::Step(step),
             ..self.put(target, start, "")
         };
-        match self.try_write(&address, &request).await {
+        match self.write_when_ready(&request).await {
             Ok(WriteOutcome::Locked(locked)) => locked.revision,
             other => panic!("{other:?}"),
         }
@@ -90,7 +99,7 @@ impl Cluster {
             condition: Condition::Locked(TXN, commit, 0),
             ..self.put(target, name, "new")
         };
-        self.try_write(&self.address(1), &finish).await.unwrap();
+        self.write_when_ready(&finish).await.unwrap();
     }
 
     /// Scans one page of `[start, end)`. Returns its keys and the resume key.
@@ -162,7 +171,7 @@ async fn write_locked_key_is_blocked_until_released() {
     assert!(matches!(at_commit, Err(Error::Locked(_))), "{at_commit:?}");
 
     let rejected = cluster
-        .try_write(&address, &cluster.put(target, "c", "other"))
+        .write_when_ready(&cluster.put(target, "c", "other"))
         .await;
     assert!(matches!(rejected, Err(Error::Locked(_))), "{rejected:?}");
 
@@ -219,7 +228,7 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
     let insert = cluster.put(target, "e", "other");
     let errors = tokio::join!(
         read("e", Consistency::Linearizable).map(Result::err),
-        cluster.try_write(&address, &insert).map(Result::err),
+        cluster.write_when_ready(&insert).map(Result::err),
         cluster.page(target, ("d", "h"), false).map(Result::err),
         cluster.page(target, ("a", "e"), true).map(Result::err),
         cluster.page(target, ("a", ""), true).map(Result::err),
@@ -237,7 +246,7 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
             mutation: Mutation::Step(TxnStep::Unlock),
             ..cluster.put(target, "y", "")
         };
-        cluster.try_write(&address, &unlock).await.unwrap();
+        cluster.write_when_ready(&unlock).await.unwrap();
         assert_eq!(waiting.await, Ok(()));
     }
     assert_eq!(cluster.read("d").await.as_deref(), Some("new"));
@@ -270,7 +279,7 @@ async fn retry_of_write_applied_before_lock_succeeds() {
     cluster.write("a", "old").await;
     let (address, target) = cluster.target(&key("a")).unwrap();
     let request = cluster.put(target, "a", "1");
-    let first = cluster.try_write(&address, &request).await.unwrap();
+    let first = cluster.write_when_ready(&request).await.unwrap();
     cluster.lock(target, &[], &["a"]).await;
     let retry = eventually("the original result", || async {
         cluster.try_write(&address, &request).await.ok()

@@ -141,7 +141,10 @@ impl Timers {
 /// databases open; in production the process exits instead.
 pub(crate) async fn await_dir_released(dir: &Path) {
     let is_locked = |database: &str| {
-        File::open(dir.join(database).join("lock")).is_ok_and(|lock| lock.try_lock().is_err())
+        // Closing the file would not unlock it while a child that another test has just forked
+        // shares the descriptor.
+        File::open(dir.join(database).join("lock"))
+            .is_ok_and(|lock| lock.try_lock().is_err() || lock.unlock().is_err())
     };
     eventually("the directory locks to be released", || async {
         (!is_locked("raft") && !is_locked("data")).then_some(())
@@ -372,10 +375,20 @@ impl Cluster {
         .await;
     }
 
+    /// Returns the store's first response to a step. Like the placement driver, it resends the step
+    /// after a connection failure. The deadline is long, because a step may sync several times.
     async fn try_step(&self, store: usize, step: Step) -> Result<(), StepError> {
-        self.call(&self.address(store), method::STORE_STEP, &step)
-            .await
-            .unwrap()
+        let (address, deadline) = (self.address(store), clock::now() + TIMEOUT);
+        let response = eventually(&format!("a response to {step:?}"), || async {
+            let body = proto::encode(&step);
+            self.client
+                .call(&address, Lane::Fast, method::STORE_STEP, body, deadline)
+                .await
+                .inspect_err(|error| eprintln!("{step:?}: {error}"))
+                .ok()
+        })
+        .await;
+        proto::decode(&response).unwrap()
     }
 
     /// Adds `store` as a voter of `range` through the current leader.

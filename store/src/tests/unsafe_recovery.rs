@@ -50,7 +50,13 @@ impl Cluster {
         for n in 0..20 {
             self.write(&format!("k{n}"), &n.to_string()).await;
         }
-        assert_eq!(self.leader(FIRST), Some(1));
+        // A stall of the machine may have caused an election.
+        while self.await_leader(FIRST).await != 1 {
+            let (range, to) = (FIRST, replica(FIRST, 1));
+            self.step_on_leader(range, Step::TransferLeader { range, to })
+                .await;
+            self.read("k0").await;
+        }
         let before = self.survivor(1).await.log_end;
         self.stop(2).await;
         self.stop(3).await;

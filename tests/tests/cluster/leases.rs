@@ -1,6 +1,6 @@
 //! Tests leases through the HTTP API.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use holdfast_tests::{Client, Cluster, ClusterOptions, TlsCluster};
@@ -8,6 +8,8 @@ use reqwest::{Certificate, Method};
 use serde_json::{Value, json};
 
 use crate::{PROGRAM, start_cluster};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends a request such as `GET /path`, checks its status, and returns its JSON body or null.
 async fn call(http: &Client, request: &str, body: &str, status: u16) -> Result<Value> {
@@ -138,7 +140,10 @@ async fn revocation_deletes_the_attached_keys(http: &Client) -> Result<()> {
 
 /// Checks that the first revision after `before` removes exactly `keys`.
 async fn expect_removal(http: &Client, before: &Value, kind: &str, keys: &[&str]) -> Result<()> {
-    let watch = http.watch("prefix=", before["revision"].as_str()).await?;
+    // The start of the watch may have to wait for elections.
+    let watch = http
+        .watch("prefix=&timeout_ms=60000", before["revision"].as_str())
+        .await?;
     let mut watch = watch.ok().context("the watch was rejected")?;
     let mut removed = Vec::new();
     loop {
@@ -157,14 +162,30 @@ async fn expect_removal(http: &Client, before: &Value, kind: &str, keys: &[&str]
 
 async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
     let http = &cluster.client();
-    let leader = cluster.admin().cluster().await?["sequencer"]["leader_store"].as_u64();
-    call(http, "POST /v1/leases", r#"{"id":"7","ttl":5}"#, 201).await?;
+    let (admin, mut leader) = (cluster.admin(), None);
+    let has_leader = async || {
+        leader = admin.system_range().await?.leader_store;
+        Ok(leader.is_some())
+    };
+    admin
+        .wait_until("the sequencer has a leader", TIMEOUT, has_leader)
+        .await?;
     let put = |key| json!({"put": {"key": key, "value": "", "lease": "7"}});
     let txn = json!({"then": [put("b"), put("y")]}).to_string();
-    let written = call(http, "POST /v1/txn", &txn, 200).await?;
+    let written = loop {
+        let earliest_expiry = Instant::now() + Duration::from_secs(5);
+        call(http, "POST /v1/leases", r#"{"id":"7","ttl":5}"#, 201).await?;
+        match call(http, "POST /v1/txn", &txn, 200).await {
+            // On a slow machine, the lease can expire before its keys are attached.
+            Err(error) if error.to_string().contains("lease_not_found") => {
+                ensure!(Instant::now() >= earliest_expiry, "the lease ended early");
+            }
+            result => break result?,
+        }
+    };
     cluster.kill(&cluster.store(leader.context("no leader")?)?.name)?;
     let expiry = expect_removal(http, &written, "expire", &["b", "y"]);
-    tokio::time::timeout(Duration::from_secs(60), expiry).await??;
+    tokio::time::timeout(TIMEOUT, expiry).await??;
     call(http, "POST /v1/leases/7/keepalive", "", 404).await?;
     let remaining = call(http, "GET /v1/leases", "", 200).await?;
     ensure!(remaining["items"][0]["ttl"] == 600);
@@ -197,11 +218,7 @@ async fn tenants_use_only_their_own_leases() -> Result<()> {
     };
     cluster
         .admin()?
-        .wait_until(
-            "the router has the tokens",
-            Duration::from_secs(60),
-            is_known,
-        )
+        .wait_until("the router has the tokens", TIMEOUT, is_known)
         .await?;
     for (token, request, status, text) in [
         (reader, "POST /v1/leases", 403, "forbidden"),
