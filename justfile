@@ -191,8 +191,14 @@ bench-smoke: build-holdfast
 compat *args: build-holdfast
     python3 -B tests/compat/main.py {{args}}
 
+# Generate grafana/dashboards; installs Grafana's SDK under target/, and needs Python 3.11
+generate-dashboards *args:
+    [ -x target/grafana-sdk/bin/pip ] || python3 -m venv target/grafana-sdk
+    target/grafana-sdk/bin/pip install --quiet --no-compile -r grafana/requirements.txt
+    target/grafana-sdk/bin/python -B grafana/generate.py {{args}}
+
 # Check all dashboard queries, rules and alerts on a live cluster; needs `prometheus` and `promtool`
-dashboards: build-holdfast
+dashboards: (generate-dashboards "--check") build-holdfast
     python3 -B grafana/check/main.py "{{holdfast}}"
 
 # Check and test the console, and verify that console/dist is current; needs Node 20.19 or 22.12

@@ -16,6 +16,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     && install -m 0755 target/dist/holdfast /usr/local/bin/holdfast
 
 FROM debian:bookworm-slim
+# Backups to S3 need the public CAs.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 LABEL org.opencontainers.image.title="holdfast" \
       org.opencontainers.image.description="A sharded, strongly consistent key-value store (built with the dist profile)" \
       org.opencontainers.image.licenses="Apache-2.0"

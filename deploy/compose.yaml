@@ -250,6 +250,7 @@ services:
     restart: unless-stopped
     environment:
       PROMETHEUS_URL: http://prometheus:9090
+      DASHBOARDS_DIR: /var/lib/grafana/dashboards/holdfast
       # Anonymous read access is acceptable because the port is published on loopback only.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer

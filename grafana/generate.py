@@ -1,24 +1,22 @@
 #!/usr/bin/env python3
 """Generates dashboards/*.json from boards/. With --check, fails if the files are out of date."""
 
-import json
 import sys
 from pathlib import Path
 
 from boards import DASHBOARDS
-from model import dashboard_json
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from presets import link_to
 
 OUTPUT_DIR = Path(__file__).parent / "dashboards"
 
 
 def main():
-    expected = {
-        f"{board.uid.removeprefix('holdfast-')}.json": json.dumps(
-            dashboard_json(board, DASHBOARDS), indent=1, ensure_ascii=False
-        )
-        + "\n"
-        for board in DASHBOARDS
-    }
+    encoder, expected = JSONEncoder(indent=1, ensure_ascii=False), {}
+    for builder in DASHBOARDS:
+        others = [other.build() for other in DASHBOARDS if other is not builder]
+        board = builder.links([link_to(other) for other in others]).build()
+        expected[f"{board.uid.removeprefix('holdfast-')}.json"] = encoder.encode(board) + "\n"
     if "--check" not in sys.argv:
         OUTPUT_DIR.mkdir(exist_ok=True)
         for name, text in expected.items():
@@ -29,7 +27,7 @@ def main():
         name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name)
     )
     if stale:
-        sys.exit(f"out of date: {', '.join(stale)}: run grafana/generate.py and commit the result")
+        sys.exit(f"out of date: {', '.join(stale)}: run `just generate-dashboards`")
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ use holdfast_common::text::units;
 use crate::api::{ApiClient, AuthArgs, with_default_scheme};
 use crate::exit::{self, CliError, CliResult};
 use crate::output::OutputFormat;
-use crate::{admin, bench, cert, kv, lease, lock, probe, roles, up};
+use crate::{admin, backup, bench, cert, kv, lease, lock, probe, roles, up};
 
 /// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
 #[derive(Debug, Parser)]
@@ -201,6 +201,9 @@ pub(crate) enum Command {
     /// `$'\xff'`.
     #[command(subcommand)]
     Kv(kv::KvCommand),
+    /// Create, check and restore backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Grant, renew, inspect and revoke leases
     #[command(subcommand)]
     Lease(lease::LeaseCommand),
@@ -219,7 +222,10 @@ pub(crate) enum Command {
     /// Inspect and cancel operators (splits, merges and moves in progress)
     #[command(subcommand)]
     Operator(admin::operator::OperatorCommand),
-    /// Simulate adding, removing or losing stores (dry run)
+    /// Manage placement rules: replica count and location by key prefix
+    #[command(subcommand)]
+    Rule(admin::rule::RuleCommand),
+    /// Simulate changing placement rules, or adding, removing or losing stores (dry run)
     Plan(admin::plan::PlanArgs),
     /// Show or change live cluster settings
     #[command(subcommand)]
@@ -232,6 +238,9 @@ pub(crate) enum Command {
     /// Create and inspect TLS certificates
     #[command(subcommand)]
     Cert(cert::CertCommand),
+    /// Collect diagnostic information
+    #[command(subcommand)]
+    Debug(admin::debug::DebugCommand),
     /// Check the health of one process
     Probe(probe::ProbeArgs),
     /// Benchmark a cluster (overwrites keys and does not clean up)
@@ -345,12 +354,14 @@ mod tests {
             "get k --at ''",
             "scan --revision 7 --at 2026-05-04T12:00:00Z",
             "export --reverse rows.tsv",
-            "export rows.csv",
-            "export rows.json.gz",
+            "export rows.xml",
+            "export rows.json.zst",
             "export /dev/null",
             "import /dev/null",
             "import",
             "import rows.tsv --follow",
+            "import --from-etcd 127.0.0.1:1 --if-absent",
+            "import --from-etcd 127.0.0.1:1 --key-field id",
             "import rows.tsv --from-etcd 127.0.0.1:1",
             "import --from-etcd https://127.0.0.1:1",
             "put k v --ttl 5 --lease 7",

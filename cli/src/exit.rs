@@ -8,7 +8,7 @@ pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 
 /// Summary of [`ExitKind`] printed by `holdfast --help`.
 pub(crate) const EXIT_CODES_HELP: &str = "Exit codes: 0 success, 1 other error, 2 usage error, 3 \
-    not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, 7 store data corrupt, 8 \
+    not found, 4 precondition failed, 5 unavailable, 6 outcome unknown, 7 data corrupt, 8 \
     cluster health critical, 9 lock lost";
 
 /// Process exit codes. Scripts depend on these values, so they must not change.
@@ -27,7 +27,7 @@ pub(crate) enum ExitKind {
     Unavailable = 5,
     /// The request may or may not have been applied.
     OutcomeUnknown = 6,
-    /// A store's on-disk data is corrupt. The store must be rebuilt, not just restarted.
+    /// A backup or a store's data is corrupt. A store must then be rebuilt, not just restarted.
     Corrupt = 7,
     /// Cluster health is critical: some data is unreadable, unwritable or inconsistent.
     Critical = 8,

@@ -8,6 +8,7 @@
 mod admin;
 mod api;
 mod args;
+mod backup;
 mod bench;
 mod cert;
 mod completions;
@@ -65,16 +66,19 @@ fn run(cli: Cli) -> CliResult {
             None => roles::router::run(args.role),
         },
         Command::Kv(command) => run_client(kv::run(command)),
+        Command::Backup(command) => run_client(backup::run(command)),
         Command::Lease(command) => run_client(lease::run(command)),
         Command::Lock(args) => run_client(lock::run(args)),
         Command::Supervise(args) => run_client(lock::supervisor::run(args)),
         Command::Range(command) => run_client(admin::range::run(command)),
         Command::Operator(command) => run_client(admin::operator::run(command)),
+        Command::Rule(command) => run_client(admin::rule::run(command)),
         Command::Plan(args) => run_client(admin::plan::run(args)),
         Command::Config(command) => run_client(admin::config::run(command)),
         Command::Status(args) => run_client(admin::status::run(args)),
         Command::Token(command) => run_client(admin::token::run(command)),
         Command::Cert(command) => cert::run(command),
+        Command::Debug(command) => run_client(admin::debug::run(command)),
         Command::Probe(args) => run_client(probe::run(args)),
         Command::Bench(args) => bench::run(args),
         Command::Completions { shell } => completions::run(shell),

@@ -22,6 +22,8 @@ pub struct ExportItem {
     pub value: Bytes,
     /// Expiry time in milliseconds since the Unix epoch, or `None` if the key has no TTL.
     pub expires_ms: Option<u64>,
+    /// ID of the lease that the key is attached to.
+    pub lease: Option<u64>,
 }
 
 /// A running export.
@@ -129,6 +131,7 @@ fn parse_item(line: &[u8]) -> Result<ExportItem, Error> {
         key: encoding::key(&line)?,
         value: encoding::get_bytes(&line, "value")?.ok_or_else(|| encoding::missing("value"))?,
         expires_ms: line["expires_ms"].as_u64(),
+        lease: line["lease"].as_str().and_then(|id| id.parse().ok()),
     })
 }
 
@@ -159,6 +162,7 @@ mod tests {
             key: key.into(),
             value: value.into(),
             expires_ms,
+            lease: None,
         };
         // A broken connection, and a complete response whose last row is truncated.
         for truncated in [

@@ -2,6 +2,8 @@
 
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt, TryStreamExt};
+use reqwest::Method;
+use reqwest::header::HeaderMap;
 use serde_json::{Value, json};
 
 use crate::client::{Client, Record};
@@ -39,6 +41,17 @@ pub struct Revisions {
     pub current: u64,
     /// The oldest revision that can be read or watched from.
     pub compact: u64,
+}
+
+/// The cluster that a router belongs to, and its current revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Status {
+    /// The cluster ID, as in the admin API.
+    pub cluster: String,
+    /// See [`Revisions::current`].
+    pub revision: u64,
+    /// The router's time after it read the revision, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
 }
 
 /// A change to a key.
@@ -96,6 +109,56 @@ impl Client {
             current: encoding::revision(&response)?,
             compact: encoding::decimal(&response, "compact_revision")?,
         })
+    }
+
+    /// Returns the cluster's ID, revision and time.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn status(&self) -> Result<Status, Error> {
+        let response = self.send(Method::GET, "/v1/revision", HeaderMap::new(), Bytes::new());
+        let headers = response.await?.headers;
+        let cluster = headers
+            .get("holdfast-cluster")
+            .and_then(|id| id.to_str().ok());
+        Ok(Status {
+            cluster: cluster
+                .ok_or_else(|| encoding::missing("holdfast-cluster"))?
+                .to_owned(),
+            revision: encoding::header_number(&headers, "holdfast-revision")?,
+            time_ms: encoding::header_number(&headers, "holdfast-time-ms")?,
+        })
+    }
+
+    /// Returns the revision that a read at an RFC 3339 time uses.
+    ///
+    /// # Errors
+    /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
+    pub async fn revision_at(&self, time: &str) -> Result<u64, Error> {
+        let path = format!("/v1/revision?at={}", url_encode(time.as_bytes()));
+        encoding::revision(&self.get_json(&path).await?)
+    }
+
+    /// Keeps the compact revision from passing `revision` for `ttl` seconds (1 to 3,600). This
+    /// replaces an earlier hold with the same ID, and requires the admin role.
+    ///
+    /// # Errors
+    /// See [`Error`] and [`Error::is_compacted`]. The hold may exist despite an error.
+    pub async fn hold_history(&self, id: u64, revision: u64, ttl: u64) -> Result<(), Error> {
+        let path = format!("/v1/holds/{id}?revision={revision}&ttl={ttl}");
+        let response =
+            self.send_with_retries(Method::PUT, &path, HeaderMap::new(), Bytes::new(), false);
+        response.await?.expect_no_content()
+    }
+
+    /// Releases a hold, which need not exist.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn release_history(&self, id: u64) -> Result<(), Error> {
+        let path = format!("/v1/holds/{id}");
+        let response = self.send(Method::DELETE, &path, HeaderMap::new(), Bytes::new());
+        response.await?.expect_no_content()
     }
 
     /// Makes the current revision exceed `revision`, for a migration from another cluster. This

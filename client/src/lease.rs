@@ -22,6 +22,8 @@ pub struct Lease {
     pub ttl: u64,
     /// Time until expiry when the cluster responded.
     pub remaining: Duration,
+    /// ID of the credential that granted it, unless an admin did.
+    pub owner: Option<u64>,
 }
 
 impl Lease {
@@ -31,6 +33,7 @@ impl Lease {
             id: encoding::decimal(lease, "id")?,
             ttl: number("ttl")?,
             remaining: Duration::from_millis(number("remaining_ms")?),
+            owner: lease["owner"].as_u64(),
         })
     }
 }

@@ -127,6 +127,7 @@ mod error;
 mod export;
 mod history;
 mod idempotency;
+mod ingest;
 mod lease;
 mod lock;
 #[cfg(test)]
@@ -143,7 +144,8 @@ mod write;
 pub use self::client::{Client, ClientOptions, Record};
 pub use self::error::{Error, Problem};
 pub use self::export::{Export, ExportItem};
-pub use self::history::{Change, ChangeKind, ReadAt, Revisions};
+pub use self::history::{Change, ChangeKind, ReadAt, Revisions, Status};
+pub use self::ingest::IngestLease;
 pub use self::lease::Lease;
 pub use self::lock::Lock;
 pub use self::operations::{Condition, Operation, OperationResult, Txn, TxnResponse};

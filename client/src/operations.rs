@@ -125,7 +125,7 @@ impl Operation {
         if let Some(condition) = &self.condition {
             fields.insert("if".to_owned(), Value::Object(condition.to_json()));
         }
-        json!({ name: fields })
+        Value::from_iter([(name, fields)])
     }
 }
 
@@ -295,14 +295,31 @@ impl Client {
     /// Returns an [`Error`] if the batch as a whole fails. Each operation has its own
     /// [`OperationResult`].
     pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<OperationResult>, Error> {
-        let ops: Vec<Value> = operations.iter().map(Operation::to_json).collect();
-        let (response, maybe_applied) = self
-            .post(
-                "/v1/batch",
-                &json!({ "ops": ops }),
-                &IdempotencyMode::Generated,
-            )
-            .await?;
+        self.batch_with_key(operations, &IdempotencyMode::Generated)
+            .await
+    }
+
+    /// Like [`Client::batch`], but ranges do not record the outcomes, which speeds up bulk loads.
+    /// If a response is lost, the retry may apply a write a second time.
+    ///
+    /// # Errors
+    /// See [`Client::batch`].
+    pub async fn batch_without_idempotency_key(
+        &self,
+        operations: &[Operation],
+    ) -> Result<Vec<OperationResult>, Error> {
+        self.batch_with_key(operations, &IdempotencyMode::Disabled)
+            .await
+    }
+
+    async fn batch_with_key(
+        &self,
+        operations: &[Operation],
+        idempotency: &IdempotencyMode,
+    ) -> Result<Vec<OperationResult>, Error> {
+        let ops: Value = operations.iter().map(Operation::to_json).collect();
+        let body = Value::from_iter([("ops", ops)]);
+        let (response, maybe_applied) = self.post("/v1/batch", &body, idempotency).await?;
         parse_results(operations, &response, maybe_applied).map_err(Error::for_write)
     }
 

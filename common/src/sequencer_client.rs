@@ -216,6 +216,17 @@ impl SequencerClient {
         self.transport.call(request, deadline).await
     }
 
+    /// Makes the compact revision exceed `revision`, and discards all history to do so. Fails with
+    /// [`Error::OutOfReach`].
+    pub async fn restart_at(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, Error> {
+        let request = Request::RestartAt(revision);
+        self.transport.call(request, deadline).await
+    }
+
     /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
     /// `deadline`. Only for routers.
     ///

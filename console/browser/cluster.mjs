@@ -25,12 +25,12 @@ async function findFreeBasePort() {
 }
 
 /** Starts a cluster with `holdfast up`. Resolves once it accepts writes. */
-export async function startCluster(stores) {
+export async function startCluster(stores, env = {}) {
   const base = await findFreeBasePort();
   const launcher = spawn(
     HOLDFAST,
     ['up', '--ephemeral', '--stores', String(stores), '--base-port', String(base)],
-    { stdio: ['ignore', 'pipe', 'inherit'] },
+    { stdio: ['ignore', 'pipe', 'inherit'], env: { ...process.env, ...env } },
   );
   const exited = once(launcher, 'exit');
   const ready = new Promise((resolve, reject) => {

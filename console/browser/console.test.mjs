@@ -17,7 +17,10 @@ let browser;
 
 before(async () => {
   await mkdir(OUT, { recursive: true });
-  [cluster, browser] = await Promise.all([startCluster(4), launch()]);
+  [cluster, browser] = await Promise.all([
+    startCluster(4, { HOLDFAST_ROUTER_SLOW_REQUEST_MS: '1' }),
+    launch(),
+  ]);
   const words = ['apple', 'birch', 'cedar', 'maple', 'olive', 'willow'];
   for (const word of words) {
     const put = await fetch(`${cluster.router}/v1/kv/tree%2F${word}`, {
@@ -63,11 +66,14 @@ test('every page shows its title, fits 1280 px, connects and logs no errors', as
     '': /./,
     stores: 'Stores',
     ranges: 'Ranges',
+    rules: 'Placement rules',
     heat: 'Heat map',
     operators: 'Operators and decisions',
     data: 'Data',
     leases: 'Leases',
     writes: 'Write pipeline',
+    slow: 'Slow requests',
+    processes: 'Processes',
     settings: 'Settings',
     reference: 'API',
   };
@@ -368,6 +374,35 @@ test('a valid setting is applied and an invalid one shows the server error', asy
   await dialog(page).getByRole('button', { name: 'Cancel' }).click();
   const config = await (await fetch(`${cluster.console}/v1/config`)).json();
   assert.deepEqual([config.replication_factor, config.schedulers.balance_leaders], [3, false]);
+  await close();
+});
+
+test('a rule is checked, created and deleted', async () => {
+  const { page, close } = await open('/rules');
+  await page.getByRole('button', { name: 'New rule' }).click();
+  await page.getByLabel('Name').fill('logs');
+  await page.getByLabel('Key prefix').fill('logs/');
+  await page.getByLabel('Required labels').fill('disk=tape');
+  await page.getByRole('button', { name: 'Review' }).click();
+  await dialog(page).getByText('Allowed stores: none').waitFor();
+  await dialog(page).getByRole('button', { name: 'Close' }).click();
+  await page.getByLabel('Required labels').clear();
+  await page.getByRole('button', { name: 'Review' }).click();
+  await dialog(page).getByRole('button', { name: 'Create' }).click();
+  await page.locator('[data-rule=logs]').getByText('satisfied').waitFor();
+  await page.getByRole('button', { name: 'Delete' }).click();
+  await dialog(page).getByRole('button', { name: 'Delete' }).click();
+  await page.getByText('No rules.').waitFor();
+  await close();
+});
+
+test('a slow request and the memory of each role are shown', async () => {
+  await fetch(`${cluster.router}/v1/kv/large`, { method: 'PUT', body: 'x'.repeat(4 << 20) });
+  const { page, close } = await open('/slow');
+  await page.locator('tr', { hasText: 'large' }).first().getByRole('button').click();
+  await page.getByLabel('Request details').getByText('replication').first().waitFor();
+  await page.getByRole('link', { name: 'Processes' }).click();
+  await page.locator('figcaption', { hasText: 'MiB' }).nth(2).waitFor();
   await close();
 });
 

@@ -44,6 +44,9 @@ test('the overview shows the reported numbers', async (t) => {
     'Throughput reads 123.4k/s writes 1,000/s failed 0/s',
     'Latency, p50 / p99 read 21.0 ms / 42.0 ms write 22.0 ms / 44.0 ms batch 23.0 ms / 46.0 ms',
   ]);
+  assert.deepEqual(await texts(page.getByLabel('Backup')), [
+    'Backup overdue 60 min ago revision 9000, continuous',
+  ]);
 });
 
 test('the write pipeline shows each stage of the last minute', async (t) => {
@@ -56,6 +59,85 @@ test('the write pipeline shows each stage of the last minute', async (t) => {
   assert.deepEqual(await texts(page.locator('tbody tr').first()), [
     'store-1 111 18.0 ms 36.0 ms 22.0 ms 13.0 ms 26.0 ms 28.0 ms',
   ]);
+});
+
+test('CPU and memory follow the time range, which links and other pages keep', async (t) => {
+  const page = await open(t, '/processes', { samples: 450 });
+  await page.getByText('21%').waitFor();
+  assert.deepEqual(await texts(page.locator('figcaption')), [
+    'Store CPU store-2 21%',
+    'Store memory store-2 4.0 GiB',
+    'Router CPU 10.0.1.1:7400 250%',
+    'Router memory 10.0.1.1:7400 256 MiB',
+    'Placement driver CPU placement-1 1.5%',
+    'Placement driver memory placement-1 32.0 MiB',
+  ]);
+  const picker = page.getByLabel('Time range', { exact: true });
+  await picker.selectOption('Last 24 hours');
+  await page.getByText('77%').waitFor();
+  await page.screenshot({ path: `${OUT}large-processes.png` });
+  assert.deepEqual(await layoutDefects(page), []);
+  await page.getByRole('link', { name: 'Overview' }).click();
+  await page.waitForURL(/\/\?last=86400$/);
+  await page.reload();
+  await page.getByText('77.0 ms').waitFor();
+
+  const { x, y, width } = await page.locator('.u-over').first().boundingBox();
+  await page.mouse.move(x + width / 4, y + 20);
+  await page.mouse.down();
+  await page.mouse.move(x + width / 2, y + 20, { steps: 3 });
+  await page.mouse.up();
+  await page.waitForURL(/from=/);
+  const { searchParams, search } = new URL(page.url());
+  assert.equal(Math.round((searchParams.get('to') - searchParams.get('from')) / 3_600), 6);
+  assert.equal(await picker.inputValue(), search);
+
+  await page.getByRole('button', { name: 'Custom…' }).click();
+  await page.locator('[name=from]').fill('2100-01-01 10:00');
+  await page.getByRole('button', { name: 'Apply' }).click();
+  await page.getByText('From must be before To').waitFor();
+  await page.locator('[name=to]').fill('2100-01-01 11:00');
+  await page.getByRole('button', { name: 'Apply' }).click();
+  await page.getByText('No samples in this time range').first().waitFor();
+  await picker.selectOption('Recent');
+  await page.getByText('21.0 ms').waitFor();
+  assert.equal(new URL(page.url()).search, '');
+  await page.getByRole('link', { name: '1 range is under-replicated' }).click();
+  await page.locator('[data-range="3"]').waitFor();
+  assert.equal(new URL(page.url()).search, '?state=unhealthy');
+});
+
+test('slow requests can be sorted, filtered and broken down', async (t) => {
+  const page = await open(t, '/slow');
+  const totals = () => texts(page.locator('td:nth-child(5)'));
+  await page.locator('tbody button').first().click();
+  assert.deepEqual(await texts(page.getByLabel('Request details').locator('li')), [
+    'write range 2245 store-1 199 ms not leader',
+    'write range 2245 store-2 601 ms ' +
+      'wait 50 µs revision allocation 950 µs replication 598 ms apply 1.00 ms',
+  ]);
+  await page.screenshot({ path: `${OUT}large-slow.png` });
+  assert.deepEqual(await layoutDefects(page), []);
+  await page.getByLabel('Order').selectOption('Slowest first');
+  assert.deepEqual(await totals(), ['7.8 s', '2.8 s']);
+  await page.getByRole('searchbox').fill('request-7');
+  assert.deepEqual(await totals(), ['7.8 s']);
+  await page.getByLabel('Time range').selectOption('Last 6 hours');
+  assert.deepEqual(await totals(), []);
+});
+
+test('an unsatisfiable rule shows its reason and cannot be saved', async (t) => {
+  const page = await open(t, '/rules');
+  await page.getByRole('button', { name: 'Edit' }).click();
+  assert.deepEqual(await texts(page.locator('tbody tr')), [
+    'eu customers/eu/ 7 zone=a zone=b disk=hdd – unsatisfiable 1,000 of 1,200 Edit Delete',
+    '7 replicas need 7 stores, but the rule allows 6',
+  ]);
+  await page.screenshot({ path: `${OUT}large-rules.png` });
+  assert.deepEqual(await layoutDefects(page), []);
+  await page.getByRole('button', { name: 'Review' }).click();
+  await page.getByRole('dialog').getByText('the rule allows 6').waitFor();
+  assert.ok(await page.getByRole('button', { name: 'Replace' }).isDisabled());
 });
 
 for (const path of ['', 'stores/1', 'ranges', 'ranges/1', 'heat', 'operators', 'writes']) {

@@ -103,8 +103,77 @@ function stats(seconds, firstMs) {
     latency: summaries('read', 'write', 'batch'),
     stages,
     stores: Array.from({ length: STORES }, (_, i) => ({ id: i + 1, writes: 111, stages })),
+    processes: [
+      { role: 'router', id: '10.0.1.1:7400', cpu_cores: 2.5, memory_bytes: 2 ** 28 },
+      { role: 'store', id: 2, cpu_cores: firstMs / 100, memory_bytes: 2 ** 32 },
+      { role: 'placement', id: 'placement-1', cpu_cores: 0.015, memory_bytes: 2 ** 25 },
+    ],
   };
 }
+
+const RULE = {
+  name: 'eu',
+  prefix: 'customers/eu/',
+  replicas: 7,
+  require: ['zone=a', 'zone=b'],
+  forbid: ['disk=hdd'],
+  leader_preference: [],
+  status: {
+    state: 'unsatisfiable',
+    replicas: 7,
+    stores: [1, 2, 4, 5, 7, 8],
+    ranges: 1_200,
+    pending_ranges: 200,
+    problems: ['7 replicas need 7 stores, but the rule allows 6'],
+    warnings: [],
+  },
+};
+
+/** Returns a request that ran `id` hours ago and spent `id` seconds in the router. */
+const slowRequest = (id) => ({
+  id,
+  at_ms: Date.now() - id * 3_600_000,
+  router: '10.0.1.1:7400',
+  request_id: `request-${id}`,
+  trace_id: 'f'.repeat(32),
+  principal: 'orders',
+  op: 'etcdserverpb.KV/DeleteRange',
+  status: 200,
+  key: `/registry/pods/kube-system/coredns-5d78c9869d-${id}`,
+  us: { total: id * 1e6 + 800_000, router: id * 1e6, network: 200_000, store: 600_000 },
+  calls: 2,
+  failures: 1,
+  attempts: [
+    { store_id: 1, start_us: 0, us: 199_000, failed: 'not leader', store: {} },
+    {
+      store_id: 2,
+      start_us: id * 1e6 + 199_000,
+      us: 601_000,
+      failed: null,
+      store: { wait_us: 50, revision_us: 950, replicate_us: 598_000, apply_us: 1_000 },
+    },
+  ].map((attempt) => ({ call: 'write', range_id: 2_245, ...attempt })),
+});
+
+/** Returns five-minute samples for the requested time range. */
+function history(query) {
+  const items = [];
+  for (let at = Number(query.get('from')); at <= Number(query.get('to')); at += 300)
+    items.push({ ...stats(300, 77), at_ms: at * 1000 });
+  return { items };
+}
+
+const JSON_ENDPOINTS = {
+  '/v1/session': () => ANONYMOUS_SESSION,
+  '/v1/heatmap': (_query, count) => heatmap(count),
+  '/v1/stats': history,
+  '/v1/rules': () => ({ items: [RULE] }),
+  '/v1/rules/eu': () => RULE,
+  '/v1/slow-requests': (query) =>
+    query.has('cursor')
+      ? { items: [slowRequest(7)] }
+      : { items: [slowRequest(2)], next_cursor: '2' },
+};
 
 function initialState(count) {
   const stores = Array.from({ length: STORES }, (_, i) => ({
@@ -138,6 +207,7 @@ function initialState(count) {
       target_voters: 3,
       state: 'ok',
     },
+    backup: { revision: '9000', time_ms: Date.now() - 3_600_000, continuous: true },
     counts: { stores: STORES, ranges: count, replicas: 3 * count, operators: 0 },
     stores: { up: STORES },
     ranges: { ok: count },
@@ -163,16 +233,12 @@ function initialState(count) {
  */
 export async function serve(count, updatesPerTick, samples = 1) {
   const server = createServer(async (request, response) => {
-    const path = new URL(request.url, 'http://x').pathname;
+    const { pathname: path, searchParams } = new URL(request.url, 'http://x');
     if (path === '/v1/live') return streamUpdates(response, count, updatesPerTick, samples);
-    if (path === '/v1/session')
+    if (path in JSON_ENDPOINTS)
       return response
         .writeHead(200, { 'content-type': 'application/json' })
-        .end(JSON.stringify(ANONYMOUS_SESSION));
-    if (path === '/v1/heatmap')
-      return response
-        .writeHead(200, { 'content-type': 'application/json' })
-        .end(JSON.stringify(heatmap(count)));
+        .end(JSON.stringify(JSON_ENDPOINTS[path](searchParams, count)));
     const name = extname(path) ? path.slice(1) : 'index.html';
     try {
       const body = await readFile(join(DIST, name));

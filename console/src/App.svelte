@@ -18,9 +18,12 @@
   import Leases from './pages/Leases.svelte';
   import Operators from './pages/Operators.svelte';
   import Overview from './pages/Overview.svelte';
+  import Processes from './pages/Processes.svelte';
   import Ranges from './pages/Ranges.svelte';
   import ApiReference from './pages/ApiReference.svelte';
+  import Rules from './pages/Rules.svelte';
   import Settings from './pages/Settings.svelte';
+  import SlowRequests from './pages/SlowRequests.svelte';
   import Stores from './pages/Stores.svelte';
   import WritePipeline from './pages/WritePipeline.svelte';
 
@@ -28,11 +31,14 @@
     '': Overview,
     stores: Stores,
     ranges: Ranges,
+    rules: Rules,
     heat: HeatMapPage,
     operators: Operators,
     data: Data,
     leases: Leases,
     writes: WritePipeline,
+    slow: SlowRequests,
+    processes: Processes,
     settings: Settings,
     reference: ApiReference,
   };

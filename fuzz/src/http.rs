@@ -37,6 +37,7 @@ pub(crate) fn target(data: &[u8]) {
         WRITE => with_utf8(rest, |query| drop(router::write(query))),
         HEAD => head(rest),
         BATCH => {
+            drop(router::ingest(rest));
             if let Ok(operations) = router::batch(rest) {
                 assert!(operations <= MAX_BATCH_OPS);
             }

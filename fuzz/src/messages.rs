@@ -152,7 +152,7 @@ pub(crate) fn target(data: &[u8]) {
 /// Decodes a message and checks that it round-trips. Compares encodings rather than values, because
 /// a float may be NaN.
 fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) {
-    let Ok(message) = proto::decode::<T>(body) else {
+    let Ok((message, _)) = proto::timing::decode::<T>(body) else {
         return;
     };
     let encoded = proto::encode(&message);

@@ -1,41 +1,42 @@
 """The etcd API and lease row of the router dashboard."""
 
-from model import Panel, quantile, rate
+from presets import chart
+from promql import quantile, rate
 
 CALLS = "holdfast_router_grpc_calls_total"
 
 PANELS = [
-    Panel(
+    chart(
         "gRPC calls by method",
         "Finished gRPC and JSON gateway calls. A stream counts when it ends.",
         "reqps",
         [("{{method}}", rate(CALLS, "method"))],
     ),
-    Panel(
+    chart(
         "gRPC calls by code",
         "Finished calls, by status. Streams normally end with Canceled.",
         "reqps",
         [("{{code}}", rate(CALLS, "code"))],
     ),
-    Panel(
+    chart(
         "gRPC latency p99",
         "p99 latency of calls, except streams, Lock and Campaign.",
         "s",
         [("{{method}}", quantile(0.99, "holdfast_router_grpc_call_duration_seconds", "method"))],
     ),
-    Panel(
+    chart(
         "Watches",
         "Active watches of the HTTP and etcd APIs.",
         "none",
         [("{{instance}}", "holdfast_router_watches{@}")],
     ),
-    Panel(
+    chart(
         "Leases",
         "Leases in the cluster. An ended lease remains until a router has deleted its keys.",
         "none",
         [("{{state}}", "sum by (state) (holdfast_leases{#})")],
     ),
-    Panel(
+    chart(
         "Lease requests",
         "Requests to the lease service from all routers, and leases that expired.",
         "ops",

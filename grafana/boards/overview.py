@@ -1,6 +1,7 @@
 """Overview dashboard: cluster health, traffic and capacity."""
 
-from model import CLIENT_REQUESTS, Dashboard, Panel, quantile, rate
+from presets import board, chart, single_stat
+from promql import CLIENT_REQUESTS, quantile, rate
 
 from .process import PROCESS
 from .router import OPERATIONS
@@ -8,27 +9,14 @@ from .sequencer import SEQUENCER
 
 OK, WARNING, CRITICAL = "green", "orange", "red"
 
-
-def stat(title, description, expression, thresholds, unit="none", legend="", width=4):
-    return Panel(
-        title,
-        description,
-        unit,
-        [(legend, expression)],
-        kind="stat",
-        width=width,
-        thresholds=thresholds,
-    )
-
-
 HEALTH = [
-    stat(
+    single_stat(
         "Stores up",
         "Stores that are sending heartbeats and are not draining or being decommissioned.",
         'max(holdfast_placement_stores{#,state="up"})',
         ((None, CRITICAL), (1, OK)),
     ),
-    stat(
+    single_stat(
         "Stores suspect or down",
         "Stores that have stopped sending heartbeats. The replicas of a store that stays down are "
         "rebuilt on other stores.",
@@ -36,13 +24,13 @@ HEALTH = [
         '+ max(holdfast_placement_stores{#,state="down"})',
         ((None, OK), (1, CRITICAL)),
     ),
-    stat(
+    single_stat(
         "Healthy ranges",
         "Ranges that have a leader and all their replicas on live stores.",
         'max(holdfast_placement_ranges{#,health="ok"})',
         ((None, CRITICAL), (1, OK)),
     ),
-    stat(
+    single_stat(
         "Under-replicated ranges",
         "Ranges with too few replicas or with a replica on a down store. They remain available "
         "and are repaired automatically if another store has capacity.",
@@ -50,63 +38,68 @@ HEALTH = [
         '+ max(holdfast_placement_ranges{#,health="down_replica"})',
         ((None, OK), (1, WARNING)),
     ),
-    stat(
+    single_stat(
         "Leaderless ranges",
         "Ranges that have no leader and cannot serve requests.",
         'max(holdfast_placement_ranges{#,health="no_leader"})',
         ((None, OK), (1, CRITICAL)),
     ),
-    stat(
+    single_stat(
         "Placement leaders",
         "Placement members that report being the leader. Should be 1.",
         "sum(holdfast_placement_leader{#})",
         ((None, CRITICAL), (1, OK), (2, CRITICAL)),
     ),
-    stat(
+    single_stat(
         "Sequencer unavailable",
         "1 if the sequencer has no leader or no quorum, so that all writes fail.",
         'max(holdfast_placement_health_check_failing{#,check="sequencer_unavailable"})',
         ((None, OK), (1, CRITICAL)),
     ),
-    stat(
+    single_stat(
         "Processes up",
         "Processes that Prometheus can scrape.",
         "sum(up{#})",
         ((None, CRITICAL), (1, OK)),
     ),
-    stat(
+    single_stat(
         "Processes down",
         "Processes that Prometheus cannot scrape.",
         "count(up{#}) - sum(up{#})",
         ((None, OK), (1, CRITICAL)),
     ),
-    stat(
+    single_stat(
         "Builds",
         "Number of distinct builds running. Should be 1 except during an upgrade.",
         "count(count by (version, commit) (holdfast_build_info{#}))",
         ((None, OK), (2, WARNING)),
-        width=6,
     ),
-    stat(
+    single_stat(
         "Max clock skew",
         "Largest difference between the clock of a process and that of Prometheus, including "
         "scrape latency. TTL expiry uses the range leader's clock.",
         "max(abs(holdfast_wall_clock_seconds{#} - timestamp(holdfast_wall_clock_seconds{#})))",
         ((None, OK), (0.25, WARNING), (0.5, CRITICAL)),
         unit="s",
-        width=6,
     ),
+    single_stat(
+        "Backup age",
+        "Time since the newest revision that a backup can restore.",
+        "max(holdfast_placement_backup_age_seconds{#}) > 0",
+        ((None, "transparent"), (0, OK), (26 * 3600, WARNING)),
+        unit="s",
+    ).no_value("No backup"),
 ]
 
 TRAFFIC = [
     OPERATIONS,
-    Panel(
+    chart(
         "Requests",
         "HTTP requests completed by routers, by operation. A batch is one request.",
         "reqps",
         [("{{op}}", rate("holdfast_router_requests_total", "op", CLIENT_REQUESTS))],
     ),
-    Panel(
+    chart(
         "Error rate",
         "Fraction of client requests with a 5xx status. Excludes health checks and scrapes.",
         "percentunit",
@@ -120,7 +113,7 @@ TRAFFIC = [
         ],
         thresholds=((None, "transparent"), (0.01, CRITICAL)),
     ),
-    Panel(
+    chart(
         "Latency",
         "Time from request headers to response headers, for successful requests.",
         "s",
@@ -134,21 +127,21 @@ TRAFFIC = [
             for q in (0.5, 0.99, 0.999)
         ],
     ),
-    Panel(
+    chart(
         "Stores by state",
         "Number of stores in each state, as reported by the placement leader.",
         "none",
         [("{{state}}", "max by (state) (holdfast_placement_stores{#})")],
         stack=True,
     ),
-    Panel(
+    chart(
         "Ranges by health",
         "Number of ranges in each health state, as reported by the placement leader.",
         "none",
         [("{{health}}", "max by (health) (holdfast_placement_ranges{#})")],
         stack=True,
     ),
-    Panel(
+    chart(
         "Disk usage",
         "Fraction of each store's capacity in use, including by other programs. At 100% the store "
         "rejects puts.",
@@ -164,7 +157,7 @@ TRAFFIC = [
     ),
 ]
 
-OVERVIEW = Dashboard(
+OVERVIEW = board(
     "holdfast-overview",
     "Holdfast: overview",
     "Cluster health, traffic and capacity.",

@@ -1,44 +1,45 @@
 """Placement dashboard: cluster state, operators and balance."""
 
-from model import Dashboard, Panel, quantile
+from presets import board, chart
+from promql import quantile
 
 from .process import PROCESS
 
 MEMBERS = [
-    Panel(
+    chart(
         "Leader",
         "1 for the member that is the placement leader, 0 for the others.",
         "none",
         [("{{instance}}", "holdfast_placement_leader{@}")],
     ),
-    Panel(
+    chart(
         "Stores by state",
         "Number of stores in each state.",
         "none",
         [("{{state}}", "max by (state) (holdfast_placement_stores{#})")],
         stack=True,
     ),
-    Panel(
+    chart(
         "Ranges by health",
         "Number of ranges in each health state.",
         "none",
         [("{{health}}", "max by (health) (holdfast_placement_ranges{#})")],
         stack=True,
     ),
-    Panel(
+    chart(
         "Store heartbeat age",
         "Time since each store's last heartbeat. Stores send about one per second.",
         "s",
         [("store {{store}}", "max by (store) (holdfast_placement_heartbeat_age_seconds{#})")],
         thresholds=((None, "transparent"), (15, "red")),
     ),
-    Panel(
+    chart(
         "Raft log append p99",
         "p99 time until an append to the placement driver's Raft log is durable.",
         "s",
         [("{{instance}}", quantile(0.99, "holdfast_raft_log_append_seconds", "instance"))],
     ),
-    Panel(
+    chart(
         "Raft log size",
         "Size of the placement driver's Raft log on disk.",
         "bytes",
@@ -47,13 +48,13 @@ MEMBERS = [
 ]
 
 OPERATORS = [
-    Panel(
+    chart(
         "Running operators",
         "Operators in progress, by type.",
         "none",
         [("{{type}}", "max by (type) (holdfast_placement_operators_pending{#})")],
     ),
-    Panel(
+    chart(
         "Finished operators",
         "Operators that finished, by type and final state.",
         "ops",
@@ -65,7 +66,7 @@ OPERATORS = [
             )
         ],
     ),
-    Panel(
+    chart(
         "Operator duration p90",
         "p90 time from the start of an operator to its end.",
         "s",
@@ -80,25 +81,25 @@ OPERATORS = [
 ]
 
 BALANCE = [
-    Panel(
+    chart(
         "Replicas",
         "Number of replicas on each store.",
         "none",
         [("store {{store}}", 'max by (store) (holdfast_placement_store_score{#,kind="replicas"})')],
     ),
-    Panel(
+    chart(
         "Leaders",
         "Number of range leaders on each store.",
         "none",
         [("store {{store}}", 'max by (store) (holdfast_placement_store_score{#,kind="leaders"})')],
     ),
-    Panel(
+    chart(
         "Load",
         "Load of each store, in work units per second.",
         "none",
         [("store {{store}}", 'max by (store) (holdfast_placement_store_score{#,kind="load"})')],
     ),
-    Panel(
+    chart(
         "Hot ranges: reads",
         "Reads per second of the five most-read ranges, by rank. The console shows which ranges "
         "they are.",
@@ -112,7 +113,7 @@ BALANCE = [
         ],
         width=12,
     ),
-    Panel(
+    chart(
         "Hot ranges: writes",
         "Writes per second of the five most-written ranges, by rank.",
         "ops",
@@ -127,7 +128,24 @@ BALANCE = [
     ),
 ]
 
-PLACEMENT = Dashboard(
+BACKUP_AND_RULES = [
+    chart(
+        "Backup age",
+        "Time since the newest revision that a backup can restore, or 0 if there is no backup.",
+        "s",
+        [("age", "max(holdfast_placement_backup_age_seconds{#})")],
+        width=12,
+    ),
+    chart(
+        "Placement rule violations",
+        "1 while a placement rule is not met. Run `holdfast rule ls` for the reason.",
+        "none",
+        [("violated", 'max(holdfast_placement_health_check_failing{#,check="rule_violated"})')],
+        width=12,
+    ),
+]
+
+PLACEMENT = board(
     "holdfast-placement",
     "Holdfast: placement",
     "Cluster state, operators and balance.",
@@ -136,6 +154,7 @@ PLACEMENT = Dashboard(
         ("Members and cluster state", MEMBERS),
         ("Operators", OPERATORS),
         ("Balance", BALANCE),
+        ("Backup and placement rules", BACKUP_AND_RULES),
         PROCESS,
     ],
 )

@@ -1,23 +1,23 @@
 """Operating system metrics of a process, shared as the last row of several dashboards."""
 
-from model import Panel
+from presets import chart
 
 PROCESS = (
     "Process",
     [
-        Panel(
+        chart(
             "CPU",
             "CPU usage, in cores.",
             "short",
             [("{{instance}}", "rate(process_cpu_seconds_total{@}[$__rate_interval])")],
         ),
-        Panel(
+        chart(
             "Memory",
             "Resident memory (RSS).",
             "bytes",
             [("{{instance}}", "process_resident_memory_bytes{@}")],
         ),
-        Panel(
+        chart(
             "File descriptors",
             "Open file descriptors as a fraction of the limit. Each connection and each open SST "
             "uses one.",

@@ -1,6 +1,7 @@
 """Raft dashboard: write latency by stage, reads, group state and snapshots."""
 
-from model import Dashboard, Panel, mean, quantile, rate
+from presets import board, chart
+from promql import mean, quantile, rate
 
 # Appends and follower acks overlap the commit stage, so they are left out of the stacked panel.
 STAGES = [
@@ -18,7 +19,7 @@ ALL_STAGES = [
 ]
 
 PIPELINE = [
-    Panel(
+    chart(
         "Write latency breakdown",
         "Mean time in each stage on the leader, stacked: waiting to be proposed, replicating to a "
         "quorum, waiting to be applied, and applying. The apply time includes followers.",
@@ -27,7 +28,7 @@ PIPELINE = [
         width=12,
         stack=True,
     ),
-    Panel(
+    chart(
         "Stage latency p99",
         "The append stage covers the local log writes of leaders and followers. It and the "
         "follower acknowledgment overlap the commit stage. The propose wait includes the revision "
@@ -36,37 +37,37 @@ PIPELINE = [
         [(name, quantile(0.99, metric)) for name, metric in ALL_STAGES],
         width=12,
     ),
-    Panel(
+    chart(
         "Append p99 by store",
         "p99 time until a Raft log append is durable.",
         "s",
         [("{{instance}}", quantile(0.99, "holdfast_raft_log_append_seconds", "instance"))],
     ),
-    Panel(
+    chart(
         "Apply p99 by store",
         "p99 time to apply an entry.",
         "s",
         [("{{instance}}", quantile(0.99, "holdfast_raft_apply_seconds", "instance"))],
     ),
-    Panel(
+    chart(
         "WAL fsync p99 by store",
         "p99 duration of one fsync of the Raft log.",
         "s",
         [("{{instance}}", quantile(0.99, "holdfast_wal_fsync_seconds", "instance"))],
     ),
-    Panel(
+    chart(
         "Proposals",
         "Proposed entries, by result.",
         "ops",
         [("{{result}}", rate("holdfast_raft_proposals_total", "result"))],
     ),
-    Panel(
+    chart(
         "Writes per entry",
         "Mean number of writes batched into a proposed entry. Busier ranges form larger batches.",
         "none",
         [("{{instance}}", mean("holdfast_raft_proposal_entries", "instance"))],
     ),
-    Panel(
+    chart(
         "Raft log size",
         "Size of the Raft log on disk.",
         "bytes",
@@ -75,14 +76,14 @@ PIPELINE = [
 ]
 
 READS = [
-    Panel(
+    chart(
         "Reads by path",
         "Read batches, by consistency mechanism: lease, ReadIndex or stale.",
         "ops",
         [("{{path}}", rate("holdfast_raft_read_seconds_count", "path"))],
         width=12,
     ),
-    Panel(
+    chart(
         "Read latency p99 by path",
         "p99 time to confirm that a read batch meets its consistency level.",
         "s",
@@ -92,33 +93,33 @@ READS = [
 ]
 
 GROUPS = [
-    Panel(
+    chart(
         "Elections",
         "Elections started, by result. Expected when a store stops; otherwise there should be "
         "none.",
         "ops",
         [("{{result}}", rate("holdfast_raft_elections_total", "result"))],
     ),
-    Panel(
+    chart(
         "Role changes",
         "Replica transitions to leader, candidate, follower or learner.",
         "ops",
         [("{{to}}", rate("holdfast_raft_state_changes_total", "to"))],
     ),
-    Panel(
+    chart(
         "Leaderless replicas",
         "Replicas with no known leader, by store.",
         "none",
         [("{{instance}}", 'holdfast_raft_groups{@,state="no_leader"}')],
     ),
-    Panel(
+    chart(
         "Hibernated replicas",
         "Replicas whose Raft timers are stopped. They still serve requests.",
         "none",
         [("{{role}}", "sum by (role) (holdfast_raft_hibernating{@})")],
         stack=True,
     ),
-    Panel(
+    chart(
         "Hibernations and wake-ups",
         "Replicas that hibernated, by role, and that woke, by cause.",
         "ops",
@@ -127,7 +128,7 @@ GROUPS = [
             ("wake: {{cause}}", rate("holdfast_raft_wakes_total", "cause")),
         ],
     ),
-    Panel(
+    chart(
         "Follower lag",
         "Number of entries by which followers trail their leader.",
         "none",
@@ -136,7 +137,7 @@ GROUPS = [
             for q in (0.5, 0.99)
         ],
     ),
-    Panel(
+    chart(
         "Max follower lag by store",
         "Lag of the slowest follower on each store, in entries.",
         "none",
@@ -147,7 +148,7 @@ GROUPS = [
             )
         ],
     ),
-    Panel(
+    chart(
         "Heartbeat RTT p99 by store",
         "p99 time from sending a heartbeat to receiving its response.",
         "s",
@@ -156,33 +157,33 @@ GROUPS = [
 ]
 
 NETWORK = [
-    Panel(
+    chart(
         "Messages sent",
         "Raft messages passed to the transport, by type.",
         "ops",
         [("{{type}}", rate("holdfast_raft_messages_sent_total", "type"))],
         width=12,
     ),
-    Panel(
+    chart(
         "Messages dropped",
         "Raft messages that failed after sending or were ignored on receipt, by reason.",
         "ops",
         [("{{reason}}", rate("holdfast_raft_messages_dropped_total", "reason"))],
         width=12,
     ),
-    Panel(
+    chart(
         "Snapshots",
         "Finished Raft snapshot transfers, by direction and result.",
         "ops",
         [("{{direction}} {{result}}", rate("holdfast_raft_snapshots_total", "direction, result"))],
     ),
-    Panel(
+    chart(
         "Snapshot throughput",
         "Raft snapshot bytes sent and received.",
         "Bps",
         [("{{direction}}", rate("holdfast_raft_snapshot_bytes_total", "direction"))],
     ),
-    Panel(
+    chart(
         "Snapshot duration p90",
         "p90 duration of each snapshot phase: build, send, receive and install.",
         "s",
@@ -190,7 +191,7 @@ NETWORK = [
     ),
 ]
 
-RAFT = Dashboard(
+RAFT = board(
     "holdfast-raft",
     "Holdfast: Raft and write pipeline",
     "Write latency by stage, reads, Raft group state and snapshots.",

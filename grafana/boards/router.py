@@ -1,13 +1,14 @@
 """Router dashboard: client requests, latency, load and routing."""
 
-from model import CLIENT_REQUESTS, Dashboard, Panel, quantile, rate
+from presets import board, chart, heat_map
+from promql import CLIENT_REQUESTS, quantile, rate
 
 from .etcd import ETCD
 from .process import PROCESS
 
 DURATION_METRIC = "holdfast_router_request_duration_seconds"
 
-OPERATIONS = Panel(
+OPERATIONS = chart(
     "Operations",
     "Keys read, keys written and scans, including each key of a batch, transaction or range "
     "delete. Failed operations had status 429 or 5xx.",
@@ -21,45 +22,44 @@ OPERATIONS = Panel(
 
 REQUESTS = [
     OPERATIONS,
-    Panel(
+    chart(
         "Requests by operation",
         "Completed HTTP requests, by operation. A batch is one request.",
         "reqps",
         [("{{op}}", rate("holdfast_router_requests_total", "op", CLIENT_REQUESTS))],
     ),
-    Panel(
+    chart(
         "Requests by status",
         "Completed requests, by HTTP status.",
         "reqps",
         [("{{code}}", rate("holdfast_router_requests_total", "code", CLIENT_REQUESTS))],
     ),
-    Panel(
+    chart(
         "Requests by router",
         "Completed requests per router. The rates should be similar.",
         "reqps",
         [("{{instance}}", rate("holdfast_router_requests_total", "instance", CLIENT_REQUESTS))],
     ),
-    Panel(
+    chart(
         "Latency p50",
         "Median latency of successful requests.",
         "s",
         [("{{op}}", quantile(0.5, DURATION_METRIC, "op", ',outcome="ok"'))],
     ),
-    Panel(
+    chart(
         "Latency p99",
         "p99 latency of successful requests.",
         "s",
         [("{{op}}", quantile(0.99, DURATION_METRIC, "op", ',outcome="ok"'))],
     ),
-    Panel(
+    chart(
         "Error latency p99",
         "p99 latency of requests that failed with a server error. Approaches the client deadline "
         "when a range is unreachable.",
         "s",
         [("{{op}}", quantile(0.99, DURATION_METRIC, "op", ',outcome="server_error"'))],
-        may_be_empty="losing one of several stores does not always fail a request",
     ),
-    Panel(
+    heat_map(
         "Latency heatmap",
         "Latency distribution of client requests.",
         "s",
@@ -70,25 +70,23 @@ REQUESTS = [
                 f"increase({DURATION_METRIC}_bucket{{@{CLIENT_REQUESTS}}}[$__rate_interval]))",
             )
         ],
-        kind="heatmap",
-        width=24,
     ),
 ]
 
 LOAD = [
-    Panel(
+    chart(
         "Requests in flight",
         "Requests currently being served.",
         "none",
         [("{{instance}}", "holdfast_router_requests_in_flight{@}")],
     ),
-    Panel(
+    chart(
         "Connections",
         "Open client connections.",
         "none",
         [("{{instance}}", "holdfast_router_connections{@}")],
     ),
-    Panel(
+    chart(
         "Throughput",
         "Request and response body bytes.",
         "Bps",
@@ -97,7 +95,7 @@ LOAD = [
             ("out", rate("holdfast_router_response_bytes_total", where=CLIENT_REQUESTS)),
         ],
     ),
-    Panel(
+    chart(
         "Rejected",
         "Requests and connections rejected by admission control, by the limit that was reached.",
         "reqps",
@@ -106,21 +104,21 @@ LOAD = [
 ]
 
 ROUTING = [
-    Panel(
+    chart(
         "Retries",
         "Store requests that failed and were retried, by reason. Brief spikes follow leader "
         "changes; the sustained rate should be low.",
         "ops",
         [("{{reason}}", rate("holdfast_router_retries_total", "reason"))],
     ),
-    Panel(
+    chart(
         "Range cache lookups",
         "Lookups by result. A lookup is stale if the store reported that the cached route was "
         "outdated.",
         "ops",
         [("{{result}}", rate("holdfast_router_range_cache_lookups_total", "result"))],
     ),
-    Panel(
+    chart(
         "Cross-range transactions",
         "2PC attempts by result, and abandoned locks by resolution. A restarted attempt was "
         "followed by another. Lock resolution is rare unless a router has crashed.",
@@ -130,7 +128,7 @@ ROUTING = [
             ("lock {{outcome}}", rate("holdfast_router_locks_resolved_total", "outcome")),
         ],
     ),
-    Panel(
+    chart(
         "Range cache entries",
         "Ranges in each router's cache. Should equal the number of ranges in the cluster.",
         "none",
@@ -138,10 +136,35 @@ ROUTING = [
     ),
 ]
 
-ROUTER = Dashboard(
+DIAGNOSTICS = [
+    chart(
+        "Slow requests",
+        "Requests that took longer than slow_request_ms. The console shows where they spent "
+        "their time.",
+        "reqps",
+        [("{{instance}}", rate("holdfast_router_slow_requests_total", "instance"))],
+        width=12,
+    ),
+    chart(
+        "Traces",
+        "Sampled traces, by the result of their export to the OTLP receiver.",
+        "ops",
+        [("{{result}}", rate("holdfast_router_traces_total", "result"))],
+        width=12,
+    ),
+]
+
+ROUTER = board(
     "holdfast-router",
     "Holdfast: router",
     "Client requests, latency, load and routing.",
     "router",
-    [("Requests", REQUESTS), ("Load", LOAD), ("Routing", ROUTING), ETCD, PROCESS],
+    [
+        ("Requests", REQUESTS),
+        ("Load", LOAD),
+        ("Routing", ROUTING),
+        ETCD,
+        ("Diagnostics", DIAGNOSTICS),
+        PROCESS,
+    ],
 )

@@ -1,28 +1,29 @@
 """The sequencer row of the overview dashboard."""
 
-from model import Panel, quantile, rate
+from presets import chart
+from promql import quantile, rate
 
 PANELS = [
-    Panel(
+    chart(
         "Sequencer voters",
         "Voters that are not down, and the number that the schedulers aim for. All writes need a "
         "majority of the voters.",
         "none",
         [("{{kind}}", "max by (kind) (holdfast_placement_sequencer_voters{#})")],
     ),
-    Panel(
+    chart(
         "Sequencer leader",
         "ID of the store that leads the sequencer, or 0. Each change delays all writes briefly.",
         "none",
         [("store", "max(holdfast_placement_sequencer_leader_store{#})")],
     ),
-    Panel(
+    chart(
         "Sequencer latency p99",
         "p99 time of a batched request from each store and router. Every write waits for one.",
         "s",
         [("{{instance}}", quantile(0.99, "holdfast_sequencer_batch_duration_seconds", "instance"))],
     ),
-    Panel(
+    chart(
         "Sequencer requests",
         "Requests by result, the revisions allocated, and batches that no leader served in time.",
         "ops",
@@ -32,7 +33,7 @@ PANELS = [
             ("failed batches", rate("holdfast_sequencer_batch_failures_total")),
         ],
     ),
-    Panel(
+    chart(
         "Revisions",
         "Revisions from the compact to the current one are readable. Every store may drop the "
         "history below the GC revision.",
@@ -43,7 +44,7 @@ PANELS = [
             ("GC", "min(holdfast_history_gc_revision{#})"),
         ],
     ),
-    Panel(
+    chart(
         "History holds",
         "Exports that keep their revision readable beyond the retention time.",
         "none",

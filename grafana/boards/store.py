@@ -1,11 +1,12 @@
 """Store dashboard: operations, disk, storage engine, ranges, history and watches."""
 
-from model import Dashboard, Panel, mean, quantile, rate
+from presets import board, chart
+from promql import mean, quantile, rate
 
 from .process import PROCESS
 
 OPERATIONS = [
-    Panel(
+    chart(
         "Operations",
         "Completed operations, by type. A transaction is one write, whatever its number of keys.",
         "ops",
@@ -14,7 +15,7 @@ OPERATIONS = [
             ("keys written", rate("holdfast_store_key_writes_total")),
         ],
     ),
-    Panel(
+    chart(
         "Unsuccessful operations",
         "Operations that were redirected or rejected, or whose outcome is unknown.",
         "ops",
@@ -26,26 +27,26 @@ OPERATIONS = [
             )
         ],
     ),
-    Panel(
+    chart(
         "Latency p99",
         "p99 time from arrival at the store to the response.",
         "s",
         [("{{op}}", quantile(0.99, "holdfast_store_op_duration_seconds", "op"))],
     ),
-    Panel(
+    chart(
         "Operations by store",
         "Completed operations on each store.",
         "ops",
         [("{{instance}}", rate("holdfast_store_ops_total", "instance"))],
     ),
-    Panel(
+    chart(
         "Replicas",
         "Number of replicas in each Raft role.",
         "none",
         [("{{state}}", "sum by (state) (holdfast_raft_groups{@})")],
         stack=True,
     ),
-    Panel(
+    chart(
         "Leaders by store",
         "Number of range leaders on each store. The counts should be similar.",
         "none",
@@ -54,25 +55,25 @@ OPERATIONS = [
 ]
 
 DISK = [
-    Panel(
+    chart(
         "Available space",
         "Space that the store can still use. Zero while it rejects puts.",
         "bytes",
         [("{{instance}}", 'holdfast_store_capacity_bytes{@,kind="available"}')],
     ),
-    Panel(
+    chart(
         "Used space",
         "Disk space used by the store.",
         "bytes",
         [("{{instance}}", 'holdfast_store_capacity_bytes{@,kind="used"}')],
     ),
-    Panel(
+    chart(
         "Raft log size",
         "Size of the Raft log on disk.",
         "bytes",
         [("{{instance}}", "holdfast_raft_log_bytes{@}")],
     ),
-    Panel(
+    chart(
         "Disk reads",
         "Bytes read from disk, by purpose.",
         "Bps",
@@ -85,7 +86,7 @@ DISK = [
         ],
         width=12,
     ),
-    Panel(
+    chart(
         "Disk writes",
         "Bytes written to disk, by purpose.",
         "Bps",
@@ -98,7 +99,7 @@ DISK = [
         ],
         width=12,
     ),
-    Panel(
+    chart(
         "WAL fsync latency",
         "Duration of one Raft log fsync, which covers all pending appends (group commit).",
         "s",
@@ -111,13 +112,13 @@ DISK = [
         ],
         thresholds=((None, "transparent"), (0.1, "red")),
     ),
-    Panel(
+    chart(
         "Entries per group commit",
         "Mean number of Raft entries made durable by one fsync.",
         "none",
         [("{{instance}}", mean("holdfast_wal_group_commit_entries", "instance"))],
     ),
-    Panel(
+    chart(
         "Bytes per group commit",
         "Mean number of bytes made durable by one fsync.",
         "bytes",
@@ -126,7 +127,7 @@ DISK = [
 ]
 
 ENGINE = [
-    Panel(
+    chart(
         "Write stalls",
         "Stalls in which all writes were blocked or rejected because the engine was far behind, "
         "by cause.",
@@ -134,14 +135,14 @@ ENGINE = [
         [("{{cause}}", rate("holdfast_engine_write_stalls_total", "cause"))],
         width=12,
     ),
-    Panel(
+    chart(
         "Pending compaction",
         "Estimated size of the SSTs awaiting compaction.",
         "bytes",
         [("{{instance}}", "holdfast_engine_pending_compaction_bytes{@}")],
         width=12,
     ),
-    Panel(
+    chart(
         "L0 runs",
         "Sorted runs awaiting their first compaction. Writes are throttled from 8 runs and "
         "rejected at 26.",
@@ -149,28 +150,28 @@ ENGINE = [
         [("{{instance}}", "holdfast_engine_l0_runs{@}")],
         width=12,
     ),
-    Panel(
+    chart(
         "Throttled writes",
         "Writes delayed by rate limiting because the engine was behind.",
         "ops",
         [("{{instance}}", rate("holdfast_engine_write_delay_seconds_count", "instance"))],
         width=12,
     ),
-    Panel(
+    chart(
         "Dead data",
         "Estimated disk space of deleted and overwritten rows.",
         "bytes",
         [("{{instance}}", "holdfast_engine_dead_bytes{@}")],
         width=12,
     ),
-    Panel(
+    chart(
         "Full compactions",
         "Compactions that rewrite all data of a store to free the space of dead rows, by result.",
         "ops",
         [("{{result}}", rate("holdfast_engine_full_compactions_total", "result"))],
         width=12,
     ),
-    Panel(
+    chart(
         "Cache hit rate",
         "Fraction of lookups that hit, by cache.",
         "percentunit",
@@ -185,7 +186,7 @@ ENGINE = [
         ],
         width=12,
     ),
-    Panel(
+    chart(
         "Read pool rows",
         "Rows loaded in advance on the read pool because SST reads are slow. Indicates that the "
         "working set does not fit in memory.",
@@ -196,7 +197,7 @@ ENGINE = [
 ]
 
 RANGES = [
-    Panel(
+    chart(
         "Range size",
         "Distribution of range sizes, with each range weighted equally. The mean is exact; the "
         "quantiles are estimated from buckets that are a factor of four apart.",
@@ -204,26 +205,26 @@ RANGES = [
         [("mean", mean("holdfast_range_size_bytes"))]
         + [(f"p{q * 100:g}", quantile(q, "holdfast_range_size_bytes")) for q in (0.5, 0.99)],
     ),
-    Panel(
+    chart(
         "Splits",
         "Range splits, by initiator: the placement driver or the store itself (emergency).",
         "ops",
         [("{{reason}}", rate("holdfast_range_splits_total", "reason"))],
     ),
-    Panel(
+    chart(
         "Consistency checks",
         "Replica consistency checks, by result.",
         "ops",
         [("{{result}}", rate("holdfast_store_checks_total", "result"))],
     ),
-    Panel(
+    chart(
         "Diverged ranges",
         "Ranges on each store whose replicas hold different data. Always 0 in a healthy cluster.",
         "none",
         [("{{instance}}", "holdfast_store_divergent_ranges{@}")],
         thresholds=((None, "transparent"), (1, "red")),
     ),
-    Panel(
+    chart(
         "Merges",
         "Range merges that were committed or rolled back.",
         "ops",
@@ -232,14 +233,14 @@ RANGES = [
 ]
 
 HISTORY = [
-    Panel(
+    chart(
         "History size",
         "Estimated size of the retained history, before compression. It levels off under a steady "
         "write load.",
         "bytes",
         [("{{instance}}", "holdfast_history_bytes{@}")],
     ),
-    Panel(
+    chart(
         "History dropped early",
         "Requests to shorten the history, and old values that were not kept. Both are 0 unless a "
         "disk is almost full.",
@@ -249,7 +250,7 @@ HISTORY = [
             ("discarded values", rate("holdfast_history_discarded_values_total")),
         ],
     ),
-    Panel(
+    chart(
         "Expired keys",
         "Keys deleted because their TTL ended.",
         "ops",
@@ -258,19 +259,19 @@ HISTORY = [
 ]
 
 WATCHES = [
-    Panel(
+    chart(
         "Watch events sent",
         "Change events sent to routers.",
         "ops",
         [("{{instance}}", rate("holdfast_store_feed_changes_total", "instance"))],
     ),
-    Panel(
+    chart(
         "Change feed size",
         "Memory used to buffer the changes of watched ranges.",
         "bytes",
         [("{{instance}}", "holdfast_store_feed_bytes{@}")],
     ),
-    Panel(
+    chart(
         "Watch reads from disk",
         "Reads of a range's history for watches that resumed or fell behind.",
         "ops",
@@ -278,7 +279,7 @@ WATCHES = [
     ),
 ]
 
-STORE = Dashboard(
+STORE = board(
     "holdfast-store",
     "Holdfast: store",
     "Operations, disk, storage engine, ranges, history and watches.",

@@ -16,17 +16,20 @@ import time
 import urllib.request
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.dont_write_bytecode = True
 
 import known_load  # noqa: E402
 import structure  # noqa: E402
-from boards import DASHBOARDS  # noqa: E402
 from processes import GRAFANA, Cluster, Prometheus, Sandbox, get, wait_for  # noqa: E402
 
 # Alerts that a killed store triggers. Scrapes fail immediately, the placement driver marks the
 # store down after 30 seconds, and each alert then waits for its `for` duration.
 STORE_DOWN_ALERTS = {"HoldfastProcessDown", "HoldfastStoreHeartbeatMissing", "HoldfastStoreDown"}
+
+# Panels that may have no data during the test, and why.
+MAY_BE_EMPTY = {
+    ("holdfast-router", "Error latency p99"): "losing a store does not always fail a request",
+}
 
 
 def log(text):
@@ -53,7 +56,6 @@ def promtool(*args, text=None):
 
 
 def check_files():
-    subprocess.run([sys.executable, "-B", GRAFANA / "generate.py", "--check"], check=True)
     fail_on(structure.find_errors(), "dashboard and alert structure")
     rules = [GRAFANA / "prometheus" / name for name in ("rules.yml", "alerts.yml")]
     fail_on(promtool("check", "rules", *rules), "promtool check rules")
@@ -106,12 +108,6 @@ def try_move(cluster):
 
 
 def check_panels(prometheus, since):
-    reasons = {
-        (board.uid, panel.title): panel.may_be_empty
-        for board in DASHBOARDS
-        for _, panels in board.rows
-        for panel in panels
-    }
     errors, query_count = [], 0
     for board in structure.dashboards():
         for panel in structure.panels(board):
@@ -119,7 +115,7 @@ def check_panels(prometheus, since):
                 query_count += 1
                 expression = prometheus.expand(board, target["expr"])
                 if error := query_error(prometheus, expression, since):
-                    reason = reasons[board["uid"], panel["title"]]
+                    reason = MAY_BE_EMPTY.get((board["uid"], panel["title"]))
                     if error == "empty" and reason:
                         log(f"no data, which is allowed ({reason}): {panel['title']}")
                     else:
@@ -167,6 +163,8 @@ def main():
         check_metrics(cluster)
         fail_on(known_load.find_errors(cluster, prometheus), "panel values under a known load")
         grant_lease(cluster)
+        backup = (sandbox.dir / "backup").as_uri()
+        cluster.admin("backup", "create", backup, "--router", cluster.router)
         bench = [holdfast, "bench"]
         common = ["--seconds", 150, "--router", cluster.router]
         mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]

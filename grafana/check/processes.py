@@ -178,7 +178,7 @@ class Prometheus:
     def expand(self, board, expression):
         """Substitutes a dashboard's variables, with all instances selected."""
         variable = board["templating"]["list"][-1]
-        instances = variable["allValue"] or "|".join(self.variable_values(variable))
+        instances = variable.get("allValue") or "|".join(self.variable_values(variable))
         values = {"$__rate_interval": RATE_INTERVAL, "$job": "holdfast", "$instance": instances}
         for name, value in values.items():
             expression = expression.replace(name, value)

@@ -339,3 +339,21 @@ groups:
           summary: "The TLS certificate of {{ $labels.instance }} expires within 14 days"
           description: "Other processes will reject the certificate once it expires."
           runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
+      - alert: HoldfastBackupOld
+        expr: max by (job) (holdfast_placement_backup_age_seconds) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup of {{ $labels.job }} is more than 26 hours old"
+          description: "Writes of the last {{ $value | humanizeDuration }} are in no backup."
+          runbook_url: docs/operations/runbook.md#holdfastbackupold
+      - alert: HoldfastContinuousBackupLagging
+        expr: |
+          max by (job) (holdfast_placement_backup_age_seconds) > 15 * 60
+            and max by (job) (holdfast_placement_backup_continuous) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The continuous backup of {{ $labels.job }} is more than 15 minutes behind"
+          description: "Writes of the last {{ $value | humanizeDuration }} are in no backup."
+          runbook_url: docs/operations/runbook.md#holdfastcontinuousbackuplagging

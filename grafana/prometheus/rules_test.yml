@@ -533,3 +533,38 @@ tests:
               description: "Other processes will reject the certificate once it expires."
               runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
       - {alertname: HoldfastCertificateExpiring, eval_time: 4m}
+
+  - name: backup alerts depend on the kind of backup, and clear
+    interval: 1m
+    input_series:
+      - series: 'holdfast_placement_backup_age_seconds{job="nightly"}'
+        values: '86400x10 97200x10 60x5'
+      - series: 'holdfast_placement_backup_continuous{job="nightly"}'
+        values: '0x27'
+      - series: 'holdfast_placement_backup_age_seconds{job="continuous"}'
+        values: '5x10 1200x10 5x5'
+      - series: 'holdfast_placement_backup_continuous{job="continuous"}'
+        values: '1x27'
+      - series: 'holdfast_placement_backup_age_seconds{job="none"}'
+        values: '0x27'
+    alert_rule_test:
+      - {alertname: HoldfastBackupOld, eval_time: 10m}
+      - alertname: HoldfastBackupOld
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: nightly}
+            exp_annotations:
+              summary: "The newest backup of nightly is more than 26 hours old"
+              description: "Writes of the last 1d 3h 0m 0s are in no backup."
+              runbook_url: docs/operations/runbook.md#holdfastbackupold
+      - {alertname: HoldfastBackupOld, eval_time: 24m}
+      - {alertname: HoldfastContinuousBackupLagging, eval_time: 10m}
+      - alertname: HoldfastContinuousBackupLagging
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: continuous}
+            exp_annotations:
+              summary: "The continuous backup of continuous is more than 15 minutes behind"
+              description: "Writes of the last 20m 0s are in no backup."
+              runbook_url: docs/operations/runbook.md#holdfastcontinuousbackuplagging
+      - {alertname: HoldfastContinuousBackupLagging, eval_time: 24m}

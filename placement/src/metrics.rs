@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_common::env::clock;
 use holdfast_common::raft;
 use holdfast_common::telemetry::catalogue;
 use holdfast_common::telemetry::catalogue::{Label, Metric};
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::health::{self, ClusterHealth};
 use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
-use crate::fsm::state::StoreIntent;
+use crate::fsm::state::{BackupStatus, StoreIntent};
 use crate::operator::{Operator, OperatorKind, OperatorStatus};
 use crate::schedule::store_load::current_store_loads;
 
@@ -31,6 +32,8 @@ const OPERATOR_SECONDS: &str = "holdfast_placement_operator_duration_seconds";
 const PENDING: &str = "holdfast_placement_operators_pending";
 const HEARTBEAT_AGE: &str = "holdfast_placement_heartbeat_age_seconds";
 const STORE_SCORE: &str = "holdfast_placement_store_score";
+const BACKUP_AGE: &str = "holdfast_placement_backup_age_seconds";
+const BACKUP_CONTINUOUS: &str = "holdfast_placement_backup_continuous";
 const HOT_RANGES: &str = "holdfast_placement_hot_range_ops_per_second";
 
 /// Label values for the ranks of the hottest ranges.
@@ -98,6 +101,17 @@ pub const METRICS: &[Metric] = &[
         SEQUENCER_LEADER,
         &[],
         "ID of the store that leads the sequencer, or 0 if none is known. Reported by the leader.",
+    ),
+    Metric::gauge(
+        BACKUP_AGE,
+        &[],
+        "Age of the newest data in the last backup; 0 if there is none. Reported by the leader.",
+    ),
+    Metric::gauge(
+        BACKUP_CONTINUOUS,
+        &[],
+        "1 if a continuous backup has started and was not stopped cleanly, otherwise 0. Reported \
+         by the leader.",
     ),
     Metric::counter(
         OPERATORS,
@@ -181,6 +195,7 @@ pub fn reset_leader_gauges() {
             gauge!(HOT_RANGES, "rank" => rank, "direction" => direction).set(0.0);
         }
     }
+    set_backup_gauges(None);
     set_sequencer_gauges(0, 0, StoreId::NONE);
     reset_absent_stores(&BTreeSet::new());
 }
@@ -228,6 +243,7 @@ pub fn observe(view: &ClusterView<'_>) {
         gauge!(PENDING, "type" => kind).set(count_as_f64(pending.get(kind)));
     }
     observe_stores(view);
+    set_backup_gauges(view.state.backup);
     observe_hot_ranges(view);
     if let Some(range) = view.state.map.system() {
         let leader = view
@@ -235,6 +251,12 @@ pub fn observe(view: &ClusterView<'_>) {
             .map_or(StoreId::NONE, |leader| leader.store);
         set_sequencer_gauges(view.live_voters(range), view.target_voters(range), leader);
     }
+}
+
+fn set_backup_gauges(backup: Option<BackupStatus>) {
+    let age_ms = backup.map_or(0, |backup| clock::wall_ms().saturating_sub(backup.time_ms));
+    gauge!(BACKUP_AGE).set(Duration::from_millis(age_ms));
+    gauge!(BACKUP_CONTINUOUS).set(u8::from(backup.is_some_and(|backup| backup.is_continuous)));
 }
 
 fn set_sequencer_gauges(live: usize, target: usize, leader: StoreId) {

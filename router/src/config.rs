@@ -1,5 +1,6 @@
 //! Router configuration. Flags, environment variables and the config file all use these names.
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,7 +16,7 @@ pub(crate) const DEFAULT_WRITE_BATCH_DELAY_MS: u64 = 10;
 const MAX_WRITE_BATCH_DELAY_MS: u64 = 25;
 
 /// Router configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// HTTP listen address: an IP address or a host name of this machine, and a port.
@@ -47,6 +48,19 @@ pub struct Config {
     /// Private key of the certificate (PEM).
     #[serde(default)]
     pub tls_key: Option<PathBuf>,
+    /// Latency, in milliseconds, from which a request enters the slow-request log. 0 disables the
+    /// log.
+    #[serde(default = "default_slow_request_ms")]
+    pub slow_request_ms: u64,
+    /// URL of an OTLP/gRPC collector, such as `http://127.0.0.1:4317`. Enables tracing.
+    #[serde(default)]
+    pub otlp_endpoint: Option<String>,
+    /// Headers for the collector, such as an API key.
+    #[serde(default)]
+    pub otlp_headers: BTreeMap<String, String>,
+    /// Fraction, from 0 to 1, of the requests without a `traceparent` header that are traced.
+    #[serde(default = "default_trace_sample_ratio")]
+    pub trace_sample_ratio: f64,
     /// Resource limits and timeouts for clients.
     #[serde(default)]
     pub limits: Limits,
@@ -64,6 +78,14 @@ fn resolve_address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketA
     addresses
         .next()
         .ok_or_else(|| invalid_address("the host name resolves to no address".to_owned()))
+}
+
+fn default_slow_request_ms() -> u64 {
+    500
+}
+
+fn default_trace_sample_ratio() -> f64 {
+    1.0
 }
 
 fn default_name() -> String {
@@ -156,6 +178,9 @@ pub enum ConfigError {
     /// Only some of the TLS files are set.
     #[error("--tls-ca, --tls-cert and --tls-key must be set together")]
     Tls,
+    /// A tracing setting is invalid.
+    #[error("invalid {0}: {1}")]
+    Tracing(&'static str, String),
     /// A limit is out of range.
     #[error("limits.{name} is {value}; it must be {must_be}")]
     Limit {
@@ -195,6 +220,10 @@ impl Config {
         let may_be_exposed = self.tls_files()?.is_some() || self.insecure;
         if !self.http.ip().is_loopback() && !may_be_exposed {
             return Err(ConfigError::Exposed(self.http));
+        }
+        if !(0.0..=1.0).contains(&self.trace_sample_ratio) {
+            let reason = "expected a number from 0 to 1".to_owned();
+            return Err(ConfigError::Tracing("trace_sample_ratio", reason));
         }
         let limits = &self.limits;
         let must_be_positive = [
@@ -309,6 +338,7 @@ mod tests {
             config.validate().is_err()
         };
         assert!(is_rejected(|config| config.placement.clear()));
+        assert!(is_rejected(|config| config.trace_sample_ratio = f64::NAN));
         assert!(is_rejected(|config| config.limits.max_connections = 0));
         assert!(is_rejected(
             |config| config.limits.max_value_bytes = MAX_VALUE_BYTES + 1

@@ -28,6 +28,7 @@
 //!   stores' rejections keep it current.
 //! * `auth` checks requests against the access rules and limits the resources of each principal.
 //! * `membership` determines the router's readiness and reports it to the placement driver.
+//! * `diagnostics` records where the time of a request goes, for traces and the slow-request log.
 //! * `config` is the startup configuration, and [`metrics`] defines the Prometheus metrics.
 //!
 //! The router keeps serving while the placement driver is unavailable: routes are cached, and
@@ -37,6 +38,7 @@
 
 mod auth;
 mod config;
+mod diagnostics;
 mod dispatch;
 pub mod embedded;
 mod http;

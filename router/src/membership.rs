@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::authorizer::Authorizer;
+use crate::diagnostics::Diagnostics;
 use crate::dispatch::sender::RequestSender;
 use crate::routing::directory::RoutingTable;
 use crate::txn;
@@ -44,6 +45,8 @@ pub(crate) struct Membership {
     pub(crate) shutdown: CancellationToken,
     /// URL scheme of the routers: `http` or `https`.
     pub(crate) scheme: &'static str,
+    /// Traces and slow requests. Heartbeats carry the latter.
+    pub(crate) diagnostics: Diagnostics,
     /// The address under which the router registers.
     address: String,
     /// The latest heartbeat response. Until there is one, it lists only this router.
@@ -64,8 +67,10 @@ impl Membership {
         shutdown: CancellationToken,
         scheme: &'static str,
         address: String,
+        diagnostics: Diagnostics,
     ) -> Self {
         Self {
+            diagnostics,
             scheme,
             member_id: member_id(&address).into(),
             summary: Mutex::new(Arc::new(ClusterSummary {
@@ -159,6 +164,7 @@ impl Membership {
                 incarnation,
                 not_ready: self.not_ready_reason(),
                 unreachable_stores: self.unreachable_stores(),
+                slow_requests: self.diagnostics.slow_log.flush(),
             };
             let deadline = clock::now() + CALL_TIMEOUT;
             let call =

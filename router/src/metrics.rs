@@ -39,6 +39,13 @@ pub(crate) enum RequestOp {
     Other,
 }
 
+impl RequestOp {
+    /// Returns the label value.
+    pub(crate) fn name(self) -> &'static str {
+        OPS[self as usize]
+    }
+}
+
 /// Kind of an operation on the data. One request can contain many operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OperationKind {
@@ -184,6 +191,13 @@ const CLIENT_CLOSED: &str = "499";
 /// Gauge for the version of the access rules in force. See [`crate::auth::authorizer`].
 pub(crate) const ACCESS_VERSION: &str = "holdfast_router_access_version";
 
+/// Counter of slow requests.
+pub(crate) const SLOW_REQUESTS: &str = "holdfast_router_slow_requests_total";
+
+/// Counter of sampled traces, by result.
+pub(crate) const TRACES: &str = "holdfast_router_traces_total";
+const TRACE_RESULTS: [&str; 3] = ["exported", "failed", "dropped"];
+
 const OUTCOMES: [&str; 3] = ["ok", "client_error", "server_error"];
 
 const RETRY_REASONS: [&str; 9] = [
@@ -241,6 +255,17 @@ pub const METRICS: &[Metric] = &[
         "holdfast_router_grpc_call_duration_seconds",
         &[GRPC_METHOD],
         "Latency of gRPC and JSON gateway calls, except streams, `Lock` and `Campaign`.",
+    ),
+    Metric::counter(
+        SLOW_REQUESTS,
+        &[],
+        "Requests that took at least `slow_request_ms`, including those that the log omits.",
+    ),
+    Metric::counter(
+        TRACES,
+        &[Label::one_of("result", &TRACE_RESULTS)],
+        "Sampled traces. `failed`: the collector did not accept their batch. `dropped`: the export \
+         queue was full.",
     ),
     Metric::gauge(
         "holdfast_router_requests_in_flight",
@@ -349,6 +374,10 @@ impl RouterMetrics {
     pub(crate) fn new() -> Self {
         describe(METRICS);
         gauge!(ACCESS_VERSION).set(0.0);
+        counter!(SLOW_REQUESTS).increment(0);
+        for result in TRACE_RESULTS {
+            counter!(TRACES, "result" => result).increment(0);
+        }
         let retry =
             |reason: &'static str| counter!("holdfast_router_retries_total", "reason" => reason);
         let lookup = |result: &'static str| {
@@ -594,8 +623,8 @@ pub(crate) struct RequestMetricsGuard<'a> {
 }
 
 impl RequestMetricsGuard<'_> {
-    /// Records the request with its response status.
-    pub(crate) fn finish(mut self, status: StatusCode) {
+    /// Sets the response status, unless it is already set.
+    pub(crate) fn finish(&mut self, status: StatusCode) {
         self.status.get_or_insert(status);
     }
 }

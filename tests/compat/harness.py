@@ -1,5 +1,6 @@
 """Processes, clusters and assertions shared by the compatibility tests."""
 
+import concurrent.futures
 import contextlib
 import http.client
 import itertools
@@ -12,6 +13,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import threading
 import time
 import urllib.request
 from pathlib import Path
@@ -81,6 +83,12 @@ def http_get(url):
         return response.read().decode()
 
 
+def http_post(url, body):
+    """Sends and returns JSON."""
+    with urllib.request.urlopen(url, json.dumps(body).encode(), TIMEOUT) as response:
+        return json.load(response)
+
+
 def free_address():
     """Returns an unused `127.0.0.1:PORT`."""
     while True:
@@ -88,6 +96,32 @@ def free_address():
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return f"127.0.0.1:{port}"
+
+
+class Loops(contextlib.AbstractContextManager):
+    """Threads that each repeat a step until they are stopped."""
+
+    def __init__(self):
+        self.stopped = threading.Event()
+        self.threads = concurrent.futures.ThreadPoolExecutor(max_workers=32)
+        self.futures = []
+
+    def repeat(self, step, pause_seconds):
+        def loop():
+            while not self.stopped.wait(pause_seconds):
+                step()
+
+        self.futures.append(self.threads.submit(loop))
+
+    def raise_failure(self):
+        for future in self.futures:
+            if future.done():
+                future.result()
+
+    def __exit__(self, *_):
+        self.stopped.set()
+        self.threads.shutdown()
+        self.raise_failure()
 
 
 class Process:
@@ -253,6 +287,16 @@ class Holdfast:
         environment = {"HOLDFAST_STORE_MEMORY_BYTES": "1GiB", **os.environ}
         return self.sandbox.spawn(name, *argv, env=environment)
 
+    def recreate(self):
+        """Replaces the cluster with an empty one that has the same addresses and certificates."""
+        for process in self.processes:
+            process.kill()
+        for process in [self.placement, *self.stores]:
+            shutil.rmtree(self.sandbox.directory / process.name)
+        for process in self.processes:
+            process.start()
+        self.wait_until_ready()
+
     def wait_until_ready(self):
         """Waits until every range is fully replicated and every router serves reads."""
         for router, url in zip(self.routers, self.urls):
@@ -271,6 +315,10 @@ class Holdfast:
     def cli(self, *arguments):
         """Runs a `holdfast` command as an admin and returns its output."""
         return command(HOLDFAST, *arguments, env=self.cli_environment)
+
+    def spawn_cli(self, name, *arguments):
+        """Like `cli`, but in the background."""
+        return self.sandbox.spawn(name, HOLDFAST, *arguments, env=self.cli_environment)
 
     def cli_json(self, *arguments):
         return json.loads(self.cli(*arguments, "--output=json"))

@@ -1,4 +1,4 @@
-"""Tests Holdfast with real etcd clients: main.py [TEST...] [OPTION...]
+"""Tests Holdfast with real programs: main.py [TEST...] [OPTION...]
 
 Each test is a module with a function `run(sandbox, options)` that raises if the test fails, and
 optionally `add_arguments(parser)`. HOLDFAST names the binary under test.
@@ -25,9 +25,11 @@ DEFAULT_TESTS = [
     "patroni",
     "differential",
     "kubernetes",
+    "kubernetes_restore",
+    "backup",
 ]
-# These need a lot of disk space, so they run only when named.
-LARGE_TESTS = ["kubernetes_large"]
+# These need a lot of disk space or an idle machine, so they run only when named.
+LARGE_TESTS = ["kubernetes_large", "import_benchmark", "backup_benchmark"]
 
 
 def enter_virtual_environment():

@@ -80,6 +80,7 @@ TOOLS = {
     "patroni": (from_pypi, ["patroni[etcd3,psycopg3]==4.1.6"]),
     "postgresql": (from_conda_forge, ["postgresql=18"]),
     "python": (from_pypi, ["aetcd==1.0.0"]),
+    "seaweedfs": (from_conda_forge, ["seaweedfs=4.18"]),
     "traefik": (from_conda_forge, ["traefik=3.7"]),
 }
 

@@ -213,6 +213,7 @@ impl SimCluster {
             }
             MachineRole::Store => {
                 let config = holdfast_store::Config {
+                    labels: [("host".to_owned(), name.clone())].into(),
                     name,
                     data_dir: machine.dir().to_owned(),
                     http: machine.address(STORE_HTTP),

@@ -8,9 +8,11 @@
 mod cluster;
 mod directed;
 mod fault_schedule;
+mod ingest;
 mod invariants;
 mod machine;
 mod rollback;
+mod rules;
 mod run;
 mod scenario;
 

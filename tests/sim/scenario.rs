@@ -19,9 +19,10 @@ use serde_json::json;
 use tokio::sync::watch;
 
 use crate::cluster::SimCluster;
-use crate::directed;
 use crate::fault_schedule::FaultOptions;
 use crate::machine::ProcessFuture;
+use crate::rules;
+use crate::{directed, ingest};
 
 /// Number of read/write clients.
 const CLIENTS: usize = 8;
@@ -171,6 +172,9 @@ impl Scenario {
         let stop = Arc::new(AtomicBool::new(false));
         let changes_task =
             tokio::task::spawn_local(admin_ops::run(admins.to_vec(), seed, stop.clone()));
+        let rules_task = (seed % 5 == 3 && !self.options.wipe_store)
+            .then(|| tokio::task::spawn_local(rules::run(admins.to_vec(), seed, stop.clone())));
+        let ingest_task = tokio::task::spawn_local(ingest::load());
         self.enter_phase(SimPhase::Faults);
         let mut phases = self.phase.subscribe();
         tokio::select! {
@@ -181,14 +185,23 @@ impl Scenario {
         stop.store(true, Ordering::Relaxed);
         let writable = liveness::wait_writable(&SimCluster::router_urls()).await;
         let changes = changes_task.await?;
+        if let Some(task) = rules_task
+            && let Err(error) = task.await?
+        {
+            self.results.lock().errors.push(format!("{error:#}"));
+        }
         let replicated = liveness::wait_replicated(&admins[0]).await;
         let bank = bank.close().await;
+        let ingested = match writable.is_ok() {
+            true => ingest_task.await?.and(ingest::verify().await),
+            false => Ok(()),
+        };
         let mut results = self.results.lock();
         results.changes = changes;
         results.writable_after = writable?;
         results.replicated_after = replicated?;
         results.bank = bank?;
-        Ok(())
+        ingested
     }
 
     /// Keeps reporting the sequencer's leader to the fault schedule.

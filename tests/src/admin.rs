@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use reqwest::StatusCode;
+use reqwest::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -254,8 +254,18 @@ impl Admin {
 
     /// POSTs a JSON body. Returns the status and the response body.
     pub async fn post_json(&self, path: &str, body: &Value) -> anyhow::Result<(u16, Value)> {
-        let url = format!("{}{path}", self.base);
-        let response = self.transport.send(self.http.post(url).json(body)).await?;
+        self.send_json(Method::POST, path, body).await
+    }
+
+    /// Sends a JSON body. Returns the status and the response body.
+    pub async fn send_json(
+        &self,
+        method: Method,
+        path: &str,
+        body: &Value,
+    ) -> anyhow::Result<(u16, Value)> {
+        let request = self.http.request(method, format!("{}{path}", self.base));
+        let response = self.transport.send(request.json(body)).await?;
         Ok((
             response.status.as_u16(),
             serde_json::from_slice(&response.body)?,

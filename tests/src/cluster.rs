@@ -27,6 +27,8 @@ pub(crate) fn lock_cluster() -> MutexGuard<'static, ()> {
 pub struct ClusterOptions {
     /// Number of stores.
     pub stores: u16,
+    /// Zones of the stores, assigned in turn.
+    pub zones: &'static [&'static str],
     /// Number of placement members.
     pub placements: u16,
     /// Number of routers.
@@ -41,6 +43,7 @@ impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
             stores: 3,
+            zones: &[],
             placements: 1,
             routers: 1,
             failpoints: "",
@@ -130,6 +133,12 @@ impl Cluster {
             .arg(self.dir())
             .args(["--base-port", &self.base_port.to_string()])
             .args(["--stores", &self.options.stores.to_string()])
+            .args(
+                self.options
+                    .zones
+                    .iter()
+                    .flat_map(|zone| ["--zones", *zone]),
+            )
             .args(["--placements", &self.options.placements.to_string()])
             .args(["--routers", &self.options.routers.to_string()])
             .stdin(Stdio::null())

@@ -63,7 +63,7 @@ pub async fn wait_replicated(admin: &Admin) -> anyhow::Result<Duration> {
 
 /// Resumes the stores that an admin operation left drained. Returns true if all stores are up or
 /// removed.
-async fn resume_drained_stores(admin: &Admin) -> bool {
+pub async fn resume_drained_stores(admin: &Admin) -> bool {
     let Ok(stores) = admin.get("/v1/stores").await else {
         return false;
     };

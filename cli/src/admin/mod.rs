@@ -3,15 +3,17 @@
 mod check;
 mod compact;
 pub(crate) mod config;
+pub(crate) mod debug;
 mod decommission;
 mod heat;
 pub(crate) mod operator;
 pub(crate) mod placement;
 pub(crate) mod plan;
-mod presplit;
+pub(crate) mod presplit;
 pub(crate) mod range;
 mod recover;
 pub(crate) mod router;
+pub(crate) mod rule;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod token;

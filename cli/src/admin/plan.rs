@@ -1,4 +1,4 @@
-//! `holdfast plan`: a scheduler dry run that simulates adding, removing or losing stores.
+//! `holdfast plan`: a scheduler dry run that simulates changes to the stores or placement rules.
 
 use clap::Args;
 use holdfast_common::text::units::Unit;
@@ -6,6 +6,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::cell;
+use super::rule::{self, RuleArgs};
 use crate::args::{AdminArgs, check_unique, parse_pair};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -29,6 +30,14 @@ pub(crate) struct PlanArgs {
     /// Stores that fail permanently: store=ID, or a label such as zone=a (repeatable)
     #[arg(long, value_name = "SELECTOR")]
     fail: Vec<String>,
+    /// Name of a placement rule to delete (repeatable)
+    #[arg(long = "delete-rule", value_name = "NAME")]
+    delete_rules: Vec<String>,
+    /// Name of a placement rule to set, with the flags of `holdfast rule set`
+    #[arg(long = "set-rule", value_name = "NAME")]
+    name: Option<String>,
+    #[command(flatten)]
+    rule: RuleArgs,
     /// Transfer rate to or from each store [default: the move_bytes_per_second setting]
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| Unit::Bytes.parse::<u64>(text))]
     bytes_per_second: Option<u64>,
@@ -36,10 +45,17 @@ pub(crate) struct PlanArgs {
     admin: AdminArgs,
 }
 
-/// Requests a plan and prints it. Fails if a store in `--remove-store` cannot be decommissioned.
+/// Requests a plan and prints it. Fails if a store in `--remove-store` cannot be decommissioned,
+/// or if `--set-rule` leaves a rule unsatisfiable.
 pub(crate) async fn run(args: PlanArgs) -> CliResult {
     check_unique(&args.labels)?;
+    let set_rules = match &args.name {
+        Some(name) => json!({name: args.rule.to_json()?}),
+        None => json!({}),
+    };
     let request = json!({
+        "set_rules": set_rules,
+        "delete_rules": args.delete_rules,
         "add_stores": args.add_stores,
         "labels": Value::from_iter(args.labels),
         "remove_stores": args.remove_stores,
@@ -54,6 +70,9 @@ pub(crate) async fn run(args: PlanArgs) -> CliResult {
     match args.admin.output {
         OutputFormat::Json => output::json(&plan)?,
         OutputFormat::Table => print_plan(&args.admin, &plan)?,
+    }
+    if args.name.is_some() && plan["rule_problems"].get(0).is_some() {
+        return Err(rule::unsatisfiable());
     }
     check_removals(&plan)
 }
@@ -101,6 +120,9 @@ fn print_plan(admin: &AdminArgs, plan: &Value) -> CliResult {
     }
     print_violations("initial violation", &plan["initial_violations"])?;
     print_violations("remaining violation", &plan["violations"])?;
+    for problem in plan["rule_problems"].as_array().into_iter().flatten() {
+        output::line(format!("problem: {}", cell(problem)))?;
+    }
     for stuck in plan["stuck"].as_array().into_iter().flatten() {
         output::line(format!("blocked: {}", cell(stuck)))?;
     }

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::cell;
 use super::wait::{get_with_retry, run_operator, wait_for_operator};
+use crate::api::ApiClient;
 use crate::args::ChangeArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -70,20 +71,41 @@ pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult
     keys.sort_unstable();
     keys.dedup();
     let api = change.admin.api()?;
-    let progress = progress_bar(2 * keys.len() as u64, args.scatter)?;
+    let failed = split_at(&api, &keys, args.scatter, change.no_wait).await?;
+    let summary = json!({"keys": keys.len(), "failed": failed});
+    match change.admin.output {
+        OutputFormat::Json => output::json(&summary)?,
+        OutputFormat::Table => {
+            output::line(format!("{} keys, {} failures", keys.len(), failed.len()))?
+        }
+    }
+    match failed.first() {
+        None => Ok(()),
+        Some(first) => Err(CliError::new(ExitKind::Other, cell(first))),
+    }
+}
+
+/// Splits at the sorted `keys`. Returns the messages of the splits and scatters that failed.
+pub(crate) async fn split_at(
+    api: &ApiClient,
+    keys: &[Vec<u8>],
+    scatter: bool,
+    no_wait: bool,
+) -> CliResult<Vec<Value>> {
+    let progress = progress_bar(2 * keys.len() as u64, scatter)?;
     let (mut done, mut failed) = (0, Vec::new());
-    for chunk in chunks(&keys) {
+    for chunk in chunks(keys) {
         let body = json!({
             "keys_base64": chunk.iter().map(|key| BASE64.encode(key)).collect::<Vec<_>>(),
-            "scatter": args.scatter,
+            "scatter": scatter,
         });
         let mut job = api
             .send_json(Method::POST, "/v1/ranges/split", &body)
             .await?;
-        while !change.no_wait && job["state"] == "running" {
+        while !no_wait && job["state"] == "running" {
             progress.set_position(done + completed_steps(&job));
             clock::sleep(POLL_INTERVAL).await;
-            job = match get_with_retry(&api, &format!("/v1/presplits/{}", cell(&job["id"]))).await {
+            job = match get_with_retry(api, &format!("/v1/presplits/{}", cell(&job["id"]))).await {
                 // The placement leader changed, and the new leader does not know the job.
                 // Resubmitting is safe because completed splits are skipped.
                 Err(error) if error.kind() == ExitKind::NotFound => {
@@ -97,17 +119,7 @@ pub(super) async fn split(args: &PresplitArgs, change: &ChangeArgs) -> CliResult
         failed.extend(job["failed"].as_array().cloned().unwrap_or_default());
     }
     progress.finish_and_clear();
-    let summary = json!({"keys": keys.len(), "failed": failed});
-    match change.admin.output {
-        OutputFormat::Json => output::json(&summary)?,
-        OutputFormat::Table => {
-            output::line(format!("{} keys, {} failures", keys.len(), failed.len()))?
-        }
-    }
-    match failed.first() {
-        None => Ok(()),
-        Some(first) => Err(CliError::new(ExitKind::Other, cell(first))),
-    }
+    Ok(failed)
 }
 
 /// Returns the number of splits and scatters that the job has completed.

@@ -95,6 +95,16 @@ impl AuthArgs {
         }
     }
 
+    /// Returns only the TLS settings.
+    pub(crate) fn without_token(&self) -> Self {
+        Self {
+            ca: self.ca.clone(),
+            cert: self.cert.clone(),
+            key: self.key.clone(),
+            ..Self::default()
+        }
+    }
+
     /// Returns the bearer token, if one is configured.
     pub(crate) fn token(&self) -> CliResult<Option<String>> {
         let raw = match (&self.token, &self.token_file) {

@@ -1,7 +1,7 @@
-//! `holdfast kv export`: writes a snapshot to an NDJSON or TSV file.
+//! `holdfast kv export`: writes a snapshot to an NDJSON, JSON, TSV or CSV file.
 
 use std::fs::{File, Permissions};
-use std::io::{self, BufWriter, Stdout, Write};
+use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,12 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::TryStreamExt;
 use holdfast_client::Export;
+use holdfast_common::text::escape;
 use tempfile::NamedTempFile;
 
+use super::file_format::{FileFormat, is_gzip};
 use super::framing::{self, Digest};
-use super::rows::{self, FileFormat, RawRow, is_gzip};
+use super::rows::{self, LineFormat, RawRow};
 use super::selection::SelectionArgs;
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult};
@@ -36,10 +38,10 @@ pub(crate) struct ExportArgs {
 /// complete and synced.
 pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let client = args.conn.client()?;
-    let format = args.format.or_else(|| FileFormat::of(&args.file));
-    let format = format.ok_or_else(|| {
+    let from_name = FileFormat::from_name(&args.file, Some(FileFormat::Ndjson));
+    let format = args.format.or(from_name).ok_or_else(|| {
         CliError::usage(format!(
-            "{}: unsupported file extension: use .ndjson or .tsv, or set --format",
+            "{}: unsupported file extension: use .ndjson, .json, .tsv or .csv, or set --format",
             args.file.display()
         ))
     })?;
@@ -50,27 +52,33 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
     let partial =
         partial.map_err(|error| CliError::usage(format!("{}: {error}", args.file.display())))?;
     let mut out = match &partial {
+        None if io::stdout().is_terminal() => ExportWriter::Terminal(io::stdout()),
         None => ExportWriter::Stdout(BufWriter::new(std::io::stdout())),
         Some(partial) => ExportWriter::create(partial.path(), is_gzip(&args.file))?,
     };
     let Export { revision, mut rows } = client.export(args.selection.to_scan()).await?;
-    out.write(format!("{}\n", framing::header(format, revision)).as_bytes())?;
-    let mut digest = Digest::default();
-    let (mut line, mut expiring) = (Vec::new(), 0u64);
+    let (mut encoder, header) = Encoder::start(format, revision);
+    out.write(header.as_bytes())?;
+    let has_two_columns = matches!(format, FileFormat::Tsv | FileFormat::Csv);
+    let (mut text, mut lost_ttls, mut omitted) = (Vec::new(), 0u64, 0u64);
     while let Some(entry) = rows.try_next().await? {
-        line.clear();
-        expiring += u64::from(entry.expires_ms.is_some());
+        // Without its lease, an imported lock or registration would never be deleted.
+        if has_two_columns && entry.lease.is_some() {
+            omitted += 1;
+            continue;
+        }
+        lost_ttls += u64::from(has_two_columns && entry.expires_ms.is_some());
         let row = RawRow {
             key: entry.key.into(),
             value: entry.value.into(),
             expires_ms: entry.expires_ms,
+            lease: entry.lease,
         };
-        rows::format(format, row, &mut line);
-        digest.add(&line);
-        out.write(&line)?;
+        encoder.encode(row, &mut text)?;
+        out.write(&text)?;
         progress.inc(1);
     }
-    out.write(format!("{}\n", digest.trailer(format)).as_bytes())?;
+    out.write(encoder.trailer().as_bytes())?;
     out.finish()?;
     if let Some((file, partial)) = file.zip(partial) {
         partial.persist(file).map_err(io::Error::from)?;
@@ -82,17 +90,80 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         "exported {} rows at revision {revision}",
         progress.position()
     ));
-    if format == FileFormat::Tsv && expiring > 0 {
+    if lost_ttls > 0 {
         output::note(format!(
-            "warning: {expiring} rows have a TTL, which TSV does not preserve; use NDJSON to keep \
-             it"
+            "warning: {lost_ttls} rows have a TTL, which TSV and CSV do not preserve; use NDJSON \
+             to keep it"
+        ));
+    }
+    if omitted > 0 {
+        output::note(format!(
+            "warning: omitted {omitted} leased keys, because TSV and CSV do not preserve leases; \
+             use NDJSON to include them"
         ));
     }
     Ok(())
 }
 
+/// Produces the text of an export.
+enum Encoder {
+    Lines(LineFormat, Digest),
+    Array { is_empty: bool },
+    Csv,
+}
+
+impl Encoder {
+    /// Returns an encoder and the text before the first row.
+    fn start(format: FileFormat, revision: u64) -> (Self, String) {
+        let lines = match format {
+            FileFormat::Ndjson => LineFormat::Ndjson,
+            FileFormat::Tsv => LineFormat::Tsv,
+            FileFormat::Json => return (Self::Array { is_empty: true }, "[".to_owned()),
+            FileFormat::Csv => return (Self::Csv, "key,value\n".to_owned()),
+        };
+        let header = framing::header(lines, revision) + "\n";
+        (Self::Lines(lines, Digest::default()), header)
+    }
+
+    /// Replaces `text` with the next row.
+    fn encode(&mut self, row: RawRow, text: &mut Vec<u8>) -> io::Result<()> {
+        text.clear();
+        match self {
+            Self::Lines(format, digest) => {
+                rows::format(*format, row, text);
+                digest.add(text);
+            }
+            Self::Array { is_empty } => {
+                if !std::mem::take(is_empty) {
+                    text.push(b',');
+                }
+                text.push(b'\n');
+                rows::format(LineFormat::Ndjson, row, text);
+                text.pop();
+            }
+            Self::Csv => {
+                let mut writer = csv::Writer::from_writer(text);
+                writer.write_record([row.key, row.value])?;
+                writer.flush()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the text after the last row.
+    fn trailer(self) -> String {
+        match self {
+            Self::Lines(format, digest) => digest.trailer(format) + "\n",
+            Self::Array { .. } => "\n]\n".to_owned(),
+            Self::Csv => String::new(),
+        }
+    }
+}
+
 /// Destination of an export.
 enum ExportWriter {
+    /// Escapes control characters, which CSV leaves as they are.
+    Terminal(Stdout),
     Stdout(BufWriter<Stdout>),
     Plain(BufWriter<File>),
     Gzip(GzEncoder<BufWriter<File>>),
@@ -109,6 +180,7 @@ impl ExportWriter {
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
+            Self::Terminal(out) => out.write_all(escape::multiline(bytes).as_bytes()),
             Self::Stdout(out) => out.write_all(bytes),
             Self::Plain(out) => out.write_all(bytes),
             Self::Gzip(out) => out.write_all(bytes),
@@ -118,6 +190,7 @@ impl ExportWriter {
     /// Flushes buffered data and the gzip trailer, and fsyncs the file.
     fn finish(self) -> io::Result<()> {
         let file = match self {
+            Self::Terminal(mut out) => return out.flush(),
             Self::Stdout(mut out) => return out.flush(),
             Self::Plain(out) => out,
             Self::Gzip(out) => out.finish()?,

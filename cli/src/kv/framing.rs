@@ -6,33 +6,33 @@
 
 use flate2::Crc;
 
-use super::rows::FileFormat;
+use super::rows::LineFormat;
 
 /// Returns the first line of an export, without its newline.
-pub(super) fn header(format: FileFormat, revision: u64) -> String {
+pub(super) fn header(format: LineFormat, revision: u64) -> String {
     let prefix = header_prefix(format);
     match format {
-        FileFormat::Ndjson => format!(r#"{prefix},"revision":"{revision}"}}"#),
-        FileFormat::Tsv => format!("{prefix} revision={revision}"),
+        LineFormat::Ndjson => format!(r#"{prefix},"revision":"{revision}"}}"#),
+        LineFormat::Tsv => format!("{prefix} revision={revision}"),
     }
 }
 
 /// Returns true if the line is a header, with or without a revision.
-pub(super) fn is_header(format: FileFormat, line: &[u8]) -> bool {
+pub(super) fn is_header(format: LineFormat, line: &[u8]) -> bool {
     line.starts_with(header_prefix(format).as_bytes()) && !line.contains(&b'\t')
 }
 
-fn header_prefix(format: FileFormat) -> &'static str {
+fn header_prefix(format: LineFormat) -> &'static str {
     match format {
-        FileFormat::Ndjson => r#"{"holdfast_export":"begin""#,
-        FileFormat::Tsv => "# holdfast export begin",
+        LineFormat::Ndjson => r#"{"holdfast_export":"begin""#,
+        LineFormat::Tsv => "# holdfast export begin",
     }
 }
 
-fn trailer_prefix(format: FileFormat) -> &'static str {
+fn trailer_prefix(format: LineFormat) -> &'static str {
     match format {
-        FileFormat::Ndjson => r#"{"holdfast_export":"end""#,
-        FileFormat::Tsv => "# holdfast export end",
+        LineFormat::Ndjson => r#"{"holdfast_export":"end""#,
+        LineFormat::Tsv => "# holdfast export end",
     }
 }
 
@@ -52,11 +52,11 @@ impl Digest {
     }
 
     /// Returns the last line of the export, without its newline.
-    pub(super) fn trailer(&self, format: FileFormat) -> String {
+    pub(super) fn trailer(&self, format: LineFormat) -> String {
         let (prefix, rows, crc) = (trailer_prefix(format), self.rows, self.crc.sum());
         match format {
-            FileFormat::Ndjson => format!(r#"{prefix},"rows":{rows},"crc32":"{crc:08x}"}}"#),
-            FileFormat::Tsv => format!("{prefix} rows={rows} crc32={crc:08x}"),
+            LineFormat::Ndjson => format!(r#"{prefix},"rows":{rows},"crc32":"{crc:08x}"}}"#),
+            LineFormat::Tsv => format!("{prefix} rows={rows} crc32={crc:08x}"),
         }
     }
 }
@@ -79,7 +79,7 @@ pub(super) enum Error {
 
 /// Checks the lines of a file, which may hold plain rows and any number of exports.
 pub(super) struct Verifier {
-    format: FileFormat,
+    format: LineFormat,
     /// Present between a header and its trailer.
     digest: Option<Digest>,
     is_empty: bool,
@@ -88,7 +88,7 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    pub(super) fn new(format: FileFormat) -> Self {
+    pub(super) fn new(format: LineFormat) -> Self {
         Self {
             format,
             digest: None,
@@ -156,7 +156,7 @@ mod tests {
 
     const ROWS: [&str; 2] = ["a\tfirst", "# holdfast export end\tsecond"];
 
-    fn export(format: FileFormat, rows: &[&str]) -> String {
+    fn export(format: LineFormat, rows: &[&str]) -> String {
         let mut digest = Digest::default();
         rows.iter().for_each(|row| digest.add(row.as_bytes()));
         [
@@ -169,7 +169,7 @@ mod tests {
     }
 
     /// Returns the rows that an import from a pipe would write, and its result.
-    fn verify(format: FileFormat, text: &str) -> (Vec<&str>, Result<(), Error>) {
+    fn verify(format: LineFormat, text: &str) -> (Vec<&str>, Result<(), Error>) {
         let (mut verifier, mut rows) = (Verifier::new(format), Vec::new());
         let result = text.split_inclusive('\n').try_for_each(|line| {
             let row = verifier.check(line.as_bytes())?;
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn truncation_at_any_byte_is_detected_and_yields_no_partial_row() {
-        for format in [FileFormat::Ndjson, FileFormat::Tsv] {
+        for format in [LineFormat::Ndjson, LineFormat::Tsv] {
             let text = export(format, &ROWS);
             assert_eq!(verify(format, &text), (ROWS.to_vec(), Ok(())));
             for length in 0..text.len() {
@@ -193,26 +193,26 @@ mod tests {
 
     #[test]
     fn modified_exports_are_rejected() {
-        let text = export(FileFormat::Tsv, &ROWS);
+        let text = export(LineFormat::Tsv, &ROWS);
         for (text, error) in [
             (text.replace("first", "other"), Error::Mismatch),
             (text.replace("a\tfirst\n", ""), Error::Mismatch),
             (
-                text.replace(&header(FileFormat::Tsv, 7), ""),
+                text.replace(&header(LineFormat::Tsv, 7), ""),
                 Error::NoHeader,
             ),
             (
-                format!("{}\n{text}", header(FileFormat::Tsv, 7)),
+                format!("{}\n{text}", header(LineFormat::Tsv, 7)),
                 Error::Truncated,
             ),
         ] {
-            assert_eq!(verify(FileFormat::Tsv, &text).1, Err(error));
+            assert_eq!(verify(LineFormat::Tsv, &text).1, Err(error));
         }
     }
 
     #[test]
     fn plain_rows_and_concatenated_exports_are_accepted() {
-        let format = FileFormat::Tsv;
+        let format = LineFormat::Tsv;
         for text in [
             ROWS.join("\r\n"),
             export(format, &ROWS).replace(" revision=7", ""),

@@ -3,6 +3,7 @@
 mod delete;
 mod etcd;
 mod export;
+mod file_format;
 mod framing;
 mod get;
 mod history;
@@ -39,9 +40,9 @@ pub(crate) enum KvCommand {
     Revision(DataArgs),
     /// Stream changes to keys until interrupted
     Watch(watch::WatchArgs),
-    /// Import rows from an NDJSON or TSV file, or from a running etcd cluster
+    /// Import rows from a CSV, TSV, JSON or NDJSON file, or from a running etcd cluster
     Import(Box<import::ImportArgs>),
-    /// Export a snapshot to an NDJSON or TSV file
+    /// Export a snapshot to an NDJSON, JSON, TSV or CSV file
     Export(export::ExportArgs),
 }
 

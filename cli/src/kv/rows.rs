@@ -2,9 +2,7 @@
 //!
 //! A TSV line is `key TAB value`. Backslashes, control characters and invalid UTF-8 are escaped as
 //! `\t`, `\n`, `\r`, `\\` or `\xHH`, so arbitrary bytes round-trip and other text is unchanged.
-//! Only NDJSON preserves expiry times.
-
-use std::path::Path;
+//! Only NDJSON preserves expiry times and leases.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -13,35 +11,11 @@ use holdfast_common::text::escape;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-/// File format for import and export.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum FileFormat {
-    /// One JSON object per line
+/// A format with one row per line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LineFormat {
     Ndjson,
-    /// Tab-separated key and value
     Tsv,
-}
-
-impl FileFormat {
-    /// Infers the format from the extension before any `.gz`. A name without an extension implies
-    /// NDJSON. Returns `None` for an unknown extension.
-    pub(super) fn of(file: &Path) -> Option<Self> {
-        let plain = if is_gzip(file) {
-            &file.with_extension("")
-        } else {
-            file
-        };
-        match plain.extension().unwrap_or_default().to_str()? {
-            "" | "ndjson" | "jsonl" => Some(Self::Ndjson),
-            "tsv" => Some(Self::Tsv),
-            _ => None,
-        }
-    }
-}
-
-/// Returns true if the file name ends in `.gz`.
-pub(super) fn is_gzip(file: &Path) -> bool {
-    file.extension().is_some_and(|extension| extension == "gz")
 }
 
 /// Error from parsing a line.
@@ -53,6 +27,8 @@ pub(crate) enum Error {
     Field(&'static str),
     #[error("{0}_base64 is not valid base64")]
     Base64(&'static str),
+    #[error("lease must be a positive decimal number, and cannot be combined with expires_ms")]
+    Lease,
     #[error("missing tab between key and value")]
     NoTab,
     #[error("more than two columns: write a tab in a value as \\t")]
@@ -61,13 +37,23 @@ pub(crate) enum Error {
     Escape,
 }
 
+impl From<serde_json::Error> for Error {
+    /// Removes the error's position, which is relative to the row and not to the file.
+    fn from(error: serde_json::Error) -> Self {
+        let position = format!(" at line {} column {}", error.line(), error.column());
+        Self::Json(error.to_string().trim_end_matches(&position).to_owned())
+    }
+}
+
 /// A decoded row.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RawRow {
     pub(crate) key: Vec<u8>,
     pub(crate) value: Vec<u8>,
     /// Expiry time in milliseconds since the Unix epoch, or `None` if the row has no TTL.
     pub(crate) expires_ms: Option<u64>,
+    /// ID of the lease that the key is attached to.
+    pub(crate) lease: Option<u64>,
 }
 
 /// JSON form of a row. Keys and values are strings if they are UTF-8, and base64 otherwise.
@@ -83,6 +69,8 @@ pub(crate) struct JsonRow {
     value_base64: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
 }
 
 impl JsonRow {
@@ -95,7 +83,7 @@ impl JsonRow {
             key_base64,
             value,
             value_base64,
-            expires_ms: None,
+            ..Self::default()
         }
     }
 
@@ -109,16 +97,26 @@ impl JsonRow {
         }
     }
 
-    /// Sets the expiry time.
-    pub(crate) fn with_expiry(self, expires_ms: Option<u64>) -> Self {
-        Self { expires_ms, ..self }
+    /// Sets the expiry time and the lease.
+    fn with_lifetime(self, expires_ms: Option<u64>, lease: Option<u64>) -> Self {
+        Self {
+            expires_ms,
+            lease: lease.map(|id| id.to_string()),
+            ..self
+        }
     }
 
     fn into_raw(self) -> Result<RawRow, Error> {
+        let lease = match self.lease.map(|id| id.parse::<u64>()) {
+            None => None,
+            Some(Ok(id @ 1..)) if self.expires_ms.is_none() => Some(id),
+            Some(_) => return Err(Error::Lease),
+        };
         Ok(RawRow {
             key: decode_field("key", self.key, self.key_base64)?,
             value: decode_field("value", self.value, self.value_base64)?,
             expires_ms: self.expires_ms,
+            lease,
         })
     }
 }
@@ -129,13 +127,10 @@ pub(super) fn record_json(key: &[u8], record: &Record, keys_only: bool) -> Value
         true => JsonRow::key(key.to_vec()),
         false => JsonRow::new(key.to_vec(), record.value.to_vec()),
     };
-    let mut item = json!(row.with_expiry(record.expires_ms));
+    let mut item = json!(row.with_lifetime(record.expires_ms, record.lease));
     item["revision"] = record.revision.to_string().into();
     item["create_revision"] = record.create_revision.to_string().into();
     item["version"] = record.version.into();
-    if let Some(lease) = record.lease {
-        item["lease"] = lease.to_string().into();
-    }
     item
 }
 
@@ -159,14 +154,10 @@ pub(super) fn change_json(change: &Change, keys_only: bool) -> Value {
 }
 
 /// Parses one line, given without its newline.
-pub(crate) fn parse(format: FileFormat, line: &[u8]) -> Result<RawRow, Error> {
+pub(crate) fn parse(format: LineFormat, line: &[u8]) -> Result<RawRow, Error> {
     match format {
-        FileFormat::Ndjson => {
-            let row: JsonRow =
-                serde_json::from_slice(line).map_err(|error| Error::Json(error.to_string()))?;
-            row.into_raw()
-        }
-        FileFormat::Tsv => {
+        LineFormat::Ndjson => serde_json::from_slice::<JsonRow>(line)?.into_raw(),
+        LineFormat::Tsv => {
             let tab = line
                 .iter()
                 .position(|&byte| byte == b'\t')
@@ -177,27 +168,28 @@ pub(crate) fn parse(format: FileFormat, line: &[u8]) -> Result<RawRow, Error> {
             Ok(RawRow {
                 key: unescape(&line[..tab])?,
                 value: unescape(&line[tab + 1..])?,
-                expires_ms: None,
+                ..RawRow::default()
             })
         }
     }
 }
 
 /// Appends one line, including its newline, to `out`.
-pub(crate) fn format(format: FileFormat, raw: RawRow, out: &mut Vec<u8>) {
+pub(crate) fn format(format: LineFormat, raw: RawRow, out: &mut Vec<u8>) {
     let RawRow {
         key,
         value,
         expires_ms,
+        lease,
     } = raw;
     match format {
-        FileFormat::Ndjson => {
-            let row = JsonRow::new(key, value).with_expiry(expires_ms);
+        LineFormat::Ndjson => {
+            let row = JsonRow::new(key, value).with_lifetime(expires_ms, lease);
             // Strings, base64 and numbers always serialize.
             let row = serde_json::to_string(&row).unwrap_or_default();
             out.extend_from_slice(escape::json(&row).as_bytes());
         }
-        FileFormat::Tsv => {
+        LineFormat::Tsv => {
             out.extend_from_slice(escape::field(key).as_bytes());
             out.push(b'\t');
             out.extend_from_slice(escape::field(value).as_bytes());
@@ -264,13 +256,14 @@ mod tests {
             key: key.to_vec(),
             value: value.to_vec(),
             expires_ms,
+            lease: None,
         }
     }
 
     #[test]
     fn arbitrary_bytes_round_trip_in_both_formats() {
         let all_bytes: Vec<u8> = (0..=255).collect();
-        for file_format in [FileFormat::Ndjson, FileFormat::Tsv] {
+        for line_format in [LineFormat::Ndjson, LineFormat::Tsv] {
             for row in [
                 raw_row(&all_bytes, &all_bytes, None),
                 raw_row(b"k", b"", None),
@@ -278,10 +271,10 @@ mod tests {
                 raw_row(b"\x1b[2J", "\u{9b}2J\0".as_bytes(), None),
             ] {
                 let mut line = Vec::new();
-                format(file_format, row.clone(), &mut line);
+                format(line_format, row.clone(), &mut line);
                 assert_eq!(line.pop(), Some(b'\n'));
                 assert!(!line.contains(&b'\n'));
-                assert_eq!(parse(file_format, &line), Ok(row));
+                assert_eq!(parse(line_format, &line), Ok(row));
             }
         }
     }
@@ -290,19 +283,19 @@ mod tests {
     fn ndjson_preserves_expiry() {
         let row = raw_row(b"k", b"v", Some(1_700));
         let mut line = Vec::new();
-        format(FileFormat::Ndjson, row.clone(), &mut line);
+        format(LineFormat::Ndjson, row.clone(), &mut line);
         assert_eq!(
             line,
             b"{\"key\":\"k\",\"value\":\"v\",\"expires_ms\":1700}\n"
         );
-        assert_eq!(parse(FileFormat::Ndjson, &line), Ok(row));
+        assert_eq!(parse(LineFormat::Ndjson, &line), Ok(row));
         // A row without a TTL, as an export writes it and as `GET /v1/kv` returns it.
         for line in [
             r#"{"key":"k","value":"v"}"#,
             r#"{"key":"k","value":"v","revision":"7"}"#,
         ] {
             let expected = raw_row(b"k", b"v", None);
-            assert_eq!(parse(FileFormat::Ndjson, line.as_bytes()), Ok(expected));
+            assert_eq!(parse(LineFormat::Ndjson, line.as_bytes()), Ok(expected));
         }
     }
 
@@ -310,43 +303,29 @@ mod tests {
     fn tsv_leaves_plain_text_unescaped() {
         let mut line = Vec::new();
         let row = raw_row(b"U+0041", "LATIN;Lu; ü".as_bytes(), Some(1_700));
-        format(FileFormat::Tsv, row, &mut line);
+        format(LineFormat::Tsv, row, &mut line);
         assert_eq!(line, "U+0041\tLATIN;Lu; ü\n".as_bytes());
     }
 
     #[test]
-    fn format_is_inferred_from_extension() {
-        for (file, format) in [
-            ("a/unicode.tsv.gz", Some(FileFormat::Tsv)),
-            ("rows.tsv", Some(FileFormat::Tsv)),
-            ("rows.ndjson.gz", Some(FileFormat::Ndjson)),
-            ("-", Some(FileFormat::Ndjson)),
-            ("rows.csv", None),
-            ("rows.tsv.zst", None),
-        ] {
-            assert_eq!(FileFormat::of(Path::new(file)), format, "{file}");
-        }
-    }
-
-    #[test]
     fn malformed_lines_are_rejected() {
-        assert_eq!(parse(FileFormat::Tsv, b"no tab"), Err(Error::NoTab));
-        assert_eq!(parse(FileFormat::Tsv, b"a\tb\tc"), Err(Error::ExtraColumn));
-        assert_eq!(parse(FileFormat::Tsv, b"a\\\tb"), Err(Error::Escape));
-        assert_eq!(parse(FileFormat::Tsv, b"a\tb\\x1"), Err(Error::Escape));
+        assert_eq!(parse(LineFormat::Tsv, b"no tab"), Err(Error::NoTab));
+        assert_eq!(parse(LineFormat::Tsv, b"a\tb\tc"), Err(Error::ExtraColumn));
+        assert_eq!(parse(LineFormat::Tsv, b"a\\\tb"), Err(Error::Escape));
+        assert_eq!(parse(LineFormat::Tsv, b"a\tb\\x1"), Err(Error::Escape));
         assert_eq!(
-            parse(FileFormat::Ndjson, br#"{"key":"a"}"#),
+            parse(LineFormat::Ndjson, br#"{"key":"a"}"#),
             Err(Error::Field("value"))
         );
         assert_eq!(
             parse(
-                FileFormat::Ndjson,
+                LineFormat::Ndjson,
                 br#"{"key":"a","key_base64":"YQ==","value":""}"#
             ),
             Err(Error::Field("key"))
         );
         assert!(matches!(
-            parse(FileFormat::Ndjson, b"{"),
+            parse(LineFormat::Ndjson, b"{"),
             Err(Error::Json(_))
         ));
     }

@@ -93,7 +93,7 @@ fn to_text(row: &ScanItem, keys_only: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::rows::{self, FileFormat};
+    use super::super::rows::{self, LineFormat};
     use super::*;
 
     #[test]
@@ -113,7 +113,7 @@ mod tests {
         let forged = row("k", "v\nk2\tfake\u{1b}[2J");
         let line = to_text(&forged, false);
         assert_eq!(line, "k\tv\\nk2\\tfake\\x1b[2J");
-        let parsed = rows::parse(FileFormat::Tsv, line.as_bytes()).unwrap();
+        let parsed = rows::parse(LineFormat::Tsv, line.as_bytes()).unwrap();
         assert_eq!(
             (&parsed.key[..], &parsed.value[..]),
             (&forged.key[..], &forged.record.value[..])

@@ -34,6 +34,10 @@ struct RouterFlags {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     auth: bool,
+    /// URL of an OTLP/gRPC collector, usually on port 4317; enables tracing
+    #[arg(long, value_name = "URL")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    otlp_endpoint: Option<String>,
 }
 
 /// Runs a router.

@@ -159,7 +159,7 @@ fn parse_env_value(setting: &str, text: &str) -> CliResult<Value> {
         unique_table(pairs.collect::<CliResult<_>>()?).map(Value::Table)
     };
     match setting {
-        "labels" => table(|text| Value::String(text.to_owned())),
+        "labels" | "otlp_headers" => table(|text| Value::String(text.to_owned())),
         "limits" => table(parse_scalar),
         _ => Ok(parse_scalar(text)),
     }

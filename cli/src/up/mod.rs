@@ -37,6 +37,9 @@ pub(crate) struct UpArgs {
         value_parser = clap::value_parser!(u16).range(1..=30),
     )]
     stores: u16,
+    /// Zone labels for the stores, assigned in turn: a,b,c
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    zones: Vec<String>,
     /// Number of placement driver members (1, 3 or 5)
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = parse_placement_count)]
     placements: u16,
@@ -70,6 +73,7 @@ impl Default for UpArgs {
         Self {
             data_dir: PathBuf::from("holdfast-data"),
             stores: 3,
+            zones: Vec::new(),
             placements: 1,
             routers: 1,
             base_port: 7400,

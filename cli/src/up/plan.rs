@@ -128,6 +128,10 @@ pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> Membe
     let mut command = role_command("store", name, &data_dir, &http, &rpc);
     command.extend(["--placement".into(), placement_rpc(args).join(",").into()]);
     command.push("--rebuild-corrupt".into());
+    let index = usize::from(number).saturating_sub(1);
+    if let Some(zone) = args.zones.iter().cycle().nth(index) {
+        command.extend(["--label".into(), format!("zone={zone}").into()]);
+    }
     MemberSpec {
         role: MemberRole::Store,
         name: name.to_owned(),

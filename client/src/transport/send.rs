@@ -33,7 +33,7 @@ const NOT_HTTP_ERROR: &str = "invalid HTTP version parsed";
 #[derive(Debug)]
 pub(crate) struct BufferedResponse {
     pub(crate) status: StatusCode,
-    headers: HeaderMap,
+    pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     /// True if an earlier attempt of this write may have been applied. Per-operation rejections in
     /// the body then describe only the last attempt.
@@ -106,7 +106,8 @@ impl Client {
             .await
     }
 
-    async fn send_with_retries(
+    /// Like [`Client::send`]. The outcome can be reported as unknown only if `is_write` is set.
+    pub(crate) async fn send_with_retries(
         &self,
         method: Method,
         path: &str,

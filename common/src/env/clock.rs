@@ -17,14 +17,19 @@ pub fn now() -> Instant {
 /// Returns the wall-clock time in milliseconds since the Unix epoch. It can jump backwards, so
 /// never use it alone for ordering.
 pub fn wall_ms() -> u64 {
+    wall_us() / 1_000
+}
+
+/// Like [`wall_ms`], in microseconds.
+pub fn wall_us() -> u64 {
     #[cfg(feature = "simulation")]
     if let Some(wall_ms) = crate::testing::simulation::wall_ms() {
-        return wall_ms;
+        return wall_ms.saturating_mul(1_000);
     }
     SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |elapsed| {
-            u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+            u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX)
         })
 }
 

@@ -174,6 +174,9 @@ pub enum Mutation {
     Txn(Box<Txn>),
     /// A 2PC step of a cross-range transaction.
     Step(TxnStep),
+    /// Stores a record from a backup with its original metadata. Requires [`Condition::Absent`].
+    /// The change has no history, so watches miss it and it appears in earlier snapshots.
+    Ingest(Box<Record>),
 }
 
 /// An atomic multi-key transaction, like etcd's `Txn`. It runs `then` if all conditions hold, and

@@ -87,6 +87,14 @@ pub enum Op {
     /// Waits up to a second for ended leases, and returns up to this many. The leader offers each
     /// again if it is not removed within a few seconds.
     ClaimEnded(u32),
+    /// Like `Grant`, but an open lease with this ID gets the caller as its owner and this TTL. A
+    /// TTL that changes starts again. Only on behalf of an admin who restores a backup.
+    Restore {
+        /// The nonce for a new lease.
+        nonce: u64,
+        /// As in `Grant`.
+        ttl_seconds: u64,
+    },
 }
 
 /// The result of a [`Request`].

@@ -21,6 +21,7 @@ pub mod recovery;
 pub mod rollback;
 pub mod router;
 pub mod sequencer;
+pub mod timing;
 pub mod txn;
 
 use bytes::Bytes;
@@ -276,10 +277,18 @@ pub fn encoded_len<T: Serialize>(value: &T) -> usize {
 
 /// Decodes a message. Trailing bytes make it malformed.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    decode_exact(strip_version(bytes)?)
+}
+
+fn strip_version(bytes: &[u8]) -> Result<&[u8], DecodeError> {
     let (&version, body) = bytes.split_first().ok_or(DecodeError::Empty)?;
     if version != VERSION {
         return Err(DecodeError::Version(version));
     }
+    Ok(body)
+}
+
+fn decode_exact<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
     let (message, rest) = postcard::take_from_bytes(body).map_err(DecodeError::Malformed)?;
     if rest.is_empty() {
         Ok(message)

@@ -6,10 +6,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::proto::placement::Capacity;
-use crate::types::ids::StoreId;
+use crate::proto::timing::StoreTiming;
+use crate::security::fair_share::PrincipalId;
+use crate::types::ids::{RangeId, StoreId};
 
 /// Interval between the heartbeats of a router.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of slow requests in a heartbeat.
+pub const MAX_SLOW_REQUESTS: usize = 16;
 
 /// A router's status report. It also registers the router, if necessary.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +28,67 @@ pub struct RouterHeartbeat {
     pub not_ready: Option<String>,
     /// Stores that hold replicas and do not respond to this router.
     pub unreachable_stores: BTreeSet<StoreId>,
+    /// Slow requests since the last heartbeat, oldest first. At most [`MAX_SLOW_REQUESTS`].
+    pub slow_requests: Vec<SlowRequest>,
+}
+
+/// An entry of the slow-request log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowRequest {
+    /// Time of the response, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The `x-request-id` of the response.
+    pub request_id: String,
+    /// The trace ID in hexadecimal, if the request was sampled.
+    pub trace_id: Option<String>,
+    /// The principal to which the entry is charged.
+    pub owner: PrincipalId,
+    /// That principal's name.
+    pub principal: String,
+    /// The operation, such as `put`, or the gRPC method.
+    pub op: String,
+    /// The HTTP status or its gRPC equivalent, or 499 if the client disconnected.
+    pub status: u16,
+    /// The first key that the request accessed, possibly truncated.
+    pub key: Vec<u8>,
+    /// The latency and its parts.
+    pub us: Latency,
+    /// Number of calls to stores.
+    pub calls: u64,
+    /// Number of those calls that failed.
+    pub failures: u64,
+    /// The longest calls, in the order of their start.
+    pub attempts: Vec<SlowCall>,
+}
+
+/// The latency of a request, in microseconds. The parts add up to the total.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Latency {
+    /// Time from the request headers to the response headers.
+    pub total: u64,
+    /// Time without a call in flight.
+    pub router: u64,
+    /// Time in calls that no store accounts for.
+    pub network: u64,
+    /// Time on stores, including calls to the sequencer.
+    pub store: u64,
+}
+
+/// A call that a [`SlowRequest`] made to a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SlowCall {
+    /// The kind of call, such as `write`.
+    pub name: String,
+    /// The destination, or `None` for the system range.
+    pub target: Option<(RangeId, StoreId)>,
+    /// Start, in microseconds after the start of the request.
+    pub start_us: u64,
+    /// Duration, in microseconds.
+    pub us: u64,
+    /// The reason why the call failed, if it did.
+    pub failed: Option<String>,
+    /// The timing that the store reported.
+    pub store: Option<StoreTiming>,
 }
 
 /// The response to a [`RouterHeartbeat`]. The router reports it to etcd clients.

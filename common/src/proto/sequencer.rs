@@ -39,6 +39,23 @@ pub fn advance_limit(current: Revision) -> Revision {
     Revision((generation_of(current) << GENERATION_BITS) | (1 << (GENERATION_BITS - 1)))
 }
 
+/// Minimum number of revisions that [`Request::RestartAt`] skips, so that watches notice it.
+pub const RESTART_GAP: u64 = 1 << 20;
+
+/// Returns the limit for a [`Request::RestartAt`] with this target. Half of the target's generation
+/// remains for writes, and half of all generations for unsafe recovery.
+pub fn restart_limit(target: Revision) -> Revision {
+    advance_limit(target.min(initial_revision(MAX_GENERATION / 2)))
+}
+
+/// Returns the revision that is `count` after `base`, counting only the first half of each
+/// generation.
+pub fn skip_revisions(base: Revision, count: u64) -> Revision {
+    let (size, half): (u64, u64) = (1 << GENERATION_BITS, 1 << (GENERATION_BITS - 1));
+    let offset = (base.0 % size).saturating_add(count);
+    Revision((generation_of(base) + offset / half).saturating_mul(size) | (offset % half))
+}
+
 /// The readable revisions: `compact..=current`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBounds {
@@ -101,6 +118,9 @@ pub enum Request {
     CompactNow(Revision),
     /// Skips revisions until the current one exceeds this one. History stays readable.
     AdvanceTo(Revision),
+    /// Unless the retained revision exceeds this one, moves the current and compact revisions above
+    /// it and above every allocated revision, regardless of holds. May enter a later generation.
+    RestartAt(Revision),
 }
 
 impl Request {
@@ -146,7 +166,7 @@ pub enum Error {
     /// The principal has used its share of the holds.
     #[error("too many exports are holding history: retry when one has finished")]
     TooManyHolds,
-    /// The target of [`Request::AdvanceTo`] exceeds this limit.
+    /// The target of [`Request::AdvanceTo`] or [`Request::RestartAt`] exceeds this limit.
     #[error("the revision is out of reach: this cluster can advance to at most {0}")]
     OutOfReach(Revision),
 }

@@ -225,5 +225,6 @@ mod tests {
             text.contains("holdfast_build_info{") && text.contains("process_resident_memory_bytes"),
             "{text}"
         );
+        assert!(text.contains("# TYPE process_cpu_seconds_total counter"));
     }
 }

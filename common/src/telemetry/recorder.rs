@@ -35,7 +35,12 @@ impl MetricsRecorder {
 
     /// Renders all metrics in the Prometheus text format.
     pub(super) fn render(&self) -> String {
-        let mut text = self.exporter.handle().render();
+        // The `metrics` crate has only integer counters, and whole seconds are too coarse for
+        // short-term CPU usage. CPU time is therefore recorded as a gauge.
+        let mut text = self.exporter.handle().render().replace(
+            "# TYPE process_cpu_seconds_total gauge",
+            "# TYPE process_cpu_seconds_total counter",
+        );
         for (name, family) in self.histograms.lock().iter() {
             family.write(&mut text, name);
         }

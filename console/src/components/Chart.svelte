@@ -2,8 +2,10 @@
   import { untrack } from 'svelte';
   import uPlot from 'uplot';
   import { MIN_SPAN_SECONDS, timeTicks } from '../lib/axis';
-  import { timeOfDay } from '../lib/format';
+  import { bytes, timeOfDay } from '../lib/format';
   import { themeColor, theme } from '../lib/theme.svelte';
+  import { interval } from '../lib/time-range';
+  import { timeline } from '../lib/timeline.svelte';
 
   export interface Series {
     name: string;
@@ -72,6 +74,13 @@
     plot?.setData(latest);
   });
 
+  function zoom(self: uPlot): void {
+    const { left, width } = self.select;
+    const selected = interval(self.posToVal(left, 'x'), self.posToVal(left + width, 'x'));
+    self.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
+    if (selected) timeline.range = selected;
+  }
+
   function options(width: number): uPlot.Options {
     const [textColor, gridColor] = [themeColor('fg-subtle'), themeColor('line')];
     const axis = {
@@ -85,12 +94,13 @@
       height,
       padding: [10, 26, 0, 0],
       legend: { show: false },
-      cursor: { y: false, points: { size: 5 }, drag: { x: false, y: false } },
-      hooks: { setCursor: [(self) => (cursorIndex = self.cursor.idx ?? null)] },
+      cursor: { y: false, points: { size: 5 }, drag: { x: true, setScale: false, dist: 8 } },
+      hooks: { setCursor: [(self) => (cursorIndex = self.cursor.idx ?? null)], setSelect: [zoom] },
       scales: {
         x: {
           time: true,
           range: (self) => {
+            if (timeline.interval) return [timeline.interval.from, timeline.interval.to];
             const last = self.data[0][self.data[0].length - 1] ?? Date.now() / 1000;
             return [Math.min(self.data[0][0] ?? last, last - MIN_SPAN_SECONDS), last];
           },
@@ -111,6 +121,7 @@
           size: 58,
           gap: 6,
           space: 34,
+          ...(formatValue === bytes && { incrs: Array.from({ length: 50 }, (_, i) => 2 ** i) }),
           values: (_self, splits) => splits.map((v) => formatValue(v)),
         },
       ],
@@ -134,10 +145,14 @@
     <span class="flex w-full items-baseline justify-between">
       <span class="font-semibold">{name}</span>
       <span class="text-xs text-fg-subtle">
-        {cursorTime === undefined ? '' : timeOfDay(cursorTime)}
+        {#if times.length === 0}
+          No samples in this time range
+        {:else if cursorTime !== undefined}
+          {timeOfDay(cursorTime)}
+        {/if}
       </span>
     </span>
-    {#each lines as line, i (line.name)}
+    {#each lines as line, i (i)}
       {#if !(line.dashed && lines[i - 1]?.color === line.color)}
         <span class="flex items-baseline gap-1 text-xs text-fg-muted">
           <svg viewBox="0 0 12 4" class="w-3 self-center" aria-hidden="true">

@@ -4,9 +4,16 @@
   let {
     title,
     description,
+    failure,
     actions,
     children,
-  }: { title: string; description?: string; actions?: Snippet; children: Snippet } = $props();
+  }: {
+    title: string;
+    description?: string;
+    failure?: string | null;
+    actions?: Snippet;
+    children: Snippet;
+  } = $props();
 </script>
 
 <svelte:head><title>{title} · Holdfast</title></svelte:head>
@@ -21,4 +28,7 @@
     <div class="flex flex-wrap items-center gap-2">{@render actions()}</div>
   {/if}
 </header>
+{#if failure}
+  <p role="alert" class="mb-4 rounded-md bg-error-soft p-3 text-error">{failure}</p>
+{/if}
 {@render children()}

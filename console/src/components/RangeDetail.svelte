@@ -62,6 +62,10 @@
     <dd>{rate(range.reads_per_second)} reads/s, {rate(range.writes_per_second)} writes/s</dd>
     <dt class="text-fg-subtle">Epoch</dt>
     <dd>bounds {range.epoch.bounds}, membership {range.epoch.membership}</dd>
+    {#if range.rule}
+      <dt class="text-fg-subtle">Placement rule</dt>
+      <dd><a class="link break-all" href="/rules">{range.rule}</a></dd>
+    {/if}
   </dl>
   <table class="data-table">
     <thead>

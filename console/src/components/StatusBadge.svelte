@@ -33,6 +33,11 @@
     follower: 'ok',
     learner: 'busy',
     joining: 'busy',
+    overdue: 'warn',
+    satisfied: 'ok',
+    converging: 'busy',
+    blocked: 'warn',
+    unsatisfiable: 'error',
   };
   const labels: Record<string, string> = {
     down_replica: 'replica down',

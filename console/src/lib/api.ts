@@ -79,6 +79,24 @@ export async function get<T>(path: string, init?: RequestInit): Promise<T> {
   return (await (await request(path, init)).json()) as T;
 }
 
+/** Returns the items of all pages of a list. `path` must not have a query. */
+export async function listAll<T>(path: string): Promise<T[]> {
+  const items: T[] = [];
+  for (let cursor = ''; ;) {
+    const page = await get<{ items: T[]; next_cursor: string | null }>(
+      `${path}?limit=1000${cursor}`,
+    );
+    items.push(...page.items);
+    if (!page.next_cursor) return items;
+    cursor = `&cursor=${encodeURIComponent(page.next_cursor)}`;
+  }
+}
+
+export function put<T>(path: string, body: unknown): Promise<T> {
+  const headers = { 'content-type': 'application/json' };
+  return get(path, { method: 'PUT', headers, body: JSON.stringify(body) });
+}
+
 export async function post<T>(path: string, body?: unknown): Promise<T> {
   const init: RequestInit = { method: 'POST' };
   if (body !== undefined) {

@@ -1,7 +1,9 @@
 // Ticks of time axes. Performs no I/O.
 
 /** Tick intervals in seconds. Each is at most twice the previous one. */
-const STEPS = [10, 15, 30, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200];
+const STEPS = [
+  1, 2, 3, 5, 10, 15, 30, 60, 120, 180, 300, 600, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200,
+];
 const MIN_LABEL_SPACING_PX = 64;
 const MAX_INTERVALS = 8;
 

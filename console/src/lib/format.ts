@@ -33,6 +33,10 @@ export function seconds(s: number | null | undefined): string {
   return `${s.toFixed(1)} s`;
 }
 
+export function microseconds(us: number): string {
+  return us < 1_000 ? `${us} µs` : seconds(us / 1e6);
+}
+
 export function duration(ms: number): string {
   const s = Math.max(0, ms) / 1000;
   if (s < 1) return `${Math.round(s * 1000)} ms`;
@@ -50,6 +54,12 @@ export function timeAgo(ms: number, now: number): string {
 
 export function timeOfDay(ms: number): string {
   return new Date(ms).toLocaleTimeString('en-GB');
+}
+
+/** Formats a local time as 2026-01-31 23:59:59. */
+export function dateTime(ms: number): string {
+  const local = new Date(ms - new Date(ms).getTimezoneOffset() * 60_000);
+  return local.toISOString().slice(0, 19).replace('T', ' ');
 }
 
 export function percent(fraction: number): string {

@@ -58,6 +58,8 @@ const CHECKS: Record<string, [string, string]> = {
   disk_full: ['A disk is full', '/stores'],
   disk_slow: ['A disk is slow', '/stores'],
   router_not_up: ['A router needs attention', '/settings'],
+  rule_violated: ['A placement rule is not met', '/rules'],
+  restore_unfinished: ['A restore has not finished', '/ranges'],
   repair_disabled: ['Repair is off', '/settings'],
   placement_member_not_up: ['A placement member needs attention', '/settings'],
 };
@@ -87,9 +89,12 @@ export function assessHealth(
   const worst = findings[0]?.severity ?? 'ok';
   if (worst === 'ok') {
     const up = stores.filter((store) => store.state === 'up').length;
+    const replicas = ranges.some((range) => range.rule)
+      ? 'its replicas'
+      : plural(Math.min(cluster.replication_factor, up), 'replica');
     const detail =
       `${plural(cluster.counts.ranges, 'range')} on ${plural(up, 'store')}, ` +
-      `each with ${plural(Math.min(cluster.replication_factor, up), 'replica')} and a leader.`;
+      `each with ${replicas} and a leader.`;
     return { severity: 'ok', title: 'Healthy', detail, findings };
   }
   const headlines = {

@@ -23,6 +23,8 @@ export interface Cluster {
   members: Member[];
   routers: { address: string; state: 'up' | 'not_ready' | 'unknown' | 'down' }[];
   sequencer: Sequencer | null;
+  /** The newest revision that a backup can restore. */
+  backup: { revision: string; time_ms: number; continuous: boolean } | null;
   counts: { stores: number; ranges: number; replicas: number; operators: number };
   stores: Partial<Record<StoreState, number>>;
   ranges: Partial<Record<RangeState, number>>;
@@ -93,6 +95,8 @@ export interface Range {
   keys: number;
   reads_per_second: number;
   writes_per_second: number;
+  /** Name of the placement rule that applies. */
+  rule: string | null;
   state: RangeState;
   operator_id: number | null;
 }
@@ -147,6 +151,42 @@ export interface LatencySummary {
   p99: number;
 }
 
+export interface ProcessUsage {
+  role: 'router' | 'store' | 'placement';
+  /** A router's address, a store's ID or a placement member's name. */
+  id: string | number;
+  cpu_cores: number;
+  /** The largest resident set size in the interval. */
+  memory_bytes: number;
+}
+
+/** An entry of the slow-request log. Durations are in microseconds. */
+export interface SlowRequest {
+  id: number;
+  at_ms: number;
+  router: string;
+  request_id: string;
+  trace_id: string | null;
+  principal: string;
+  op: string;
+  status: number;
+  key?: string;
+  key_base64?: string;
+  us: Record<'total' | 'router' | 'network' | 'store', number>;
+  calls: number;
+  failures: number;
+  /** The longest calls, by start time. */
+  attempts: {
+    call: string;
+    range_id: number | null;
+    store_id: number | null;
+    start_us: number;
+    us: number;
+    failed: string | null;
+    store: Record<string, number> | null;
+  }[];
+}
+
 /** Rates per second and latencies over an interval of `seconds`. */
 export interface IntervalStats {
   seconds: number;
@@ -162,6 +202,7 @@ export interface IntervalStats {
   latency: Record<'read' | 'write' | 'batch' | 'scan' | 'other', LatencySummary | null>;
   stages: Record<string, LatencySummary | null>;
   stores: { id: number; writes: number; stages: Record<string, LatencySummary | null> }[];
+  processes: ProcessUsage[];
 }
 
 export interface StatsSample extends IntervalStats {

@@ -1,14 +1,18 @@
 <script lang="ts">
   import { untrack } from 'svelte';
   import Page from '../components/Page.svelte';
-  import { get, ApiError, type ProblemDetails } from '../lib/api';
-  import { bytes, timeOfDay, duration, rate } from '../lib/format';
+  import TimeRangePicker from '../components/TimeRangePicker.svelte';
+  import { get } from '../lib/api';
+  import { bytes, timeOfDay, rate } from '../lib/format';
   import { timeTicks } from '../lib/axis';
   import { columnsByMinute, heatColor, toTimeMajor, intensity, type HeatMap } from '../lib/heatmap';
   import { toBytes, formatKey } from '../lib/keys';
   import { live } from '../lib/live.svelte';
+  import { Poll } from '../lib/poll.svelte';
   import { route } from '../lib/route.svelte';
   import { theme } from '../lib/theme.svelte';
+  import { toQuery } from '../lib/time-range';
+  import { timeline } from '../lib/timeline.svelte';
 
   const METRICS = [
     ['reads', 'Reads'],
@@ -16,26 +20,21 @@
     ['read_bytes', 'Bytes read'],
     ['written_bytes', 'Bytes written'],
   ] as const;
-  const WINDOWS = [
-    [600, '10 min'],
-    [3_600, '1 h'],
-    [21_600, '6 h'],
-    [86_400, '24 h'],
-  ] as const;
-  /** Maximum age of the displayed data, in milliseconds. */
-  const MAX_AGE_MS = 10_000;
+  const REFRESH_MS = 10_000;
   const HEIGHT = 440;
 
   let metric = $state<(typeof METRICS)[number][0]>('writes');
-  let windowSeconds = $state(3_600);
-  let map = $state.raw<HeatMap | null>(null);
-  let problem = $state.raw<ProblemDetails | null>(null);
   let canvas = $state<HTMLCanvasElement>();
   let width = $state(0);
   let hover = $state<{ t: number; b: number; x: number; y: number } | null>(null);
-  let requestedAt = 0;
-  let latestRequest = 0;
 
+  const heat = new Poll(async () => {
+    void [timeline.range, live.connection];
+    const query = new URLSearchParams(toQuery(untrack(() => timeline.interval)));
+    query.set('metric', metric);
+    return toTimeMajor(await get<HeatMap>(`/v1/heatmap?${query}`));
+  }, REFRESH_MS);
+  const map = $derived(heat.value);
   const max = $derived(map ? Math.max(0, ...map.values.map((row) => Math.max(0, ...row))) : 0);
   const minutes = $derived(map ? columnsByMinute(map) : []);
   const start = $derived(map?.times[0] ?? 0);
@@ -54,33 +53,6 @@
         : [],
     );
   });
-
-  // Reload immediately when the metric or window changes, and on a stats event once the data is
-  // stale.
-  $effect(() => {
-    void [metric, windowSeconds];
-    untrack(() => void load());
-  });
-  $effect(() => {
-    void live.stats;
-    untrack(() => {
-      if (Date.now() - requestedAt > MAX_AGE_MS && live.connection === 'open') void load();
-    });
-  });
-
-  async function load(): Promise<void> {
-    requestedAt = Date.now();
-    const requestId = ++latestRequest;
-    const to = Math.floor(requestedAt / 1000);
-    try {
-      const response = await get<HeatMap>(
-        `/v1/heatmap?metric=${metric}&from=${to - windowSeconds}&to=${to}`,
-      );
-      if (requestId === latestRequest) [map, problem] = [toTimeMajor(response), null];
-    } catch (error) {
-      if (requestId === latestRequest && error instanceof ApiError) problem = error.problem;
-    }
-  }
 
   $effect(() => {
     if (canvas && map && width > 0) draw(canvas, map, max, theme.isDark);
@@ -136,34 +108,26 @@
   };
 </script>
 
-<Page title="Heat map" description="Load by key range over time. Click a cell to open its range.">
+<Page
+  title="Heat map"
+  description="Load by key range over time. Click a cell to open its range."
+  failure={heat.failure}
+>
   {#snippet actions()}
     <select class="field" bind:value={metric} aria-label="Metric">
       {#each METRICS as [name, label] (name)}
         <option value={name}>{label}</option>
       {/each}
     </select>
-    <select class="field" bind:value={windowSeconds} aria-label="Time window">
-      {#each WINDOWS as [seconds, label] (seconds)}
-        <option value={seconds}>
-          Last {label}
-        </option>
-      {/each}
-    </select>
+    <TimeRangePicker />
   {/snippet}
 
   <section class="panel p-4">
-    {#if problem && !map}
-      <p class="font-semibold">{problem.title}</p>
-      <p class="text-fg-muted">{problem.detail} <a class="link" href="/ranges">View ranges</a></p>
-    {:else if !map}
+    {#if !map}
       <p class="text-fg-subtle">Loading…</p>
     {:else if map.times.length === 0 || map.buckets.length === 0}
-      <p class="text-fg-subtle">No data for the last {duration(windowSeconds * 1000)}.</p>
+      <p class="text-fg-subtle">No data in this time range.</p>
     {:else}
-      {#if problem}
-        <p class="pb-2 text-warn">{problem.detail}</p>
-      {/if}
       <div class="grid grid-cols-[8.5rem_minmax(0,1fr)] gap-x-2">
         <div class="relative" style:height="{HEIGHT}px" aria-hidden="true">
           {#each labels as label (label.offset)}

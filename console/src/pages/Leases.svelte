@@ -10,36 +10,23 @@
     keepAlive,
     listLeases,
     revokeLease,
-    type LeasePage,
     type LeaseWithKeys,
   } from '../lib/leases';
+  import { Poll } from '../lib/poll.svelte';
   import { route } from '../lib/route.svelte';
   import { session } from '../lib/session.svelte';
 
-  const REFRESH_MS = 2_000;
   const MAX_KEYS_SHOWN = 200;
 
   /** Cursors of the pages after the first, up to the current one. */
   let cursors = $state<string[]>([]);
-  let page = $state.raw<LeasePage | null>(null);
-  let selected = $state.raw<{ id: string; lease: LeaseWithKeys | null } | null>(null);
-  let failure = $state<string | null>(null);
-  let refreshCount = $state(0);
-
-  $effect(() => {
-    void refreshCount;
+  const leases = new Poll(async () => {
     const id = route.itemId;
-    let isCurrent = true;
-    Promise.all([listLeases(cursors.at(-1)), id ? getLease(id) : null])
-      .then(([leases, lease]) => {
-        if (isCurrent) [page, selected, failure] = [leases, id ? { id, lease } : null, null];
-      })
-      .catch((error: Error) => {
-        if (isCurrent) failure = error.message;
-      })
-      .finally(() => setTimeout(() => isCurrent && refreshCount++, REFRESH_MS));
-    return () => (isCurrent = false);
+    const [page, lease] = await Promise.all([listLeases(cursors.at(-1)), id ? getLease(id) : null]);
+    return { page, selected: id ? { id, lease } : null };
   });
+  const page = $derived(leases.value?.page);
+  const selected = $derived(leases.value?.selected);
 
   function grant(): void {
     feedback.confirm({
@@ -57,7 +44,7 @@
 
   async function renew(id: string): Promise<string> {
     await keepAlive(id);
-    refreshCount++;
+    leases.refresh();
     return `Renewed lease ${id}.`;
   }
 
@@ -72,20 +59,21 @@
       isDangerous: true,
       onConfirm: async () => {
         await revokeLease(id);
-        refreshCount++;
+        leases.refresh();
         return `Revoked lease ${id}.`;
       },
     });
   }
 </script>
 
-<Page title="Leases" description="When a lease expires or is revoked, its keys are deleted.">
+<Page
+  title="Leases"
+  description="When a lease expires or is revoked, its keys are deleted."
+  failure={leases.failure}
+>
   {#snippet actions()}
     <button class="button" disabled={!session.may.write} onclick={grant}>Grant lease</button>
   {/snippet}
-  {#if failure}
-    <p role="alert" class="mb-4 rounded-md bg-error-soft p-3 text-error">{failure}</p>
-  {/if}
   <div class="grid items-start gap-4 min-[900px]:grid-cols-2">
     <section class="panel min-w-0" aria-label="Leases">
       <table class="data-table">

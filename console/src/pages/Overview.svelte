@@ -1,12 +1,15 @@
 <script lang="ts">
   import ProgressBar from '../components/ProgressBar.svelte';
+  import BackupPanel from '../components/BackupPanel.svelte';
   import Chart from '../components/Chart.svelte';
   import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
+  import TimeRangePicker from '../components/TimeRangePicker.svelte';
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
   import { timeAgo, bytes, count, percent, plural, rate, seconds, humanize } from '../lib/format';
   import { live } from '../lib/live.svelte';
+  import { ChartData } from '../lib/timeline.svelte';
   import type { StatsSample } from '../lib/types';
   import { route } from '../lib/route.svelte';
   import { assessHealth, DISCONNECTED } from '../lib/health';
@@ -18,12 +21,12 @@
       ? DISCONNECTED
       : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
   );
-  const times = $derived(live.stats.map((sample) => sample.at_ms));
+  const charts = new ChartData();
   const latency = (operation: 'read' | 'write' | 'batch', quantile: 'p50' | 'p99') =>
-    live.stats.map((sample) => sample.latency[operation]?.[quantile] ?? null);
+    charts.samples.map((sample) => sample.latency[operation]?.[quantile] ?? null);
   /** Traffic is unknown, not zero, while no router responds to scrapes. */
   const traffic = (select: (traffic: StatsSample['traffic']) => number) =>
-    live.stats.map((sample) => (sample.routers > 0 ? select(sample.traffic) : null));
+    charts.samples.map((sample) => (sample.routers > 0 ? select(sample.traffic) : null));
   const capacity = $derived.by(() => {
     let [total, available, used] = [0, 0, 0];
     for (const { capacity } of live.stores) {
@@ -100,7 +103,7 @@
     <dt class="label">Ranges</dt>
     <dd class="text-xl font-semibold">
       {count(cluster.counts.ranges)}<span class="ml-1.5 text-base font-normal text-fg-subtle">
-        × {cluster.replication_factor}
+        {live.ranges.some((range) => range.rule) ? '' : `× ${cluster.replication_factor}`}
       </span>
     </dd>
   </div>
@@ -134,11 +137,15 @@
   </div>
 </dl>
 
+<div class="mb-2 flex items-center justify-end gap-4">
+  {#if charts.history.failure}<p role="alert" class="text-error">{charts.history.failure}</p>{/if}
+  <TimeRangePicker />
+</div>
 <div class="mb-4 grid gap-4 min-[1000px]:grid-cols-2">
   <div class="panel">
     <Chart
       name="Throughput"
-      {times}
+      times={charts.times}
       formatValue={(v) => `${rate(v)}/s`}
       minAxisMax={10}
       lines={[
@@ -165,7 +172,7 @@
   <div class="panel">
     <Chart
       name="Latency, p50 / p99"
-      {times}
+      times={charts.times}
       formatValue={seconds}
       minAxisMax={0.001}
       lines={[
@@ -193,6 +200,7 @@
 </section>
 
 <SequencerPanel />
+<BackupPanel />
 
 <div class="grid gap-4 min-[1000px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]">
   <section class="panel overflow-x-auto">

@@ -2,9 +2,11 @@
   import Chart from '../components/Chart.svelte';
   import Page from '../components/Page.svelte';
   import StoreName from '../components/StoreName.svelte';
+  import TimeRangePicker from '../components/TimeRangePicker.svelte';
   import { storeColor } from '../lib/colors';
   import { rate, seconds } from '../lib/format';
   import { live } from '../lib/live.svelte';
+  import { ChartData } from '../lib/timeline.svelte';
 
   /** Stages of a write on the leader's store, in order. */
   const STAGES: { name: string; title: string; description: string }[] = [
@@ -78,12 +80,13 @@
     const [worst, median] = [sorted[0], sorted[Math.floor(sorted.length / 2)]];
     return worst && median && worst.p99 > 2.5 * median.p99 && worst.p99 > 0.005 ? worst : null;
   });
-  const times = $derived(live.stats.map((sample) => sample.at_ms));
+  const charts = new ChartData();
 </script>
 
 <Page
   title="Write pipeline"
   description="Write latency by stage over the last minute, from arrival at the leader to apply."
+  failure={charts.history.failure}
 >
   <section class="panel mb-4 p-4">
     <div class="flex flex-wrap items-baseline gap-x-6 gap-y-1 pb-4">
@@ -145,17 +148,18 @@
     </ol>
   </section>
 
+  <div class="mb-2 flex justify-end"><TimeRangePicker /></div>
   <div class="mb-4 grid gap-4 min-[1000px]:grid-cols-2">
     <div class="panel">
       <Chart
         name="fsync p99 by store"
-        {times}
+        times={charts.times}
         formatValue={seconds}
         minAxisMax={0.001}
         lines={live.stores.map((store) => ({
           name: store.name,
           color: storeColor(store.id),
-          values: live.stats.map(
+          values: charts.samples.map(
             (sample) =>
               sample.stores.find((entry) => entry.id === store.id)?.stages.fsync?.p99 ?? null,
           ),
@@ -165,13 +169,13 @@
     <div class="panel">
       <Chart
         name="Write p99 by leader store"
-        {times}
+        times={charts.times}
         formatValue={seconds}
         minAxisMax={0.001}
         lines={live.stores.map((store) => ({
           name: store.name,
           color: storeColor(store.id),
-          values: live.stats.map(
+          values: charts.samples.map(
             (sample) =>
               sample.stores.find((entry) => entry.id === store.id)?.stages.write?.p99 ?? null,
           ),

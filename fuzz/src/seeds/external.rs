@@ -127,6 +127,12 @@ fn bodies() -> Vec<Seed> {
         http("batch", http::BATCH, batch),
         http("batch-of-many", http::BATCH, &oversized),
         http("txn", http::TXN, txn),
+        http(
+            "ingest",
+            http::BATCH,
+            r#"{"leases":[{"id":"7","ttl":5,"owner":2}],"items":[{"key":"a","value":"1",
+            "revision":"5","create_revision":"2","version":3,"lease":"7"}]}"#,
+        ),
     ]
 }
 
@@ -157,11 +163,17 @@ fn admin_bodies() -> Vec<Seed> {
             "plan",
             concat!(
                 r#"{"add_stores":2,"labels":{"zone":"a"},"remove_stores":[1],"#,
+                r#""set_rules":{"a":{"prefix":"a/","replicas":5,"require":["zone=a"]}},"#,
                 r#""fail":["store=3","zone=b"],"bytes_per_second":5}"#
             ),
         ),
         ("placement-leader", r#"{"to":"p2"}"#),
         ("placement-remove", r#"{"name":"p2"}"#),
+        (
+            "restore-token",
+            r#"{"id": 2, "name": "app", "role": "read-only", "prefixes_base64": [],
+            "certificate": "app", "created_ms": 1, "limits": {}}"#,
+        ),
     ];
     let seeds = BODY_PARSERS.iter().zip(http::BODY..).zip(texts);
     let seeds = seeds.map(|(((name, _), kind), (expected_name, text))| {

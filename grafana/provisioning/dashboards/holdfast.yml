@@ -1,4 +1,4 @@
-# Loads every dashboard from the directory where grafana/dashboards is mounted.
+# Loads every dashboard from DASHBOARDS_DIR, which comes from Grafana's environment.
 apiVersion: 1
 providers:
   - name: holdfast
@@ -7,4 +7,4 @@ providers:
     disableDeletion: true
     allowUiUpdates: false
     options:
-      path: /var/lib/grafana/dashboards/holdfast
+      path: ${DASHBOARDS_DIR}

@@ -18,7 +18,7 @@ use crate::stats::scrape::sample::ScrapedMetrics;
 pub type BodyParser = fn(&Bytes) -> bool;
 
 /// The body parsers of the admin API, by resource.
-pub const BODY_PARSERS: [(&str, BodyParser); 11] = [
+pub const BODY_PARSERS: [(&str, BodyParser); 12] = [
     ("config", |body| {
         let patched = query::parse_body::<Value>(body)
             .map(|patch| Settings::default().patched(&patch).is_ok());
@@ -57,6 +57,12 @@ pub const BODY_PARSERS: [(&str, BodyParser); 11] = [
         "placement-remove",
         parses_as::<cluster::RemoveMemberRequest>,
     ),
+    ("restore-token", |body| {
+        let request = query::parse_body(body);
+        request
+            .and_then(tokens::RestoreTokenRequest::into_credential)
+            .is_ok()
+    }),
 ];
 
 fn parses_as<T: DeserializeOwned>(body: &Bytes) -> bool {

@@ -48,6 +48,7 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Value {
         "hot_key": hot.and_then(|hot| hot.key.as_ref()).map(hot_key),
         "load_split": hot.and_then(|hot| hot.split.as_ref()).map(load_split),
         "state": view.range_health(range).name(),
+        "rule": view.rule(range).map(|rule| &rule.name),
         "operator_id": view.state.operators.on_range(range.id).map(|operator| operator.id),
     });
     json.extend(fields.as_object().cloned().unwrap_or_default());

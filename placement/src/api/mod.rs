@@ -139,6 +139,7 @@ fn routes(admin: AdminState) -> Router {
         .route("/v1/placement/add", post(v1::cluster::add_members))
         .route("/v1/placement/remove", post(v1::cluster::remove_member))
         .route("/v1/routers/remove", post(v1::routers::remove))
+        .route("/v1/backup", axum::routing::put(v1::backup_status::report))
         .route("/v1/stores", get(v1::stores::list))
         .route("/v1/stores/{id}", get(v1::stores::show))
         .route("/v1/stores/{id}/drain", post(v1::decommission::drain))
@@ -171,6 +172,13 @@ fn routes(admin: AdminState) -> Router {
             post(v1::unsafe_recovery::recover_range),
         )
         .route("/v1/recover", post(v1::unsafe_recovery::recover_all))
+        .route("/v1/rules", get(v1::rules::list))
+        .route(
+            "/v1/rules/{name}",
+            get(v1::rules::show)
+                .put(v1::rules::set)
+                .delete(v1::rules::delete),
+        )
         .route("/v1/plan", post(v1::plan::dry_run))
         .route("/v1/operators", get(v1::operators::list))
         .route(
@@ -178,12 +186,22 @@ fn routes(admin: AdminState) -> Router {
             get(v1::operators::show).delete(v1::operators::cancel),
         )
         .route("/v1/decisions", get(v1::decisions::list))
+        .route("/v1/slow-requests", get(v1::slow_requests::list))
         .route("/v1/live", get(v1::live::stream))
         .route(
             "/v1/config",
             get(v1::settings::show).patch(v1::settings::patch),
         )
+        .route("/v1/backup/config", get(v1::restore::config))
+        .route(
+            "/v1/restore",
+            get(v1::restore::show)
+                .put(v1::restore::begin)
+                .delete(v1::restore::end),
+        )
+        .route("/v1/restore/tokens", post(v1::tokens::restore))
         .route("/v1/heatmap", get(v1::heatmap::show))
+        .route("/v1/stats", get(v1::stats::list))
         .route("/v1/tokens", get(v1::tokens::list).post(v1::tokens::create))
         .route("/v1/tokens/{id}", axum::routing::delete(v1::tokens::revoke))
         .route(

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use holdfast_common::types::range::Descriptor;
 
 use super::routers::RouterState;
+use super::rule_status;
 use super::view::{ClusterView, StoreHealth};
 use crate::fsm::state::StoreRecord;
 use crate::metrics::store_state;
@@ -68,11 +69,17 @@ const CHECKS: &[(&str, HealthStatus, Check)] = &[
         HealthStatus::Degraded,
         sequencer_under_replicated,
     ),
+    ("rule_violated", HealthStatus::Degraded, rule_violated),
     ("replicas_lagging", HealthStatus::Degraded, replicas_lagging),
     ("disk_full", HealthStatus::Degraded, disk_full),
     ("disk_slow", HealthStatus::Degraded, disk_slow),
     ("store_not_up", HealthStatus::Degraded, store_not_up),
     ("router_not_up", HealthStatus::Degraded, router_not_up),
+    (
+        "restore_unfinished",
+        HealthStatus::Degraded,
+        restore_unfinished,
+    ),
     ("repair_disabled", HealthStatus::Degraded, repair_disabled),
 ];
 
@@ -224,6 +231,16 @@ fn unknown_spans(view: &ClusterView<'_>) -> Option<String> {
     (count > 0).then(|| format!("key spans for which no store has reported a range: {count}"))
 }
 
+fn rule_violated(view: &ClusterView<'_>) -> Option<String> {
+    let statuses = rule_status::evaluate(&view.state.rules, view);
+    join_truncated(statuses.into_iter().filter_map(|(name, status)| {
+        let count = status.misplaced;
+        let misplaced = || format!("ranges that rule {name} has yet to split or move: {count}");
+        let problem = status.problems().into_iter().next();
+        problem.or_else(|| (count > 0).then(misplaced))
+    }))
+}
+
 fn replicas_lagging(view: &ClusterView<'_>) -> Option<String> {
     let mut counts = BTreeMap::new();
     // Other checks cover ranges without a leader and stores that are not up.
@@ -293,6 +310,14 @@ fn router_not_up(view: &ClusterView<'_>) -> Option<String> {
     }))
 }
 
+fn restore_unfinished(view: &ClusterView<'_>) -> Option<String> {
+    let revision = view.state.unfinished_restore.as_ref()?.revision;
+    Some(format!(
+        "the restore of revision {revision} is unfinished, so keys may be missing: if `holdfast \
+         backup restore` has stopped, run it again"
+    ))
+}
+
 fn repair_disabled(view: &ClusterView<'_>) -> Option<String> {
     let reason = "lost replicas are not replaced because schedulers.repair is off";
     (!view.state.settings.schedulers.repair).then(|| reason.to_owned())
@@ -303,9 +328,18 @@ fn under_replicated(view: &ClusterView<'_>) -> Option<String> {
     let count = ranges
         .filter(|range| view.is_under_replicated(range))
         .count();
-    let (configured, possible) = (view.state.replication_factor(), view.state.target_voters());
-    let mut reason =
-        format!("ranges with fewer replicas than replication_factor ({configured}): {count}");
+    let (configured, possible) = (
+        view.state.replication_factor(),
+        view.state.target_voters(None),
+    );
+    let or_rule = if view.state.rules.is_empty() {
+        ""
+    } else {
+        " or their placement rule"
+    };
+    let mut reason = format!(
+        "ranges with fewer replicas than replication_factor ({configured}){or_rule}: {count}"
+    );
     if possible < configured {
         reason +=
             &format!("; only {possible} can be placed: add stores or lower replication_factor");

@@ -6,6 +6,7 @@ pub(crate) mod lag;
 pub(crate) mod range_load;
 pub mod reports;
 pub(crate) mod routers;
+pub(crate) mod rule_status;
 mod sequencer;
 pub(crate) mod unknown_stores;
 pub mod view;

@@ -14,6 +14,7 @@ use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::reports::{RangeLeader, StoreReports};
 use super::sequencer;
+use crate::fsm::rules::Rule;
 use crate::fsm::state::{ClusterState, StoreIntent, StoreRecord};
 use crate::operator::Operator;
 
@@ -289,6 +290,17 @@ impl<'a> ClusterView<'a> {
         moving.get(&store).copied().unwrap_or(0)
     }
 
+    /// Returns the placement rule that applies to a range.
+    pub fn rule(&self, range: &Descriptor) -> Option<&'a Rule> {
+        self.state.rules.for_span(&range.span)
+    }
+
+    /// Returns true unless the range's placement rule excludes the store.
+    pub fn is_allowed(&self, range: &Descriptor, store: StoreId) -> bool {
+        let record = self.state.stores.get(&store);
+        record.is_none_or(|store| self.state.rules.allows(&range.span, store))
+    }
+
     /// Returns the stores that can receive a new replica of `range`.
     pub fn candidates(&self, range: &Descriptor) -> impl Iterator<Item = &'a StoreRecord> {
         let stores = self.state.stores.values();
@@ -301,10 +313,11 @@ impl<'a> ClusterView<'a> {
             && self.store_health(store.id) == StoreHealth::Up
             && range.replica_on(store.id).is_none()
             && self.has_space_for(store.id, range.id)
+            && self.state.rules.allows(&range.span, store)
     }
 
     /// Returns true if a store has enough free space for a replica of a range, with headroom.
-    fn has_space_for(&self, store: StoreId, range: RangeId) -> bool {
+    pub(super) fn has_space_for(&self, store: StoreId, range: RangeId) -> bool {
         let Some(report) = self.reports.store(store) else {
             return false;
         };
@@ -336,13 +349,13 @@ impl<'a> ClusterView<'a> {
         if range.span.is_system() {
             sequencer::required_voters(self.state.replication_factor())
         } else {
-            self.state.replication_factor()
+            self.state.required_voters(self.rule(range))
         }
     }
 
     /// Returns the number of voters that schedulers aim for with the current stores.
     pub fn target_voters(&self, range: &Descriptor) -> usize {
-        let user_voters = self.state.target_voters();
+        let user_voters = self.state.target_voters(self.rule(range));
         if range.span.is_system() {
             sequencer::required_voters(user_voters).max(sequencer::preferred_voters(range, self))
         } else {
@@ -441,7 +454,7 @@ impl<'a> ClusterView<'a> {
         count - down
     }
 
-    /// Returns true if a range has fewer live voters than the replication factor requires.
+    /// Returns true if a range has fewer live voters than it requires.
     pub fn is_under_replicated(&self, range: &Descriptor) -> bool {
         self.live_voters(range) < self.required_voters(range)
     }

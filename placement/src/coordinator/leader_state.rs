@@ -28,6 +28,7 @@ use crate::schedule::decision::DecisionLog;
 use crate::schedule::drain_progress::DrainTracker;
 use crate::stats::heatmap::Heatmap;
 use crate::stats::scrape::history::StatsHistory;
+use crate::stats::slow_requests::SlowRequests;
 
 /// Maximum number of steps in a heartbeat response. Later responses carry the rest.
 const MAX_STEPS_PER_HEARTBEAT: usize = 256;
@@ -62,6 +63,8 @@ pub struct LeaderState {
     pub(crate) state_cache: LiveStateCache,
     stats_history: Mutex<StatsHistory>,
     stats_samples: watch::Sender<u64>,
+    /// The slow-request log. No other lock is taken with this one.
+    pub(crate) slow_requests: Mutex<SlowRequests>,
     ended: CancellationToken,
 }
 
@@ -100,6 +103,7 @@ impl LeaderState {
             state_cache: LiveStateCache::default(),
             stats_history: Mutex::default(),
             stats_samples: watch::Sender::new(0),
+            slow_requests: Mutex::default(),
             ended: CancellationToken::new(),
         }
     }

@@ -8,6 +8,8 @@ use holdfast_common::proto::access::{AccessRules, Credential, Permission};
 use holdfast_common::security::acl::{TOKEN_BYTES, TOKEN_PREFIX};
 use serde::{Deserialize, Serialize};
 
+use super::rollback::MAX_SEEN_ID;
+
 /// Maximum number of credentials. Routers receive all of them in one message.
 pub const MAX_CREDENTIALS: usize = 1_000;
 
@@ -84,25 +86,56 @@ impl AccessControl {
             };
         }
         validate_credential(requested)?;
+        let is_first = credentials.is_empty();
+        if is_first && !is_permanent_admin(requested) {
+            return Err(AccessError::LastAdmin);
+        }
+        let id = self.insert(Credential {
+            id: 0,
+            ..requested.clone()
+        })?;
+        self.rules.auth_required |= is_first;
+        Ok(id)
+    }
+
+    /// Adds a credential from a backup and returns its ID. It keeps its name and ID if they are
+    /// available. Never changes an existing credential or enables authentication, because either
+    /// could lock out the admin who is restoring. Repeating the command has no effect.
+    ///
+    /// # Errors
+    /// See [`AccessError`].
+    pub fn restore(&mut self, saved: &Credential) -> Result<u64, AccessError> {
+        let mut credentials = self.rules.credentials.iter();
+        if let Some(existing) = credentials.find(|it| it.authenticator == saved.authenticator) {
+            return Ok(existing.id);
+        }
+        validate_credential(saved)?;
+        match self.insert(saved.clone()) {
+            Err(AccessError::NameTaken(name)) => self.insert(Credential {
+                name: format!("{name:.96}-restored-{}", saved.id),
+                ..saved.clone()
+            }),
+            result => result,
+        }
+    }
+
+    /// Adds a valid credential. Allocates a new ID unless its own exceeds all earlier ones.
+    fn insert(&mut self, credential: Credential) -> Result<u64, AccessError> {
+        let credentials = &mut self.rules.credentials;
         if credentials
             .iter()
-            .any(|existing| existing.name == requested.name)
+            .any(|existing| existing.name == credential.name)
         {
-            return Err(AccessError::NameTaken(requested.name.clone()));
+            return Err(AccessError::NameTaken(credential.name));
         }
         if credentials.len() >= MAX_CREDENTIALS {
             return Err(AccessError::TooMany);
         }
-        if credentials.is_empty() && !is_permanent_admin(requested) {
-            return Err(AccessError::LastAdmin);
-        }
-        self.last_id += 1;
-        let is_first = self.rules.credentials.is_empty();
-        self.rules.credentials.push(Credential {
+        self.last_id = credential.id.min(MAX_SEEN_ID).max(self.last_id + 1);
+        credentials.push(Credential {
             id: self.last_id,
-            ..requested.clone()
+            ..credential
         });
-        self.rules.auth_required |= is_first;
         // The version must exceed both the current one and any that routers received before the
         // state was lost: see `starting_after`.
         self.rules.version = self.last_id.max(self.rules.version + 1);
@@ -222,6 +255,27 @@ mod tests {
         assert_eq!(access.grant(&credential("admin", Permission::Admin)), Ok(1));
         assert!(access.rules.auth_required);
         assert_eq!(access.grant(&reader), Ok(2));
+    }
+
+    #[test]
+    fn restore_keeps_existing_credentials_and_the_auth_switch() {
+        let mut access = AccessControl::default();
+        let reader = Credential {
+            id: 5,
+            ..credential("app", Permission::ReadOnly)
+        };
+        let namesake = Credential {
+            id: 5,
+            name: "app".to_owned(),
+            ..credential("other", Permission::Admin)
+        };
+        for _ in 0..2 {
+            assert_eq!(access.restore(&reader), Ok(5));
+            assert_eq!(access.restore(&namesake), Ok(6));
+        }
+        assert_eq!(access.rules.credentials[0], reader);
+        assert_eq!(access.rules.credentials[1].name, "app-restored-5");
+        assert!(!access.rules.auth_required);
     }
 
     #[test]

@@ -18,8 +18,11 @@ use serde::{Deserialize, Serialize};
 use super::access;
 use super::member_slot::MemberSlot;
 use super::rollback::ClusterConfig;
+use super::rules::{Rule, RuleError, Rules};
 use super::settings::Settings;
-use super::state::{ClusterState, IdCounters, MemberRecord, StoreIntent, StoreRecord};
+use super::state::{
+    BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, StoreIntent, StoreRecord,
+};
 use crate::operator::plan::{self, IdAllocator};
 use crate::operator::recover::is_irrevocable;
 use crate::operator::{
@@ -154,6 +157,19 @@ pub enum Command {
         /// Wall-clock time in milliseconds.
         now_ms: u64,
     },
+    /// Records the start of a restore from a backup. The result is [`PlacementResult::Applied`],
+    /// with false if another restore is unfinished.
+    BeginRestore(RestoreRecord),
+    /// Records the end of a restore from a backup.
+    EndRestore,
+    /// Adds a credential from a backup. The result is that of `Grant`.
+    RestoreCredential(Box<Credential>),
+    /// Adds a placement rule, or replaces the one with its name.
+    SetRule(Box<Rule>),
+    /// Deletes the placement rule with this name.
+    DeleteRule(String),
+    /// Records a completed backup.
+    ReportBackup(BackupStatus),
 }
 
 /// Result of applying a [`Command`].
@@ -177,6 +193,8 @@ pub enum PlacementResult {
     Applied(bool),
     /// Result of `Grant` (the credential's ID), and of `Revoke` and `SetAuthRequired` (0).
     Access(Result<u64, access::AccessError>),
+    /// Result of `SetRule` and `DeleteRule`.
+    Rule(Result<(), RuleError>),
 }
 
 /// The parts of the state that a command changed, used to notify watchers.
@@ -236,6 +254,10 @@ impl ClusterState {
                 self.routers.retain(|_, other| other != incarnation);
                 PlacementResult::Done
             }
+            Command::ReportBackup(status) => {
+                self.backup = Some(*status);
+                PlacementResult::Done
+            }
             Command::AllocateIds { count } => PlacementResult::Ids(self.allocate_ids(*count)),
             Command::UpdateRanges(descriptors) => {
                 self.update_ranges(descriptors, changes);
@@ -267,9 +289,27 @@ impl ClusterState {
                 changes.scheduling = true;
                 PlacementResult::SettingsUpdated(self.update_settings(*expected_version, settings))
             }
+            Command::SetRule(rule) => {
+                self.update_rules(changes, |rules| rules.set(Rule::clone(rule)))
+            }
+            Command::DeleteRule(name) => self.update_rules(changes, |rules| rules.delete(name)),
             Command::Grant(credential) => {
                 changes.access = true;
                 PlacementResult::Access(self.access.grant(credential))
+            }
+            Command::BeginRestore(restore) => {
+                let recorded = self
+                    .unfinished_restore
+                    .get_or_insert_with(|| restore.clone());
+                PlacementResult::Applied(*recorded == *restore)
+            }
+            Command::EndRestore => {
+                self.unfinished_restore = None;
+                PlacementResult::Done
+            }
+            Command::RestoreCredential(credential) => {
+                changes.access = true;
+                PlacementResult::Access(self.access.restore(credential))
             }
             Command::Revoke { id } => {
                 changes.access = true;
@@ -621,6 +661,19 @@ impl ClusterState {
         self.settings = settings.clone();
         self.settings_version += 1;
         true
+    }
+
+    fn update_rules(
+        &mut self,
+        changes: &mut StateChanges,
+        update: impl FnOnce(&mut Rules) -> Result<(), RuleError>,
+    ) -> PlacementResult {
+        let result = update(&mut self.rules);
+        if result.is_ok() {
+            self.settings_version = self.settings_version.saturating_add(1);
+            changes.scheduling = true;
+        }
+        PlacementResult::Rule(result)
     }
 
     /// Returns the ID for the next member in `slot`.

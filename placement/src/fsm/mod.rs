@@ -9,6 +9,7 @@ pub mod map_watch;
 pub mod member_slot;
 pub mod range_map;
 pub mod rollback;
+pub mod rules;
 pub mod settings;
 pub mod snapshot;
 pub mod state;

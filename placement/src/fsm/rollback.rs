@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
 use super::command::StateChanges;
+use super::rules::Rules;
 use super::settings::Settings;
 use super::state::{ClusterState, IdCounters};
 use crate::operator::OperatorStatus;
@@ -21,11 +22,12 @@ const SKIPPED_IDS: IdWatermarks = IdWatermarks {
 /// and IDs exact as JSON numbers.
 pub(crate) const MAX_SEEN_ID: u64 = 1 << 52;
 
-/// The live settings and the access rules: the contents of a
+/// The live settings, the placement rules and the access rules: the contents of a
 /// [`ConfigBackup`](holdfast_common::proto::rollback::ConfigBackup).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ClusterConfig {
     settings: Settings,
+    rules: Rules,
     settings_version: u64,
     access: AccessControl,
 }
@@ -46,10 +48,11 @@ impl IdCounters {
 }
 
 impl ClusterState {
-    /// Returns a copy of the settings and the access rules.
+    /// Returns a copy of the settings, the placement rules and the access rules.
     pub(crate) fn config(&self) -> ClusterConfig {
         ClusterConfig {
             settings: self.settings.clone(),
+            rules: self.rules.clone(),
             settings_version: self.settings_version,
             access: self.access.clone(),
         }
@@ -78,6 +81,7 @@ impl ClusterState {
         }
         if let Some(newer) = settings {
             self.settings = newer.settings.clone();
+            self.rules = newer.rules.clone();
             self.settings_version = newer.settings_version;
         }
         if let Some(newer) = access {

@@ -6,6 +6,8 @@ use holdfast_common::text::units::Unit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::rules::parse_label;
+
 /// Settings that can be changed while the cluster runs. Sizes are in bytes, and the name of a
 /// duration gives its unit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,7 +59,7 @@ pub struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Schedulers {
-    /// Adds and removes replicas to maintain the replication factor.
+    /// Adds and removes replicas to maintain the replication factor, and enforces placement rules.
     pub repair: bool,
     /// Splits ranges that exceed `split_bytes`.
     pub split: bool,
@@ -265,11 +267,7 @@ impl Settings {
             "history_retention_seconds",
             "10 seconds to 30 days",
         )?;
-        let is_label = |label: &String| {
-            label
-                .split_once('=')
-                .is_some_and(|(name, value)| !name.is_empty() && !value.is_empty())
-        };
+        let is_label = |label: &String| parse_label(label).is_some();
         check(
             self.leader_preference.len() <= MAX_PREFERENCES
                 && self.leader_preference.iter().all(is_label),

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::access::AccessControl;
 use super::range_map;
 use super::range_map::RangeMap;
+use super::rules::{Rule, Rules, parse_label};
 use super::settings::Settings;
 use crate::operator::Operators;
 
@@ -38,7 +39,9 @@ pub struct ClusterState {
     pub operators: Operators,
     /// Live settings.
     pub settings: Settings,
-    /// Incremented on every settings change.
+    /// Placement rules.
+    pub rules: Rules,
+    /// Incremented on every change to the settings or the placement rules.
     pub settings_version: u64,
     /// The next IDs to allocate.
     pub next_ids: IdCounters,
@@ -46,6 +49,30 @@ pub struct ClusterState {
     pub access: AccessControl,
     /// True if the state was ever restored after a disk rollback.
     pub was_rolled_back: bool,
+    /// The backup that was reported last.
+    pub backup: Option<BackupStatus>,
+    /// The restore from a backup that has started and not finished.
+    pub unfinished_restore: Option<RestoreRecord>,
+}
+
+/// The state that a restore loads into the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreRecord {
+    /// ID of the cluster that was backed up.
+    pub source: String,
+    /// The revision of that cluster.
+    pub revision: u64,
+}
+
+/// A completed backup. Used only for monitoring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupStatus {
+    /// The last saved revision.
+    pub revision: u64,
+    /// A time at which that revision was current, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// True if the backup was going to continue.
+    pub is_continuous: bool,
 }
 
 /// The next IDs to allocate. The counters only increase.
@@ -135,6 +162,23 @@ impl StoreRecord {
         self.labels.get("zone")
     }
 
+    /// Returns true if the store has a label such as `zone=a`.
+    pub fn has_label(&self, label: &str) -> bool {
+        parse_label(label)
+            .is_some_and(|(name, value)| self.labels.get(name).is_some_and(|own| own == value))
+    }
+
+    /// Returns the index of the first of `preferred` that the store has, or else their number.
+    pub fn preference_rank(&self, preferred: &[String]) -> usize {
+        let position = preferred.iter().position(|label| self.has_label(label));
+        position.unwrap_or(preferred.len())
+    }
+
+    /// Returns true if the store is in the cluster and is not leaving it.
+    pub fn is_staying(&self) -> bool {
+        matches!(self.intent, StoreIntent::Active | StoreIntent::Draining)
+    }
+
     /// Returns true if the store is removed as soon as it has no replicas.
     pub fn is_leaving(&self) -> bool {
         matches!(
@@ -160,9 +204,12 @@ impl Default for ClusterState {
             map: RangeMap::default(),
             operators: Operators::default(),
             settings: Settings::default(),
+            rules: Rules::default(),
             settings_version: 0,
             access: AccessControl::default(),
             was_rolled_back: false,
+            backup: None,
+            unfinished_restore: None,
             next_ids: IdCounters {
                 store: 1,
                 range_or_replica: 1,
@@ -205,9 +252,15 @@ impl ClusterState {
         usize::from(self.settings.replication_factor)
     }
 
-    /// Returns the number of voters that schedulers aim for: the replication factor, capped at the
-    /// number of stores.
-    pub fn target_voters(&self) -> usize {
+    /// Returns the configured number of voters of a user range under `rule`.
+    pub fn required_voters(&self, rule: Option<&Rule>) -> usize {
+        let replicas = rule.and_then(|rule| rule.replicas);
+        replicas.map_or(self.replication_factor(), usize::from)
+    }
+
+    /// Returns the number of voters that schedulers aim for under `rule`: the configured number,
+    /// capped at the number of allowed stores.
+    pub fn target_voters(&self, rule: Option<&Rule>) -> usize {
         // A lost store counts until its replicas are replaced, so that a shortage of stores stays
         // visible.
         let staying = |store: &&StoreRecord| {
@@ -216,8 +269,9 @@ impl ClusterState {
                 StoreIntent::Decommissioning | StoreIntent::Removed
             )
         };
-        self.replication_factor()
-            .min(self.stores.values().filter(staying).count())
+        let stores = self.stores.values().filter(staying);
+        let allowed = stores.filter(|store| rule.is_none_or(|rule| rule.allows(store)));
+        allowed.take(self.required_voters(rule)).count()
     }
 
     /// Returns true if no current or future operator can add this replica to its range. Replica IDs

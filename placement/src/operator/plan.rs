@@ -156,9 +156,15 @@ fn merge(
         return Err(PlanError::RangeBusy(into, busy.id));
     }
     let left = state.map.get(into).ok_or(PlanError::NoSuchRange(into))?;
-    if left.span.join(&range.span).is_none() {
+    let Some(joined) = left.span.join(&range.span) else {
         return Err(conflict(format!(
             "range {} is not the right neighbor of range {into}",
+            range.id
+        )));
+    };
+    if state.rules.has_bound_in(&joined) {
+        return Err(conflict(format!(
+            "ranges {into} and {} cannot be merged across the bound of a placement rule",
             range.id
         )));
     }
@@ -230,6 +236,14 @@ fn add_learner_steps(
     if store.intent != StoreIntent::Active {
         return Err(conflict(format!(
             "store {to} is not active and accepts no new replicas"
+        )));
+    }
+    if let Some(rule) = state.rules.for_span(&range.span)
+        && !rule.allows(store)
+    {
+        return Err(conflict(format!(
+            "rule {} does not allow range {} on store {to}",
+            rule.name, range.id
         )));
     }
     if range.replica_on(to).is_some() {

@@ -33,6 +33,7 @@ use super::store_load::{StoreLoads, range_load};
 use super::{Proposal, Scheduler, StoreScore};
 use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
+use crate::fsm::state::StoreRecord;
 use crate::operator::OperatorKind;
 
 /// The `balance` scheduler.
@@ -78,6 +79,7 @@ struct BalancePlan<'a> {
     view: &'a ClusterView<'a>,
     weights: BTreeMap<StoreId, u64>,
     space: ProjectedSpace,
+    classes: BTreeMap<StoreId, StoreClass<'a>>,
     /// The ranges that can be moved off each store, heaviest first.
     movable: BTreeMap<StoreId, Vec<(u64, &'a Descriptor)>>,
     /// The ranges with too many replicas in one zone.
@@ -86,6 +88,9 @@ struct BalancePlan<'a> {
     zone_moves: usize,
     moved: BTreeSet<RangeId>,
 }
+
+/// A store's zone, and for each placement rule, whether it allows the store.
+type StoreClass<'a> = (Option<&'a String>, Vec<bool>);
 
 struct ZoneSkewedRange<'a> {
     weight: u64,
@@ -103,12 +108,17 @@ impl<'a> BalancePlan<'a> {
             .filter(|store| is_schedulable(**store, view));
         let mut weights: BTreeMap<StoreId, u64> = stores.map(|store| (*store, 0)).collect();
         let (store_loads, space) = (StoreLoads::new(view), ProjectedSpace::new(view));
-        let targets = weights
+        let stores: Vec<_> = weights
             .keys()
-            .filter(|store| space.has_ample_space(**store, 0));
-        let zones: BTreeSet<&String> = targets
-            .filter_map(|store| view.state.stores.get(store)?.zone())
+            .filter_map(|store| view.state.stores.get(store))
             .collect();
+        let target_zones = |range: &Descriptor| -> BTreeSet<&'a String> {
+            let targets = stores.iter().filter(|store| {
+                space.has_ample_space(store.id, 0) && view.is_allowed(range, store.id)
+            });
+            targets.copied().filter_map(StoreRecord::zone).collect()
+        };
+        let mut zones_by_rule = BTreeMap::new();
         let mut movable: BTreeMap<StoreId, Vec<(u64, &Descriptor)>> = BTreeMap::new();
         let mut skewed = Vec::new();
         for range in view.state.map.iter() {
@@ -126,7 +136,10 @@ impl<'a> BalancePlan<'a> {
                 for store in &sources {
                     movable.entry(*store).or_default().push((weight, range));
                 }
-                if is_zone_skewed(range, &zones, view) {
+                let zones = zones_by_rule
+                    .entry(view.rule(range).map(|rule| &rule.name))
+                    .or_insert_with(|| target_zones(range));
+                if is_zone_skewed(range, zones, view) {
                     skewed.push(ZoneSkewedRange {
                         weight,
                         range,
@@ -138,8 +151,13 @@ impl<'a> BalancePlan<'a> {
         for ranges in movable.values_mut() {
             ranges.sort_by_key(|(weight, range)| (Reverse(*weight), range.id));
         }
+        let classes = stores.into_iter().map(|store| {
+            let allowed = view.state.rules.iter().map(|rule| rule.allows(store));
+            (store.id, (store.zone(), allowed.collect()))
+        });
         Self {
             view,
+            classes: classes.collect(),
             weights,
             space,
             movable,
@@ -264,9 +282,9 @@ impl<'a> BalancePlan<'a> {
         let mean = self.mean();
         let order = self.stores_by_weight();
         for (source_weight, from) in order.iter().rev() {
-            // Cache the eligible ranges per target zone. With unequal zones the list is permanently
-            // empty, and a zone may have a hundred stores.
-            let mut eligible: BTreeMap<Option<&String>, Vec<(u64, &Descriptor)>> = BTreeMap::new();
+            // Cache the eligible ranges per class of targets. With unequal zones or with rules the
+            // list is permanently empty, and a class may have a hundred stores.
+            let mut eligible = BTreeMap::new();
             for (target_weight, to) in &order {
                 let gap = source_weight.saturating_sub(*target_weight);
                 if gap <= mean / TOLERANCE_DIVISOR {
@@ -280,14 +298,8 @@ impl<'a> BalancePlan<'a> {
                 {
                     continue;
                 }
-                let zone = self
-                    .view
-                    .state
-                    .stores
-                    .get(to)
-                    .and_then(|store| store.zone());
                 let ranges = eligible
-                    .entry(zone)
+                    .entry(self.classes.get(to))
                     .or_insert_with(|| self.eligible_ranges(*from, *to));
                 if let Some((weight, range)) = self.heaviest(ranges, (*from, *to), gap / 2) {
                     let (source_ratio, target_ratio) = (
@@ -305,11 +317,13 @@ impl<'a> BalancePlan<'a> {
         None
     }
 
-    /// Returns the ranges that can move from `from` to any store in the zone of `to` without
-    /// reducing their zone spread.
+    /// Returns the ranges that can move from `from` to any store in the class of `to` without
+    /// reducing their zone spread or violating their rule.
     fn eligible_ranges(&self, from: StoreId, to: StoreId) -> Vec<(u64, &'a Descriptor)> {
         let ranges = self.movable.get(&from).into_iter().flatten();
-        let eligible = ranges.filter(|(_, range)| self.keeps_zone_spread(range, from, to));
+        let eligible = ranges.filter(|(_, range)| {
+            self.view.is_allowed(range, to) && self.keeps_zone_spread(range, from, to)
+        });
         eligible.copied().collect()
     }
 

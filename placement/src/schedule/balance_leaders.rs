@@ -107,16 +107,23 @@ fn preferred_transfer(
     view: &ClusterView<'_>,
 ) -> Option<(StoreId, StoreId)> {
     let from = view.leader(range.id)?.store;
-    let current_rank = preference_rank(from, view);
+    let current_rank = preference_rank(range, from, view);
     // Stores that are being evacuated are left to `evacuate`.
     let better = leader_candidates(range, view)
         .into_iter()
         .map(|candidate| candidate.store)
-        .filter(|store| preference_rank(*store, view) < current_rank && counts.contains_key(&from))
+        .filter(|store| {
+            preference_rank(range, *store, view) < current_rank && counts.contains_key(&from)
+        })
         .filter(|store| !view.is_full(*store));
     let leader_count = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
-    let to =
-        better.min_by_key(|store| (preference_rank(*store, view), leader_count(store), *store))?;
+    let to = better.min_by_key(|store| {
+        (
+            preference_rank(range, *store, view),
+            leader_count(store),
+            *store,
+        )
+    })?;
     Some((from, to))
 }
 
@@ -163,7 +170,9 @@ fn best_transfer(
                     .filter(|store| {
                         store_loads.can_accept_leader(*store, units) && !view.is_full(*store)
                     })
-                    .filter(|store| preference_rank(*store, view) <= preference_rank(from, view));
+                    .filter(|store| {
+                        preference_rank(range, *store, view) <= preference_rank(range, from, view)
+                    });
                 let target =
                     stores.min_by_key(|store| (counts.get(store).copied().unwrap_or(0), *store))?;
                 Some((counts.get(&target).copied().unwrap_or(0), *range, target))

@@ -82,14 +82,20 @@ pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
     let view = &view.with_backoff(HashSet::new());
     let plan = HotPlan::new(view);
     let overloaded = plan.store_loads.overloaded().into_iter();
-    // If `leader_preference` selects a single store, that store gets all the load, and smaller
-    // ranges would not help.
+    // If `leader_preference` or a rule selects a single store, that store gets all the load, and
+    // smaller ranges would not help.
     let has_peers = |store: StoreId| {
         let others = view.state.stores.values().filter(|other| other.id != store);
         let mut eligible = others.filter(|other| {
             other.intent == StoreIntent::Active && view.store_health(other.id) == StoreHealth::Up
         });
-        eligible.any(|other| preference_rank(other.id, view) <= preference_rank(store, view))
+        eligible.any(|other| {
+            let mut led = plan.led_ranges.get(&store).into_iter().flatten();
+            led.any(|(_, range)| {
+                view.is_allowed(range, other.id)
+                    && preference_rank(range, other.id, view) <= preference_rank(range, store, view)
+            })
+        })
     };
     let stuck = overloaded
         .filter(|(store, load)| has_peers(*store) && plan.find_solution(*store, *load).is_none());
@@ -197,7 +203,7 @@ impl<'a> HotPlan<'a> {
             let candidates = leader_candidates(range, self.view).into_iter();
             candidates.filter_map(move |candidate| {
                 let to = candidate.store;
-                if preference_rank(to, self.view) > preference_rank(from, self.view) {
+                if preference_rank(range, to, self.view) > preference_rank(range, from, self.view) {
                     return None; // `balance_leaders` would move it back.
                 }
                 if self.view.is_full(to) {
@@ -223,7 +229,8 @@ impl<'a> HotPlan<'a> {
             self.view.candidates(range).filter_map(move |store| {
                 let to = store.id;
                 if self.view.is_penalized(to)
-                    || preference_rank(to, self.view) > preference_rank(from, self.view)
+                    || preference_rank(range, to, self.view)
+                        > preference_rank(range, from, self.view)
                 {
                     return None;
                 }

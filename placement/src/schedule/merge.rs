@@ -26,6 +26,10 @@ impl Scheduler for MergeSmallRanges {
     }
 
     fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        // A restore creates empty ranges and fills them later.
+        if view.state.unfinished_restore.is_some() {
+            return Vec::new();
+        }
         let (mut proposals, mut actionable) = (Vec::new(), 0);
         // The previous range, if it is eligible and not yet part of a pair.
         let mut previous: Option<(&Descriptor, MergeStats)> = None;
@@ -67,7 +71,7 @@ struct MergeStats {
 /// replicated on live stores, and its bounds are old enough.
 fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats> {
     let voters = range.voters().count();
-    let is_replicated = voters == range.replicas.len() && voters == view.state.target_voters();
+    let is_replicated = voters == range.replicas.len() && voters == view.target_voters(range);
     let mut replicas = range.replicas.iter();
     let all_up = replicas.all(|replica| view.store_health(replica.store) == StoreHealth::Up);
     if view.has_operator(range.id) || range.is_joint() || !is_replicated || !all_up {
@@ -102,9 +106,9 @@ fn merge_reason(
     let is_small = left_stats.bytes.min(right_stats.bytes) < settings.merge_bytes
         && bytes < settings.split_bytes / 2;
     let is_cold = ops <= settings.merge_ops_per_second as f64;
-    let is_adjacent = left.span.join(&right.span).is_some();
+    let has_one_rule = !view.state.rules.has_bound_in(&left.span.join(&right.span)?);
     let same_replica_count = left.replicas.len() == right.replicas.len();
-    (is_adjacent && is_small && is_cold && same_replica_count && can_colocate(left, right, view))
+    (has_one_rule && is_small && is_cold && same_replica_count && can_colocate(left, right, view))
         .then(|| {
             format!(
                 "small and cold: {bytes} bytes and {ops:.1} requests/s combined with range {}",

@@ -18,6 +18,7 @@ pub mod interval;
 mod merge;
 pub mod precheck;
 pub(crate) mod repair;
+mod rules;
 mod scatter;
 mod selector;
 mod split;
@@ -33,6 +34,7 @@ pub use self::evacuate::EvacuateStores;
 pub use self::hot::BalanceHotRanges;
 pub use self::merge::MergeSmallRanges;
 pub use self::repair::RepairReplicas;
+pub use self::rules::EnforceRules;
 pub use self::scatter::scatter;
 pub use self::split::SplitBySize;
 pub use self::split_by_load::SplitByLoad;
@@ -117,6 +119,7 @@ pub fn all_schedulers() -> Vec<Box<dyn Scheduler>> {
     vec![
         Box::new(RepairReplicas),
         Box::new(EvacuateStores),
+        Box::new(EnforceRules),
         Box::new(SplitBySize),
         Box::new(SplitByLoad),
         Box::new(MergeSmallRanges),

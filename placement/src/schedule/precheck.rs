@@ -125,10 +125,7 @@ struct EvacuationPlanner<'a> {
 impl EvacuationPlanner<'_> {
     fn check_remaining_stores(&mut self, store: &StoreRecord) {
         let state = self.view.state;
-        let stays = |other: &&StoreRecord| {
-            other.id != store.id
-                && matches!(other.intent, StoreIntent::Active | StoreIntent::Draining)
-        };
+        let stays = |other: &&StoreRecord| other.id != store.id && other.is_staying();
         let others = state.stores.values().filter(stays).count();
         let replication_factor = state.replication_factor();
         if others < replication_factor && !state.map.is_empty() {
@@ -136,6 +133,17 @@ impl EvacuationPlanner<'_> {
                 "only {others} stores would remain, but replication_factor is \
                  {replication_factor}: add a store first"
             ));
+        }
+        for rule in state.rules.iter().filter(|rule| rule.allows(store)) {
+            let others = state.stores.values().filter(stays);
+            let allowed = others.filter(|other| rule.allows(other)).count();
+            let (name, replicas) = (&rule.name, state.required_voters(Some(rule)));
+            if allowed < replicas {
+                self.add_problem(format!(
+                    "only {allowed} stores would remain for rule {name}, which needs {replicas}: \
+                     add a store or change the rule first"
+                ));
+            }
         }
     }
 

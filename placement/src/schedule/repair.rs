@@ -1,4 +1,4 @@
-//! The `repair` scheduler: keeps every range at the replication factor by adding missing voters,
+//! The `repair` scheduler: keeps every range at its replica count by adding missing voters,
 //! replacing lost ones and removing surplus ones.
 //!
 //! The system range comes first, because every write depends on it. No balancing scheduler moves
@@ -7,7 +7,9 @@
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::selector::{can_remove_voter, count_zone_peers, rank_targets, score_tier};
+use super::selector::{
+    can_remove_voter, count_zone_peers, preference_rank, rank_targets, score_tier,
+};
 use super::{MAX_PROPOSALS, Proposal, Scheduler, StoreScore, limit_proposals};
 use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
 use crate::fsm::settings::Settings;
@@ -174,7 +176,8 @@ fn needed_repair(
     if voters.len() < target {
         return Some((under_replicated, RepairAction::AddVoter));
     }
-    if voters.len() > view.max_voters(range) {
+    // A part of a range that is about to be split may be under a rule that needs all its voters.
+    if voters.len() > view.max_voters(range) && !view.state.rules.has_bound_in(&range.span) {
         return Some((RepairPriority::Surplus, RepairAction::RemoveVoter));
     }
     lost.map(|lost| (under_replicated, RepairAction::ReplaceVoter(*lost)))
@@ -261,19 +264,20 @@ fn choose_target(scores: &[StoreScore], view: &ClusterView<'_>) -> Option<StoreI
 }
 
 /// Proposes to remove a surplus voter. Prefers, in order: a voter that is down; one on a store that
-/// is leaving the cluster; the one with the most peers in its zone; the one on the store with the
-/// most replicas.
+/// is leaving the cluster or that the range's rule excludes; the one with the most peers in its
+/// zone; the one that is least preferred as leader; the one on the store with the most replicas.
 ///
-/// The leader is removed only if its store is leaving, since it would have to be moved anyway. A
-/// live voter is removed only if enough live voters remain and a majority of the rest are on stores
-/// that are up.
+/// The leader is removed only if it would have to be moved anyway. A live voter is removed only if
+/// enough live voters remain and a majority of the rest are on stores that are up.
 fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     let (voters, limit) = (voters(range), view.max_voters(range));
     let leader = view.leader(range.id)?.replica;
     let is_down = |voter: &Replica| view.is_voter_down(range.id, voter);
     let live = voters.iter().filter(|voter| !is_down(voter)).count();
     let store = |voter: &Replica| view.state.stores.get(&voter.store);
-    let is_leaving = |voter: &Replica| store(voter).is_some_and(StoreRecord::is_leaving);
+    let is_leaving = |voter: &Replica| {
+        store(voter).is_some_and(StoreRecord::is_leaving) || !view.is_allowed(range, voter.store)
+    };
     let zone_peers = |voter: &Replica| {
         store(voter).map_or(0, |store| count_zone_peers(range, None, store, view))
     };
@@ -289,6 +293,7 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
             is_down(voter),
             is_leaving(voter),
             zone_peers(voter),
+            preference_rank(range, voter.store, view),
             replica_count,
             voter.id,
         )

@@ -75,7 +75,9 @@ fn choose_store(
     let current = view.state.stores.get(&voter.store);
     scores.extend(
         current
-            .filter(|current| is_schedulable(current.id, view))
+            .filter(|current| {
+                is_schedulable(current.id, view) && view.is_allowed(range, current.id)
+            })
             .map(|current| {
                 let others = view.replica_count(current.id).saturating_sub(1);
                 StoreScore {
@@ -110,7 +112,7 @@ fn choose_leader(
         .map(|voter| voter.store)
         .filter(|store| is_schedulable(*store, view))
         .collect();
-    let rank = |store: &StoreId| (preference_rank(*store, view), leader_count(store));
+    let rank = |store: &StoreId| (preference_rank(range, *store, view), leader_count(store));
     let best_rank = stores.iter().map(rank).min();
     let best: Vec<StoreId> = stores
         .into_iter()

@@ -173,23 +173,15 @@ pub(super) fn projected_leader_counts(view: &ClusterView<'_>) -> BTreeMap<StoreI
     counts
 }
 
-/// Returns a store's rank in `leader_preference`: the index of the first preferred label that it
-/// has. Lower is better.
-pub(super) fn preference_rank(store: StoreId, view: &ClusterView<'_>) -> usize {
-    let preferences = &view.state.settings.leader_preference;
-    let has_label = |label: &String| {
-        let labels = view.state.stores.get(&store).map(|store| &store.labels);
-        let pair = label.split_once('=');
-        pair.is_some_and(|(name, value)| {
-            labels
-                .and_then(|labels| labels.get(name))
-                .is_some_and(|actual| actual == value)
-        })
+/// Returns a store's rank in the `leader_preference` of a range's rule, or else of the cluster.
+/// Lower is better.
+pub(super) fn preference_rank(range: &Descriptor, store: StoreId, view: &ClusterView<'_>) -> usize {
+    let preferred = match view.rule(range) {
+        Some(rule) if !rule.leader_preference.is_empty() => &rule.leader_preference,
+        _ => &view.state.settings.leader_preference,
     };
-    preferences
-        .iter()
-        .position(has_label)
-        .unwrap_or(preferences.len())
+    let record = view.state.stores.get(&store);
+    record.map_or(preferred.len(), |store| store.preference_rank(preferred))
 }
 
 /// Sorts scores, best first.

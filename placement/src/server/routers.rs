@@ -51,6 +51,8 @@ pub(super) async fn heartbeat(
         }
         tracing::info!(address, "router registered");
     }
+    let slow_requests = std::mem::take(&mut heartbeat.slow_requests);
+    leader.slow_requests.lock().record(&address, slow_requests);
     leader
         .reports()
         .routers

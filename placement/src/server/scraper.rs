@@ -1,4 +1,4 @@
-//! Scrapes the metrics of routers and stores while this member is the leader.
+//! Scrapes the metrics of all processes while this member is the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ const MAX_CONCURRENT_SCRAPES: usize = 16;
 /// Maximum size of one process's response.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 
-/// Scrapes all routers and stores whenever `member` is the leader, until `shutdown`.
+/// Scrapes all processes whenever `member` is the leader, until `shutdown`.
 pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: CancellationToken) {
     let (mut ticks, mut tick_count) = (clock::every(SCRAPE_INTERVAL), 0_u32);
     let mut sampler = Sampler::default();
@@ -55,8 +55,13 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
             scraped = scrape(targets(&member, &leader), tls.as_ref()) => scraped,
             () = shutdown.cancelled() => return,
         };
-        if let Some(sample) = sampler.sample(scraped, clock::now(), clock::wall_ms()) {
-            leader.stats_history().push(sample);
+        let at_ms = clock::wall_ms();
+        if let Some(sample) = sampler.sample(scraped, clock::now(), at_ms)
+            && let Some((seconds, increases)) = sampler.last_interval()
+        {
+            let mut history = leader.stats_history();
+            history.push(sample);
+            history.rollups.add(increases, *seconds, at_ms);
             leader.notify_stats_sample();
         }
     }
@@ -72,7 +77,12 @@ fn targets(member: &Member, leader: &LeaderState) -> Vec<(ScrapeTarget, String)>
         let stores = view.state.live_stores();
         let stores =
             stores.map(|store| (ScrapeTarget::Store(store.id), store.http_address.clone()));
-        routers.chain(stores).collect()
+        let members = view.state.members.values().filter(|peer| peer.is_running);
+        let members = members.map(|peer| {
+            let target = ScrapeTarget::Placement(peer.name.clone());
+            (target, peer.http_address.clone())
+        });
+        routers.chain(stores).chain(members).collect()
     })
 }
 
@@ -85,6 +95,7 @@ async fn scrape(
         let role = match source {
             ScrapeTarget::Router(_) => Role::Router,
             ScrapeTarget::Store(_) => Role::Store,
+            ScrapeTarget::Placement(_) => Role::Placement,
         };
         let tls_role = tls.map(|tls| (tls, role));
         let text = clock::timeout(

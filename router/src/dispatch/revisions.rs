@@ -10,11 +10,13 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::method;
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::types::revision::Revision;
 
 use super::retry::{AttemptFailure, FailureCode};
 use super::sender::{RequestError, RequestSender};
+use crate::diagnostics::timeline::CallTimer;
 
 /// Maximum wait for the sequencer by a request that can proceed without its response.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
@@ -73,7 +75,14 @@ impl RequestSender {
         &self,
         deadline: Instant,
     ) -> Result<RevisionBounds, RequestError> {
-        let bounds = self.sequencer.current(deadline).await?;
+        let timer = CallTimer::start_system(method::SEQUENCER);
+        let bounds = self.sequencer.current(deadline).await;
+        timer.finish(
+            bounds
+                .is_err()
+                .then_some(AttemptFailure::SequencerUnavailable),
+        );
+        let bounds = bounds?;
         self.known_revisions.observe_allocated(bounds.current);
         self.known_revisions
             .compact

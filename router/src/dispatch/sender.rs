@@ -26,6 +26,7 @@ use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext,
 use super::revisions::KnownRevisions;
 use super::sessions::SessionPool;
 use super::write_batching::WriteBatcher;
+use crate::diagnostics::timeline::CallTimer;
 use crate::metrics::{CacheLookup, RouterMetrics};
 use crate::routing::directory::{
     Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreConnections,
@@ -374,13 +375,33 @@ impl RequestSender {
         let now = clock::now();
         retry_state.sent_at = Some(now);
         let deadline = deadline.min(now + self.attempt_timeout(retry_state));
+        let (RouteKey::At(key) | RouteKey::Before(key)) = operation.route_key();
+        let target = (destination.route.descriptor.id, destination.store);
+        let mut timer = CallTimer::start(operation.method(), Some(target), key, now);
         let result = destination
             .connections
             .peer(self.worker, operation.lane())
             .call_at(now, operation.method(), request, deadline)
             .await;
-        let response = result.map_err(|error| transport_failure(destination, &error))?;
-        match proto::decode::<Result<O::Response, kv::Error>>(&response) {
+        let result = result
+            .map_err(|error| transport_failure(destination, &error))
+            .and_then(|response| {
+                self.decode_response(operation, destination, &response, &mut timer)
+            });
+        timer.finish(result.as_ref().err().copied());
+        result
+    }
+
+    fn decode_response<O: Operation>(
+        &self,
+        operation: &O,
+        destination: &Destination,
+        response: &[u8],
+        timer: &mut CallTimer,
+    ) -> Result<O::Response, AttemptFailure> {
+        let decoded = proto::timing::decode::<Result<O::Response, kv::Error>>(response);
+        timer.store = decoded.as_ref().ok().and_then(|(_, timing)| *timing);
+        match decoded.map(|(result, _)| result) {
             Ok(Ok(response)) if operation.is_valid_response(&response) => Ok(response),
             Ok(Ok(_)) => {
                 tracing::error!(store = %destination.store, "store response contradicts the \

@@ -16,6 +16,7 @@ pub use super::grpc::fuzzing::{gateway, grpc};
 use super::problem::Problem;
 use super::v1::batch::BatchRequest;
 use super::v1::history::HistoryQuery;
+use super::v1::ingest::IngestRequest;
 use super::v1::operations::ValidatedOp;
 use super::v1::{kv, operations, scan, txn};
 use crate::kv::scan_cursor::ScanCursor;
@@ -125,6 +126,16 @@ pub fn batch(body: &[u8]) -> Result<usize, RejectedRequest> {
     let request: BatchRequest = json(body)?;
     let validated: Vec<ValidatedOp> = request.validate()?;
     Ok(validated.len())
+}
+
+/// Parses an ingest body.
+///
+/// # Errors
+/// The body is invalid.
+pub fn ingest(body: &[u8]) -> Result<(), RejectedRequest> {
+    Ok(json::<IngestRequest>(body)?
+        .validate(Revision(7))
+        .map(drop)?)
 }
 
 /// Parses a transaction body.

@@ -45,6 +45,7 @@ use self::v1::page_size::ForegroundLoad;
 use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::auth::quota::QuotaGuard;
+use crate::diagnostics::{Recording, timeline};
 use crate::dispatch::sender::RequestSender;
 use crate::kv::count::RemainderCache;
 use crate::membership::Membership;
@@ -122,6 +123,8 @@ pub(crate) struct RequestContext<'a> {
     id: RequestId,
     started: Instant,
     metrics_guard: RequestMetricsGuard<'a>,
+    /// `None` if the request can be neither traced nor logged as slow.
+    recording: Option<Recording>,
     /// The authenticated principal; `Anonymous` until the request is admitted.
     principal: Principal,
     quota_guard: Option<QuotaGuard>,
@@ -275,6 +278,7 @@ impl HttpService {
         let mut ctx = RequestContext {
             service: self,
             id: self.request_ids.id_for(&head.headers),
+            recording: self.membership.diagnostics.begin(&head.headers, started),
             head,
             body: body.map_or(RequestBody::Read, RequestBody::Unread),
             started,
@@ -285,13 +289,21 @@ impl HttpService {
             close_connection: false,
         };
         async move {
-            let result = ctx.dispatch(conn_state).await;
+            let timeline = ctx.recording.as_ref().map(Recording::timeline);
+            let result = timeline::scope(timeline, ctx.dispatch(conn_state)).await;
             ctx.drain_small_body().await;
             // A short response counts as written immediately. With a long one, the request stays in
             // flight until it is written.
             ctx.finish(result, conn_state)
                 .map(|body| body.with_guard(response_guard))
         }
+    }
+}
+
+impl Drop for RequestContext<'_> {
+    fn drop(&mut self) {
+        // The slowest requests are often those whose client has given up.
+        self.end_recording();
     }
 }
 
@@ -331,9 +343,11 @@ impl RequestContext<'_> {
             Resource::Explain(key_offset) => Box::pin(v1::explain::handle(self, key_offset)).await,
             Resource::History(key_offset) => Box::pin(v1::history::handle(self, key_offset)).await,
             Resource::Revision => Box::pin(v1::revision::handle(self)).await,
+            Resource::Hold => Box::pin(v1::holds::handle(self)).await,
             Resource::Keys => Box::pin(v1::scan::handle(self)).await,
             Resource::Export => Box::pin(v1::export::handle(self)).await,
             Resource::Batch => Box::pin(v1::batch::handle(self)).await,
+            Resource::Ingest => Box::pin(v1::ingest::handle(self)).await,
             Resource::Txn => Box::pin(v1::txn::handle(self)).await,
             Resource::Leases(route) => Box::pin(v1::leases::handle(self, route)).await,
             Resource::Watch => Box::pin(v1::watch::handle(self)).await,
@@ -350,7 +364,7 @@ impl RequestContext<'_> {
     /// Builds the response from the handler's result, records metrics, and decides whether to close
     /// the connection.
     fn finish(
-        self,
+        mut self,
         result: Result<Response<Body>, Problem>,
         conn_state: &ConnState,
     ) -> Response<Body> {
@@ -367,11 +381,15 @@ impl RequestContext<'_> {
         if self.close_connection {
             conn_state.request_close();
         }
+        let status = response.status();
         let headers = response.headers_mut();
         if has_unread_body || (self.close_connection && is_http1) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        headers.insert(X_REQUEST_ID, self.id.into_header());
+        self.metrics_guard.finish(status);
+        self.end_recording();
+        let id = std::mem::replace(&mut self.id, RequestId::from_static("0"));
+        headers.insert(X_REQUEST_ID, id.into_header());
         if self.head.method == Method::HEAD && !is_http1 {
             strip_body(&mut response);
         }
@@ -379,10 +397,18 @@ impl RequestContext<'_> {
         self.service
             .metrics
             .record_response_bytes(self.metrics_guard.op, bytes);
-        self.metrics_guard.finish(response.status());
-        match self.quota_guard {
+        match self.quota_guard.take() {
             Some(quota_guard) => response.map(|body| body.with_quota(quota_guard)),
             None => response,
+        }
+    }
+
+    /// Passes the request to the slow-request log and the trace exporter, at most once.
+    fn end_recording(&mut self) {
+        if let Some(recording) = self.recording.take() {
+            let (op, status) = (self.metrics_guard.op, self.metrics_guard.status);
+            let diagnostics = &self.service.membership.diagnostics;
+            diagnostics.end(recording, self.id.as_str(), &self.principal, op, status);
         }
     }
 

@@ -20,6 +20,7 @@ use super::compat::{KeyBody, KeyValueBody, LeaveBody, ValueBody};
 use super::problem::{Problem, ProblemCode};
 use super::transport::body::Body;
 use super::v1::batch::BatchRequest;
+use super::v1::ingest::IngestRequest;
 use super::v1::leases::GrantRequest;
 use super::v1::revision::AdvanceRequest;
 use super::v1::sse;
@@ -132,6 +133,8 @@ struct Lease {
     ttl: u64,
     /// Time until the lease expires unless it is renewed, in milliseconds.
     remaining_ms: u64,
+    /// ID of the credential that granted the lease, unless that is an admin.
+    owner: Option<u64>,
     /// The attached keys that the client may read. Only in a read of one lease.
     keys: Option<Vec<LeaseKey>>,
 }
@@ -400,6 +403,7 @@ fn history() {}
     path = "/v1/revision",
     tag = "Key ranges",
     summary = "Get the current and compact revisions",
+    params(("at" = Option<String>, Query, description = "Get the revision at this RFC 3339 time")),
     responses((status = 200, description = "The readable revisions", body = Revisions)),
 )]
 fn revision() {}
@@ -413,6 +417,47 @@ fn revision() {}
     responses((status = 200, description = "The readable revisions", body = Revisions)),
 )]
 fn advance_revision() {}
+
+#[utoipa::path(
+    put,
+    path = "/v1/holds/{id}",
+    tag = "Operations",
+    summary = "Keep a revision readable beyond the retention time (admin only)",
+    params(
+        ("id" = String, Path, description = "A random decimal 64-bit number"),
+        ("revision" = String, Query, description = "The oldest revision to keep"),
+        ("ttl" = u32, Query, minimum = 1, maximum = 3_600, description = "Seconds until expiry"),
+    ),
+    responses((status = 204, description = "The hold was created or replaced")),
+)]
+fn put_hold() {}
+
+#[utoipa::path(
+    delete,
+    path = "/v1/holds/{id}",
+    tag = "Operations",
+    summary = "Release a history hold (admin only)",
+    params(("id" = String, Path, description = "ID of the hold")),
+    responses((status = 204, description = "The hold no longer exists")),
+)]
+fn release_hold() {}
+
+/// The result of an ingest.
+#[derive(ToSchema)]
+struct Ingested {
+    /// Number of keys that exist with another revision, and were left unchanged.
+    conflicts: u64,
+}
+
+#[utoipa::path(
+    post,
+    path = "/v1/ingest",
+    tag = "Operations",
+    summary = "Load records and leases from a backup, without history (admin only)",
+    request_body = IngestRequest,
+    responses((status = 200, description = "All keys and leases exist", body = Ingested)),
+)]
+fn ingest() {}
 
 #[utoipa::path(
     post,
@@ -513,7 +558,7 @@ fn delete_many() {}
     ("start" = Option<String>, Query, description = "Start key (inclusive)"),
     ("end" = Option<String>, Query, description = "End key (exclusive)"),
 ), responses((status = 200, description = "One item per line, in key order and without revisions. \
-    Leased keys are omitted. \
+    A leased key has a lease field. \
     If the export fails midway, the connection is aborted. To resume, pass the holdfast-revision \
     header as revision, and set start",
     body = String, content_type = "application/x-ndjson")))]
@@ -726,8 +771,9 @@ fn compat_leave() {}
     paths(
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
         txn, history, revision, health, ready, metrics, document,
+        put_hold, release_hold,
         advance_revision, grant_lease, list_leases, get_lease, keep_lease_alive, revoke_lease,
-        compat_get, compat_put, compat_delete_key, compat_all, compat_set,
+        ingest, compat_get, compat_put, compat_delete_key, compat_all, compat_set,
         compat_read, compat_delete, compat_status, compat_join,
         compat_leave
     ),
@@ -737,7 +783,7 @@ fn compat_leave() {}
 struct Document;
 
 /// Example request bodies by path. Each is valid as it stands.
-const EXAMPLES: [(&str, &str); 8] = [
+const EXAMPLES: [(&str, &str); 9] = [
     (
         "/v1/batch",
         r#"{"ops": [
@@ -757,6 +803,12 @@ const EXAMPLES: [(&str, &str); 8] = [
             ],
             "else": [{"get": {"key": "acc/1"}}]
         }"#,
+    ),
+    (
+        "/v1/ingest",
+        r#"{"items": [
+            {"key": "a", "value": "1", "revision": "1", "create_revision": "1", "version": 1}
+        ]}"#,
     ),
     ("/v1/leases", r#"{"ttl": 10}"#),
     ("/v1/revision", r#"{"advance_to": "1000000"}"#),
@@ -878,7 +930,8 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         "/health" | "/ready" | "/metrics" | "/openapi.json" | "/status"
     );
     let has_key_in_path = path.ends_with("{key}");
-    let has_body = matches!(*method, Method::PUT | Method::POST);
+    let is_hold = path == "/v1/holds/{id}";
+    let has_body = matches!(*method, Method::PUT | Method::POST) && !is_hold;
     let is_write = matches!(*method, Method::PUT | Method::POST | Method::DELETE);
     let is_batch = path == "/v1/batch";
     let is_grant = path == "/v1/leases" && is_write;
@@ -886,6 +939,11 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
     match code {
         ProblemCode::MethodNotAllowed | ProblemCode::UnknownPath | ProblemCode::TxnTooLarge => {
             false
+        }
+        ProblemCode::LeaseNotFound | ProblemCode::TooManyLeases | ProblemCode::TooManyLeaseKeys
+            if path == "/v1/ingest" =>
+        {
+            true
         }
         ProblemCode::LeaseNotFound | ProblemCode::LeaseNotOwned => {
             can_attach || path.starts_with("/v1/leases/")
@@ -921,6 +979,12 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::Forbidden => !is_operational && path != "/status" && path != "/join",
         ProblemCode::NotImplemented => {
             (path == "/v1/kv" && is_write) || matches!(path, "/v1/export" | "/v1/watch" | "/v1/txn")
+        }
+        ProblemCode::IdempotencyKeyReused | ProblemCode::DiskFull if is_hold => false,
+        ProblemCode::Compacted | ProblemCode::FutureRevision
+            if is_hold || path == "/v1/revision" =>
+        {
+            matches!(*method, Method::GET | Method::PUT)
         }
         ProblemCode::Compacted | ProblemCode::FutureRevision => {
             !is_write

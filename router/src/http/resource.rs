@@ -6,7 +6,7 @@ use http::{Method, Response, StatusCode};
 use super::compat;
 use super::problem::Problem;
 use super::transport::body::Body;
-use super::v1::{explain, export, history, kv, leases, revision, scan, watch};
+use super::v1::{explain, export, history, holds, kv, leases, revision, scan, watch};
 use crate::metrics::RequestOp;
 
 /// The resource that a path addresses.
@@ -19,11 +19,15 @@ pub(super) enum Resource {
     History(usize),
     /// The current and compact revisions.
     Revision,
+    /// A history hold.
+    Hold,
     /// The key collection: scan, count and range delete.
     Keys,
     /// Export of a consistent snapshot.
     Export,
     Batch,
+    /// Records and leases from a backup.
+    Ingest,
     Txn,
     Leases(leases::LeaseRoute),
     /// Stream of changes.
@@ -51,6 +55,7 @@ impl Resource {
             "/v1/export" => Self::Export,
             "/v1/revision" => Self::Revision,
             "/v1/batch" => Self::Batch,
+            "/v1/ingest" => Self::Ingest,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
             "/health" | "/livez" => Self::Health,
@@ -61,6 +66,7 @@ impl Resource {
             path if path.starts_with(KEY_PREFIX) => Self::Key(KEY_PREFIX.len()),
             path if path.starts_with(EXPLAIN_PREFIX) => Self::Explain(EXPLAIN_PREFIX.len()),
             path if path.starts_with(HISTORY_PREFIX) => Self::History(HISTORY_PREFIX.len()),
+            path if path.starts_with(holds::PREFIX) => Self::Hold,
             path if path.starts_with(leases::PATH) => {
                 leases::LeaseRoute::from_path(path).map_or(Self::Unknown, Self::Leases)
             }
@@ -75,9 +81,10 @@ impl Resource {
             Self::Explain(_) => explain::ALLOW,
             Self::History(_) => history::ALLOW,
             Self::Revision => revision::ALLOW,
+            Self::Hold => holds::ALLOW,
             Self::Keys => scan::ALLOW,
             Self::Export => export::ALLOW,
-            Self::Batch | Self::Txn => "POST",
+            Self::Batch | Self::Ingest | Self::Txn => "POST",
             Self::Health | Self::Ready | Self::Version | Self::Metrics | Self::OpenApi => {
                 "GET, HEAD"
             }
@@ -100,12 +107,13 @@ impl Resource {
             Self::Explain(_) => RequestOp::Get,
             Self::Keys if method == Method::DELETE => RequestOp::DeleteRange,
             Self::Keys | Self::Export | Self::History(_) => RequestOp::Scan,
-            Self::Batch => RequestOp::Batch,
+            Self::Batch | Self::Ingest => RequestOp::Batch,
             Self::Txn => RequestOp::Txn,
             Self::Watch => RequestOp::Watch,
             Self::Leases(_) => RequestOp::Lease,
             Self::Compat(route) => route.op(method),
             Self::Revision
+            | Self::Hold
             | Self::Health
             | Self::Ready
             | Self::Version

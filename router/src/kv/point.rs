@@ -187,6 +187,7 @@ impl<'a> WriteOp<'a> {
         let mutation = match &self.mutation {
             Mutation::Put { value, .. } => value.len(),
             Mutation::Expire | Mutation::Delete | Mutation::Step(_) => 0,
+            Mutation::Ingest(record) => record.value.len(),
             Mutation::Txn(txn) => txn_len(txn),
         };
         condition_len(&self.condition) + mutation
@@ -238,7 +239,7 @@ impl Operation for WriteOp<'_> {
     fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
         match outcome {
             WriteOutcome::Created(_) | WriteOutcome::Replaced(_) => {
-                matches!(self.mutation, Mutation::Put { .. })
+                matches!(self.mutation, Mutation::Put { .. } | Mutation::Ingest(_))
             }
             WriteOutcome::Deleted(_) => {
                 matches!(self.mutation, Mutation::Delete | Mutation::Expire)

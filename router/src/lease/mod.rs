@@ -13,12 +13,14 @@ mod revocation;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request, Response};
+use holdfast_common::proto::method;
 use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 
 pub(crate) use self::attachments::{attach, keys_by_lease, prepare_retry};
 pub(crate) use self::revocation::finish_ended_leases;
+use crate::diagnostics::timeline::CallTimer;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 
@@ -50,6 +52,38 @@ pub(crate) async fn grant(
             _ => revocation::finish(sender, id, deadline).await?,
         }
     }
+}
+
+/// Makes `id` an open lease with this owner and TTL, whether or not it exists. Only for admins.
+pub(crate) async fn restore(
+    sender: &RequestSender,
+    owner: PrincipalId,
+    id: LeaseId,
+    ttl_seconds: u64,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    let (call, nonce) = (
+        LeaseCall::new(sender, Some(owner), id, deadline),
+        clock::random_id(),
+    );
+    while call.lease(Op::Restore { nonce, ttl_seconds }).await?.state != LeaseState::Open {
+        revocation::finish(sender, id, deadline).await?;
+    }
+    Ok(())
+}
+
+/// Adds keys to a lease's list after their records were ingested. If the lease has ended, the keys
+/// remain until it is restored and they are attached again.
+pub(crate) async fn attach_ingested(
+    sender: &RequestSender,
+    id: LeaseId,
+    keys: Vec<Key>,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    let call = LeaseCall::new(sender, None, id, deadline);
+    call.require_open(call.lease(Op::Attach(keys)).await?)
+        .await
+        .map(drop)
 }
 
 /// Restarts a lease's TTL.
@@ -155,10 +189,13 @@ impl<'a> LeaseCall<'a> {
             id,
             deadline,
         } = self;
+        let timer = CallTimer::start_system(method::LEASE);
         let response = sender
             .sequencer()
             .lease(Request { caller, id, op }, deadline)
             .await;
+        let is_unavailable = matches!(response, Err(Error::Unavailable(_)));
+        timer.finish(is_unavailable.then_some(AttemptFailure::SequencerUnavailable));
         Ok(response.map_err(|error| match error {
             Error::NotFound => AttemptFailure::LeaseNotFound(id),
             Error::NotOwner => AttemptFailure::LeaseNotOwned(id),

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::workers::Workers;
 use crate::auth::authorizer::Authorizer;
 use crate::config::{self, Config, Limits};
+use crate::diagnostics::Diagnostics;
 use crate::dispatch::sender::RequestSender;
 use crate::http::transport::listener;
 use crate::http::transport::listener::ConnConfig;
@@ -72,6 +73,7 @@ pub struct Router {
     placement: PlacementClient,
     scheme: &'static str,
     registered_address: String,
+    diagnostics: Diagnostics,
     routing: Arc<RoutingTable>,
     metrics: Arc<RouterMetrics>,
     render_metrics: RenderMetrics,
@@ -130,10 +132,12 @@ impl Router {
         let listener = TcpListener::bind(config.http).await.map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
         let metrics = Arc::new(RouterMetrics::new());
+        let advertise = config.advertise.as_deref();
+        let registered_address = membership::registered_address(address, advertise);
+        let diagnostics = Diagnostics::start(&config, &registered_address)?;
         let workers = Workers::start(threads).map_err(Error::Threads)?;
         let clients = workers.runtimes().map(|runtime| client.on_runtime(runtime));
         let routing = Arc::new(RoutingTable::new(clients.collect(), metrics.clone()));
-        let advertise = config.advertise.as_deref();
         tracing::info!(%address, advertise, name = config.name, "router listening for HTTP");
         let requires_auth = config.requires_auth();
         let names = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
@@ -145,7 +149,8 @@ impl Router {
             workers,
             client,
             placement,
-            registered_address: membership::registered_address(address, advertise),
+            registered_address,
+            diagnostics,
             routing,
             metrics,
             render_metrics,
@@ -190,6 +195,7 @@ impl Router {
             shutdown.clone(),
             self.scheme,
             self.registered_address,
+            self.diagnostics,
         ));
         let front = HttpService::new(
             sender,
@@ -228,6 +234,7 @@ impl Router {
                  access"
             );
         }
+        membership.diagnostics.shutdown().await;
         map_task.abort();
         access_task.abort();
         self.client.close();

@@ -64,6 +64,10 @@ async fn router_discovers_cluster_and_map_from_any_member() {
         tls_ca: None,
         tls_cert: None,
         tls_key: None,
+        slow_request_ms: 500,
+        otlp_endpoint: None,
+        otlp_headers: Default::default(),
+        trace_sample_ratio: 1.0,
         limits: Limits::default(),
     };
     let router = Router::bind(config, 1, Arc::new(Bytes::new))

@@ -81,6 +81,10 @@ impl TestRouter {
             tls_ca: None,
             tls_cert: None,
             tls_key: None,
+            slow_request_ms: 500,
+            otlp_endpoint: None,
+            otlp_headers: Default::default(),
+            trace_sample_ratio: 1.0,
             limits,
         };
         let identity = PeerInfo::new(Role::Router, 0, "router-1");

@@ -12,6 +12,7 @@ use super::attempt::{NextStep, TxnAttempt};
 use super::lock_order::LockStrategy;
 use super::requests::{AnchorOp, back_off, send_despite_overload};
 use super::{ReserveReadBytes, TxnContext, TxnOutcome, try_one_phase};
+use crate::diagnostics::timeline;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::lease;
@@ -45,7 +46,7 @@ fn spawn_coordinator(
     let permit = acquire_permit(sender)?;
     let (result_tx, result_rx) = oneshot::channel();
     let sender = sender.clone_handle();
-    tokio::spawn(async move {
+    tokio::spawn(timeline::inherit(async move {
         let _guards = (reservation, permit);
         let mut cleanup_tasks = JoinSet::new();
         let result = run_attempts(&sender, &ctx, reserve_reads, &mut cleanup_tasks).await;
@@ -55,7 +56,7 @@ fn spawn_coordinator(
         });
         let _ = result_tx.send(result);
         while cleanup_tasks.join_next().await.is_some() {}
-    });
+    }));
     Ok(result_rx)
 }
 

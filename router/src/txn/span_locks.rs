@@ -29,6 +29,7 @@ use super::lock_order::may_be_locked;
 use super::lock_resolver::schedule_cleanup;
 use super::requests::{INVALID_RESPONSE, back_off, sessionless_request};
 use super::secondaries::{commit_secondaries, one_per_range};
+use crate::diagnostics::timeline;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::kv::point::WriteOp;
@@ -101,7 +102,7 @@ where
     let _cancel_on_drop = txn.client_disconnected.clone().drop_guard();
     let (result_tx, result_rx) = oneshot::channel();
     // The task releases the locks even if the caller is dropped.
-    tokio::spawn(async move {
+    tokio::spawn(timeline::inherit(async move {
         let _permit = permit;
         let result = txn.run(&mut plan).await;
         txn.sender.metrics().record_cross_range_txn(match result {
@@ -110,7 +111,7 @@ where
         });
         let _ = result_tx.send(result);
         while txn.cleanup_tasks.join_next().await.is_some() {}
-    });
+    }));
     let stopped = RequestError::new(FailureCode::OutcomeUnknown, AttemptFailure::ShuttingDown);
     result_rx.await.map_err(|_| stopped)?
 }

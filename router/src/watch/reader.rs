@@ -13,6 +13,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::feed::{
     FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES, SubscriptionId,
 };
+use holdfast_common::proto::sequencer::RESTART_GAP;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::security::budget::Budget;
@@ -151,8 +152,9 @@ impl Reader {
             let served = self.ranges;
             parts = self.attempt(parts, after, &mut page, max_bytes).await?;
             // Only the sequencer knows if an unsafe recovery has lost changes. A feed can skip most
-            // checks, because it notices that a range was unavailable.
+            // checks, because it notices that a range was unavailable, or the gap of a restore.
             if (parts.is_empty() && (failures > 0 || self.subscription.is_none()))
+                || through.0.saturating_sub(after.0) >= RESTART_GAP
                 || self.compact_checked_at.elapsed() >= COMPACT_CHECK_INTERVAL
             {
                 self.check_retained(after).await?;

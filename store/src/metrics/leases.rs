@@ -39,7 +39,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
 /// Counts a request that reached the leader.
 pub(crate) fn record_request(op: &Op) {
     let index = match op {
-        Op::Grant { .. } => 0,
+        Op::Grant { .. } | Op::Restore { .. } => 0,
         Op::KeepAlive => 1,
         Op::Get => 2,
         Op::Keys => 3,

@@ -73,6 +73,6 @@ impl Replica {
         let response = peer
             .call(method::KV_GET, proto::encode(request), deadline)
             .await;
-        proto::decode(&response.ok()?).ok()
+        Some(proto::timing::decode(&response.ok()?).ok()?.0)
     }
 }

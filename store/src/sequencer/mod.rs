@@ -15,7 +15,9 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::sequencer::{Error, Rejection, Request, Response, advance_limit};
+use holdfast_common::proto::sequencer::{
+    Error, Rejection, Request, Response, advance_limit, restart_limit,
+};
 use holdfast_common::rpc::Reply;
 use holdfast_common::sequencer_client::Locator;
 use parking_lot::Mutex;
@@ -176,6 +178,10 @@ impl Sequencer {
                 }
                 return leader.bounds();
             }
+            Request::RestartAt(target) if target > restart_limit(target) => {
+                return Err(Error::OutOfReach(restart_limit(target)).into());
+            }
+            Request::RestartAt(target) => SequencerOp::RestartAt(target),
             Request::InvalidateHistory => SequencerOp::InvalidateHistory,
         };
         let _permit = self.proposals.acquire().await;

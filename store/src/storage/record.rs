@@ -40,6 +40,17 @@ pub struct Header {
 }
 
 impl Header {
+    /// Returns the metadata of `record`.
+    pub fn of(record: &kv::Record) -> Self {
+        Self {
+            revision: record.revision,
+            create_revision: record.create_revision,
+            version: record.version,
+            expires_ms: record.expires_ms,
+            lease: record.lease,
+        }
+    }
+
     /// Returns true if the record's expiry time has been reached at `now_ms`.
     pub fn is_expired(&self, now_ms: u64) -> bool {
         self.expires_ms != 0 && self.expires_ms <= now_ms

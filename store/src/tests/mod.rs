@@ -569,7 +569,7 @@ impl Cluster {
                 deadline(),
             )
             .await?;
-        Ok(proto::decode(&response).unwrap())
+        Ok(proto::timing::decode(&response).unwrap().0)
     }
 }
 

@@ -300,8 +300,9 @@ impl RunningStore {
             )
             .await
             .unwrap();
-        proto::decode::<Result<WriteOutcome, kv::Error>>(&response)
+        proto::timing::decode::<Result<WriteOutcome, kv::Error>>(&response)
             .unwrap()
+            .0
             .unwrap();
     }
 }

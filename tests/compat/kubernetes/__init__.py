@@ -1,15 +1,13 @@
 """Runs a Kubernetes control plane while ranges change and stores and routers are killed."""
 
 import concurrent.futures
-import contextlib
 import itertools
-import threading
 import time
 import uuid
 from pathlib import Path
 
 from apiserver import ApiError, ApiServer, version_of
-from harness import TIMEOUT, Holdfast, assert_equal, log, wait_for
+from harness import TIMEOUT, Holdfast, Loops, assert_equal, log, wait_for
 
 from .faults import Faults
 from .workload import Workload
@@ -19,32 +17,6 @@ LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
 
 # The API server first compares each cache with storage after 5 to 7.5 minutes.
 FULL_RUN_SECONDS = 460
-
-
-class Loops(contextlib.AbstractContextManager):
-    """Threads that each repeat a step until they are stopped."""
-
-    def __init__(self):
-        self.stopped = threading.Event()
-        self.threads = concurrent.futures.ThreadPoolExecutor(max_workers=32)
-        self.futures = []
-
-    def repeat(self, step, pause_seconds):
-        def loop():
-            while not self.stopped.wait(pause_seconds):
-                step()
-
-        self.futures.append(self.threads.submit(loop))
-
-    def raise_failure(self):
-        for future in self.futures:
-            if future.done():
-                future.result()
-
-    def __exit__(self, *_):
-        self.stopped.set()
-        self.threads.shutdown()
-        self.raise_failure()
 
 
 def start_controller(sandbox, api, name):

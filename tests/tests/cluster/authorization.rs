@@ -156,6 +156,7 @@ fn operations(prefix: &str, rng: &mut StdRng) -> Vec<TestRequest> {
         },
         get("placement-1/v1/ranges".to_owned(), everything()),
         get("placement-1/v1/heatmap".to_owned(), everything()),
+        get("placement-1/v1/stats".to_owned(), everything()),
         get(
             "placement-1/v1/tokens".to_owned(),
             RequiredAccess::Administer,

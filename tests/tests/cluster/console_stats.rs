@@ -190,6 +190,21 @@ async fn console_statistics_match_a_known_load() -> anyhow::Result<()> {
         ensure!(samples.stage(stage) >= requests, "{stage}");
     }
 
+    for (i, role) in ["router", "store", "store", "store", "placement"]
+        .into_iter()
+        .enumerate()
+    {
+        let has_usage = |sample: &Value| {
+            let process = &sample["processes"][i];
+            process["role"] == role
+                && process["cpu_cores"].as_f64() > Some(0.0)
+                && process["memory_bytes"].as_u64() > Some(1 << 20)
+        };
+        let is_reported = |samples: &Samples| samples.received.iter().any(has_usage);
+        samples.until(is_reported).await.context(role)?;
+    }
+    ensure!(admin.get("/v1/stats?from=0").await?["items"].is_array());
+
     let has_key_counts = async || {
         let ranges = &admin.get("/v1/ranges").await?["items"];
         Ok(ranges[0]["keys"] == 22 && ranges[1]["keys"] == 2)

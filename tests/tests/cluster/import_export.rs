@@ -1,5 +1,5 @@
 //! Imports a data set while ranges split, move and change leaders, and checks that the export is
-//! byte-identical.
+//! byte-identical. Also covers TTLs, leases and each file format.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,6 +8,7 @@ use anyhow::ensure;
 use holdfast_client::Client;
 use holdfast_tests::{Admin, Cluster, ClusterOptions, check_tiling, unicode};
 
+use crate::locks::Process;
 use crate::start_cluster;
 
 const SPLITS: [&str; 8] = [
@@ -24,7 +25,9 @@ async fn import_survives_splits_moves_and_leader_changes() -> anyhow::Result<()>
     cluster.admin().disable_schedulers().await?;
     let data = unicode()?;
 
-    let importing = kv_command(&cluster, &["import", &data.file.to_string_lossy()]);
+    // One batch at a time, so that the import overlaps the range changes.
+    let file = data.file.to_string_lossy();
+    let importing = kv_command(&cluster, &["import", &file, "--concurrency", "1"]);
     let importing = tokio::task::spawn_blocking(move || run_command(importing));
     churn_ranges(&cluster.admin()).await?;
     importing.await??;
@@ -66,6 +69,7 @@ async fn import_survives_splits_moves_and_leader_changes() -> anyhow::Result<()>
         "the ranges differ after a restart: {after:#?}"
     );
     check_ttl_survives_export(&cluster).await?;
+    check_formats_and_leases(&cluster).await?;
     cluster.assert_no_errors()
 }
 
@@ -82,6 +86,44 @@ async fn check_ttl_survives_export(cluster: &Cluster) -> anyhow::Result<()> {
         lock.as_ref().is_some_and(|lock| lock.expires_ms.is_some()),
         "{lock:?}"
     );
+    Ok(())
+}
+
+async fn check_formats_and_leases(cluster: &Cluster) -> anyhow::Result<()> {
+    let client = Client::new(cluster.client().url())?;
+    let run = async |line: &str, name: &str, message: &str| {
+        let file = cluster.dir().join(name);
+        let mut process = Process::start(cluster, line, &[&file.to_string_lossy()])?;
+        process.wait_for(message).await?;
+        process.expect_exit(0).await
+    };
+    let bytes: Vec<u8> = (0..=255).collect();
+    client.put("f/bytes", bytes.clone()).await?;
+    client.grant_lease_with_id(7, 600).await?;
+    client.write("f/leased", "").lease(7).send().await?;
+    for (name, message, lease) in [
+        ("a.ndjson", "exported 2 rows", Some(Some(7))),
+        ("a.json.gz", "exported 2 rows", Some(Some(7))),
+        ("a.csv", "omitted 1 leased", None),
+        ("a.tsv", "omitted 1 leased", None),
+    ] {
+        run("kv export --prefix f/", name, message).await?;
+        run(&format!("kv import --prefix {name}/"), name, "imported").await?;
+        let copy = client.get(format!("{name}/f/bytes")).await?;
+        ensure!(copy.is_some_and(|copy| copy.value == bytes), "{name}");
+        let leased = client.get(format!("{name}/f/leased")).await?;
+        ensure!(leased.map(|record| record.lease) == lease, "{name}");
+    }
+    client.revoke_lease(7).await?;
+    run("kv import", "a.ndjson", "skipped 1 rows whose lease").await?;
+    ensure!(client.get("f/leased").await?.is_none());
+
+    std::fs::write(cluster.dir().join("b.csv"), "id,n\nbytes,1\nnew,2\nnew,3\n")?;
+    let line = "kv import --key-field id --prefix f/ --if-absent";
+    run(line, "b.csv", "skipped 2 rows whose key").await?;
+    let (kept, new) = (client.get("f/bytes").await?, client.get("f/new").await?);
+    ensure!(kept.is_some_and(|record| record.value == bytes));
+    ensure!(new.is_some_and(|record| record.value == r#"{"id":"new","n":"2"}"#));
     Ok(())
 }
 

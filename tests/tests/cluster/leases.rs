@@ -124,7 +124,9 @@ async fn revocation_deletes_the_attached_keys(http: &Client) -> Result<()> {
     let lease = call(http, "GET /v1/leases/7", "", 200).await?;
     ensure!(lease["keys"] == json!([{"key": "a"}, {"key": "n"}, {"key": "z"}]));
     ensure!(call(http, "GET /v1/leases/7?keys=false", "", 200).await?["keys"].is_null());
-    ensure!(call(http, "GET /v1/export", "", 200).await?["key"] == "detached");
+    ensure!(call(http, "GET /v1/export?prefix=n", "", 200).await?["lease"] == "7");
+    let detached = call(http, "GET /v1/export?prefix=d", "", 200).await?;
+    ensure!(detached == json!({"key": "detached", "value": ""}));
 
     let other = call(http, "POST /v1/leases", r#"{"ttl":600}"#, 201).await?;
     ensure!(call(http, "GET /v1/leases?limit=1", "", 200).await?["next_cursor"] == "7");
@@ -223,6 +225,8 @@ async fn tenants_use_only_their_own_leases() -> Result<()> {
     for (token, request, status, text) in [
         (reader, "POST /v1/leases", 403, "forbidden"),
         (other, "POST /v1/revision", 403, "forbidden"),
+        (other, "PUT /v1/holds/1?revision=1&ttl=1", 403, "forbidden"),
+        (other, "DELETE /v1/holds/1", 403, "forbidden"),
         (owner, "POST /v1/leases", 201, ""),
         (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
         (owner, "PUT /v1/kv/b/1?lease=7", 403, "forbidden"),

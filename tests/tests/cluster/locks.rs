@@ -34,6 +34,7 @@ impl Process {
             .args(line.split(' '))
             .args(more)
             .env("HOLDFAST_ROUTER", cluster.client().url())
+            .env("HOLDFAST_PLACEMENT", cluster.member("placement-1")?.http)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -63,6 +64,11 @@ impl Process {
             pid.context("the command has exited")?,
             signal,
         )?)
+    }
+
+    /// Sends SIGKILL and waits for the process to exit.
+    pub(crate) async fn kill(&mut self) -> Result<()> {
+        Ok(self.child.kill().await?)
     }
 
     /// Checks the exit code and returns stdout.

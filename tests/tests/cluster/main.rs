@@ -3,6 +3,8 @@
 
 mod audit_log;
 mod authorization;
+mod backup;
+mod backup_acceptance;
 mod bank;
 mod certificate_scripts;
 mod chaos;
@@ -15,6 +17,7 @@ mod consistent_export;
 mod console_stats;
 mod corruption;
 mod credential_rotation;
+mod diagnostics;
 mod disk_rollback;
 mod edge_cases;
 mod etcd;
@@ -37,8 +40,10 @@ mod metrics;
 mod operations;
 mod placement_data_loss;
 mod placement_failover;
+mod placement_rules;
 mod placement_scale_out;
 mod plaintext;
+mod restore;
 mod scheduling;
 mod sequencer;
 mod startup_checks;

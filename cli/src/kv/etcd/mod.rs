@@ -10,7 +10,6 @@ mod source;
 mod writes;
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
@@ -28,7 +27,6 @@ use tokio_util::sync::CancellationToken;
 use self::leases::Leases;
 use self::source::{Page, Source};
 use self::writes::Write;
-use super::arg_bytes;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 use crate::signals::StopSignals;
@@ -56,9 +54,6 @@ pub(super) struct EtcdArgs {
     /// After the copy, apply changes until Ctrl-C, then catch up and exit
     #[arg(long)]
     follow: bool,
-    /// Copy only the keys with this prefix, and their leases
-    #[arg(long)]
-    prefix: Option<OsString>,
     /// Delete the Holdfast keys (within --prefix) that etcd does not have
     #[arg(long)]
     prune: bool,
@@ -126,9 +121,13 @@ struct Import<'a> {
     progress: ProgressBar,
 }
 
-/// Runs the import. `timeout` limits the retries of each request to the source.
-pub(super) async fn run(args: EtcdArgs, target: Client, timeout: Duration) -> CliResult {
-    let prefix = args.prefix.as_ref().map(arg_bytes).unwrap_or_default();
+/// Imports the keys with `prefix`. `timeout` limits the retries of each request to the source.
+pub(super) async fn run(
+    args: EtcdArgs,
+    prefix: &[u8],
+    target: Client,
+    timeout: Duration,
+) -> CliResult {
     let span = Span::prefix(prefix.to_vec());
     let source = Source::new(&args, span, timeout)?;
     let existing = target.scan(Scan::prefix(prefix.to_vec()).keys_only().limit(1));

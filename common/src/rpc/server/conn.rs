@@ -331,7 +331,7 @@ impl ServerConn {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.request_bytes.fetch_add(body.len(), Ordering::Relaxed);
         let timeout = Duration::from_millis(u64::from(header.deadline_ms));
-        let reply = Reply::new(self.clone(), header.request_id, body.len());
+        let reply = Reply::new(self.clone(), header.request_id, body.len(), arrived);
         let request = Request {
             conn: self.id,
             peer: self.peer.clone(),

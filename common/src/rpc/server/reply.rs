@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::conn::ServerConn;
+use crate::env::clock::Instant;
 use crate::rpc::error::ErrorCode;
 use crate::rpc::frame::{FrameKind, HEADER_LEN, MAX_BODY_BYTES, STREAM_WINDOW};
 
@@ -23,17 +24,29 @@ pub struct Reply {
     request_id: u64,
     /// The request's contribution to the connection's in-flight bytes.
     request_bytes: usize,
+    arrived: Instant,
     responded: bool,
 }
 
 impl Reply {
-    pub(super) fn new(conn: Arc<ServerConn>, request_id: u64, request_bytes: usize) -> Self {
+    pub(super) fn new(
+        conn: Arc<ServerConn>,
+        request_id: u64,
+        request_bytes: usize,
+        arrived: Instant,
+    ) -> Self {
         Self {
             conn,
             request_id,
             request_bytes,
+            arrived,
             responded: false,
         }
+    }
+
+    /// Returns the time at which the request was read from the socket.
+    pub fn arrived(&self) -> Instant {
+        self.arrived
     }
 
     /// Sends the response. Can be called from any thread and never waits. The response is discarded

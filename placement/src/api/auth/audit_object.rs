@@ -10,7 +10,8 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::security::acl::{AccessAction, TOKEN_BYTES, TOKEN_PREFIX, key_tag};
+use holdfast_common::security::acl::{AccessAction, key_tag};
+use holdfast_common::text::redact::{REDACTED, without_secrets};
 use holdfast_common::types::ids::StoreId;
 use serde_json::{Map, Value, json};
 
@@ -23,8 +24,6 @@ const SECRET_WORDS: [&str; 5] = ["token", "secret", "password", "private", "valu
 
 /// Words that mark a field as containing user keys.
 const KEY_WORDS: [&str; 6] = ["key", "keys", "prefix", "start", "end", "cursor"];
-
-const REDACTED: &str = "[redacted]";
 
 /// Maximum length of one field, in characters. A long field therefore cannot displace the others.
 const MAX_FIELD_CHARS: usize = 1_024;
@@ -142,25 +141,6 @@ fn shorten(value: Value, max_chars: usize) -> Value {
         Some((end, _)) => format!("{}…", &text[..end]).into(),
         None => value,
     }
-}
-
-/// Removes tokens and private keys that a client put in the wrong place, such as a token in place
-/// of its ID.
-pub(super) fn without_secrets(text: &str) -> String {
-    if text.contains("PRIVATE KEY") {
-        return REDACTED.to_owned();
-    }
-    let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-' && c != '_';
-    let words = text.split_inclusive(is_separator);
-    words
-        .map(|word| match word.split_once(TOKEN_PREFIX) {
-            Some((before, secret)) if secret.len() >= TOKEN_BYTES => {
-                let separator = secret.trim_start_matches(|c| !is_separator(c));
-                format!("{before}{REDACTED}{separator}")
-            }
-            _ => word.to_owned(),
-        })
-        .collect()
 }
 
 #[cfg(test)]

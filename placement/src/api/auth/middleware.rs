@@ -7,7 +7,7 @@
 //! | `/v1/session` | nothing: it identifies the caller and handles login |
 //! | `/router/…` | nothing here: the router authorizes the forwarded token |
 //! | other GET, `POST /v1/plan` | read access to all keys, because range bounds are keys |
-//! | everything else, and any request to `/v1/tokens` | admin |
+//! | everything else, and any request to `/v1/tokens` or `/v1/backup/config` | admin |
 //!
 //! A follower checks a request before forwarding it, and the leader checks it again. A client
 //! certificate cannot be forwarded, so the follower passes the client's identity in a header. The
@@ -29,11 +29,12 @@ use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal,
 };
 use holdfast_common::security::tls::{CertIdentity, IdentityKind, RemotePeer};
+use holdfast_common::text::redact::without_secrets;
 use holdfast_common::types::key::Span;
 use metrics::counter;
 use parking_lot::Mutex;
 
-use super::audit_object::{AuditObject, without_secrets};
+use super::audit_object::AuditObject;
 use super::session::SessionKey;
 use crate::api::AdminState;
 use crate::api::problem::Problem;
@@ -111,6 +112,7 @@ pub(super) fn required_action(method: &Method, path: &str) -> Option<AccessActio
         path if path.starts_with("/v1/tokens") || path.starts_with("/api/") => {
             Some(AccessAction::Administer)
         }
+        "/v1/backup/config" => Some(AccessAction::Administer),
         "/v1/plan" => Some(AccessAction::Read),
         _ if method.is_safe() => Some(AccessAction::Read),
         _ => Some(AccessAction::Administer),

@@ -190,6 +190,29 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
             &[("address", FieldType::String, "Address of the router")],
         )
     },
+    ApiOperation {
+        method: HttpMethod::Put,
+        query: &[],
+        example: r#"{"revision": "41237", "time_ms": 1777896000000, "continuous": false}"#,
+        responses: OBJECT_RESPONSES,
+        ..mutation(
+            "/v1/backup",
+            "Report a completed backup, for the backup age metric",
+            &[
+                ("revision", FieldType::String, "The last saved revision"),
+                (
+                    "time_ms",
+                    FieldType::Integer,
+                    "Its time in milliseconds since the Unix epoch",
+                ),
+                (
+                    "continuous",
+                    FieldType::Boolean,
+                    "True if the backup keeps running",
+                ),
+            ],
+        )
+    },
     list("/v1/stores", "List stores"),
     lookup("/v1/stores/{id}", "Get a store"),
     ApiOperation {
@@ -243,8 +266,10 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
         example: r#"{"add_stores": 1, "remove_stores": [2]}"#,
         ..mutation(
             "/v1/plan",
-            "Simulate adding, removing or losing stores",
+            "Simulate changing placement rules, or adding, removing or losing stores",
             &[
+                ("set_rules", FieldType::Object, "Rules to set, by name"),
+                ("delete_rules", FieldType::StringArray, "Rules to delete"),
                 ("add_stores", FieldType::Integer, "Number of stores to add"),
                 ("labels", FieldType::Object, "Labels of the added stores"),
                 (
@@ -394,6 +419,67 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
         "/v1/decisions",
         "List accepted and rejected scheduler decisions, with reasons",
     ),
+    list("/v1/rules", "List placement rules in prefix order"),
+    lookup("/v1/rules/{name}", "Get a placement rule and its status"),
+    ApiOperation {
+        method: HttpMethod::Put,
+        query: &[
+            DRY_RUN,
+            (
+                "force",
+                FieldType::Boolean,
+                "Set the rule even if the current stores cannot satisfy it",
+            ),
+        ],
+        responses: &[(200, "The rule and its `status`")],
+        example: r#"{"prefix": "eu/", "replicas": 3, "require": ["zone=a", "zone=b"]}"#,
+        ..mutation(
+            "/v1/rules/{name}",
+            "Create or replace a placement rule",
+            &[
+                (
+                    "prefix",
+                    FieldType::String,
+                    "Key prefix; the rule with the longest matching prefix applies",
+                ),
+                (
+                    "prefix_base64",
+                    FieldType::String,
+                    "`prefix` in base64, for prefixes that are not UTF-8",
+                ),
+                (
+                    "replicas",
+                    FieldType::Integer,
+                    "Number of replicas, 1 to 7; defaults to `replication_factor`",
+                ),
+                (
+                    "require",
+                    FieldType::StringArray,
+                    "Labels that a store needs; labels with the same name are alternatives",
+                ),
+                (
+                    "forbid",
+                    FieldType::StringArray,
+                    "Labels that exclude a store",
+                ),
+                (
+                    "leader_preference",
+                    FieldType::StringArray,
+                    "Labels of the leader's store, most preferred first; defaults to the setting",
+                ),
+            ],
+        )
+    },
+    ApiOperation {
+        method: HttpMethod::Delete,
+        query: &[],
+        responses: &[(200, "The name of the deleted rule")],
+        ..mutation("/v1/rules/{name}", "Delete a placement rule", &[])
+    },
+    list(
+        "/v1/slow-requests",
+        "List the recent slow requests of all routers, newest first",
+    ),
     get("/v1/config", "Get the live settings"),
     ApiOperation {
         method: HttpMethod::Patch,
@@ -431,6 +517,24 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
             ),
         ],
         ..get("/v1/heatmap", "Get load by key range and time")
+    },
+    ApiOperation {
+        query: &[
+            (
+                "from",
+                FieldType::Integer,
+                "Unix time in seconds; defaults to the oldest sample",
+            ),
+            (
+                "to",
+                FieldType::Integer,
+                "Unix time in seconds; defaults to now",
+            ),
+        ],
+        ..get(
+            "/v1/stats",
+            "Get up to a day of traffic, latency, CPU and memory samples",
+        )
     },
     get("/v1/tokens", "List credentials, without their secrets"),
     ApiOperation {
@@ -525,6 +629,53 @@ pub(super) const ENDPOINTS: &[ApiOperation] = &[
         responses: &[(204, "The session has ended, if there was one")],
         problems: &[400, 403, 503],
         ..mutation("/v1/session", "End the session", &[])
+    },
+    ApiOperation {
+        problems: &[400, 401, 403, 409, 503, 504],
+        ..get(
+            "/v1/backup/config",
+            "Get the settings, placement rules and hashed tokens for a backup",
+        )
+    },
+    get("/v1/restore", "Get the unfinished restore, if any"),
+    ApiOperation {
+        method: HttpMethod::Put,
+        query: &[],
+        responses: OBJECT_RESPONSES,
+        example: r#"{"source": "5f0c", "revision": "42"}"#,
+        ..mutation(
+            "/v1/restore",
+            "Record the start of a restore",
+            &[
+                ("source", FieldType::String, "ID of the backup's cluster"),
+                ("revision", FieldType::String, "The revision to restore"),
+            ],
+        )
+    },
+    ApiOperation {
+        method: HttpMethod::Delete,
+        ..get("/v1/restore", "Record the end of a restore")
+    },
+    ApiOperation {
+        query: &[],
+        responses: &[(200, "The credential's `id` in this cluster")],
+        example: r#"{"id": 2, "name": "app", "role": "read-only", "prefixes_base64": [],
+            "certificate": "app", "created_ms": 1, "limits": {}}"#,
+        ..mutation(
+            "/v1/restore/tokens",
+            "Add one of the `tokens` of /v1/backup/config, without enabling authentication",
+            &[
+                ("id", FieldType::Integer, "The preferred ID"),
+                ("name", FieldType::String, "The preferred name"),
+                ("role", FieldType::String, "read-only, read-write or admin"),
+                ("prefixes_base64", FieldType::StringArray, "Key prefixes"),
+                ("token_hash", FieldType::String, "SHA-256 hash in base64"),
+                ("certificate", FieldType::String, "Client certificate name"),
+                ("created_ms", FieldType::Integer, "Creation time"),
+                ("expires_ms", FieldType::Integer, "Expiry time"),
+                ("limits", FieldType::Object, "Rate limits"),
+            ],
+        )
     },
     get("/v1/auth", "Get whether authentication is required"),
     ApiOperation {

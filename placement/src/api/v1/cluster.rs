@@ -88,6 +88,7 @@ pub(crate) fn cluster_json(
         "unknown_spans": view.state.map.holes().len(),
         "divergent_ranges": divergent_ranges.collect::<Vec<_>>(),
         "replication_factor": view.state.settings.replication_factor,
+        "backup": view.state.backup.map(super::backup_status::status_json),
         "settled": view.has_all_reports() && !is_sequencer_changing(view),
     })
 }

@@ -1,5 +1,5 @@
-//! `POST /v1/plan`: a dry run of the schedulers with stores added, removed or failed. Does not
-//! change the cluster.
+//! `POST /v1/plan`: a dry run of the schedulers with other placement rules, or with stores added,
+//! removed or failed. Does not change the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
+use super::rules::parse_rule;
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{AdminState, LeaderContext, json, query};
@@ -42,6 +43,10 @@ pub(crate) struct PlanRequest {
     remove_stores: Vec<u64>,
     #[serde(default)]
     fail: Vec<String>,
+    #[serde(default)]
+    set_rules: BTreeMap<String, Value>,
+    #[serde(default)]
+    delete_rules: Vec<String>,
     bytes_per_second: Option<u64>,
 }
 
@@ -89,7 +94,13 @@ pub(crate) async fn dry_run(
 /// Converts a request into the scenario to simulate.
 pub(crate) fn scenario(request: PlanRequest) -> Result<Scenario, Problem> {
     let failures = request.fail.iter().map(|spec| parse_failure(spec));
+    let rules = request
+        .set_rules
+        .into_iter()
+        .map(|(name, body)| parse_rule(&name, body));
     Ok(Scenario {
+        delete_rules: request.delete_rules,
+        set_rules: rules.collect::<Result<_, _>>()?,
         add_stores: request.add_stores,
         labels: request.labels,
         remove_stores: request.remove_stores.into_iter().map(StoreId).collect(),
@@ -126,6 +137,7 @@ fn plan_json(report: &DryRunResult, rate: u64) -> Value {
         "converged": report.converged,
         "rounds": report.rounds,
         "refused": report.rejected.iter().map(rejection_json).collect::<Vec<_>>(),
+        "rule_problems": report.rule_problems,
         "changes_total": report.changes.len(),
         "moves_total": moves.count(),
         "changes": report.changes.iter().take(MAX_LISTED).map(change_json).collect::<Vec<_>>(),
@@ -164,6 +176,7 @@ fn violations_json(violations: &[Violation]) -> Value {
         let (range, store) = match violation {
             Violation::NoQuorum(range)
             | Violation::UnderReplicated(range)
+            | Violation::PlacementRule(range)
             | Violation::SharedZone(range) => (Some(range), None),
             Violation::DiskNearlyFull(store) => (None, Some(store)),
             Violation::TooFewStores { .. } => (None, None),

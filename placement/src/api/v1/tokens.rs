@@ -58,6 +58,84 @@ pub(crate) struct SetAuthRequest {
     required: bool,
 }
 
+/// A credential in the form of [`backup_json`].
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RestoreTokenRequest {
+    id: u64,
+    name: String,
+    role: Permission,
+    prefixes_base64: Vec<String>,
+    token_hash: Option<String>,
+    certificate: Option<String>,
+    created_ms: u64,
+    expires_ms: Option<u64>,
+    limits: RateLimits,
+}
+
+impl RestoreTokenRequest {
+    pub(crate) fn into_credential(self) -> Result<Credential, Problem> {
+        let decode = |text: String| STANDARD.decode(text).ok();
+        let authenticator = match (self.token_hash, self.certificate) {
+            (Some(hash), None) => decode(hash)
+                .and_then(|hash| hash.try_into().ok())
+                .map(Authenticator::Token),
+            (None, Some(name)) if identity::is_valid_name(&name) => {
+                Some(Authenticator::Certificate(name))
+            }
+            _ => None,
+        };
+        let prefixes: Option<_> = self.prefixes_base64.into_iter().map(decode).collect();
+        Ok(Credential {
+            id: self.id,
+            name: self.name,
+            authenticator: authenticator.ok_or_else(|| {
+                Problem::invalid("expected token_hash (32 bytes in base64) or a certificate name")
+            })?,
+            permission: self.role,
+            prefixes: prefixes.ok_or_else(|| Problem::invalid("prefixes_base64 is invalid"))?,
+            expires_ms: self.expires_ms,
+            created_ms: self.created_ms,
+            limits: self.limits,
+        })
+    }
+}
+
+/// Returns a credential with the hash of its token.
+pub(super) fn backup_json(credential: &Credential) -> Value {
+    let (token_hash, certificate) = match &credential.authenticator {
+        Authenticator::Token(hash) => (Some(STANDARD.encode(hash)), None),
+        Authenticator::Certificate(name) => (None, Some(name)),
+    };
+    let prefixes = credential
+        .prefixes
+        .iter()
+        .map(|prefix| STANDARD.encode(prefix));
+    json!({
+        "id": credential.id,
+        "name": credential.name,
+        "role": credential.permission,
+        "prefixes_base64": Vec::from_iter(prefixes),
+        "token_hash": token_hash,
+        "certificate": certificate,
+        "created_ms": credential.created_ms,
+        "expires_ms": credential.expires_ms,
+        "limits": credential.limits,
+    })
+}
+
+/// `POST /v1/restore/tokens`
+pub(crate) async fn restore(
+    Extension(ctx): Extension<LeaderContext>,
+    RawQuery(raw_query): RawQuery,
+    bytes: Bytes,
+) -> Result<Response, Problem> {
+    Query::parse(raw_query.as_deref(), &[])?;
+    let credential = query::parse_body::<RestoreTokenRequest>(&bytes)?.into_credential()?;
+    let id = propose(&ctx, Command::RestoreCredential(Box::new(credential))).await?;
+    Ok(Json(json!({"id": id})).into_response())
+}
+
 /// `GET /v1/tokens`
 pub(crate) async fn list(
     Extension(ctx): Extension<LeaderContext>,

@@ -2,9 +2,10 @@
 
 use holdfast_common::proto::placement::VoterChange;
 use holdfast_common::types::ids::StoreId;
-use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use crate::operator::{Operator, OperatorStep};
+use crate::schedule::rules;
 
 /// Returns the range's descriptor and its leader's store after the operator, or `None` if the
 /// operator does more than move replicas and leaders.
@@ -44,6 +45,37 @@ pub(super) fn apply_operator(
         leader = voters().next().map(|voter| voter.store);
     }
     Some((range, leader))
+}
+
+/// Returns the halves of the range, if the operator splits it at the bound of a placement rule.
+pub(super) fn split_for_rule(operator: &Operator, before: &Descriptor) -> Option<[Descriptor; 2]> {
+    let step = operator
+        .current_step()
+        .filter(|_| operator.intent.source == rules::NAME);
+    let OperatorStep::Split {
+        at,
+        right,
+        replicas,
+        ..
+    } = step?
+    else {
+        return None;
+    };
+    let (left_span, right_span) = before.span.split_at(at.as_ref()?)?;
+    let mut left = before.clone();
+    left.span = left_span;
+    left.epoch.bounds += 1;
+    let replicas = replicas.iter().filter_map(|(store, id)| {
+        let parent = *before.replica_on(*store)?;
+        Some(Replica { id: *id, ..parent })
+    });
+    let right = Descriptor {
+        id: *right,
+        span: right_span,
+        epoch: left.epoch,
+        replicas: replicas.collect(),
+    };
+    Some([left, right])
 }
 
 fn change_voters(range: &mut Descriptor, change: &VoterChange) {

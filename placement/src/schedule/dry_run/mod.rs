@@ -4,8 +4,8 @@
 //! A dry run proceeds in rounds. In each round the operator controller runs the schedulers as
 //! usual, and every operator that it admits completes instantly ([`effect`]). The run ends when a
 //! round changes nothing, or at a limit. The duration is estimated from the bytes that each store
-//! sends or receives per round. Splits and merges are not simulated, because they change the set of
-//! ranges, not their placement.
+//! sends or receives per round. Only splits at the bounds of placement rules are simulated. Other
+//! splits and merges change the set of ranges, not their placement.
 
 mod effect;
 mod report;
@@ -23,6 +23,7 @@ pub use self::report::{StoreSummary, Violation};
 pub use self::scenario::{FailureTarget, RejectedRemoval, Scenario};
 use self::sim_state::SimState;
 use super::OperatorController;
+use crate::cluster::rule_status::{self, RuleStatus};
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::command::Command;
 use crate::fsm::state::StoreIntent;
@@ -73,6 +74,8 @@ pub struct DryRunResult {
     pub rounds: usize,
     /// Stores whose decommissioning would be rejected.
     pub rejected: Vec<RejectedRemoval>,
+    /// Reasons why placement rules cannot be satisfied at the end.
+    pub rule_problems: Vec<String>,
     /// The changes, in order.
     pub changes: Vec<PlannedChange>,
     /// Estimated duration of the moves.
@@ -133,7 +136,9 @@ impl DryRun {
             (converged, blocked) = self.run_round(rounds, &mut controller);
         }
         let view = self.sim.view();
+        let rules = rule_status::evaluate(&view.state.rules, &view);
         Ok(DryRunResult {
+            rule_problems: rules.values().flat_map(RuleStatus::problems).collect(),
             converged,
             rounds,
             rejected,

@@ -21,15 +21,17 @@ pub struct StoreSummary {
     pub bytes: u64,
 }
 
-/// A violated placement rule.
+/// A placement problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Violation {
     /// The range has no quorum, so it serves neither reads nor writes.
     NoQuorum(RangeId),
-    /// The range has fewer live voters than the replication factor.
+    /// The range has fewer live voters than it requires.
     UnderReplicated(RangeId),
     /// The range has two voters in one zone, although another zone is available.
     SharedZone(RangeId),
+    /// The range crosses the bound of a placement rule, or has a voter on an excluded store.
+    PlacementRule(RangeId),
     /// The store is low on disk space.
     DiskNearlyFull(StoreId),
     /// There are fewer stores than the replication factor.
@@ -48,6 +50,7 @@ impl Violation {
             Self::NoQuorum(_) => "no_quorum",
             Self::UnderReplicated(_) => "under_replicated",
             Self::SharedZone(_) => "shared_zone",
+            Self::PlacementRule(_) => "placement_rule",
             Self::DiskNearlyFull(_) => "disk_nearly_full",
             Self::TooFewStores { .. } => "too_few_stores",
         }
@@ -83,12 +86,7 @@ pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, Store
 /// Returns all violations, sorted.
 pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
     let mut violations = BTreeSet::new();
-    let zones: BTreeSet<&String> = view
-        .state
-        .present_stores()
-        .filter(|store| super::is_up(store.id, view))
-        .filter_map(|store| store.zone())
-        .collect();
+    let mut zones_by_rule = BTreeMap::new();
     for range in view.state.map.iter_with_system() {
         if view.leader(range.id).is_none() {
             violations.insert(Violation::NoQuorum(range.id));
@@ -96,6 +94,16 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
         if view.is_under_replicated(range) {
             violations.insert(Violation::UnderReplicated(range.id));
         }
+        if view.state.rules.has_bound_in(&range.span)
+            || range
+                .voters()
+                .any(|voter| !view.is_allowed(range, voter.store))
+        {
+            violations.insert(Violation::PlacementRule(range.id));
+        }
+        let zones = zones_by_rule
+            .entry(view.rule(range).map(|rule| &rule.name))
+            .or_insert_with(|| allowed_zones(range, view));
         // The sequencer survives the loss of a zone once it spans three.
         let wanted_zones = if range.span.is_system() {
             zones.len().min(3)
@@ -116,13 +124,22 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
         }
     }
     let (stores, wanted) = (
-        view.state.target_voters(),
+        view.state.target_voters(None),
         usize::from(view.state.settings.replication_factor),
     );
     if stores < wanted {
         violations.insert(Violation::TooFewStores { stores, wanted });
     }
     violations.into_iter().collect()
+}
+
+/// Returns the zones with a store that is up and may hold a replica of the range.
+fn allowed_zones<'a>(range: &Descriptor, view: &ClusterView<'a>) -> BTreeSet<&'a String> {
+    view.state
+        .present_stores()
+        .filter(|store| super::is_up(store.id, view) && view.is_allowed(range, store.id))
+        .filter_map(|store| store.zone())
+        .collect()
 }
 
 /// Returns true if two voters share a zone while another zone has none.

@@ -1,4 +1,4 @@
-//! Dry-run scenarios: stores are added, removed or fail.
+//! Dry-run scenarios: placement rules change, and stores are added, removed or fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,6 +7,7 @@ use holdfast_common::types::ids::StoreId;
 
 use super::sim_state::SimState;
 use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::rules::{Rule, RuleError};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::schedule::precheck::plan_evacuation;
 
@@ -16,6 +17,10 @@ const MAX_ADDED_STORES: u64 = 100;
 /// The events to simulate, applied in field order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scenario {
+    /// Names of the placement rules to delete.
+    pub delete_rules: Vec<String>,
+    /// Placement rules to add or replace.
+    pub set_rules: Vec<Rule>,
     /// Number of stores to add. Each is as large as the largest existing store.
     pub add_stores: u64,
     /// Labels of the added stores.
@@ -48,8 +53,11 @@ pub struct RejectedRemoval {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The scenario has no events.
-    #[error("the scenario is empty: specify stores to add, remove or fail")]
+    #[error("the scenario is empty: specify stores to add, remove or fail, or rules to change")]
     Empty,
+    /// A change to the placement rules is invalid.
+    #[error(transparent)]
+    Rule(#[from] RuleError),
     /// The scenario adds too many stores.
     #[error("at most {MAX_ADDED_STORES} stores can be added")]
     TooManyStores,
@@ -69,11 +77,32 @@ pub(super) fn apply(
     scenario: &Scenario,
     sim: &mut SimState,
 ) -> Result<Vec<RejectedRemoval>, Error> {
-    if scenario.add_stores == 0 && scenario.remove_stores.is_empty() && scenario.fail.is_empty() {
+    if scenario.add_stores == 0
+        && scenario.remove_stores.is_empty()
+        && scenario.fail.is_empty()
+        && scenario.delete_rules.is_empty()
+        && scenario.set_rules.is_empty()
+    {
         return Err(Error::Empty);
     }
     if scenario.add_stores > MAX_ADDED_STORES {
         return Err(Error::TooManyStores);
+    }
+    let deletes = scenario
+        .delete_rules
+        .iter()
+        .cloned()
+        .map(Command::DeleteRule);
+    let sets = scenario
+        .set_rules
+        .iter()
+        .cloned()
+        .map(Box::new)
+        .map(Command::SetRule);
+    for command in deletes.chain(sets) {
+        if let PlacementResult::Rule(result) = sim.apply(&command) {
+            result?;
+        }
     }
     for number in 1..=scenario.add_stores {
         add_store(number, &scenario.labels, sim)?;

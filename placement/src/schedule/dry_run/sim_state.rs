@@ -93,12 +93,19 @@ impl SimState {
         self.advance_time();
     }
 
-    /// Completes an operator instantly. If it does more than move replicas and leaders, cancels it
-    /// and returns false.
+    /// Completes an operator instantly. If it is not simulated, cancels it and returns false.
     pub(super) fn complete(&mut self, operator: &Operator) -> bool {
         let range = operator.range();
         let before = self.state.map.get(range).cloned();
         let leader = self.view().leader(range).map(|leader| leader.store);
+        if let Some(halves) = before
+            .as_ref()
+            .and_then(|before| effect::split_for_rule(operator, before))
+        {
+            self.split(halves, leader);
+            self.finish_steps(operator);
+            return true;
+        }
         let after = before
             .as_ref()
             .and_then(|before| effect::apply_operator(operator, before, leader));
@@ -107,6 +114,13 @@ impl SimState {
             return false;
         };
         self.apply(&Command::UpdateRanges(vec![after.clone()]));
+        self.finish_steps(operator);
+        self.update_capacities(&before, &after);
+        self.report_range(&before, &after, leader);
+        true
+    }
+
+    fn finish_steps(&mut self, operator: &Operator) {
         for step in operator.current..operator.steps.len() {
             self.apply(&Command::AdvanceOperator {
                 id: operator.id,
@@ -114,9 +128,27 @@ impl SimState {
                 now_ms: self.now,
             });
         }
-        self.update_capacities(&before, &after);
-        self.report_range(&before, &after, leader);
-        true
+    }
+
+    /// Replaces a range with its halves. The distribution of its keys is unknown, so each is
+    /// assumed to get half of its data and load.
+    fn split(&mut self, halves: [Descriptor; 2], leader: Option<StoreId>) {
+        let stats = self.stats.remove(&halves[0].id).map(|stats| LeaderStats {
+            size_bytes: stats.size_bytes / 2,
+            history_bytes: stats.history_bytes / 2,
+            reads_per_second: stats.reads_per_second / 2.0,
+            writes_per_second: stats.writes_per_second / 2.0,
+            read_bytes_per_second: stats.read_bytes_per_second / 2.0,
+            written_bytes_per_second: stats.written_bytes_per_second / 2.0,
+            hot: None,
+            ..stats
+        });
+        self.apply(&Command::UpdateRanges(halves.to_vec()));
+        for half in &halves {
+            self.stats
+                .extend(stats.clone().map(|stats| (half.id, stats)));
+            self.report_range(half, half, leader);
+        }
     }
 
     fn cancel(&mut self, id: OperatorId) {

@@ -3,4 +3,5 @@
 mod balance;
 mod convergence;
 mod hot;
+mod rules;
 mod sequencer;

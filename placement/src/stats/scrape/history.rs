@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 use serde_json::Value;
 
+use super::rollup::Rollups;
+
 /// Maximum number of samples: 15 minutes while a console is connected.
 const MAX_SAMPLES: usize = 450;
 
@@ -12,6 +14,8 @@ const MAX_SAMPLES: usize = 450;
 pub struct StatsHistory {
     samples: VecDeque<Value>,
     next: u64,
+    /// Older statistics at lower resolutions.
+    pub(crate) rollups: Rollups,
 }
 
 impl StatsHistory {

@@ -29,6 +29,8 @@ const ROUTER_OPERATIONS: &str = "holdfast_router_operations_total";
 const ROUTER_IN: &str = "holdfast_router_request_bytes_total";
 const ROUTER_OUT: &str = "holdfast_router_response_bytes_total";
 const STORE_WRITES: &str = "holdfast_store_key_writes_total";
+const CPU_SECONDS: &str = "process_cpu_seconds_total";
+const MEMORY_BYTES: &str = "process_resident_memory_bytes";
 
 /// Classes into which the console groups request latencies.
 const OP_CLASSES: [&str; 5] = ["read", "write", "batch", "scan", "other"];
@@ -40,7 +42,7 @@ const WINDOW_SECONDS: f64 = 60.0;
 const MAX_DISCARDED_SCRAPES: u32 = 2;
 
 /// The metrics of each process, or their increase over an interval.
-type Scrape = BTreeMap<ScrapeTarget, ScrapedMetrics>;
+pub(super) type Scrape = BTreeMap<ScrapeTarget, ScrapedMetrics>;
 
 /// A scraped process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +51,8 @@ pub(crate) enum ScrapeTarget {
     Router(String),
     /// A store.
     Store(StoreId),
+    /// A placement member, by name.
+    Placement(String),
 }
 
 /// The cumulative counters and histograms of one process.
@@ -56,13 +60,18 @@ pub(crate) enum ScrapeTarget {
 pub(crate) struct ScrapedMetrics {
     histograms: BTreeMap<&'static str, ScrapedHistogram>,
     counters: BTreeMap<&'static str, f64>,
+    /// Resident memory. For an interval, the largest value that was scraped.
+    memory_bytes: u64,
+    /// The part of an interval during which the process was scraped. Zero for a single scrape.
+    seconds: f64,
 }
 
 impl ScrapedMetrics {
     /// Parses a process's `/metrics` response.
     pub(crate) fn parse(text: &str) -> Self {
         let mut metrics = Self::default();
-        for series in exposition::parse_series(text, "holdfast_") {
+        let process = exposition::parse_series(text, "process_");
+        for series in exposition::parse_series(text, "holdfast_").chain(process) {
             metrics.add_series(&series);
         }
         metrics
@@ -81,6 +90,8 @@ impl ScrapedMetrics {
                 *self.counters.entry(name).or_default() += series.value;
             }
             STORE_WRITES => *self.counters.entry("write").or_default() += series.value,
+            CPU_SECONDS => *self.counters.entry("cpu").or_default() += series.value,
+            MEMORY_BYTES => self.memory_bytes = series.value as u64,
             // Health checks and scrapes are not client traffic.
             ROUTER_IN | ROUTER_OUT if series.label("op") == Some("other") => {}
             ROUTER_IN => *self.counters.entry("in").or_default() += series.value,
@@ -105,7 +116,7 @@ impl ScrapedMetrics {
     }
 
     /// Returns the increase since `earlier`, or the full values if the process has restarted.
-    fn since(&self, earlier: &Self) -> Self {
+    fn since(&self, earlier: &Self, seconds: f64) -> Self {
         let restarted = self.counters.iter().any(|(name, now)| {
             earlier
                 .counters
@@ -132,10 +143,15 @@ impl ScrapedMetrics {
         Self {
             histograms: histograms.collect(),
             counters: counters.collect(),
+            memory_bytes: self.memory_bytes,
+            seconds,
         }
     }
 
-    fn add(&mut self, other: &Self) {
+    /// Adds the increase of another interval or process.
+    pub(super) fn add(&mut self, other: &Self) {
+        self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
+        self.seconds += other.seconds;
         for (name, histogram) in &other.histograms {
             self.histograms.entry(name).or_default().add(histogram);
         }
@@ -229,14 +245,22 @@ impl Sampler {
         }
         let seconds = now.duration_since(*previous_time).as_secs_f64();
         let increases = scrape.iter().filter_map(|(target, metrics)| {
-            Some((target.clone(), metrics.since(previous.get(target)?)))
+            Some((
+                target.clone(),
+                metrics.since(previous.get(target)?, seconds),
+            ))
         });
         let increases: Scrape = increases.collect();
         (self.previous, self.discarded) = (Some((now, scrape)), 0);
-        let mut sample = summarize(&increases, seconds);
+        let mut sample = summarize(&increases, seconds, &STAGES.map(|(name, _)| name));
         sample["at_ms"] = at_ms.into();
         sample["last_minute"] = self.advance_window(increases, seconds);
         Some(sample)
+    }
+
+    /// Returns the length in seconds and the increases of the newest sample's interval.
+    pub(crate) fn last_interval(&self) -> Option<&(f64, Scrape)> {
+        self.intervals.back()
     }
 
     /// Adds an interval to the window and returns the window's statistics.
@@ -253,25 +277,27 @@ impl Sampler {
         for (target, increase) in self.intervals.iter().flat_map(|(_, increases)| increases) {
             total.entry(target.clone()).or_default().add(increase);
         }
-        summarize(&total, seconds)
+        summarize(&total, seconds, &STAGES.map(|(name, _)| name))
     }
 }
 
-/// Returns the rates and latencies of an interval of `seconds`.
-fn summarize(increases: &Scrape, seconds: f64) -> Value {
+/// Returns the rates and latencies of an interval of `seconds`, including those of `stages`.
+pub(super) fn summarize(increases: &Scrape, seconds: f64, stages: &[&'static str]) -> Value {
     let seconds = seconds.max(0.001);
     let (mut clients, mut pipeline, mut stores) = (
         ScrapedMetrics::default(),
         ScrapedMetrics::default(),
         Vec::new(),
     );
-    let stages = || STAGES.iter().map(|(name, _)| *name);
+    let stages = || stages.iter().copied();
+    let mut processes = Vec::new();
     let mut router_count = 0_usize;
     for (source, delta) in increases {
-        match source {
-            ScrapeTarget::Router(_) => {
+        let (role, id) = match source {
+            ScrapeTarget::Router(address) => {
                 router_count += 1;
                 clients.add(delta);
+                ("router", json!(address))
             }
             ScrapeTarget::Store(id) => {
                 stores.push(json!({
@@ -280,8 +306,16 @@ fn summarize(increases: &Scrape, seconds: f64) -> Value {
                     "stages": delta.summaries(stages()),
                 }));
                 pipeline.add(delta);
+                ("store", json!(id))
             }
-        }
+            ScrapeTarget::Placement(name) => ("placement", json!(name)),
+        };
+        processes.push(json!({
+            "role": role,
+            "id": id,
+            "cpu_cores": delta.counter("cpu") / delta.seconds.max(0.001),
+            "memory_bytes": delta.memory_bytes,
+        }));
     }
     let per_second = |name: &str| clients.counter(name) / seconds;
     json!({
@@ -298,6 +332,7 @@ fn summarize(increases: &Scrape, seconds: f64) -> Value {
         "latency": clients.summaries(OP_CLASSES.into_iter()),
         "stages": pipeline.summaries(stages()),
         "stores": stores,
+        "processes": processes,
     })
 }
 
@@ -387,6 +422,24 @@ mod tests {
         assert_eq!(fsync(1)["count"], 1_001.0);
         assert!(fsync(1)["p99"].as_f64().is_some_and(|p99| p99 < 0.001));
         assert_eq!(fsync(2)["count"], 2_000.0);
+    }
+
+    #[test]
+    fn process_usage_covers_only_the_time_that_was_scraped() {
+        let up = |cpu: f64, memory: u64| {
+            let text = format!("{CPU_SECONDS} {cpu}\n{MEMORY_BYTES} {memory}\n");
+            Scrape::from([(
+                ScrapeTarget::Placement("p".to_owned()),
+                ScrapedMetrics::parse(&text),
+            )])
+        };
+        let usage = |cpu: f64, memory: u64| json!([{"role": "placement", "id": "p", "cpu_cores": cpu, "memory_bytes": memory}]);
+        // The process joins late, and restarts before the last scrape.
+        let samples = samples([Scrape::new(), up(7.0, 10), up(8.5, 30), up(0.5, 20)], 2);
+        assert_eq!(samples[0]["processes"], json!([]));
+        assert_eq!(samples[1]["processes"], usage(0.75, 30));
+        assert_eq!(samples[2]["processes"], usage(0.25, 20));
+        assert_eq!(samples[2]["last_minute"]["processes"], usage(0.5, 30));
     }
 
     #[test]

@@ -35,6 +35,11 @@ pub(crate) fn write_record_members(out: &mut Vec<u8>, record: &Record, keys_only
     out.extend_from_slice(b",\"version\":");
     out.extend_from_slice(itoa::Buffer::new().format(record.version).as_bytes());
     write_expiry(out, record.expires_ms);
+    write_lease(out, record);
+}
+
+/// Appends `,"lease":"…"` after other members if the record is attached to a lease.
+fn write_lease(out: &mut Vec<u8>, record: &Record) {
     if record.lease.is_some() {
         out.push(b',');
         write_plain(
@@ -80,6 +85,7 @@ pub(crate) fn write_export_row(out: &mut Vec<u8>, row: &Row) {
     out.push(b',');
     write_member(out, "value", &row.record.value);
     write_expiry(out, row.record.expires_ms);
+    write_lease(out, &row.record);
     out.push(b'}');
 }
 

@@ -6,4 +6,3 @@ pub(crate) mod json;
 pub(crate) mod percent;
 pub(crate) mod query;
 pub(crate) mod request_id;
-pub(crate) mod rfc3339;

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::Consistency;
+use holdfast_common::text::rfc3339;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use holdfast_common::types::revision::Revision;
 
 use super::percent::{self, PlusSign};
-use super::rfc3339;
 use crate::dispatch::revisions::ReadPoint;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::kv::point::ReadConsistency;

@@ -8,11 +8,10 @@ use holdfast_common::env::clock;
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};
 
+use crate::diagnostics::trace_context::TraceContext;
+
 /// Header that carries the request ID.
 pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-
-/// W3C Trace Context header: `00-<trace id>-<parent id>-<flags>`.
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// Maximum length in bytes of an ID accepted from a client.
 const MAX_BYTES: usize = 128;
@@ -22,8 +21,7 @@ const MAX_BYTES: usize = 128;
 pub(crate) struct RequestId(HeaderValue);
 
 impl RequestId {
-    /// Creates an ID from a literal, for tests.
-    #[cfg(test)]
+    /// Creates an ID from a literal.
     pub(crate) fn from_static(text: &'static str) -> Self {
         Self(HeaderValue::from_static(text))
     }
@@ -61,9 +59,8 @@ impl RequestIdGenerator {
     pub(crate) fn id_for(&self, headers: &HeaderMap) -> RequestId {
         match headers.get(X_REQUEST_ID) {
             Some(value) if is_valid_id(value.as_bytes()) => RequestId(value.clone()),
-            _ => headers
-                .get(TRACEPARENT)
-                .and_then(|value| from_traceparent(value.as_bytes()))
+            _ => TraceContext::from_headers(headers)
+                .and_then(from_traceparent)
                 .unwrap_or_else(|| self.generate()),
         }
     }
@@ -80,29 +77,9 @@ impl RequestIdGenerator {
 
 /// Derives the ID `<trace id>-<parent id>` from a `traceparent` header, so that the request can be
 /// found by either part.
-fn from_traceparent(value: &[u8]) -> Option<RequestId> {
-    let fields: Vec<&[u8]> = value.split(|byte| *byte == b'-').collect();
-    let [version, trace, parent, flags, ..] = fields[..] else {
-        return None;
-    };
-    let is_hex = |field: &[u8], length| {
-        field.len() == length
-            && field
-                .iter()
-                .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-    };
-    let is_nonzero = |field: &[u8]| field.iter().any(|byte| *byte != b'0');
-    let valid = is_hex(version, 2)
-        && version != b"ff"
-        && (version != b"00" || fields.len() == 4)
-        && is_hex(trace, 32)
-        && is_hex(parent, 16)
-        && is_hex(flags, 2)
-        && is_nonzero(trace)
-        && is_nonzero(parent);
-    let id = [trace, b"-", parent].concat();
-    let id = valid.then(|| HeaderValue::from_maybe_shared(Bytes::from(id)));
-    id?.ok().map(RequestId)
+fn from_traceparent(parent: TraceContext) -> Option<RequestId> {
+    let id = format!("{:032x}-{:016x}", parent.trace_id, parent.parent_id);
+    HeaderValue::try_from(id).ok().map(RequestId)
 }
 
 /// Returns true if the ID has 1 to 128 bytes and none that could break a log line.
@@ -113,6 +90,7 @@ fn is_valid_id(value: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::diagnostics::trace_context::TRACEPARENT;
 
     fn id_for_header(value: &[u8]) -> RequestId {
         let mut headers = HeaderMap::new();

@@ -168,7 +168,7 @@ const UNSUPPORTED: [(&str, &str, &str); 7] = [
     (
         "Maintenance/Snapshot",
         "maintenance/snapshot",
-        "use `holdfast kv export`",
+        "use `holdfast backup create`",
     ),
     (
         "Maintenance/Defragment",

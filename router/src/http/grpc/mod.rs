@@ -178,6 +178,10 @@ async fn serve(
 ) -> Result<Response<Body>, Status> {
     let (method, service) = (outcome.method, ctx.service);
     ctx.metrics_guard.op = method.op;
+    if let Some(recording) = &mut ctx.recording {
+        recording.grpc_path = Some(method.path);
+        recording.is_long_lived = method.is_long_lived();
+    }
     let timeout = ctx.head.headers.get("grpc-timeout");
     let timeout = timeout
         .map(|value| wire::timeout(value.as_bytes()))

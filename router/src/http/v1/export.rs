@@ -153,9 +153,7 @@ impl ExportStream {
                 self.buffered_rows = page.await?.into_iter();
             }
             let mut lines = Vec::new();
-            // An import would restore a leased key, such as a lock, with nothing to delete it.
-            let rows = self.buffered_rows.by_ref().take(ROWS_PER_CHUNK);
-            for row in rows.filter(|row| !row.record.lease.is_some()) {
+            for row in self.buffered_rows.by_ref().take(ROWS_PER_CHUNK) {
                 json::write_export_row(&mut lines, &row);
                 lines.push(b'\n');
             }

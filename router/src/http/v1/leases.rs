@@ -5,6 +5,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::proto::lease::Lease;
 use holdfast_common::security::acl::AccessAction;
+use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
@@ -174,6 +175,9 @@ fn encode(lease: &Lease, keys: Option<&[Key]>) -> Vec<u8> {
     let (id, ttl, remaining_ms) = (lease.id, lease.ttl_seconds, lease.remaining_ms);
     let mut out =
         format!(r#"{{"id":"{id}","ttl":{ttl},"remaining_ms":{remaining_ms}"#).into_bytes();
+    if let PrincipalId::Tenant(owner) = lease.owner {
+        out.extend_from_slice(format!(r#","owner":{owner}"#).as_bytes());
+    }
     if let Some(keys) = keys {
         out.extend_from_slice(b",\"keys\":[");
         for (index, key) in keys.iter().enumerate() {

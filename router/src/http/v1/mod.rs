@@ -5,6 +5,8 @@ pub(crate) mod count_delete;
 pub(crate) mod explain;
 pub(crate) mod export;
 pub(crate) mod history;
+pub(crate) mod holds;
+pub(crate) mod ingest;
 pub(crate) mod kv;
 pub(crate) mod leased_put;
 pub(crate) mod leases;

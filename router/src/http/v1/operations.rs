@@ -193,7 +193,7 @@ fn validate_condition(condition: Option<OperationCondition>) -> Result<Condition
     condition.map_or(Ok(Condition::None), OperationCondition::validate)
 }
 
-fn decode_key(text: Option<String>, base64: Option<String>) -> Result<Key, Problem> {
+pub(super) fn decode_key(text: Option<String>, base64: Option<String>) -> Result<Key, Problem> {
     let bytes = decode_bytes("key", text, base64)?
         .ok_or_else(|| invalid("key or key_base64 is missing"))?;
     key_from_bytes(bytes)
@@ -209,7 +209,7 @@ pub(crate) fn decode_lease(name: &str, text: Option<String>) -> Result<LeaseId, 
         })
 }
 
-fn decode_bytes(
+pub(super) fn decode_bytes(
     name: &str,
     text: Option<String>,
     base64: Option<String>,
@@ -228,7 +228,7 @@ fn decode_bytes(
 }
 
 /// Rejects a value that exceeds the maximum size.
-fn check_value_size(value: Bytes) -> Result<Bytes, Problem> {
+pub(super) fn check_value_size(value: Bytes) -> Result<Bytes, Problem> {
     check_value_limit(&value, MAX_VALUE_BYTES).map(|()| value)
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/revision`, and the `holdfast-revision` header of other responses.
 
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::types::revision::Revision;
 use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
@@ -9,6 +9,7 @@ use serde::Deserialize;
 use utoipa::ToSchema;
 
 use super::operations::{invalid, read_json_body};
+use crate::dispatch::revisions::Snapshot;
 use crate::http::RequestContext;
 use crate::http::codec::query::Query;
 use crate::http::problem::{Problem, ProblemCode};
@@ -21,29 +22,47 @@ pub(crate) const ALLOW: &str = "GET, HEAD, POST";
 /// Header with the revision of a snapshot read or of a delete.
 const REVISION: HeaderName = HeaderName::from_static("holdfast-revision");
 
+/// Headers with the cluster ID and the router's time in milliseconds since the Unix epoch.
+const CLUSTER: HeaderName = HeaderName::from_static("holdfast-cluster");
+const TIME: HeaderName = HeaderName::from_static("holdfast-time-ms");
+
 /// A request to skip revisions, for example those of a cluster whose data was imported.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AdvanceRequest {
     /// The revision that the current one must exceed, as a decimal string.
     advance_to: String,
+    /// Makes the compact revision exceed it too. Unless it already does, this discards all history
+    /// and ends all watches, exports and backups.
+    #[serde(default)]
+    discard_history: bool,
 }
 
 /// Responds with the current and compact revisions. They reveal no key, so any valid credential
 /// suffices. A `POST` first advances the current revision, and is only for admins.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    if !matches!(ctx.head.method, Method::GET | Method::HEAD | Method::POST) {
-        return Err(Problem::method_not_allowed(ALLOW));
-    }
-    let deadline = ctx.started + Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let RevisionBounds {
-        current, compact, ..
-    } = match ctx.head.method {
-        Method::POST => advance(ctx, deadline).await?,
-        _ => ctx.service.sender.revision_bounds(deadline).await?,
+    let parameters: &[&str] = match ctx.head.method {
+        Method::GET | Method::HEAD => &["at", "timeout_ms"],
+        Method::POST => &["timeout_ms"],
+        _ => return Err(Problem::method_not_allowed(ALLOW)),
+    };
+    let query = Query::parse(ctx.head.uri.query(), parameters)?;
+    let (point, deadline) = (query.read_point(None)?, ctx.started + query.timeout()?);
+    let (current, compact) = if ctx.head.method == Method::POST {
+        let bounds = advance(ctx, deadline).await?;
+        (bounds.current, bounds.compact)
+    } else {
+        let Snapshot { revision, compact } =
+            ctx.service.sender.resolve_snapshot(point, deadline).await?;
+        (revision, compact)
     };
     let json = format!("{{\"revision\":\"{current}\",\"compact_revision\":\"{compact}\"}}\n");
-    Ok(json_response(Body::full(json), current))
+    let mut response = json_response(Body::full(json), current);
+    let cluster = HeaderValue::try_from(ctx.service.membership.cluster_id().to_string());
+    let headers = response.headers_mut();
+    headers.extend(cluster.ok().map(|cluster| (CLUSTER, cluster)));
+    headers.insert(TIME, clock::wall_ms().into());
+    Ok(response)
 }
 
 async fn advance(
@@ -51,7 +70,13 @@ async fn advance(
     deadline: Instant,
 ) -> Result<RevisionBounds, Problem> {
     ctx.authorize_admin()?;
-    let (AdvanceRequest { advance_to }, _) = read_json_body(ctx, RequestOp::Other).await?;
+    let (
+        AdvanceRequest {
+            advance_to,
+            discard_history,
+        },
+        _,
+    ) = read_json_body(ctx, RequestOp::Other).await?;
     let revision: Revision = advance_to
         .parse()
         .map_err(|_| invalid("advance_to must be a decimal number in a string"))?;
@@ -60,17 +85,18 @@ async fn advance(
         principal = ctx.principal.to_string(),
         action = "advance_revision",
         %revision,
+        discard_history,
         decision = "allowed",
         from = %ctx.remote_addr,
         request_id = ctx.id.as_str(),
         "revision advance"
     );
-    let advanced = ctx
-        .service
-        .sender
-        .sequencer()
-        .advance_to(revision, deadline);
-    advanced.await.map_err(|error| match error {
+    let sequencer = ctx.service.sender.sequencer();
+    let advanced = match discard_history {
+        true => sequencer.restart_at(revision, deadline).await,
+        false => sequencer.advance_to(revision, deadline).await,
+    };
+    advanced.map_err(|error| match error {
         sequencer::Error::OutOfReach(_) => invalid(error.to_string()),
         _ => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),
     })

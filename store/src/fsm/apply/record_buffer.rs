@@ -112,6 +112,16 @@ impl<'a> RecordBuffer<'a> {
         }
         let undo = previous.map(|previous| &previous.bytes);
         history::record_change(&mut self.batch, key, revision, position, kind, undo);
+        self.replace(key, previous, new);
+    }
+
+    /// Replaces the `previous` record of a key and updates the expiry index, without any history.
+    pub(super) fn replace(
+        &mut self,
+        key: &'a Key,
+        previous: Option<&StoredRecord>,
+        new: Option<StoredRecord>,
+    ) {
         let key: &[u8] = key.as_ref();
         let [old_ms, new_ms] = [previous, new.as_ref()]
             .map(|record| record.map_or(0, |record| record.header.expires_ms));

@@ -245,6 +245,7 @@ impl<'a> ApplyContext<'a> {
             Mutation::Put { .. }
             | Mutation::Delete
             | Mutation::Expire
+            | Mutation::Ingest(_)
             | Mutation::Step(TxnStep::Unlock) => self.apply_single_key(state, write, reader),
             Mutation::Txn(txn) => self.apply_txn(state, write, txn, reader),
             Mutation::Step(TxnStep::Lock(lock)) => self.lock(state, &write.key, lock, reader),
@@ -258,7 +259,7 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Applies a put, delete, expiry or unlock of a single key.
+    /// Applies a put, delete, expiry, ingest or unlock of a single key.
     fn apply_single_key(
         &mut self,
         state: &mut RangeState,
@@ -318,6 +319,14 @@ impl<'a> ApplyContext<'a> {
                 } else {
                     WriteOutcome::Created(revision)
                 }
+            }
+            // The key's next change must have a higher revision than its record.
+            (Mutation::Ingest(record), None) if record.revision >= revision => failed,
+            (Mutation::Ingest(record), None) => {
+                let new = StoredRecord::new(Header::of(record), &record.value);
+                add_size(state, key, &new);
+                self.rows.replace(key, None, Some(new));
+                WriteOutcome::Created(revision)
             }
             (Mutation::Delete, Some(current)) => {
                 self.remove(state, key, current, order, UndoKind::Delete);
@@ -394,9 +403,7 @@ impl<'a> ApplyContext<'a> {
             subtract_size(state, key, previous);
         }
         let new = StoredRecord::new(header, value);
-        let bytes = (key.as_bytes().len() + new.bytes.len()) as u64;
-        state.size_bytes = state.size_bytes.saturating_add(bytes);
-        state.keys = state.keys.saturating_add(1);
+        add_size(state, key, &new);
         self.rows
             .change(key, order, UndoKind::Put, previous, Some(new));
     }
@@ -412,6 +419,13 @@ impl<'a> ApplyContext<'a> {
         subtract_size(state, key, previous);
         self.rows.change(key, order, kind, Some(previous), None);
     }
+}
+
+/// Adds a record to the range's size and key count.
+fn add_size(state: &mut RangeState, key: &Key, record: &StoredRecord) {
+    let bytes = (key.as_bytes().len() + record.bytes.len()) as u64;
+    state.size_bytes = state.size_bytes.saturating_add(bytes);
+    state.keys = state.keys.saturating_add(1);
 }
 
 /// Subtracts a record from the range's size and key count.

@@ -14,7 +14,8 @@
 //!            5, 6: cross-range transaction state; 7: comparison (see `condition`)
 //!          | mutation 1: ttl u64, value (u32 + bytes); 3: transaction (see `txn`);
 //!            4: transaction step (see `step`); 2 (delete) and 5 (expire) have no payload;
-//!            6: as 1, then lease u64
+//!            6: as 1, then lease u64;
+//!            7: revision, create revision, version, expiry, lease (u64 each), value (u32 + bytes)
 //!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
 //!          | mutation flag 0x40 (requires 0x80): done below u64
 //! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
@@ -34,7 +35,7 @@ pub(crate) mod validation;
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{
-    Condition, IdempotencyKey, IdempotentWriteRequest, Mutation, WriteRequest,
+    Condition, IdempotencyKey, IdempotentWriteRequest, Mutation, Record, WriteRequest,
 };
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
@@ -204,9 +205,11 @@ impl Write {
         let (txn, lock) = match &self.mutation {
             Mutation::Txn(txn) => (Some(txn.keys()), None),
             Mutation::Step(TxnStep::Lock(lock)) => (None, Some(lock.keys())),
-            Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Step(_) => {
-                (None, None)
-            }
+            Mutation::Put { .. }
+            | Mutation::Delete
+            | Mutation::Expire
+            | Mutation::Step(_)
+            | Mutation::Ingest(_) => (None, None),
         };
         let txn = txn.into_iter().flatten();
         std::iter::once(&self.key)
@@ -223,6 +226,7 @@ impl Write {
             Mutation::Delete | Mutation::Expire => 0,
             Mutation::Txn(txn) => txn::encoded_len(txn),
             Mutation::Step(step) => step::encoded_len(step),
+            Mutation::Ingest(record) => 44 + record.value.len(),
         };
         let idempotency_len = self.idempotency_key.as_ref().map_or(0, |idempotency_len| {
             10 + idempotency_len.bytes.len() + if idempotency_len.done_below > 0 { 8 } else { 0 }
@@ -280,6 +284,7 @@ impl Write {
                     Mutation::Txn(_) => 3,
                     Mutation::Step(_) => 4,
                     Mutation::Expire => 5,
+                    Mutation::Ingest(_) => 7,
                 },
         );
         put_bytes_u16(buffer, self.key.as_bytes());
@@ -299,6 +304,14 @@ impl Write {
             Mutation::Delete | Mutation::Expire => {}
             Mutation::Txn(txn) => txn::put(buffer, txn),
             Mutation::Step(step) => step::put(buffer, step),
+            Mutation::Ingest(record) => {
+                buffer.put_u64_le(record.revision.0);
+                buffer.put_u64_le(record.create_revision.0);
+                buffer.put_u64_le(record.version);
+                buffer.put_u64_le(record.expires_ms);
+                buffer.put_u64_le(record.lease.0);
+                put_bytes_u32(buffer, &record.value);
+            }
         }
     }
 
@@ -325,6 +338,14 @@ impl Write {
             3 => Mutation::Txn(Box::new(txn::read(reader)?)),
             4 => Mutation::Step(step::read(reader)?),
             5 => Mutation::Expire,
+            7 => Mutation::Ingest(Box::new(Record {
+                revision: Revision(reader.u64()?),
+                create_revision: Revision(reader.u64()?),
+                version: reader.u64()?,
+                expires_ms: reader.u64()?,
+                lease: LeaseId(reader.u64()?),
+                value: read_value(reader)?,
+            })),
             other => return Err(reader.corruption(format!("unknown mutation code {other}"))),
         };
         let idempotency_key = if has_idempotency_key {

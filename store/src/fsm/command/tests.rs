@@ -71,6 +71,16 @@ fn any_mutation() -> impl Strategy<Value = Mutation> {
         ),
         Just(Mutation::Delete),
         Just(Mutation::Expire),
+        (any::<[u64; 5]>(), any_bytes(200)).prop_map(|(fields, value)| {
+            Mutation::Ingest(Box::new(Record {
+                revision: Revision(fields[0]),
+                create_revision: Revision(fields[1]),
+                version: fields[2],
+                expires_ms: fields[3],
+                lease: LeaseId(fields[4]),
+                value,
+            }))
+        }),
         any_txn().prop_map(|txn| Mutation::Txn(Box::new(txn))),
         any_step().prop_map(Mutation::Step),
     ]

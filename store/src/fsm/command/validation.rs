@@ -27,7 +27,7 @@ pub(crate) fn needs_disk_space(write: &Write) -> bool {
         return false;
     }
     match &write.mutation {
-        Mutation::Put { .. } => true,
+        Mutation::Put { .. } | Mutation::Ingest(_) => true,
         Mutation::Delete | Mutation::Expire => false,
         Mutation::Txn(txn) => txn
             .actions()
@@ -67,6 +67,10 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
     match (&write.mutation, &write.condition) {
         (Mutation::Txn(txn), _) => check_txn(write, txn),
         (Mutation::Step(step), _) => check_step(write, step),
+        (Mutation::Ingest(record), absent @ Condition::Absent) => {
+            check_values(record.value.len(), absent)
+        }
+        (Mutation::Ingest(_), _) => Err("an ingest requires that the key is absent".to_owned()),
         (Mutation::Expire, Condition::Locked(..)) => Ok(()),
         (Mutation::Expire, _) if *write == Write::expire(write.key.clone()) => Ok(()),
         (Mutation::Expire, _) => {

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use holdfast_common::proto::sequencer::{
-    DEFAULT_RETENTION_SECONDS, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS, generation_of,
-    initial_revision,
+    DEFAULT_RETENTION_SECONDS, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS, RESTART_GAP,
+    generation_of, initial_revision,
 };
 use holdfast_common::security::fair_share::{self, PrincipalId};
 use holdfast_common::types::key::Span;
@@ -61,6 +61,8 @@ pub enum SequencerOp {
     InvalidateHistory,
     /// Advances the compact revision to this one as soon as the holds allow.
     CompactNow(Revision),
+    /// Like `InvalidateHistory`, and also moves above this revision. A duplicate has no effect.
+    RestartAt(Revision),
 }
 
 /// The sequencer's replicated state. It is part of the system range's row.
@@ -159,6 +161,12 @@ impl SequencerState {
             SequencerOp::Compact(target) => self.retained = self.compactable(target, self.clock_ms),
             SequencerOp::CompactNow(target) => {
                 self.requested_compact = self.requested_compact.max(target);
+            }
+            SequencerOp::RestartAt(target) if target < self.retained => {}
+            SequencerOp::RestartAt(target) => {
+                self.reserve(Revision(self.ceiling.0.saturating_add(RESTART_GAP)))?;
+                self.ceiling = self.ceiling.max(target);
+                self.apply_op(SequencerOp::InvalidateHistory)?;
             }
             SequencerOp::InvalidateHistory => {
                 // A watch that has reached the ceiling resumes one above it, and must fail too.

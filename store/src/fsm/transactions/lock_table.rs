@@ -136,9 +136,10 @@ impl LockTable {
         match (&write.condition, &write.mutation) {
             // The write releases a lock; it does not wait for one.
             (Condition::Locked(..), _) => Ok(()),
-            (_, Mutation::Put { .. } | Mutation::Delete | Mutation::Expire) => {
-                self.check_unlocked([&write.key])
-            }
+            (
+                _,
+                Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Ingest(_),
+            ) => self.check_unlocked([&write.key]),
             (condition, Mutation::Txn(txn)) => self.check_txn(condition, txn),
             (_, Mutation::Step(TxnStep::Lock(lock))) => self.check_lock(lock),
             (_, Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_))) => {

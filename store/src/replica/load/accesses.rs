@@ -14,6 +14,7 @@ impl LoadTotals {
         let mut totals = Self::default();
         match (&write.mutation, outcome) {
             (Mutation::Put { value, .. }, _) => totals.add_write(&write.key, value.len()),
+            (Mutation::Ingest(record), _) => totals.add_write(&write.key, record.value.len()),
             (Mutation::Delete | Mutation::Expire, _) => totals.add_write(&write.key, 0),
             (Mutation::Txn(txn), WriteOutcome::Committed(committed)) => {
                 for (key, _) in &txn.conditions {

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto;
 use holdfast_common::proto::kv::{CountRequest, CountResponse, Error};
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
 use holdfast_common::storage::lsm::ScannedKey;
 use holdfast_common::types::key::Span;
@@ -38,7 +38,8 @@ pub(crate) fn start(replica: Arc<Replica>, request: CountRequest, deadline: Inst
             .as_ref()
             .map_or_else(OpResult::from_error, |_| OpResult::Ok);
         metrics::record_ops(Op::Scan, outcome, 1);
-        reply.send(proto::encode(&result));
+        let timing = StoreTiming::scan(reply.arrived());
+        reply.send(timing.encode_after(&result));
     });
 }
 

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use holdfast_common::env::blocking;
-use holdfast_common::proto;
 use holdfast_common::proto::feed::{FeedChange, Projection};
 use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{Error, Record};
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
@@ -77,7 +77,8 @@ pub(crate) fn start(replica: &Arc<Replica>, request: HistoryRequest, reply: Repl
             .map_or_else(OpResult::from_error, |_| OpResult::Ok);
         metrics::record_ops(Op::Scan, outcome, 1);
         reply.wait_for_capacity().await;
-        reply.send(proto::encode(&result));
+        let timing = StoreTiming::scan(reply.arrived());
+        reply.send(timing.encode_after(&result));
     });
 }
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto;
 use holdfast_common::proto::kv::{
     Consistency, Error, ExplainGetResponse, GetRequest, GetResponse, ReadPath, Record, WriteOutcome,
 };
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
@@ -26,11 +26,19 @@ use crate::storage::record;
 const MAX_EXPIRY_ATTEMPTS: usize = 3;
 
 /// Serves a linearizable read on a replica that holds its lease now. Responds inline unless the
-/// read has to wait.
-pub(crate) fn serve_with_lease(replica: &Arc<Replica>, request: GetRequest, reply: Reply) {
+/// read has to wait. The time since `started` counts as reading.
+pub(crate) fn serve_with_lease(
+    replica: &Arc<Replica>,
+    request: GetRequest,
+    started: Instant,
+    reply: Reply,
+) {
     let result = reply.has_capacity().then(|| try_get(replica, &request));
     match result.and_then(Result::transpose) {
-        Some(result) => respond(replica, &request, &result, reply),
+        Some(result) => {
+            let timing = StoreTiming::read(reply.arrived(), started);
+            respond(replica, &request, &result, timing, reply);
+        }
         None => spawn(replica.clone(), request, reply),
     }
 }
@@ -41,13 +49,13 @@ pub(crate) fn serve_with_lease(replica: &Arc<Replica>, request: GetRequest, repl
 pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
     let arrived = clock::now();
     tokio::spawn(async move {
-        let result = get(&replica, &request, &reply)
-            .await
-            .map(|read| read.response);
+        let read = get(&replica, &request, &reply).await;
+        let timing = timing_of(&read, reply.arrived());
+        let result = read.map(|read| read.response);
         if result.is_ok() {
             metrics::record_op_duration(Op::Get, arrived.elapsed());
         }
-        respond(&replica, &request, &result, reply);
+        respond(&replica, &request, &result, timing, reply);
     });
 }
 
@@ -60,6 +68,7 @@ pub(crate) async fn explain(
 ) {
     let read = get(&replica, &request, &reply).await;
     record_result(&replica, &request, read.as_ref().map(|read| &read.response));
+    let timing = timing_of(&read, arrived);
     let explained = read.map(|read| ExplainGetResponse {
         response: read.response,
         path: read.path,
@@ -72,17 +81,25 @@ pub(crate) async fn explain(
         wait_us: (read.started - arrived).as_micros() as u64,
         read_us: read.started.elapsed().as_micros() as u64,
     });
-    reply.send(proto::encode(&explained));
+    reply.send(timing.encode_after(&explained));
+}
+
+fn timing_of(read: &Result<CompletedRead, Error>, arrived: Instant) -> StoreTiming {
+    match read {
+        Ok(read) => StoreTiming::read(arrived, read.started),
+        Err(_) => StoreTiming::failed(arrived),
+    }
 }
 
 fn respond(
     replica: &Replica,
     request: &GetRequest,
     result: &Result<GetResponse, Error>,
+    timing: StoreTiming,
     reply: Reply,
 ) {
     record_result(replica, request, result.as_ref());
-    failpoint::send_response(reply, proto::encode(result));
+    failpoint::send_response(reply, timing.encode_after(result));
 }
 
 fn record_result(replica: &Replica, request: &GetRequest, result: Result<&GetResponse, &Error>) {

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::proto;
 use holdfast_common::proto::kv::{Consistency, Error, Row, ScanRequest, ScanResponse};
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
 use holdfast_common::storage::lsm::ScannedKey;
 use holdfast_common::types::key::Span;
@@ -58,7 +58,8 @@ pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: 
         // Other responses may have filled the send buffer meanwhile, and a page can contain a large
         // value.
         reply.wait_for_capacity().await;
-        reply.send(proto::encode(&result));
+        let timing = StoreTiming::scan(reply.arrived());
+        reply.send(timing.encode_after(&result));
     });
 }
 

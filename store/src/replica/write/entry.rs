@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Error, ExplainWriteResponse, WriteOutcome};
+use holdfast_common::proto::timing::{StoreTiming, micros};
 use holdfast_common::raft::types::{ApplyResult, Callback, Command as EncodedCommand, TypeConfig};
 use holdfast_common::types::revision::Revision;
 use openraft::errors::{ClientWriteError, ForwardReason};
@@ -41,6 +42,8 @@ pub(super) struct InFlightEntry {
     pub(super) bounds: u64,
     /// The writes, each with its size in the entry.
     pub(super) batch: Vec<(usize, PendingWrite)>,
+    /// Time of sealing.
+    pub(super) sealed: Instant,
     /// Time of the proposal, or of sealing until then.
     pub(super) proposed: Instant,
 }
@@ -108,7 +111,7 @@ impl InFlightEntry {
             Ok(response) => {
                 let now = clock::now();
                 self.record_latency(committed, response.data.1, now);
-                self.respond(response.data.0, now);
+                self.respond(response.data.0, committed.unwrap_or(now), now);
             }
             Err(ClientWriteError::ForwardToLeader(forward)) => {
                 if forward.reason != ForwardReason::LeaseExpired {
@@ -146,7 +149,7 @@ impl InFlightEntry {
 
     /// Responds to each write. A deferred write returns to the front of the queue instead, behind
     /// the deletes of the expired records that it found.
-    fn respond(&mut self, result: ApplyResult, now: Instant) {
+    fn respond(&mut self, result: ApplyResult, committed: Instant, now: Instant) {
         let outcomes = match result {
             ApplyResult::Writes(outcomes) if outcomes.len() == self.batch.len() => outcomes,
             other => {
@@ -159,6 +162,11 @@ impl InFlightEntry {
         let (mut retries, mut overdue) = (Vec::new(), BTreeSet::new());
         let (replica, proposed, writes_in_entry) =
             (self.replica.id, self.proposed, outcomes.len() as u32);
+        let (revision, replicate, apply) = (
+            micros(self.sealed, proposed),
+            micros(proposed, committed),
+            micros(committed, now),
+        );
         for ((size, pending), outcome) in self.batch.drain(..).zip(outcomes) {
             if let Err(Error::Deferred(keys)) = outcome {
                 overdue.extend(keys);
@@ -166,7 +174,9 @@ impl InFlightEntry {
                 continue;
             }
             let arrived = pending.arrived;
-            pending.respond(outcome, |outcome| ExplainWriteResponse {
+            let wait = micros(arrived, self.sealed);
+            let timing = StoreTiming::Write([wait, revision, replicate, apply]);
+            pending.respond(outcome, timing, |outcome| ExplainWriteResponse {
                 outcome,
                 replica,
                 writes_in_entry,

@@ -138,13 +138,15 @@ impl Replica {
             return;
         };
         let keys = batch.iter().flat_map(|(_, pending)| pending.write.keys());
+        let now = clock::now();
         let entry = InFlightEntry {
             replica: self.clone(),
             id: writes.sealed.seal(term, keys),
             term,
             bounds,
             batch,
-            proposed: clock::now(),
+            sealed: now,
+            proposed: now,
         };
         if let [(_, only)] = &entry.batch[..]
             && let Condition::Locked(_, revision, _) = only.write.condition

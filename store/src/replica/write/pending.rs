@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto;
 use holdfast_common::proto::kv::{Error, ExplainWriteResponse, Mutation, WriteOutcome};
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::{LockInfo, TxnStep};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
@@ -88,7 +88,8 @@ impl PendingWrite {
         match self.responder {
             Responder::Rpc { reply, .. } => {
                 metrics::record_ops(Op::Write, OpResult::from_error(error), 1);
-                reply.send(proto::encode(&Err::<WriteOutcome, _>(error)));
+                let timing = StoreTiming::failed(self.arrived);
+                reply.send(timing.encode_after(&Err::<WriteOutcome, _>(error)));
             }
             Responder::Local(sender) => drop(sender.send(Err(error.clone()))),
         }
@@ -99,6 +100,7 @@ impl PendingWrite {
     pub(super) fn respond(
         self,
         result: Result<WriteOutcome, Error>,
+        timing: StoreTiming,
         explain: impl FnOnce(WriteOutcome) -> ExplainWriteResponse,
     ) {
         let (reply, mut reservation) = match self.responder {
@@ -108,7 +110,7 @@ impl PendingWrite {
                 is_explained: true,
                 ..
             } => {
-                return reply.send(proto::encode(&result.map(explain)));
+                return reply.send(timing.encode_after(&result.map(explain)));
             }
             Responder::Rpc {
                 reply, reservation, ..
@@ -116,7 +118,7 @@ impl PendingWrite {
         };
         let value_bytes = read_bytes(&result);
         if value_bytes == 0 || reply.has_capacity() || !reservation.try_grow(value_bytes) {
-            return failpoint::send_response(reply, proto::encode(&result));
+            return failpoint::send_response(reply, timing.encode_after(&result));
         }
         let deadline = self.deadline;
         tokio::spawn(async move {
@@ -126,7 +128,7 @@ impl PendingWrite {
                 true => Err(Error::OutcomeUnknown),
                 false => result,
             };
-            failpoint::send_response(reply, proto::encode(&result));
+            failpoint::send_response(reply, timing.encode_after(&result));
             drop(reservation);
         });
     }
@@ -142,6 +144,7 @@ fn returns_values(write: &Write) -> bool {
         Mutation::Put { .. }
         | Mutation::Delete
         | Mutation::Expire
+        | Mutation::Ingest(_)
         | Mutation::Step(TxnStep::Unlock | TxnStep::Forget(_)) => false,
     }
 }

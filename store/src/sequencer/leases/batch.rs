@@ -109,7 +109,7 @@ impl Batch<'_> {
         let Some(mut row) = self.read(id) else {
             return self.grant(request);
         };
-        if !matches!(request.op, Op::Grant { .. }) {
+        if !matches!(request.op, Op::Grant { .. } | Op::Restore { .. }) {
             check_owner(request.caller, &row)?;
         }
         let is_open = row.state == LeaseState::Open;
@@ -120,6 +120,18 @@ impl Batch<'_> {
             Op::KeepAlive if is_open => {
                 self.table.renew(id);
                 if row.checkpoint_ms.take().is_some() {
+                    self.write(id, Some(row));
+                }
+            }
+            Op::Restore { ttl_seconds, .. } if is_open => {
+                let restored = LeaseRow {
+                    owner: request.caller.unwrap_or_default(),
+                    ttl_seconds: (*ttl_seconds).clamp(1, MAX_LEASE_TTL_SECONDS),
+                    checkpoint_ms: None,
+                    ..row
+                };
+                if restored != row {
+                    row = restored;
                     self.write(id, Some(row));
                 }
             }
@@ -146,8 +158,13 @@ impl Batch<'_> {
 
     /// Executes a request for an ID that is not in use.
     fn grant(&mut self, request: &Request) -> Result<Lease, Error> {
-        let (&Op::Grant { nonce, ttl_seconds }, true) = (&request.op, request.id.is_some()) else {
-            return Err(Error::NotFound);
+        let (nonce, ttl_seconds) = match request.op {
+            Op::Grant { nonce, ttl_seconds } | Op::Restore { nonce, ttl_seconds }
+                if request.id.is_some() =>
+            {
+                (nonce, ttl_seconds)
+            }
+            _ => return Err(Error::NotFound),
         };
         let owner = request.caller.unwrap_or_default();
         if self.is_disk_full {

@@ -259,9 +259,10 @@ impl LeaseTable {
     /// Updates the table after `command` has been applied.
     pub(super) fn commit(&mut self, command: &LeaseCommand) {
         self.committed = command.counters.unwrap_or(self.committed);
+        let timing = |row: &LeaseRow| (row.nonce, row.state, row.ttl_seconds);
         for (id, row) in &command.leases {
             let entry = row.map(|row| match self.get(*id) {
-                Some(old) if (old.row.nonce, old.row.state) == (row.nonce, row.state) => Entry {
+                Some(old) if timing(&old.row) == timing(&row) => Entry {
                     row,
                     has_checkpoint: row.checkpoint_ms.is_some(),
                     ..*old

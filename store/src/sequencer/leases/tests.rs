@@ -117,6 +117,32 @@ fn keys(numbers: std::ops::Range<usize>) -> Vec<Key> {
 }
 
 #[test]
+fn restored_lease_keeps_its_keys_and_starts_its_new_ttl() {
+    let restore = |ttl_seconds| Op::Restore {
+        nonce: 9,
+        ttl_seconds,
+    };
+    let mut model = Model::with_lease(1);
+    model.caller = Tenant(2);
+    for id in [1, 2] {
+        assert_eq!(model.send(id, restore(u64::MAX)), Ok(Open));
+        model.send(id, Op::Attach(keys(0..1))).unwrap();
+    }
+    model.elect();
+    model.run(5_000);
+    assert_eq!(model.send(1, restore(3)), Ok(Open));
+    model.run(3_000);
+    assert_eq!(model.send(1, Op::Get), Ok(Open));
+    model.run(100);
+    assert_eq!(model.send(1, restore(3)), Ok(Expired));
+    // The checkpoint of the old TTL must not outlast the change.
+    model.send(2, restore(3)).unwrap();
+    model.elect();
+    model.run(3_100);
+    assert_eq!(model.send(2, Op::Get), Ok(Expired));
+}
+
+#[test]
 fn regular_keep_alives_are_not_logged() {
     for ttl in [1, 10, 60] {
         let mut model = Model::with_lease(ttl);

@@ -50,7 +50,7 @@ fn serve_batch(reads: Vec<PendingGet>, arrived: Instant) {
         };
         if lease == LeaseState::Valid {
             any_lease_read = true;
-            point::serve_with_lease(&replica, get, reply);
+            point::serve_with_lease(&replica, get, arrived, reply);
         } else {
             point::spawn(replica.clone(), get, reply);
         }

@@ -259,6 +259,7 @@ fn range_fingerprint(id: RangeId, view: &ClusterView<'_>) -> u64 {
     (
         view.leader(id).map(|leader| leader.store),
         view.range_health(range) as u8,
+        view.rule(range).map(|rule| &rule.name),
         operator,
     )
         .hash(&mut hasher);

@@ -236,6 +236,45 @@ fn puts_and_deletes_report_their_outcome() {
 }
 
 #[test]
+fn ingest_keeps_metadata_and_never_replaces_a_record() {
+    use WriteOutcome::{ConditionFailed, Created};
+    let record = kv::Record {
+        revision: at(2, 0),
+        create_revision: at(1, 0),
+        version: 4,
+        expires_ms: 99,
+        lease: LeaseId(7),
+        value: "old".into(),
+    };
+    let ingest = sessionless(
+        "k",
+        Condition::Absent,
+        Mutation::Ingest(Box::new(record.clone())),
+    );
+    let mut range = TestRange::new(Span::everything());
+    assert_eq!(range.write(2, ingest.clone()), Ok(ConditionFailed(None)));
+    assert_eq!(
+        range.writes(5, vec![ingest.clone(); 2]),
+        [Ok(Created(at(5, 0))), Ok(ConditionFailed(Some(at(2, 0))))]
+    );
+    assert_eq!((range.record("k"), range.state.keys), (Some(record), 1));
+    let history = keys::undo_rows(&Span::everything());
+    assert!(
+        !range
+            .rows
+            .0
+            .borrow()
+            .keys()
+            .any(|key| history.contains(key))
+    );
+
+    range.write(6, put("k", "new")).unwrap();
+    assert_eq!(range.write(7, ingest), Ok(ConditionFailed(Some(at(6, 0)))));
+    let updated = range.record("k").unwrap();
+    assert_eq!((updated.create_revision, updated.version), (at(1, 0), 5));
+}
+
+#[test]
 fn conditions_are_evaluated_on_the_current_record() {
     use Condition::{Absent, Exists, Value};
     let absent_key = [

@@ -45,7 +45,9 @@ impl Model {
             }
         };
         let outcome = match &write.mutation {
-            Mutation::Txn(_) | Mutation::Step(_) => unreachable!("not generated"),
+            Mutation::Txn(_) | Mutation::Step(_) | Mutation::Ingest(_) => {
+                unreachable!("not generated")
+            }
             _ if !holds => WriteOutcome::ConditionFailed(current.map(|old| old.revision)),
             Mutation::Put {
                 value,

@@ -1,10 +1,19 @@
-//! Parsing of RFC 3339 timestamps in queries.
+//! RFC 3339 timestamps.
 
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// The end of the year 9999, after which the format has no representation.
+const MAX_MS: u64 = 253_402_300_799_999;
+
+/// Formats milliseconds since the Unix epoch in UTC.
+pub fn format_ms(unix_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.min(MAX_MS));
+    humantime::format_rfc3339_millis(time).to_string()
+}
 
 /// Returns the time in milliseconds since the Unix epoch, or `None` if `text` is malformed or its
 /// year is before 1970. A space may stand for `+`, because an unescaped `+` is decoded as one.
-pub(crate) fn parse_ms(text: &[u8]) -> Option<u64> {
+pub fn parse_ms(text: &[u8]) -> Option<u64> {
     // `humantime` accepts only UTC, so the offset is handled here.
     let (local, offset_minutes) = match text {
         [local @ .., b'Z' | b'z'] => (local, 0),

@@ -1,0 +1,341 @@
+//! `holdfast debug bundle`: collects the state of a cluster in one archive.
+//!
+//! The command reads only the endpoints listed here, none of which returns values or credentials.
+//! It is needed most when parts of the cluster are down, so it records failures and continues.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use holdfast_common::env::clock;
+use holdfast_common::text::redact::without_secrets;
+use reqwest::{Method, Url};
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+use crate::api::{ApiClient, with_default_scheme};
+use crate::args::AdminArgs;
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output::{self, OutputFormat};
+
+/// Resources of the admin API that are single documents.
+const DOCUMENTS: [&str; 5] = ["cluster", "config", "auth", "heatmap", "stats"];
+
+/// Resources of the admin API that are paged lists.
+const LISTS: [&str; 6] = [
+    "stores",
+    "ranges",
+    "operators",
+    "decisions",
+    "rules",
+    "slow-requests",
+];
+
+/// File names and paths of the endpoints of a process. Only stores have the last.
+const PROCESS_FILES: [(&str, &str); 3] = [
+    ("metrics.txt", "/metrics"),
+    ("ready.json", "/ready"),
+    ("ranges.json", "/debug/ranges"),
+];
+
+/// Timeout for fetching one file.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Maximum number of concurrent requests to processes.
+const CONCURRENCY: usize = 16;
+
+/// Number of bytes read from the end of a log.
+const LOG_TAIL_BYTES: u64 = 8 << 20;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DebugCommand {
+    /// Write the cluster's state, settings and metrics to a .tar.gz file
+    ///
+    /// The bundle contains no values, tokens or private keys. It does contain some keys: range
+    /// bounds, hot keys and the prefixes of placement rules.
+    Bundle(BundleArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct BundleArgs {
+    /// Archive to create, such as bundle.tar.gz
+    file: PathBuf,
+    /// Include the last 8 MiB of each *.log file in this directory
+    #[arg(long, value_name = "DIR")]
+    logs: Option<PathBuf>,
+    /// HTTP addresses of further processes, for use when the placement driver cannot list them
+    #[arg(long, value_name = "ADDR,ADDR…", value_delimiter = ',')]
+    process: Vec<String>,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// Runs a `holdfast debug` command.
+pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
+    let name = || args.file.display().to_string();
+    if args.file.exists() {
+        return Err(CliError::usage(format!("{} already exists", name())));
+    }
+    let url = Url::parse(&with_default_scheme(&args.admin.url))
+        .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
+    // The bundle quotes errors, which must not contain a password from the URL.
+    let address = url.authority().rsplit('@').next().unwrap_or_default();
+    let base = format!("{}://{address}{}", url.scheme(), url.path());
+    let api = ApiClient::new(&base, &args.admin.auth)?;
+    let mut bundle = Bundle::create(&args.file).with_context(name)?;
+    if let Some(dir) = &args.logs {
+        add_logs(&mut bundle, dir).with_context(|| dir.display().to_string())?;
+    }
+    let mut processes = add_cluster(&mut bundle, &api).await?;
+    if processes.is_empty() {
+        processes.insert(address.to_owned(), "placement");
+    }
+    for address in &args.process {
+        let address = address
+            .split_once("://")
+            .map_or(&**address, |(_, rest)| rest);
+        processes.entry(address.to_owned()).or_insert("process");
+    }
+    add_processes(&mut bundle, &processes, url.scheme(), &args.admin).await?;
+    if bundle.files.is_empty()
+        && let Some((_, error)) = bundle.errors.pop_first()
+    {
+        return Err(CliError::new(ExitKind::Unavailable, error));
+    }
+    for (file, error) in &bundle.errors {
+        output::note(format!("warning: skipped {file}: {error}"));
+    }
+    let summary = format!(
+        "wrote {}: {} files, {} skipped",
+        name(),
+        bundle.files.len(),
+        bundle.errors.len()
+    );
+    let manifest = bundle.finish(&args.file).with_context(name)?;
+    match args.admin.output {
+        OutputFormat::Json => output::json(&manifest),
+        OutputFormat::Table => output::line(summary),
+    }
+}
+
+/// Adds the resources of the admin API. Returns the role of each process, by HTTP address.
+async fn add_cluster(
+    bundle: &mut Bundle,
+    api: &ApiClient,
+) -> CliResult<BTreeMap<String, &'static str>> {
+    let fetch = async |name| match LISTS.contains(&name) {
+        true => api
+            .list(&format!("/v1/{name}?limit=1000"))
+            .await
+            .map(Value::Array),
+        false => api.get(&format!("/v1/{name}")).await,
+    };
+    let names = DOCUMENTS.into_iter().chain(LISTS);
+    let results = join_all(names.clone().map(|name| with_timeout(fetch(name)))).await;
+    let mut processes = BTreeMap::new();
+    let mut discover = |role, items: &Value, field: &str| {
+        let items = items.as_array().into_iter().flatten();
+        for item in items.filter(|item| item["state"] != "removed" && item[field] != "") {
+            processes.extend(
+                item[field]
+                    .as_str()
+                    .map(|address| (address.to_owned(), role)),
+            );
+        }
+    };
+    for (name, mut result) in names.zip(results) {
+        match (name, &mut result) {
+            // A wrong address or credential is the user's to fix.
+            ("cluster", Err(error)) if error.kind() == ExitKind::Usage => {
+                return Err(CliError::usage(error));
+            }
+            ("cluster", Ok(cluster)) => {
+                discover("placement", &cluster["members"], "http");
+                discover("router", &cluster["routers"], "address");
+            }
+            ("stores", Ok(stores)) => discover("store", stores, "http"),
+            ("slow-requests", Ok(Value::Array(requests))) => {
+                for request in requests.iter_mut().filter_map(Value::as_object_mut) {
+                    request.retain(|field, _| !field.starts_with("key"));
+                }
+            }
+            _ => {}
+        }
+        bundle.add(
+            format!("{name}.json"),
+            result.map(|json| format!("{json:#}")),
+        )?;
+    }
+    Ok(processes)
+}
+
+async fn add_processes(
+    bundle: &mut Bundle,
+    processes: &BTreeMap<String, &str>,
+    scheme: &str,
+    admin: &AdminArgs,
+) -> CliResult {
+    // Processes choose their own addresses, and these endpoints need no token.
+    let auth = &admin.auth.without_token();
+    let requests = processes.iter().flat_map(|(address, &role)| {
+        let dir = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
+        let count = PROCESS_FILES.len() - usize::from(matches!(role, "placement" | "router"));
+        PROCESS_FILES
+            .into_iter()
+            .take(count)
+            .map(move |(file, path)| {
+                (
+                    format!("processes/{role}-{dir}/{file}"),
+                    format!("{scheme}://{address}"),
+                    path,
+                )
+            })
+    });
+    let fetches = stream::iter(requests).map(|(file, base, path)| async move {
+        let fetch = async {
+            let api = ApiClient::new(&base, auth)?;
+            let response = api.send(api.request(Method::GET, path)).await?;
+            Ok(response.text().await.map_err(anyhow::Error::from)?)
+        };
+        (file, with_timeout(fetch).await)
+    });
+    let mut fetches = fetches.buffer_unordered(CONCURRENCY);
+    while let Some((file, result)) = fetches.next().await {
+        bundle.add(file, result)?;
+    }
+    Ok(())
+}
+
+async fn with_timeout<T>(fetch: impl Future<Output = CliResult<T>>) -> CliResult<T> {
+    let timed_out = |_| CliError::new(ExitKind::Unavailable, format!("no response in {TIMEOUT:?}"));
+    clock::timeout(TIMEOUT, fetch).await.map_err(timed_out)?
+}
+
+fn add_logs(bundle: &mut Bundle, dir: &Path) -> io::Result<()> {
+    for entry in dir.read_dir()? {
+        let entry = entry?;
+        let (path, name) = (
+            entry.path(),
+            format!("logs/{}", entry.file_name().display()),
+        );
+        if name.ends_with(".log") && path.is_file() {
+            bundle.add(name, tail(&path, LOG_TAIL_BYTES).map_err(CliError::from))?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the end of a file. Skips a partial first line, in which a secret might not be recognized.
+fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
+    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let start = file.metadata()?.len().saturating_sub(max_bytes);
+    file.seek(SeekFrom::Start(start))?;
+    file.take(max_bytes).read_to_end(&mut bytes)?;
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text
+        .split_inclusive('\n')
+        .skip(usize::from(start > 0))
+        .collect())
+}
+
+/// Removes tokens, and private keys in PEM format.
+fn redact(text: &str) -> String {
+    let (mut redacted, mut is_in_key) = (String::new(), false);
+    for line in text.lines() {
+        let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=".contains(c);
+        if is_in_key && line.trim().chars().all(is_base64) {
+            continue;
+        }
+        is_in_key = line.contains("PRIVATE KEY") && !line.contains("-END ");
+        // Redacting each string separately keeps JSON valid.
+        redacted += &line
+            .split('"')
+            .map(without_secrets)
+            .collect::<Vec<_>>()
+            .join("\"");
+        redacted.push('\n');
+    }
+    redacted
+}
+
+/// An archive that gets its name once it is complete. Only its owner can read it.
+struct Bundle {
+    archive: tar::Builder<GzEncoder<NamedTempFile>>,
+    files: Vec<String>,
+    /// The reason for each missing file.
+    errors: BTreeMap<String, String>,
+}
+
+impl Bundle {
+    fn create(path: &Path) -> io::Result<Self> {
+        let file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
+        Ok(Self {
+            archive: tar::Builder::new(GzEncoder::new(file, Compression::default())),
+            files: Vec::new(),
+            errors: BTreeMap::new(),
+        })
+    }
+
+    /// Adds a file without its secrets, or records why it is missing.
+    fn add(&mut self, name: String, content: CliResult<String>) -> io::Result<()> {
+        match content {
+            Ok(text) => {
+                let (text, mut header) = (redact(&text), tar::Header::new_gnu());
+                header.set_size(text.len() as u64);
+                header.set_mode(0o600);
+                header.set_mtime(clock::wall_ms() / 1_000);
+                self.archive.append_data(
+                    &mut header,
+                    format!("holdfast-debug/{name}"),
+                    text.as_bytes(),
+                )?;
+                self.files.push(name);
+            }
+            Err(error) => drop(self.errors.insert(name, error.to_string())),
+        }
+        Ok(())
+    }
+
+    /// Adds the manifest, moves the archive to `path` and returns the manifest.
+    fn finish(mut self, path: &Path) -> io::Result<Value> {
+        let manifest = json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "created_ms": clock::wall_ms(),
+            "files": self.files,
+            "errors": self.errors,
+        });
+        self.add("manifest.json".to_owned(), Ok(format!("{manifest:#}")))?;
+        self.archive
+            .into_inner()?
+            .finish()?
+            .persist_noclobber(path)?;
+        Ok(manifest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_removed_even_where_a_log_is_cut() {
+        let token = format!("hf_{}", "x".repeat(43));
+        let key = "-----BEGIN PRIVATE KEY-----\nMIG+\n-----END PRIVATE KEY-----";
+        let log = format!("{token}\nid=\"{token}\" ok\n{key}\nlast\n");
+        let file = NamedTempFile::new().unwrap();
+        std::fs::write(&file, &log).unwrap();
+        assert_eq!(tail(file.path(), 1_000).unwrap(), log);
+        assert_eq!(
+            redact(&tail(file.path(), log.len() as u64 - 2).unwrap()),
+            "id=\"[redacted]\" ok\n[redacted]\n[redacted]\nlast\n"
+        );
+    }
+}

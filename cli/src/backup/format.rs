@@ -1,0 +1,322 @@
+//! The files of a backup location. Performs no I/O.
+//!
+//! ```text
+//! LATEST                   Latest: names the newest manifest, so that its loss is detected
+//! OLDEST                   u64: the first manifest that was not pruned
+//! CHECKPOINT               Manifest: a scan that is not finished
+//! manifests/SEQUENCE       Manifest: numbered from 1, and written after its data files
+//! data/SEQUENCE-CHECKSUM   Vec<Entry> for a chunk, or Vec<String> of JSON for metadata
+//! ```
+//!
+//! Every file is `"HFBACKUP" version(1) length(4, LE) body xxh3-64(8, LE)`. The body is postcard,
+//! compressed as one LZ4 block.
+
+use std::fmt;
+
+use bytes::Bytes;
+use holdfast_client::Record;
+use holdfast_common::types::key::Span;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::format_time;
+use crate::exit::{CliError, CliResult, ExitKind};
+
+pub(super) const LATEST: &str = "LATEST";
+pub(super) const OLDEST: &str = "OLDEST";
+pub(super) const CHECKPOINT: &str = "CHECKPOINT";
+pub(super) const MANIFESTS: &str = "manifests";
+pub(super) const DATA: &str = "data";
+
+const HEADER: &[u8] = b"HFBACKUP\x01";
+
+/// Maximum size of a file, before and after compression.
+pub(super) const MAX_FILE_BYTES: usize = 1 << 30;
+
+/// A revision, and a time by which the cluster had reached it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Position {
+    pub(super) revision: u64,
+    /// Milliseconds since the Unix epoch.
+    pub(super) time_ms: u64,
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "revision {} ({})",
+            self.revision,
+            format_time(self.time_ms)
+        )
+    }
+}
+
+/// The identity of a location and the end of its contents.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Latest {
+    /// Random ID of the location. It is also the ID of the writer's history hold.
+    pub(super) id: u64,
+    pub(super) cluster: String,
+    /// Time of the location's first use, in milliseconds since the Unix epoch.
+    pub(super) created_ms: u64,
+    /// The newest manifest, or 0. A writer that was killed may have added one more.
+    pub(super) sequence: u64,
+    /// That manifest's revision, and the last time at which it was known to be current.
+    pub(super) position: Position,
+}
+
+/// The contents of a manifest's chunks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Kind {
+    /// All rows, in key order.
+    Full,
+    /// Every change since the previous manifest, in revision order.
+    Incremental,
+    /// The rows that differ from those at the previous manifest, in key order.
+    Differential,
+}
+
+impl Kind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Full => "full",
+            Self::Incremental => "incremental",
+            Self::Differential => "differential",
+        }
+    }
+}
+
+/// One completed backup.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    /// Copied from [`Latest`], like the next two fields, so that a restore can do without it.
+    pub(super) id: u64,
+    pub(super) cluster: String,
+    pub(super) created_ms: u64,
+    pub(super) sequence: u64,
+    pub(super) kind: Kind,
+    /// The full backup that this one builds on, or is.
+    pub(super) base: Base,
+    /// The `end` of the previous manifest.
+    pub(super) start: Position,
+    pub(super) end: Position,
+    /// Ascending positions between `start` and `end` of an incremental backup.
+    pub(super) timeline: Vec<Position>,
+    pub(super) chunks: Vec<Chunk>,
+    pub(super) metadata: Metadata,
+}
+
+impl Manifest {
+    pub(super) fn rows(&self) -> u64 {
+        self.chunks.iter().map(|chunk| u64::from(chunk.rows)).sum()
+    }
+
+    /// Returns the data files that were written for this manifest.
+    pub(super) fn own_files(&self) -> impl Iterator<Item = DataFile> {
+        let files = self.chunks.iter().map(|chunk| chunk.file);
+        files
+            .chain(self.metadata.files())
+            .filter(|file| file.sequence == self.sequence)
+    }
+
+    pub(super) fn stored_bytes(&self) -> u64 {
+        self.own_files().map(|file| u64::from(file.bytes)).sum()
+    }
+
+    /// Fails if changes are missing between `previous` and this manifest.
+    pub(super) fn check_follows(&self, previous: &Self) -> CliResult {
+        if self.kind == Kind::Full || (self.start, self.base) == (previous.end, previous.base) {
+            return Ok(());
+        }
+        let reason = format!(
+            "gap in the increments: it starts at {}, but the previous manifest ends at {}",
+            self.start, previous.end
+        );
+        Err(damaged(&manifest_name(self.sequence), reason))
+    }
+}
+
+/// A reference to a full backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Base {
+    pub(super) sequence: u64,
+    pub(super) position: Position,
+}
+
+/// The state that has no history, as listed shortly after a manifest's end. Unchanged files are
+/// shared with earlier manifests of the same base.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Metadata {
+    /// Settings, tokens and placement rules.
+    pub(super) config: DataFile,
+    pub(super) leases: Vec<DataFile>,
+}
+
+impl Metadata {
+    pub(super) fn files(&self) -> impl Iterator<Item = DataFile> {
+        self.leases.iter().copied().chain([self.config])
+    }
+}
+
+/// A reference to a data file. Its name depends on its contents, so no writer can replace a file
+/// with a different one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DataFile {
+    sequence: u64,
+    checksum: u64,
+    pub(super) bytes: u32,
+}
+
+impl DataFile {
+    pub(super) fn new(sequence: u64, contents: &[u8]) -> Self {
+        Self {
+            sequence,
+            checksum: xxh3_64(contents),
+            bytes: contents.len() as u32,
+        }
+    }
+
+    pub(super) fn name(self) -> String {
+        format!("{DATA}/{:010}-{:016x}", self.sequence, self.checksum)
+    }
+
+    pub(super) fn matches(self, contents: &[u8]) -> bool {
+        self.bytes as usize == contents.len() && self.checksum == xxh3_64(contents)
+    }
+}
+
+/// A data file of entries.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Chunk {
+    pub(super) file: DataFile,
+    pub(super) rows: u32,
+    pub(super) min_key: Bytes,
+    pub(super) max_key: Bytes,
+}
+
+impl Chunk {
+    pub(super) fn overlaps(&self, span: &Span) -> bool {
+        self.max_key >= *span.start() && (span.end().is_empty() || self.min_key < *span.end())
+    }
+}
+
+/// A put or a delete.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Entry {
+    pub(super) key: Bytes,
+    pub(super) revision: u64,
+    put: Option<Put>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Put {
+    value: Bytes,
+    create_revision: u64,
+    version: u64,
+    expires_ms: Option<u64>,
+    lease: Option<u64>,
+}
+
+impl Entry {
+    pub(super) fn put(key: Bytes, record: Record) -> Self {
+        let Record {
+            value,
+            revision,
+            create_revision,
+            version,
+            expires_ms,
+            lease,
+        } = record;
+        let put = Some(Put {
+            value,
+            create_revision,
+            version,
+            expires_ms,
+            lease,
+        });
+        Self { key, revision, put }
+    }
+
+    pub(super) fn delete(key: Bytes, revision: u64) -> Self {
+        Self {
+            key,
+            revision,
+            put: None,
+        }
+    }
+
+    /// Returns the size of the key and the value in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.key.len() + self.put.as_ref().map_or(0, |put| put.value.len())
+    }
+
+    /// Returns the key and its record after this entry.
+    pub(super) fn into_row(self) -> (Bytes, Option<Record>) {
+        let record = self.put.map(|put| Record {
+            value: put.value,
+            revision: self.revision,
+            create_revision: put.create_revision,
+            version: put.version,
+            expires_ms: put.expires_ms,
+            lease: put.lease,
+        });
+        (self.key, record)
+    }
+}
+
+pub(super) fn manifest_name(sequence: u64) -> String {
+    format!("{MANIFESTS}/{sequence:010}")
+}
+
+/// Returns the sequence number in the name of a manifest or a data file, or `None` for any other
+/// name.
+pub(super) fn sequence_of(name: &str) -> Option<u64> {
+    let digits = match name.split_once('/')? {
+        (MANIFESTS, digits) => digits,
+        (DATA, file) => {
+            file.split_once('-')
+                .filter(|(_, checksum)| checksum.len() == 16)?
+                .0
+        }
+        _ => return None,
+    };
+    digits.parse().ok().filter(|_| digits.len() == 10)
+}
+
+/// Returns the error for a missing or damaged file.
+pub(super) fn damaged(name: &str, reason: impl fmt::Display) -> CliError {
+    CliError::new(ExitKind::Corrupt, format!("backup file {name}: {reason}"))
+}
+
+/// Encodes a file. Fails if [`decode`] would reject its size.
+pub(super) fn encode(value: &impl Serialize) -> anyhow::Result<Bytes> {
+    let body = postcard::to_stdvec(value)?;
+    let mut file = [HEADER, &lz4_flex::compress_prepend_size(&body)].concat();
+    file.extend_from_slice(&xxh3_64(&file).to_le_bytes());
+    anyhow::ensure!(
+        body.len().max(file.len()) <= MAX_FILE_BYTES,
+        "a backup file exceeds 1 GiB"
+    );
+    Ok(file.into())
+}
+
+/// Checks and decodes the file called `name`.
+pub(super) fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> CliResult<T> {
+    let (contents, _) = file
+        .split_last_chunk()
+        .filter(|(contents, checksum)| xxh3_64(contents) == u64::from_le_bytes(**checksum))
+        .ok_or_else(|| damaged(name, "truncated or corrupt: checksum mismatch"))?;
+    let compressed = contents
+        .strip_prefix(HEADER)
+        .ok_or_else(|| damaged(name, "unsupported format: use the version that wrote it"))?;
+    // LZ4 compresses at most 255 to 1.
+    let limit = compressed.len().saturating_mul(255).min(MAX_FILE_BYTES);
+    lz4_flex::block::uncompressed_size(compressed)
+        .ok()
+        .filter(|(size, _)| *size <= limit)
+        .and_then(|(size, block)| lz4_flex::decompress(block, size).ok())
+        .and_then(|body| postcard::from_bytes(&body).ok())
+        .ok_or_else(|| damaged(name, "malformed contents"))
+}

@@ -1,0 +1,296 @@
+//! Restores a whole backup into an empty cluster. Every step is safe to repeat.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+
+use anyhow::Context;
+use futures::TryStreamExt;
+use holdfast_client::{Client, IngestLease, Scan, ScanItem};
+use holdfast_common::env::clock;
+use holdfast_common::proto::sequencer::skip_revisions;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_LEASE_TTL_SECONDS};
+use holdfast_common::types::revision::Revision;
+use holdfast_store::storage::record::MAX_HEADER_BYTES;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+use super::config::{RetryingApi, SavedConfig};
+use super::{
+    KeyCounts, RestoreArgs, RestoreSummary, compare_with_cluster, for_each_batch, is_expired,
+    row_bytes, unfinished,
+};
+use crate::admin::presplit;
+use crate::backup::catalog::{Catalog, Target};
+use crate::backup::format_time;
+use crate::backup::progress::Progress;
+use crate::backup::state::{RestorePoint, State};
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
+
+/// Upper bound on the rate at which a cluster uses revisions, including those that elections skip.
+const REVISIONS_PER_MS: u64 = 10_000;
+
+/// Allowance for a clock that is behind that of the backup: one day.
+const CLOCK_MARGIN_MS: u64 = 86_400_000;
+
+/// TTL in seconds of a lease that began and ended between two of the backup's lists.
+const UNLISTED_LEASE_TTL: u64 = 60;
+
+/// Maximum number of pre-splits. The scheduler splits the rest during the load.
+const MAX_SPLITS: usize = 10_000;
+
+pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<RestoreSummary> {
+    let (client, api) = (args.cluster.conn.client()?, args.cluster.api()?);
+    if api.get("/v1/cluster").await?["id"] != client.status().await?.cluster {
+        return Err(CliError::usage(
+            "--router and --placement belong to different clusters",
+        ));
+    }
+    let status = api.get("/v1/restore").await?;
+    let recorded = &status["restore"];
+    // The backup may have advanced since the first attempt.
+    let resumed = decimal(&recorded["revision"]).map(Target::Revision);
+    let point = catalog
+        .resolve(args.target().or(resumed).unwrap_or(Target::Latest))
+        .await?;
+    let record = json!({"source": point.cluster, "revision": point.revision.to_string()});
+    check_target(recorded, &record, has_keys(&client).await?)?;
+
+    point.verify().await?;
+    let config = SavedConfig::read(catalog, &point).await?;
+    let state = point.state(Span::everything()).await?;
+    let mut plan = LoadPlan::read(&point, &state, &config).await?;
+
+    // Reading the backup can take hours.
+    let (status, is_partial) = (api.get("/v1/restore").await?, has_keys(&client).await?);
+    check_target(&status["restore"], &record, is_partial)?;
+    let action = if status["restore"].is_null() {
+        "starting"
+    } else {
+        "resuming"
+    };
+    let (revision, keys, size) = (point.revision, plan.keys, output::bytes(plan.bytes));
+    output::note(format!(
+        "{action} the restore of revision {revision} ({}): {keys} keys, {size}",
+        format_time(point.time_ms)
+    ));
+    let mut admin = RetryingApi {
+        api,
+        timeout: args.cluster.conn.timeout,
+        token: None,
+    };
+    admin.send(Method::PUT, "/v1/restore", &record).await?;
+    let steps = async {
+        discard_history(&client, &point).await?;
+        let owners = config.apply(&admin).await?;
+        for lease in plan.leases.values_mut() {
+            lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
+        }
+        // Scattering ranges that have data would only cost time.
+        if !is_partial {
+            let failed = presplit::split_at(&admin.api, &plan.split_keys, true, false).await?;
+            if let Some(reason) = failed.first() {
+                output::note(format!("warning: the pre-split is incomplete: {reason}"));
+            }
+        }
+        let progress = Progress::new("restoring", args.rate_limit);
+        let load = async |rows| load_batch(&client, rows, is_partial).await;
+        let keys = for_each_batch(state.rows(), progress, load).await?;
+        // Snapshots and watches that began during the load lack keys.
+        let current = discard_history(&client, &point).await?;
+        for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
+            client.ingest(&[], leases).await?;
+        }
+        if config.auth_required {
+            admin.require_auth(status["anonymous"] == true).await?;
+        }
+        admin
+            .send(Method::DELETE, "/v1/restore", &json!({}))
+            .await?;
+        Ok(RestoreSummary {
+            revision: revision.to_string(),
+            keys,
+            current_revision: Some(current.to_string()),
+            token: admin.token,
+        })
+    };
+    steps.await.map_err(|error| unfinished(error, revision))
+}
+
+fn decimal(text: &Value) -> Option<u64> {
+    text.as_str()?.parse().ok()
+}
+
+async fn has_keys(client: &Client) -> CliResult<bool> {
+    let mut scan = pin!(client.scan(Scan::all().keys_only().limit(1)));
+    Ok(scan.try_next().await?.is_some())
+}
+
+/// Checks that the cluster is empty, or that its unfinished restore is the requested one.
+fn check_target(recorded: &Value, requested: &Value, has_keys: bool) -> CliResult {
+    let message = match recorded {
+        Value::Null if has_keys => {
+            "the cluster is not empty: restore into a new cluster, or use --prefix".to_owned()
+        }
+        Value::Object(_) if recorded != requested => format!(
+            "the restore of revision {} of cluster {} is unfinished: finish it, or restore into a \
+             new cluster",
+            recorded["revision"], recorded["source"]
+        ),
+        _ => return Ok(()),
+    };
+    Err(CliError::new(ExitKind::PreconditionFailed, message))
+}
+
+/// Returns a bound on the revisions of the source and of earlier restores, given the backup's
+/// newest revision and the age of its first. The bound grows faster than any of those clusters.
+fn revision_bound(newest: u64, age_ms: u64) -> u64 {
+    let count = age_ms
+        .saturating_add(CLOCK_MARGIN_MS)
+        .saturating_mul(REVISIONS_PER_MS);
+    skip_revisions(Revision(newest), count).0
+}
+
+/// Compacts beyond every revision that a client can have seen. Returns the current revision.
+async fn discard_history(client: &Client, point: &RestorePoint) -> CliResult<u64> {
+    let age_ms = clock::wall_ms().saturating_sub(point.created_ms);
+    let own = skip_revisions(Revision(client.revision().await?.current), 0);
+    let bound = revision_bound(point.newest.revision, age_ms).max(own.0);
+    Ok(client.discard_history(bound).await?)
+}
+
+/// The results of a first pass over the backup.
+#[derive(Default)]
+struct LoadPlan {
+    keys: u64,
+    bytes: u64,
+    split_keys: Vec<Vec<u8>>,
+    /// Stored size of the rows from the last split key on.
+    range_bytes: u64,
+    leases: BTreeMap<u64, IngestLease>,
+}
+
+impl LoadPlan {
+    async fn read(point: &RestorePoint, state: &State, config: &SavedConfig) -> CliResult<Self> {
+        let mut plan = Self::default();
+        for lease in point.leases().await? {
+            let fields = decimal(&lease["id"]).zip(lease["ttl"].as_u64());
+            let (id, ttl) = fields.context("the backup has an invalid lease")?;
+            let owner = lease["owner"].as_u64();
+            plan.leases.insert(id, IngestLease { id, ttl, owner });
+        }
+        let split_bytes = config.settings["split_bytes"].as_u64().unwrap_or(u64::MAX);
+        let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
+        while let Some(row) = rows.try_next().await? {
+            plan.add(&row, split_bytes);
+            progress.advance(1, row_bytes(&row) as u64).await;
+        }
+        Ok(plan)
+    }
+
+    /// Adds the next row. Ranges get half of `split_bytes`, as they would from a split.
+    fn add(&mut self, row: &ScanItem, split_bytes: u64) {
+        if self.range_bytes >= split_bytes / 2 && self.split_keys.len() < MAX_SPLITS {
+            self.split_keys.push(row.key.to_vec());
+            self.range_bytes = 0;
+        }
+        self.keys += 1;
+        self.bytes += row_bytes(row) as u64;
+        self.range_bytes += (row_bytes(row) + MAX_HEADER_BYTES) as u64;
+        if let Some(id) = row.record.lease {
+            self.leases
+                .entry(id)
+                .or_insert(unowned_lease(id, UNLISTED_LEASE_TTL));
+        }
+    }
+}
+
+fn unowned_lease(id: u64, ttl: u64) -> IngestLease {
+    IngestLease {
+        id,
+        ttl,
+        owner: None,
+    }
+}
+
+/// Ingests `rows`. If `is_partial`, skips those that an earlier attempt has loaded.
+async fn load_batch(
+    client: &Client,
+    mut rows: Vec<ScanItem>,
+    is_partial: bool,
+) -> CliResult<KeyCounts> {
+    let (mut counts, total) = (KeyCounts::default(), rows.len());
+    if is_partial {
+        // A leased key is sent again, because its lease may not list it yet.
+        let loaded = compare_with_cluster(client, &rows, Scan::keys_only, |saved, live| {
+            Some(saved.revision == live.revision && saved.lease.is_none())
+        });
+        let mut loaded = loaded.await?.into_iter();
+        rows.retain(|_| loaded.next() != Some(Some(true)));
+        counts.existing = (total - rows.len()) as u64;
+    }
+    // The leases get their TTLs after the load, so they also outlast an interruption.
+    let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.record.lease));
+    let leases = Vec::from_iter(
+        ids.into_iter()
+            .map(|id| unowned_lease(id, MAX_LEASE_TTL_SECONDS)),
+    );
+    counts.conflicts = client.ingest(&rows, &leases).await?;
+    // Expired rows are loaded too, so that the cluster's clock decides and not this one.
+    let now_ms = clock::wall_ms();
+    counts.expired = rows
+        .iter()
+        .filter(|row| is_expired(&row.record, now_ms))
+        .count() as u64;
+    counts.restored = (rows.len() as u64 - counts.expired).saturating_sub(counts.conflicts);
+    Ok(counts)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_client::Record;
+    use holdfast_common::proto::sequencer::{initial_revision, restart_limit};
+
+    use super::*;
+
+    #[test]
+    fn revision_bound_outgrows_earlier_restores_and_stays_reachable() {
+        for newest in [5, (1 << 49) + 5, initial_revision(17).0] {
+            let mut earlier = newest;
+            for day in 0..10_000 {
+                let bound = revision_bound(newest, day * 86_400_000);
+                assert!(bound > earlier + 86_400 * 1_000_000);
+                assert!(bound <= restart_limit(Revision(bound)).0);
+                earlier = bound;
+            }
+        }
+        assert_eq!(
+            restart_limit(Revision(revision_bound(u64::MAX, u64::MAX))).0 >> 62,
+            0
+        );
+    }
+
+    #[test]
+    fn plan_splits_by_size_and_adds_unlisted_leases() {
+        let mut plan = LoadPlan::default();
+        plan.leases.insert(1, unowned_lease(1, 5));
+        for (key, lease) in [("a", 1), ("b", 2), ("c", 1), ("d", 2), ("e", 1)] {
+            let record = Record {
+                value: vec![0; 1_000].into(),
+                revision: 1,
+                create_revision: 1,
+                version: 1,
+                expires_ms: None,
+                lease: Some(lease),
+            };
+            let key = key.into();
+            plan.add(&ScanItem { key, record }, 4_000);
+        }
+        assert_eq!(plan.split_keys, [b"c", b"e"]);
+        assert_eq!(
+            [1, 2].map(|id| plan.leases[&id].ttl),
+            [5, UNLISTED_LEASE_TTL]
+        );
+    }
+}

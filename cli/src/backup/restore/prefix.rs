@@ -1,0 +1,165 @@
+//! Restores the keys with one prefix into a live cluster, with ordinary writes.
+
+use std::cell::OnceCell;
+use std::convert::identity;
+
+use holdfast_client::{
+    Client, Condition, Error, Operation, OperationResult, PutBuilder, Record, ScanItem,
+};
+use holdfast_common::env::clock;
+use holdfast_common::text::escape;
+use holdfast_common::types::key::Span;
+
+use super::{
+    KeyCounts, RestoreArgs, RestoreSummary, compare_with_cluster, for_each_batch, is_expired,
+    unfinished,
+};
+use crate::backup::catalog::{Catalog, Target};
+use crate::backup::progress::Progress;
+use crate::backup::state::State;
+use crate::exit::{CliError, CliResult, ExitKind};
+
+pub(super) async fn restore(
+    args: &RestoreArgs,
+    catalog: &Catalog,
+    prefix: &[u8],
+) -> CliResult<RestoreSummary> {
+    let client = args.cluster.conn.client()?;
+    let point = catalog
+        .resolve(args.target().unwrap_or(Target::Latest))
+        .await?;
+    point.verify().await?;
+    let state = point.state(Span::prefix(prefix.to_vec())).await?;
+    if !args.overwrite {
+        check_conflicts(&client, &state).await?;
+    }
+    let progress = Progress::new("restoring", args.rate_limit);
+    let write = async |rows| write_batch(&client, rows, args.overwrite).await;
+    let keys = for_each_batch(state.rows(), progress, write)
+        .await
+        .map_err(|error| unfinished(error, point.revision))?;
+    if keys == KeyCounts::default() {
+        let message = format!(
+            "the backup has no key with this prefix at revision {}: to undo a delete, name an \
+             earlier point with --to-revision or --to-time",
+            point.revision
+        );
+        return Err(CliError::new(ExitKind::NotFound, message));
+    }
+    Ok(RestoreSummary {
+        revision: point.revision.to_string(),
+        keys,
+        current_revision: None,
+        token: None,
+    })
+}
+
+/// Returns true if `live` needs no restore. A put cannot reproduce the exact expiry time.
+fn is_equal(saved: &Record, live: &Record) -> bool {
+    saved.value == live.value
+        && saved.lease == live.lease
+        && saved.expires_ms.is_some() == live.expires_ms.is_some()
+}
+
+/// Returns the rows that need a write, each with true if its key exists, and counts the others.
+async fn differences(
+    client: &Client,
+    rows: Vec<ScanItem>,
+) -> CliResult<(Vec<(ScanItem, bool)>, KeyCounts)> {
+    let now_ms = clock::wall_ms();
+    let compared = compare_with_cluster(client, &rows, identity, |saved, live| {
+        (!is_expired(live, now_ms)).then(|| is_equal(saved, live))
+    })
+    .await?;
+    let (mut different, mut counts) = (Vec::new(), KeyCounts::default());
+    for (row, equal) in rows.into_iter().zip(compared) {
+        match equal {
+            Some(true) => counts.existing += 1,
+            _ if is_expired(&row.record, now_ms) => counts.expired += 1,
+            _ => different.push((row, equal.is_some())),
+        }
+    }
+    Ok((different, counts))
+}
+
+async fn check_conflicts(client: &Client, state: &State) -> CliResult {
+    let example = OnceCell::new();
+    let check = async |rows| {
+        let (different, mut counts) = differences(client, rows).await?;
+        for (row, _) in different.iter().filter(|(_, exists)| *exists) {
+            example.get_or_init(|| escape::field(&row.key));
+            counts.conflicts += 1;
+        }
+        Ok(counts)
+    };
+    let counts = for_each_batch(state.rows(), Progress::new("comparing", 0), check).await?;
+    let Some(key) = example.get() else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} existing keys differ from the backup, such as {key:.200}; nothing was written: use \
+         --overwrite to replace them",
+        counts.conflicts
+    );
+    Err(CliError::new(ExitKind::PreconditionFailed, message))
+}
+
+async fn write_batch(
+    client: &Client,
+    rows: Vec<ScanItem>,
+    overwrite: bool,
+) -> CliResult<KeyCounts> {
+    let (different, mut counts) = differences(client, rows).await?;
+    if different.is_empty() {
+        return Ok(counts);
+    }
+    let condition = (!overwrite).then_some(Condition::Absent);
+    let operations = Vec::from_iter(different.iter().map(|(ScanItem { key, record }, _)| {
+        let put = Operation::put(key.clone(), record.value.clone());
+        let put = remaining_ttl(record).into_iter().fold(put, Operation::ttl);
+        let put = record.lease.into_iter().fold(put, Operation::lease);
+        condition.iter().cloned().fold(put, Operation::only_if)
+    }));
+    for ((row, _), result) in different.iter().zip(client.batch(&operations).await?) {
+        let count = match result {
+            OperationResult::Rejected(problem) if problem.code == "lease_not_found" => {
+                &mut counts.lease_ended
+            }
+            OperationResult::Rejected(_) => match write_row(client, row, &condition).await {
+                Ok(()) => &mut counts.restored,
+                Err(error) if error.is_lease_not_found() => &mut counts.lease_ended,
+                Err(error) if error.is_precondition_failed() => &mut counts.conflicts,
+                Err(error) => return Err(error.into()),
+            },
+            _ => &mut counts.restored,
+        };
+        *count += 1;
+    }
+    Ok(counts)
+}
+
+/// Repeats a put that failed in a batch. Unlike there, the client retries it with backoff.
+async fn write_row(
+    client: &Client,
+    ScanItem { key, record }: &ScanItem,
+    condition: &Option<Condition>,
+) -> Result<(), Error> {
+    let put = client.write(key, record.value.clone());
+    let put = remaining_ttl(record).into_iter().fold(put, PutBuilder::ttl);
+    let put = record.lease.into_iter().fold(put, PutBuilder::lease);
+    let put = condition.iter().cloned().fold(put, PutBuilder::only_if);
+    match put.send().await {
+        // The put in the batch may have been applied.
+        Err(error) if error.is_precondition_failed() => match client.get(key).await? {
+            Some(live) if is_equal(record, &live) => Ok(()),
+            _ => Err(error),
+        },
+        result => result.map(drop),
+    }
+}
+
+/// Returns the seconds until the record expires, rounded up and at least 1.
+fn remaining_ttl(record: &Record) -> Option<u64> {
+    let remaining_ms = record.expires_ms?.saturating_sub(clock::wall_ms());
+    Some(remaining_ms.div_ceil(1_000).max(1))
+}

@@ -1,0 +1,71 @@
+//! The writer's lock on a location.
+//!
+//! The lock only rejects a second writer early. Safety does not depend on it, because a manifest is
+//! created only if its number is free.
+
+use std::fs::{File, TryLockError};
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use tokio::time::sleep;
+
+use super::Storage;
+use crate::backup::precondition_failed;
+use crate::exit::{CliError, CliResult};
+
+/// A file with the writer's random ID and a number that changes with each heartbeat.
+const LOCK: &str = "LOCK";
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Storage {
+    /// Runs `work` as the only writer.
+    pub(crate) async fn with_lock(&self, work: impl Future<Output = CliResult>) -> CliResult {
+        if let Some(directory) = &self.directory {
+            let directory = File::open(directory)?;
+            match directory.try_lock() {
+                Ok(()) => return work.await,
+                Err(TryLockError::WouldBlock) => return Err(other_writer()),
+                // Some network file systems cannot lock a directory.
+                Err(TryLockError::Error(_)) => {}
+            }
+        }
+        let owner = clock::random_id();
+        self.acquire(owner).await?;
+        let result = tokio::select! {
+            result = work => result,
+            () = self.heartbeat(owner) => return Err(other_writer()),
+        };
+        // A lock that remains only delays the next writer.
+        let _ = self.delete(LOCK).await;
+        result
+    }
+
+    /// Takes a lock that is free or has no heartbeats. This needs no synchronized clocks.
+    async fn acquire(&self, owner: u64) -> CliResult {
+        let Some(before) = self.get(LOCK).await? else {
+            return self.write_new(LOCK, &(owner, 0u64)).await;
+        };
+        sleep(3 * HEARTBEAT_INTERVAL).await;
+        if self.get(LOCK).await?.is_some_and(|after| after != before) {
+            return Err(other_writer());
+        }
+        self.write(LOCK, &(owner, 0u64)).await
+    }
+
+    /// Returns once another writer has taken the lock. The locked work reports storage errors.
+    async fn heartbeat(&self, owner: u64) {
+        loop {
+            sleep(HEARTBEAT_INTERVAL).await;
+            match self.read::<(u64, u64)>(LOCK).await {
+                Ok(Some((other, _))) if other != owner => return,
+                Ok(_) => drop(self.write(LOCK, &(owner, clock::random_id())).await),
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+pub(super) fn other_writer() -> CliError {
+    precondition_failed("another backup is writing to this location: stop it, or use another URL")
+}

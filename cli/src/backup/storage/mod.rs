@@ -1,0 +1,203 @@
+//! Access to the files of a backup location, in a directory or an S3 bucket.
+
+mod lock;
+mod s3;
+
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, future, stream};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use reqwest::Url;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::format::{self, DataFile, MAX_FILE_BYTES, damaged};
+use crate::exit::{CliError, CliResult, ExitKind};
+
+/// Number of data files that a command reads at once.
+pub(super) const CONCURRENT_READS: usize = 4;
+
+/// A backup location. Writes are atomic and durable.
+#[derive(Clone)]
+pub(super) struct Storage {
+    store: Arc<dyn ObjectStore>,
+    directory: Option<PathBuf>,
+}
+
+impl Storage {
+    /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or a plain path. If `create` is set, a missing
+    /// directory is created, with access only for its owner.
+    pub(super) fn open(location: &str, create: bool) -> CliResult<Self> {
+        // The message omits the URL, which may contain a secret.
+        let invalid =
+            || CliError::usage("invalid backup URL: expected file:///PATH or s3://BUCKET/PREFIX");
+        let url = match Url::parse(location) {
+            Ok(url) => url,
+            Err(_) if location.contains("://") => return Err(invalid()),
+            Err(_) => return Self::open_directory(location.into(), create),
+        };
+        if url.query().or(url.fragment()).is_some() || url.authority().contains(['@', ':']) {
+            return Err(invalid());
+        }
+        match (url.scheme(), url.host_str()) {
+            ("file", _) => {
+                Self::open_directory(url.to_file_path().map_err(|()| invalid())?, create)
+            }
+            ("s3", Some(bucket)) if bucket.bytes().all(is_bucket_character) => {
+                let prefix = Path::from_url_path(url.path()).map_err(|_| invalid())?;
+                let bucket = s3::open(bucket).map_err(CliError::usage)?;
+                Ok(Self::remote(PrefixStore::new(bucket, prefix)))
+            }
+            _ => Err(invalid()),
+        }
+    }
+
+    pub(super) fn remote(store: impl ObjectStore) -> Self {
+        Self {
+            store: Arc::new(store),
+            directory: None,
+        }
+    }
+
+    fn open_directory(path: PathBuf, create: bool) -> CliResult<Self> {
+        let unusable = |error| CliError::usage(format!("{}: {error}", path.display()));
+        if !path.try_exists().map_err(unusable)? {
+            if !create {
+                return Err(no_backup());
+            }
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&path)
+                .map_err(unusable)?;
+            File::open(path.join(".."))?.sync_all()?;
+        }
+        let store = LocalFileSystem::new_with_prefix(&path)?.with_fsync(true);
+        Ok(Self {
+            store: Arc::new(store),
+            directory: Some(path),
+        })
+    }
+
+    async fn get(&self, name: &str) -> CliResult<Option<Bytes>> {
+        match self.store.get(&name.into()).await {
+            Ok(file) if file.meta.size > MAX_FILE_BYTES as u64 => Err(damaged(name, "too large")),
+            Ok(file) => Ok(Some(file.bytes().await?)),
+            Err(Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Reads and decodes a file, if it exists.
+    pub(super) async fn read<T: DeserializeOwned>(&self, name: &str) -> CliResult<Option<T>> {
+        self.get(name)
+            .await?
+            .map(|file| format::decode(name, &file))
+            .transpose()
+    }
+
+    /// Returns the encoded contents of a data file. Fails unless they are what its manifest names.
+    pub(super) async fn read_checked(&self, file: DataFile) -> CliResult<Bytes> {
+        let reason = match self.get(&file.name()).await? {
+            Some(contents) if file.matches(&contents) => return Ok(contents),
+            Some(contents) if contents.len() < file.bytes as usize => "truncated",
+            Some(_) => "corrupt: checksum mismatch",
+            None => "missing",
+        };
+        Err(damaged(&file.name(), reason))
+    }
+
+    /// Reads, checks and decodes a data file.
+    pub(super) async fn read_data<T: DeserializeOwned>(&self, file: DataFile) -> CliResult<Vec<T>> {
+        format::decode(&file.name(), &self.read_checked(file).await?)
+    }
+
+    /// Reads data files, and fails at the first one that is missing or damaged.
+    pub(super) async fn check(&self, files: impl Iterator<Item = DataFile>) -> CliResult {
+        let check = |file| async move { self.read_checked(file).await.map(drop) };
+        stream::iter(files)
+            .map(Ok)
+            .try_for_each_concurrent(CONCURRENT_READS, check)
+            .await
+    }
+
+    /// Creates or replaces a file.
+    pub(super) async fn write(&self, name: &str, value: &impl Serialize) -> CliResult {
+        self.put(name, format::encode(value)?).await
+    }
+
+    /// Creates or replaces a file that is already encoded.
+    pub(super) async fn put(&self, name: &str, contents: Bytes) -> CliResult {
+        self.store.put(&name.into(), contents.into()).await?;
+        Ok(())
+    }
+
+    /// Creates a file. Fails if another writer has created it.
+    pub(super) async fn write_new(&self, name: &str, value: &impl Serialize) -> CliResult {
+        let (path, contents) = (name.into(), format::encode(value)?);
+        match self
+            .store
+            .put_opts(&path, contents.clone().into(), PutMode::Create.into())
+            .await
+        {
+            Ok(_) => Ok(()),
+            // An attempt whose response was lost may have created the file.
+            Err(Error::AlreadyExists { .. }) => match self.get(name).await? {
+                Some(existing) if existing == contents => Ok(()),
+                _ => Err(lock::other_writer()),
+            },
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Deletes a file, which need not exist.
+    pub(super) async fn delete(&self, name: &str) -> CliResult {
+        match self.store.delete(&name.into()).await {
+            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Lists the manifests or the data files in no particular order. `select` receives the sequence
+    /// number, name and size of each.
+    pub(super) async fn list<T>(
+        &self,
+        directory: &str,
+        select: impl Fn(u64, &str, u64) -> Option<T>,
+    ) -> CliResult<Vec<T>> {
+        let files = self
+            .store
+            .list(Some(&directory.into()))
+            .try_filter_map(|file| {
+                let name = file.location.as_ref();
+                let sequence = format::sequence_of(name);
+                future::ok(sequence.and_then(|sequence| select(sequence, name, file.size)))
+            });
+        Ok(files.try_collect().await?)
+    }
+}
+
+fn is_bucket_character(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b".-_".contains(&byte)
+}
+
+pub(super) fn no_backup() -> CliError {
+    CliError::new(ExitKind::NotFound, "the location has no completed backup")
+}
+
+impl From<Error> for CliError {
+    fn from(error: Error) -> Self {
+        let kind = match error {
+            Error::Generic { store: "S3", .. } => ExitKind::Unavailable,
+            _ => ExitKind::Other,
+        };
+        Self::new(kind, format!("backup storage: {error}"))
+    }
+}

@@ -1,0 +1,361 @@
+//! Tests of backup locations in memory. `tests/tests/cluster/backup.rs` covers `create`.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use holdfast_client::Record;
+use holdfast_common::types::key::Span;
+use object_store::memory::InMemory;
+use object_store::{ObjectStore, ObjectStoreExt};
+use tokio::time::Instant;
+
+use super::catalog::{Catalog, Target};
+use super::format::{self, Entry, Kind, LATEST, Manifest, Metadata, Position, manifest_name};
+use super::inspect::Report;
+use super::progress::Progress;
+use super::state::RestorePoint;
+use super::storage::Storage;
+use super::writer::Writer;
+use super::{prune, source};
+use crate::exit::ExitKind::{Corrupt, PreconditionFailed};
+use crate::exit::{CliResult, ExitKind};
+
+/// Revision N is current from second N on.
+fn at(revision: u64) -> Position {
+    Position {
+        revision,
+        time_ms: revision * 1_000,
+    }
+}
+
+/// Returns the change at `revision`: to one of seven keys, and every third one a delete.
+fn change(revision: u64) -> Entry {
+    let key = Bytes::from(vec![0xff, (revision % 7) as u8]);
+    if revision.is_multiple_of(3) {
+        return Entry::delete(key, revision);
+    }
+    let record = Record {
+        value: vec![0xfe; revision as usize % 4].into(),
+        revision,
+        create_revision: revision / 2,
+        version: revision % 5,
+        expires_ms: revision.checked_sub(20),
+        lease: 20u64.checked_sub(revision),
+    };
+    Entry::put(key, record)
+}
+
+fn rows_at(revision: u64) -> Vec<(Bytes, Record)> {
+    let rows: BTreeMap<_, _> = (1..=revision).map(change).map(Entry::into_row).collect();
+    rows.into_iter()
+        .filter_map(|(key, record)| Some((key, record?)))
+        .collect()
+}
+
+/// Appends a backup with one chunk for each entry, and one lease whose ID is `end`.
+async fn append(writer: &mut Writer, kind: Kind, end: u64) -> CliResult {
+    let start = writer.latest.position.revision + 1;
+    let metadata = Metadata {
+        config: writer.documents(kind, &["true".to_owned()]).await?,
+        leases: vec![
+            writer
+                .documents(kind, &[format!(r#"{{"id":{end}}}"#)])
+                .await?,
+        ],
+    };
+    let mut manifest = writer.manifest(kind, at(end), metadata);
+    manifest.timeline = (start..end).map(at).collect();
+    let entries: Vec<_> = match kind {
+        Kind::Full => rows_at(end)
+            .into_iter()
+            .map(|(key, record)| Entry::put(key, record))
+            .collect(),
+        _ => (start..=end).map(change).collect(),
+    };
+    for entry in entries {
+        writer.push(entry).await?;
+        writer.flush().await?;
+    }
+    writer.commit(manifest).await.map(drop)
+}
+
+async fn fill(store: impl ObjectStore) -> CliResult<Storage> {
+    let storage = Storage::remote(store);
+    for (kind, end) in [
+        (Kind::Full, 10),
+        (Kind::Incremental, 14),
+        (Kind::Incremental, 20),
+        (Kind::Differential, 25),
+        (Kind::Full, 25),
+        (Kind::Incremental, 30),
+    ] {
+        append(&mut open(&storage).await?, kind, end).await?;
+    }
+    Ok(storage)
+}
+
+async fn open(storage: &Storage) -> CliResult<Writer> {
+    Writer::open(storage.clone(), "cluster", false).await
+}
+
+async fn resolve(storage: &Storage, target: Target) -> CliResult<RestorePoint> {
+    let point = Catalog::load(storage.clone())
+        .await?
+        .resolve(target)
+        .await?;
+    point.verify().await?;
+    Ok(point)
+}
+
+async fn revision(storage: &Storage, target: Target) -> Result<u64, ExitKind> {
+    let point = resolve(storage, target).await;
+    point
+        .map(|point| point.revision)
+        .map_err(|error| error.kind())
+}
+
+async fn verify(storage: &Storage) -> CliResult<Report> {
+    Report::collect(&Catalog::load(storage.clone()).await?, true).await
+}
+
+fn failure<T>(result: CliResult<T>) -> Option<ExitKind> {
+    result.err().map(|error| error.kind())
+}
+
+#[tokio::test]
+async fn state_equals_the_rows_at_its_revision() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let part = Span::new(vec![0xff, 2], vec![0xff, 5]).unwrap();
+    for revision in [10, 12, 14, 19, 25, 30] {
+        let point = resolve(&storage, Target::Revision(revision)).await?;
+        assert_eq!((point.config().await?, point.newest), (true.into(), at(30)));
+        let is_between_lists = matches!(revision, 12 | 19);
+        assert_eq!(
+            point.leases().await?.len(),
+            1 + usize::from(is_between_lists)
+        );
+        for span in [Span::everything(), part.clone()] {
+            let mut expected = rows_at(revision);
+            expected.retain(|(key, _)| span.contains(key));
+            let state = point.state(span).await?;
+            let rows = state.rows().map_ok(|row| (row.key, row.record));
+            assert_eq!(rows.try_collect::<Vec<_>>().await?, expected, "{revision}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_listed_revisions_and_their_times_resolve() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let intervals = verify(&storage).await?.intervals;
+    let listed: Vec<_> = intervals
+        .iter()
+        .map(|one| one.from_revision..=one.end.revision)
+        .collect();
+    assert_eq!(listed, [10..=10, 10..=20, 25..=25, 25..=25, 25..=30]);
+    for number in 0..33 {
+        let is_listed = listed.iter().any(|interval| interval.contains(&number));
+        let expected = is_listed.then_some(number).ok_or(PreconditionFailed);
+        for target in [Target::Revision(number), Target::Time(at(number).time_ms)] {
+            assert_eq!(revision(&storage, target).await, expected, "{target:?}");
+        }
+    }
+    assert_eq!(revision(&storage, Target::Time(14_999)).await, Ok(14));
+    let idle = Position {
+        time_ms: 99_000,
+        ..at(30)
+    };
+    open(&storage).await?.confirm(idle).await?;
+    assert_eq!(revision(&storage, Target::Time(50_000)).await, Ok(30));
+    Ok(())
+}
+
+#[tokio::test]
+async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() -> CliResult {
+    let store = Arc::new(InMemory::new());
+    let storage = fill(store.clone()).await?;
+    for file in store.list(None).try_collect::<Vec<_>>().await? {
+        let name = file.location.as_ref();
+        let intact = store.get(&file.location).await?.bytes().await?;
+        let mut flipped = intact.to_vec();
+        flipped[intact.len() / 2] ^= 1;
+        for damaged in [
+            None,
+            Some(intact.slice(..intact.len() - 1)),
+            Some(flipped.into()),
+        ] {
+            match damaged {
+                Some(contents) => storage.put(name, contents).await?,
+                None => storage.delete(name).await?,
+            }
+            let problems = verify(&storage).await?.problems;
+            assert!(
+                problems.len() == 1 && problems[0].contains(name),
+                "{name}: {problems:?}"
+            );
+            let expected = match format::sequence_of(name) {
+                Some(1..=3) => (Err(Corrupt), Ok(30)),
+                Some(4) => (Ok(20), Ok(30)),
+                _ => (Ok(20), Err(Corrupt)),
+            };
+            let early = revision(&storage, Target::Revision(20)).await;
+            assert_eq!(
+                (early, revision(&storage, Target::Latest).await),
+                expected,
+                "{name}"
+            );
+        }
+        storage.put(name, intact).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn gap_blocks_increments_until_the_next_full_backup() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let mut manifest: Manifest = storage.read(&manifest_name(6)).await?.unwrap();
+    manifest.start = at(26);
+    storage.write(&manifest_name(6), &manifest).await?;
+    assert!(verify(&storage).await?.problems[0].contains("gap"));
+    assert_eq!(failure(open(&storage).await), Some(Corrupt));
+    append(
+        &mut Writer::open(storage.clone(), "cluster", true).await?,
+        Kind::Full,
+        40,
+    )
+    .await?;
+    assert_eq!(revision(&storage, Target::Latest).await, Ok(40));
+    Ok(())
+}
+
+#[tokio::test]
+async fn one_writer_of_one_cluster_commits_each_manifest() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let foreign = Writer::open(storage.clone(), "other", true).await;
+    assert_eq!(failure(foreign), Some(PreconditionFailed));
+    let (mut first, mut second) = (open(&storage).await?, open(&storage).await?);
+    append(&mut first, Kind::Incremental, 33).await?;
+    assert_eq!(
+        failure(append(&mut second, Kind::Incremental, 35).await),
+        Some(PreconditionFailed)
+    );
+    // As if the first writer had been killed right after its manifest.
+    storage.write(LATEST, &second.latest).await?;
+    assert_eq!(revision(&storage, Target::Latest).await, Ok(33));
+    append(&mut open(&storage).await?, Kind::Incremental, 36).await?;
+    assert!(verify(&storage).await?.problems.is_empty());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_is_held_only_while_its_writer_runs() -> CliResult {
+    let directory = tempfile::tempdir()?;
+    let local = Storage::open(directory.path().to_str().unwrap(), false)?;
+    for storage in [local, Storage::remote(InMemory::new())] {
+        let second = tokio::select! {
+            biased;
+            _ = storage.with_lock(pending()) => panic!("the first writer lost its lock"),
+            second = storage.with_lock(async { Ok(()) }) => second,
+        };
+        assert_eq!(failure(second), Some(PreconditionFailed));
+        storage.with_lock(async { Ok(()) }).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn prune_keeps_what_later_restores_need() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let catalog = Catalog::load(storage.clone()).await?;
+    let (bases, _) = catalog.bases().await?;
+    for (keep, cutoff_ms, first) in [(1, 25_000, 5), (1, 24_999, 1), (1, 0, 1), (9, u64::MAX, 1)] {
+        assert_eq!(
+            prune::oldest_to_keep(&bases, keep, cutoff_ms)
+                .unwrap()
+                .sequence,
+            first
+        );
+    }
+    let file = catalog.manifest(5).await?.chunks[0].file;
+    let contents = storage.read_checked(file).await?;
+    storage.delete(&file.name()).await?;
+    assert_eq!(
+        failure(prune::delete_before(&catalog, 5, false).await),
+        Some(Corrupt)
+    );
+    storage.put(&file.name(), contents).await?;
+
+    let planned = prune::delete_before(&catalog, 5, true).await?;
+    assert_eq!(revision(&storage, Target::Revision(20)).await, Ok(20));
+    assert_eq!(prune::delete_before(&catalog, 5, false).await?, planned);
+    assert_eq!(prune::delete_before(&catalog, 5, true).await?, (0, 0));
+    assert_eq!(
+        revision(&storage, Target::Revision(20)).await,
+        Err(PreconditionFailed)
+    );
+    assert_eq!(
+        resolve(&storage, Target::Latest).await?.config().await?,
+        true
+    );
+    assert!(verify(&storage).await?.problems.is_empty());
+    Ok(())
+}
+
+#[tokio::test]
+async fn timeline_has_each_revision_shortly_after_its_time() -> CliResult {
+    let end = Position {
+        time_ms: 1 << 40,
+        ..at(9)
+    };
+    let mut timeline = source::bisect(at(3), end, async |time_ms| Ok(time_ms / 1_000)).await?;
+    assert_eq!((timeline.pop(), timeline.len()), (Some(end), 6));
+    for sample in timeline {
+        assert!(sample.time_ms - at(sample.revision).time_ms <= 100);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_limit_paces_a_transfer() {
+    let (started, mut progress) = (Instant::now(), Progress::new("test", 1_000));
+    for _ in 0..550 {
+        progress.advance(1, 10).await;
+    }
+    assert_eq!(started.elapsed().as_secs(), 5);
+}
+
+#[test]
+fn malformed_file_with_a_valid_checksum_does_not_panic() {
+    let file = format::encode(&[change(1), change(3)].as_slice()).unwrap();
+    let contents = &file[..file.len() - 8];
+    for (index, byte) in
+        (0..contents.len()).flat_map(|index| (0..=255).map(move |byte| (index, byte)))
+    {
+        let mut changed = contents.to_vec();
+        changed[index] = byte;
+        changed.extend(xxhash_rust::xxh3::xxh3_64(&changed).to_le_bytes());
+        let is_valid = format::decode::<Vec<Entry>>("chunk", &changed).is_ok();
+        assert!(is_valid || byte != contents[index]);
+    }
+}
+
+#[test]
+fn unsupported_urls_are_rejected() {
+    for url in [
+        "gs://bucket",
+        "file://relative/path",
+        "s3://",
+        "s3://id:secret@bucket",
+        "s3://b?x",
+    ] {
+        assert_eq!(
+            failure(Storage::open(url, false)),
+            Some(ExitKind::Usage),
+            "{url}"
+        );
+    }
+}

@@ -1,0 +1,191 @@
+//! Appends backups to a location: data files first, then the manifest, then `LATEST`.
+
+use holdfast_common::env::clock;
+
+use super::catalog::{Catalog, Target, if_intact};
+use super::format::{
+    self, Base, CHECKPOINT, Chunk, DataFile, Entry, Kind, LATEST, Latest, Manifest, Metadata,
+    Position, manifest_name,
+};
+use super::precondition_failed;
+use super::storage::Storage;
+use crate::exit::{CliError, CliResult, ExitKind};
+
+/// Memory used by buffered entries at which they become a chunk.
+const CHUNK_BYTES: usize = 4 << 20;
+
+/// The writer of a location. After an error, it must be opened again.
+pub(super) struct Writer {
+    storage: Storage,
+    pub(super) latest: Latest,
+    /// The manifest that an increment would follow.
+    pub(super) last: Option<Manifest>,
+    /// The chunks of the next manifest.
+    pub(super) chunks: Vec<Chunk>,
+    entries: Vec<Entry>,
+    buffered_bytes: usize,
+}
+
+impl Writer {
+    /// Opens or initializes a location for `cluster`. Fails if the manifests since the last full
+    /// backup are damaged, unless the caller is about to write a `full` one.
+    pub(super) async fn open(storage: Storage, cluster: &str, full: bool) -> CliResult<Self> {
+        let catalog = Catalog::load(storage.clone()).await?;
+        let mut latest = match catalog.last {
+            0 => Self::initialize(&storage, cluster).await?,
+            _ => catalog.require_latest()?.clone(),
+        };
+        if latest.cluster != cluster {
+            return Err(precondition_failed(format!(
+                "the location belongs to cluster {}, not to cluster {cluster}: use another URL",
+                latest.cluster
+            )));
+        }
+        latest.sequence = catalog.last;
+        let last = match catalog.resolve(Target::Latest).await {
+            Ok(point) => {
+                latest.position = point.newest;
+                Some(point.last)
+            }
+            Err(error) if error.kind() != ExitKind::Corrupt => return Err(error),
+            Err(_) if full || catalog.last == 0 => None,
+            Err(error) => {
+                let message = format!("{error}: take a new full backup with --full");
+                return Err(CliError::new(ExitKind::Corrupt, message));
+            }
+        };
+        Ok(Self {
+            storage,
+            latest,
+            last,
+            chunks: Vec::new(),
+            entries: Vec::new(),
+            buffered_bytes: 0,
+        })
+    }
+
+    async fn initialize(storage: &Storage, cluster: &str) -> CliResult<Latest> {
+        if let Some(latest) = storage.read(LATEST).await? {
+            return Ok(latest);
+        }
+        let latest = Latest {
+            id: clock::random_id(),
+            cluster: cluster.to_owned(),
+            created_ms: clock::wall_ms(),
+            sequence: 0,
+            position: Position::default(),
+        };
+        storage.write_new(LATEST, &latest).await?;
+        Ok(latest)
+    }
+
+    fn next_sequence(&self) -> u64 {
+        self.latest.sequence.saturating_add(1)
+    }
+
+    /// Returns the manifest that the next one depends on. A full backup depends on none, so that
+    /// everything before it can be pruned.
+    pub(super) fn predecessor(&self, kind: Kind) -> Option<&Manifest> {
+        self.last.as_ref().filter(|_| kind != Kind::Full)
+    }
+
+    /// Returns the next manifest, without its chunks.
+    pub(super) fn manifest(&self, kind: Kind, end: Position, metadata: Metadata) -> Manifest {
+        let (sequence, previous) = (self.next_sequence(), self.predecessor(kind));
+        let own = Base {
+            sequence,
+            position: end,
+        };
+        Manifest {
+            id: self.latest.id,
+            cluster: self.latest.cluster.clone(),
+            created_ms: self.latest.created_ms,
+            sequence,
+            kind,
+            base: previous.map_or(own, |previous| previous.base),
+            start: previous.map_or(end, |previous| previous.end),
+            end,
+            timeline: Vec::new(),
+            chunks: Vec::new(),
+            metadata,
+        }
+    }
+
+    /// Writes JSON documents to a metadata file, unless the predecessor has the same file.
+    pub(super) async fn documents(&self, kind: Kind, documents: &[String]) -> CliResult<DataFile> {
+        let contents = format::encode(&documents)?;
+        let previous = self
+            .predecessor(kind)
+            .map(|previous| previous.metadata.files());
+        match previous.and_then(|mut files| files.find(|file| file.matches(&contents))) {
+            Some(file) => Ok(file),
+            None => self.put(contents).await,
+        }
+    }
+
+    async fn put(&self, contents: bytes::Bytes) -> CliResult<DataFile> {
+        let file = DataFile::new(self.next_sequence(), &contents);
+        self.storage.put(&file.name(), contents).await?;
+        Ok(file)
+    }
+
+    /// Adds an entry to the next manifest.
+    pub(super) async fn push(&mut self, entry: Entry) -> CliResult {
+        self.buffered_bytes += size_of::<Entry>() + entry.size();
+        self.entries.push(entry);
+        if self.buffered_bytes >= CHUNK_BYTES {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the buffered entries as a chunk.
+    pub(super) async fn flush(&mut self) -> CliResult {
+        let entries = std::mem::take(&mut self.entries);
+        self.buffered_bytes = 0;
+        let keys = entries.iter().map(|entry| &entry.key);
+        if let (Some(min_key), Some(max_key)) = (keys.clone().min().cloned(), keys.max().cloned()) {
+            let file = self.put(format::encode(&entries)?).await?;
+            let rows = entries.len() as u32;
+            self.chunks.push(Chunk {
+                file,
+                rows,
+                min_key,
+                max_key,
+            });
+        }
+        Ok(())
+    }
+
+    /// Replaces the entries of the next manifest with `chunks`.
+    pub(super) fn reset(&mut self, chunks: Vec<Chunk>) {
+        (self.chunks, self.entries, self.buffered_bytes) = (chunks, Vec::new(), 0);
+    }
+
+    /// Returns the scan that an earlier writer did not finish.
+    pub(super) async fn checkpoint(&self) -> CliResult<Option<Manifest>> {
+        let checkpoint = if_intact(self.storage.read::<Manifest>(CHECKPOINT).await)?.flatten();
+        Ok(checkpoint.filter(|manifest| {
+            (manifest.id, manifest.sequence) == (self.latest.id, self.next_sequence())
+                && (manifest.kind == Kind::Full || self.last.is_some())
+        }))
+    }
+
+    /// Completes `manifest` with the entries that were pushed.
+    pub(super) async fn commit(&mut self, mut manifest: Manifest) -> CliResult<&Manifest> {
+        self.flush().await?;
+        manifest.chunks = std::mem::take(&mut self.chunks);
+        self.storage
+            .write_new(&manifest_name(manifest.sequence), &manifest)
+            .await?;
+        self.latest.sequence = manifest.sequence;
+        self.confirm(manifest.end).await?;
+        Ok(self.last.insert(manifest))
+    }
+
+    /// Records that the last manifest is the cluster's state at `position`.
+    pub(super) async fn confirm(&mut self, position: Position) -> CliResult {
+        self.latest.position = position;
+        self.storage.write(LATEST, &self.latest).await
+    }
+}

@@ -1,0 +1,150 @@
+//! `holdfast kv import`: loads rows from a CSV, TSV, JSON or NDJSON file.
+//!
+//! A thread reads the [`input`], splits it into records ([`parse`]) and takes a key and a value
+//! from each ([`fields`]). The [`writer`] sends the rows in concurrent batches.
+
+mod fields;
+mod input;
+mod parse;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use holdfast_common::env::clock;
+use indicatif::{ProgressBar, ProgressStyle};
+
+use self::parse::ParseArgs;
+use self::writer::{Counts, Writer};
+use super::etcd::{self, EtcdArgs};
+use super::file_format::FileFormat;
+use crate::args::ConnectionArgs;
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
+
+#[derive(Debug, Args)]
+pub(crate) struct ImportArgs {
+    /// Input file, or `-` for stdin; may be compressed with gzip
+    #[arg(required_unless_present = "from_etcd", conflicts_with = "EtcdArgs")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    parse: ParseArgs,
+    /// Prepend this to every key of a file; with --from-etcd, copy only the keys with this prefix
+    #[arg(long)]
+    prefix: Option<OsString>,
+    /// Skip the rows whose key already exists
+    #[arg(long, conflicts_with = "from_etcd")]
+    if_absent: bool,
+    /// Maximum number of concurrent batches from a file
+    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=64))]
+    concurrency: u16,
+    #[command(flatten)]
+    conn: ConnectionArgs,
+    #[command(flatten)]
+    etcd: EtcdArgs,
+}
+
+/// Writes every unexpired row and stops at the first error. Importing the same file again is safe.
+pub(crate) async fn run(args: ImportArgs) -> CliResult {
+    let (client, started) = (args.conn.client()?, clock::now());
+    let prefix = args.prefix.unwrap_or_default().into_encoded_bytes();
+    let Some(file) = args.file else {
+        return etcd::run(args.etcd, &prefix, client, args.conn.timeout).await;
+    };
+    let mut parser = args.parse;
+    parser.format = parser.format.or(FileFormat::from_name(&file, None));
+    // A pipe can be read only once, so it is verified while its rows are written.
+    let progress = if file != Path::new("-") && file.is_file() {
+        let rows = verify(&file, &parser, &prefix);
+        let rows = rows.map_err(|error| failure(&Counts::default(), &error))?;
+        let template = "{bar:40} {human_pos}/{human_len} rows, {per_sec:0}, ETA {eta}";
+        ProgressBar::new(rows).with_style(style(template)?)
+    } else {
+        ProgressBar::new_spinner().with_style(spinner_style()?)
+    };
+    let source = open(&file)?;
+    let writer = Writer::new(client, args.if_absent, args.conn.timeout, progress);
+    let (counts, result) = writer
+        .run(args.concurrency, move |sink| {
+            parser.read(source, &prefix, sink)
+        })
+        .await;
+    for (count, rows) in [
+        (counts.existing, "rows whose key already exists"),
+        (counts.expired, "expired rows"),
+        (counts.without_lease, "rows whose lease does not exist"),
+    ] {
+        if count > 0 {
+            output::note(format!("skipped {count} {rows}"));
+        }
+    }
+    let may_be_truncated = result.map_err(|error| failure(&counts, &error))?;
+    let (written, seconds) = (counts.written, (clock::now() - started).as_secs_f64());
+    let rate = written as f64 / seconds;
+    output::note(format!(
+        "imported {written} rows in {seconds:.1} s ({rate:.0} rows/s)"
+    ));
+    if may_be_truncated {
+        output::note("the input has no export checksum, so it was not checked for truncation");
+    }
+    Ok(())
+}
+
+/// Parses a whole file without writing anything. Returns the number of rows.
+fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<u64> {
+    let style = style("{bar:40} {bytes}/{total_bytes} verified, ETA {eta}")?;
+    let progress = ProgressBar::new(file.metadata()?.len()).with_style(style);
+    let mut rows = 0;
+    parser.read(progress.wrap_read(open(file)?), prefix, &mut |_, _| {
+        rows += 1;
+        Ok(())
+    })?;
+    progress.finish_and_clear();
+    Ok(rows)
+}
+
+/// Adds what was written to the error of the first row that failed. Once any row may have been
+/// written, the import cannot report `Unavailable`, which means that nothing was applied.
+fn failure(counts: &Counts, error: &CliError) -> CliError {
+    let mut message = format!("import failed, {} rows written", counts.written);
+    if counts.unknown > 0 {
+        message += &format!(" and possibly {} more", counts.unknown);
+    }
+    message += &format!(": {error}");
+    if counts.written > 0 {
+        message += "; all earlier rows were processed";
+    }
+    match error.kind() {
+        ExitKind::Unavailable | ExitKind::OutcomeUnknown if counts.written + counts.unknown > 0 => {
+            CliError::new(
+                ExitKind::OutcomeUnknown,
+                message + "; rerun the command to continue",
+            )
+        }
+        kind => CliError::new(kind, message),
+    }
+}
+
+fn open(file: &Path) -> CliResult<Box<dyn Read + Send>> {
+    if file == Path::new("-") {
+        return Ok(Box::new(io::stdin()));
+    }
+    match File::open(file) {
+        Ok(source) => Ok(Box::new(source)),
+        Err(error) => Err(CliError::usage(format!("{}: {error}", file.display()))),
+    }
+}
+
+/// Returns the progress style for a transfer of unknown length.
+pub(super) fn spinner_style() -> CliResult<ProgressStyle> {
+    style("{spinner} {human_pos} rows, {per_sec:0} {msg} {elapsed}")
+}
+
+fn style(template: &str) -> CliResult<ProgressStyle> {
+    Ok(ProgressStyle::with_template(template).map_err(anyhow::Error::from)?)
+}

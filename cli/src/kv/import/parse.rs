@@ -1,0 +1,215 @@
+//! Splits the input into records, in bounded memory.
+
+use std::io::{self, BufRead, Read};
+
+use anyhow::{Result, anyhow, bail, ensure};
+use clap::Args;
+use csv::ByteRecord;
+use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use serde::Deserialize;
+use serde_json::value::RawValue;
+
+use super::fields::{Columns, Fields};
+use super::input::{Input, Position};
+use crate::exit::{CliError, CliResult};
+use crate::kv::file_format::FileFormat;
+use crate::kv::framing::{self, Verifier};
+use crate::kv::rows::{self, LineFormat, RawRow};
+
+const JSON_WHITESPACE: &[u8] = b" \t\r\n";
+
+/// Receives the rows in input order. An error stops the parser.
+pub(super) type Sink<'a> = &'a mut dyn FnMut(Position, RawRow) -> Result<()>;
+
+#[derive(Debug, Args)]
+pub(super) struct ParseArgs {
+    /// File format [default: from the file extension, otherwise from the content]
+    #[arg(long, value_enum, conflicts_with = "from_etcd")]
+    pub(super) format: Option<FileFormat>,
+    /// Column or JSON field that holds the key; `a.b` selects a nested field [default: key]
+    #[arg(long, value_name = "FIELD", conflicts_with = "from_etcd")]
+    key_field: Option<String>,
+    /// Column or JSON field that holds the value [default: with --key-field, the whole record as
+    /// JSON, otherwise value]
+    #[arg(long, value_name = "FIELD", conflicts_with = "from_etcd")]
+    value_field: Option<String>,
+    /// The CSV or TSV file has no header row; its columns are named 1, 2 and so on
+    #[arg(long, requires = "key_field", conflicts_with = "from_etcd")]
+    no_header: bool,
+    /// Treat double quotes in CSV or TSV as ordinary characters
+    #[arg(long, conflicts_with = "from_etcd")]
+    no_quoting: bool,
+    /// Column separator [default: a comma for CSV, a tab for TSV]
+    #[arg(long, value_name = "CHAR", value_parser = parse_delimiter, conflicts_with = "from_etcd")]
+    delimiter: Option<u8>,
+}
+
+fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
+    match text.as_bytes() {
+        b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("expected one ASCII character other than a quote or a line ending"),
+    }
+}
+
+impl ParseArgs {
+    /// Passes every row to `sink`, with `prefix` prepended to its key. Returns true if the input
+    /// could be an export that was truncated without a trace.
+    ///
+    /// # Errors
+    /// Returns a usage error with the position of the first invalid record.
+    pub(super) fn read(
+        &self,
+        source: impl Read + 'static,
+        prefix: &[u8],
+        sink: Sink<'_>,
+    ) -> CliResult<bool> {
+        let mut input = Input::new(source).map_err(CliError::usage)?;
+        let sink: Sink<'_> = &mut |position, row| sink(position, with_prefix(prefix, row)?);
+        let has_end_marker = match FileFormat::detect(self.format, &input.head) {
+            FileFormat::Ndjson => self.read_lines(&mut input, LineFormat::Ndjson, sink),
+            FileFormat::Json => self.read_array(&mut input, sink).map(|()| true),
+            FileFormat::Tsv if self.fields().is_none() && self.delimiter.is_none() => {
+                self.read_lines(&mut input, LineFormat::Tsv, sink)
+            }
+            FileFormat::Tsv => self.read_table(&mut input, b'\t', sink).map(|()| false),
+            FileFormat::Csv => self.read_table(&mut input, b',', sink).map(|()| false),
+        };
+        let has_end_marker = has_end_marker.map_err(|error| input.position.invalid(error))?;
+        Ok(!has_end_marker && !input.is_gzip && self.fields().is_none())
+    }
+
+    /// Returns the selected fields, or `None` for the layout of an export.
+    fn fields(&self) -> Option<Fields<'_>> {
+        let (key, value) = (self.key_field.as_deref(), self.value_field.as_deref());
+        key.or(value).map(|_| Fields {
+            key: key.unwrap_or(Fields::EXPORT.key),
+            value,
+        })
+    }
+
+    fn decode(&self, format: LineFormat, text: &[u8]) -> Result<RawRow> {
+        if let Some(fields) = self.fields() {
+            return fields.select_json(text);
+        }
+        rows::parse(format, text).map_err(|error| match error {
+            rows::Error::Json(_) | rows::Error::Field(_) | rows::Error::ExtraColumn => {
+                anyhow!("{error} (for records with other fields, set --key-field)")
+            }
+            error => error.into(),
+        })
+    }
+
+    /// Reads NDJSON or two-column TSV. Returns true if checksums covered all rows.
+    fn read_lines(&self, input: &mut Input, format: LineFormat, sink: Sink<'_>) -> Result<bool> {
+        let (mut verifier, mut line) = (Verifier::new(format), Vec::new());
+        let blank = match format {
+            LineFormat::Ndjson => JSON_WHITESPACE,
+            LineFormat::Tsv => &[],
+        };
+        while input.start_record(blank)?.is_some() {
+            line.clear();
+            input.read_until(b'\n', &mut line)?;
+            if let Some(text) = verifier.check(&line)? {
+                sink(input.position, self.decode(format, text)?)?;
+            }
+        }
+        verifier.finish()?;
+        Ok(verifier.unverified_rows == 0)
+    }
+
+    /// Reads a JSON array, one element at a time.
+    fn read_array(&self, input: &mut Input, sink: Sink<'_>) -> Result<()> {
+        const UNCLOSED: &str = "the file is incomplete: the array has no closing bracket";
+        input.skip_until(b'[')?;
+        while input.peek_after(JSON_WHITESPACE)? != Some(b']') {
+            match input.start_record(&[])? {
+                Some(b'{') => {}
+                Some(_) => bail!("the array element is not a JSON object"),
+                None => bail!(UNCLOSED),
+            }
+            // The deserializer reads nothing after the closing brace of an object.
+            let mut json = serde_json::Deserializer::from_reader(&mut *input);
+            let record = Box::<RawValue>::deserialize(&mut json).map_err(rows::Error::from)?;
+            sink(
+                input.position,
+                self.decode(LineFormat::Ndjson, record.get().as_bytes())?,
+            )?;
+            match input.peek_after(JSON_WHITESPACE)? {
+                Some(b',') => input.consume(1),
+                Some(b']') => {}
+                Some(_) => bail!("expected `,` or `]` after the record"),
+                None => bail!(UNCLOSED),
+            }
+        }
+        input.consume(1);
+        let rest = input.start_record(JSON_WHITESPACE)?;
+        ensure!(rest.is_none(), "unexpected text after the array");
+        Ok(())
+    }
+
+    /// Reads CSV, or TSV with named columns.
+    fn read_table(&self, input: &mut Input, delimiter: u8, sink: Sink<'_>) -> Result<()> {
+        let mut reader = csv::ReaderBuilder::new()
+            .delimiter(self.delimiter.unwrap_or(delimiter))
+            .quoting(!self.no_quoting)
+            .has_headers(false)
+            .flexible(true)
+            .from_reader(input.chain(CsvEnd::default()));
+        let mut next = |record: &mut ByteRecord| -> Result<Option<Position>> {
+            let (input, _) = reader.get_mut().get_mut();
+            let position = input.start_record(b"\r\n")?.map(|_| input.position);
+            if position.is_some() {
+                reader.read_byte_record(record)?;
+            }
+            Ok(position)
+        };
+        let mut record = ByteRecord::new();
+        let first = next(&mut record)?.ok_or(framing::Error::Empty)?;
+        let fields = self.fields().unwrap_or(Fields::EXPORT);
+        let columns = Columns::new(fields, &record, !self.no_header)?;
+        if self.no_header {
+            sink(first, columns.select(&record)?)?;
+        }
+        while let Some(position) = next(&mut record)? {
+            sink(position, columns.select(&record)?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Follows CSV input with a newline and then an error. Only an open quoted field reads past that
+/// newline. The `csv` crate would accept it, with the rest of the file as its content.
+#[derive(Default)]
+struct CsvEnd {
+    is_past_newline: bool,
+}
+
+impl Read for CsvEnd {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        if std::mem::replace(&mut self.is_past_newline, true) {
+            return Err(io::Error::other(
+                "a quoted field has no closing quote: the file is incomplete or needs --no-quoting",
+            ));
+        }
+        b"\n".as_slice().read(out)
+    }
+}
+
+/// Prepends `prefix` to the key, and checks the size limits.
+fn with_prefix(prefix: &[u8], mut row: RawRow) -> Result<RawRow> {
+    ensure!(!row.key.is_empty(), "the key is empty");
+    if !prefix.is_empty() {
+        row.key = [prefix, &row.key].concat();
+    }
+    for (name, bytes, limit) in [
+        ("key", row.key.len(), MAX_KEY_BYTES),
+        ("value", row.value.len(), MAX_VALUE_BYTES),
+    ] {
+        ensure!(
+            bytes <= limit,
+            "the {name} has {bytes} bytes, but the limit is {limit}"
+        );
+    }
+    Ok(row)
+}

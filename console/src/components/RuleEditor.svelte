@@ -1,0 +1,97 @@
+<script lang="ts">
+  import { untrack } from 'svelte';
+  import { put } from '../lib/api';
+  import { feedback } from '../lib/feedback.svelte';
+  import { live } from '../lib/live.svelte';
+  import { describeDryRun, rulePath, toForm, toSpec, type Rule } from '../lib/rules';
+
+  // Edits `rule`, or creates a rule if it is undefined.
+  let { rule, existing, onClose }: { rule?: Rule; existing: Rule[]; onClose: () => void } =
+    $props();
+
+  const LABEL_FIELDS = [
+    ['require', 'Required labels', 'any store'],
+    ['forbid', 'Forbidden labels', 'none'],
+    ['leader_preference', 'Leader preference', 'cluster setting'],
+  ] as const;
+
+  const form = $state(untrack(() => toForm(rule)));
+  const storeLabels = $derived(
+    new Set(
+      live.stores.flatMap(({ labels }) => Object.entries(labels).map((pair) => pair.join('='))),
+    ),
+  );
+
+  function review(event: SubmitEvent): void {
+    event.preventDefault();
+    const [name, spec] = [form.name, toSpec(form)];
+    const replaces = existing.some((other) => other.name === name);
+    const scope = form.prefix ? `keys that start with "${form.prefix}"` : 'all keys';
+    feedback.confirm({
+      title: `${replaces ? 'Replace' : 'Create'} rule ${name}?`,
+      consequences: async () => {
+        const { status } = await put<Rule>(`${rulePath(name)}?dry_run=true`, spec);
+        return {
+          consequences: [
+            { text: `The rule applies to ${scope}, unless a longer prefix has a rule.` },
+            ...describeDryRun(status, (id) => live.storeName(id)),
+          ],
+          isPossible: status.state !== 'unsatisfiable',
+        };
+      },
+      confirmLabel: replaces ? 'Replace' : 'Create',
+      onConfirm: async () => {
+        await put(rulePath(name), spec);
+        onClose();
+        return `Saved rule ${name}.`;
+      },
+    });
+  }
+</script>
+
+<form
+  class="panel mb-4 grid gap-3 p-4 min-[700px]:grid-cols-3"
+  aria-label="Rule editor"
+  autocomplete="off"
+  spellcheck="false"
+  onsubmit={review}
+>
+  <label class="flex flex-col gap-1">
+    <span class="label">Name</span>
+    <input
+      class="field mono"
+      required
+      readonly={rule !== undefined}
+      bind:value={form.name}
+      {@attach (input) => input.focus()}
+    />
+  </label>
+  <label class="flex flex-col gap-1">
+    <span class="label">Key prefix</span>
+    <input class="field mono" placeholder="all keys" bind:value={form.prefix} />
+  </label>
+  <label class="flex flex-col gap-1">
+    <span class="label">Replicas</span>
+    <input
+      class="field mono"
+      type="number"
+      min="1"
+      placeholder="cluster setting"
+      bind:value={form.replicas}
+    />
+  </label>
+  {#each LABEL_FIELDS as [name, label, placeholder] (name)}
+    <label class="flex flex-col gap-1">
+      <span class="label">{label}</span>
+      <input class="field mono" {placeholder} bind:value={form[name]} />
+    </label>
+  {/each}
+  <div class="col-span-full flex items-end gap-2">
+    <p class="flex-1 text-sm text-fg-subtle">
+      Separate labels with commas. Required labels with the same name are alternatives. Labels in
+      use: <span class="mono">{[...storeLabels].sort().join(', ') || 'none'}</span>
+    </p>
+    <button type="button" class="button" onclick={onClose}>Cancel</button>
+    <button class="button primary">Review</button>
+  </div>
+</form>

@@ -1,0 +1,12 @@
+import { expect, test } from 'vitest';
+import { toForm, toSpec, type Rule } from './rules.ts';
+
+test('editing a rule without changes preserves it', () => {
+  const labels = { require: ['zone=a', 'zone=b'], forbid: [], leader_preference: ['zone=b'] };
+  for (const spec of [
+    { prefix: '', replicas: null, ...labels },
+    { prefix: ' é\\x41\n', replicas: 5, ...labels },
+    { prefix: '', prefix_base64: '/wA=', replicas: 1, ...labels },
+  ])
+    expect(toSpec(toForm(spec as Rule))).toEqual(spec);
+});

@@ -1,0 +1,121 @@
+<script lang="ts">
+  import KeyLabel from '../components/KeyLabel.svelte';
+  import Page from '../components/Page.svelte';
+  import RuleEditor from '../components/RuleEditor.svelte';
+  import StatusBadge from '../components/StatusBadge.svelte';
+  import { listAll, remove } from '../lib/api';
+  import { feedback } from '../lib/feedback.svelte';
+  import { count } from '../lib/format';
+  import { toBytes } from '../lib/keys';
+  import { Poll } from '../lib/poll.svelte';
+  import { rulePath, type Rule } from '../lib/rules';
+  import { session } from '../lib/session.svelte';
+
+  const rules = new Poll(() => listAll<Rule>('/v1/rules'));
+  let editing = $state.raw<{ rule?: Rule } | null>(null);
+
+  function closeEditor(): void {
+    editing = null;
+    rules.refresh();
+  }
+
+  function confirmDelete({ name }: Rule): void {
+    feedback.confirm({
+      title: `Delete rule ${name}?`,
+      consequences: [
+        { text: "Its keys will follow the rule of a shorter prefix, or the cluster's settings." },
+        { text: 'Replicas may be removed, or move to stores that it excludes.', severity: 'warn' },
+      ],
+      confirmLabel: 'Delete',
+      isDangerous: true,
+      onConfirm: async () => {
+        await remove(rulePath(name));
+        rules.refresh();
+        return `Deleted rule ${name}.`;
+      },
+    });
+  }
+</script>
+
+<Page
+  title="Placement rules"
+  description="Replica count and location by key prefix. The longest matching prefix applies."
+  failure={rules.failure}
+>
+  {#snippet actions()}
+    <button class="button" {...session.adminAttrs} onclick={() => (editing = {})}>New rule</button>
+  {/snippet}
+  {#if editing}
+    {#key editing}
+      <RuleEditor rule={editing.rule} existing={rules.value ?? []} onClose={closeEditor} />
+    {/key}
+  {/if}
+  <section class="panel overflow-x-auto">
+    <table class="data-table">
+      <thead>
+        <tr>
+          <th>Name</th>
+          <th>Prefix</th>
+          <th class="num">Replicas</th>
+          <th>Required</th>
+          <th>Forbidden</th>
+          <th>Leader preference</th>
+          <th>State</th>
+          <th class="num">Ranges placed</th>
+          <th aria-label="Actions"></th>
+        </tr>
+      </thead>
+      <tbody>
+        {#each rules.value ?? [] as rule (rule.name)}
+          {@const { state, replicas, ranges, pending_ranges, problems, warnings } = rule.status}
+          {@const prefix = toBytes(rule.prefix, rule.prefix_base64)}
+          {@const hasNotes = problems.length + warnings.length > 0}
+          <tr data-rule={rule.name} class={hasNotes ? '*:border-b-0' : ''}>
+            <td class="font-medium">{rule.name}</td>
+            <td>
+              {#if prefix.length > 0}<KeyLabel bytes={prefix} maxLength={24} />{:else}all keys{/if}
+            </td>
+            <td class="num">{replicas}{rule.replicas === null ? ' (default)' : ''}</td>
+            {#each [rule.require, rule.forbid, rule.leader_preference] as labels}
+              <td class="mono">
+                {#each labels as label}<div>{label}</div>{:else}–{/each}
+              </td>
+            {/each}
+            <td><StatusBadge {state} /></td>
+            <td class="num">{count(ranges - pending_ranges)} of {count(ranges)}</td>
+            <td class="text-right whitespace-nowrap">
+              <button
+                class="button small"
+                {...session.adminAttrs}
+                onclick={() => (editing = { rule })}
+              >
+                Edit
+              </button>
+              <button
+                class="button small danger"
+                {...session.adminAttrs}
+                onclick={() => confirmDelete(rule)}
+              >
+                Delete
+              </button>
+            </td>
+          </tr>
+          {#if hasNotes}
+            <tr>
+              <td colspan="9" class="pt-0 text-sm">
+                {#each problems as text}<p class="text-error">{text}</p>{/each}
+                {#each warnings as text}<p class="text-warn">{text}</p>{/each}
+              </td>
+            </tr>
+          {/if}
+        {:else}
+          <tr>
+            <td colspan="9" class="text-fg-subtle">
+              {rules.value ? "No rules. All keys follow the cluster's settings." : 'Loading…'}
+            </td>
+          </tr>
+        {/each}
+      </tbody>
+    </table>
+  </section>
+</Page>

@@ -1,0 +1,232 @@
+//! Checks whether placement rules can be satisfied, and whether they are. Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::range::{Descriptor, Role};
+
+use super::view::{ClusterView, StoreHealth};
+use crate::fsm::rules::{Rule, Rules};
+use crate::fsm::state::{StoreIntent, StoreRecord};
+
+/// The state of one rule's ranges.
+pub(crate) struct RuleStatus<'a> {
+    pub(crate) rule: &'a Rule,
+    /// Required number of voters per range.
+    pub(crate) replicas: usize,
+    /// The allowed stores that are not leaving the cluster.
+    pub(crate) stores: Vec<&'a StoreRecord>,
+    /// Number of ranges, once they are split at the rules' bounds.
+    pub(crate) ranges: usize,
+    /// Number of those that need a split, a replica change or a leader transfer.
+    pub(crate) pending: usize,
+    /// Number of those that need a split or have a voter on an excluded store.
+    pub(crate) misplaced: usize,
+    /// Number of ranges without a voter that has the first preferred label.
+    without_preferred_voter: usize,
+    /// A range that the schedulers cannot fix now, and the reason.
+    blocked: Option<(RangeId, &'static str)>,
+}
+
+/// Returns the status of each of `rules`, by name. They may differ from the cluster's rules.
+pub(crate) fn evaluate<'a>(
+    rules: &'a Rules,
+    view: &ClusterView<'a>,
+) -> BTreeMap<&'a str, RuleStatus<'a>> {
+    let mut statuses: BTreeMap<_, _> = rules
+        .iter()
+        .map(|rule| (rule.name.as_str(), RuleStatus::new(rule, view)))
+        .collect();
+    if statuses.is_empty() {
+        return statuses;
+    }
+    // The map has a hole during a split, which must not make a rule appear satisfied.
+    let holes = view.state.map.holes();
+    let ranges = view
+        .state
+        .map
+        .iter()
+        .map(|range| (&range.span, Some(range)));
+    for (span, range) in ranges.chain(holes.iter().map(|hole| (hole, None))) {
+        let needs_split = rules.has_bound_in(span);
+        for rule in rules_of_parts(rules, span) {
+            if let Some(status) = statuses.get_mut(rule.name.as_str()) {
+                status.ranges += 1;
+                match range {
+                    Some(range) => status.check_range(range, needs_split, view),
+                    None => status.pending += 1,
+                }
+            }
+        }
+    }
+    statuses
+}
+
+/// Splits `span` at the rules' bounds, and returns the rule of each part that has one.
+fn rules_of_parts<'a>(rules: &'a Rules, span: &'a Span) -> impl Iterator<Item = &'a Rule> {
+    let starts = rules
+        .split_keys(span)
+        .map(|key| key.as_bytes())
+        .chain([span.start()]);
+    starts.filter_map(move |start| rules.matching(start).next())
+}
+
+impl<'a> RuleStatus<'a> {
+    fn new(rule: &'a Rule, view: &ClusterView<'a>) -> Self {
+        let stores = view.state.stores.values();
+        Self {
+            rule,
+            replicas: view.state.required_voters(Some(rule)),
+            stores: stores
+                .filter(|store| store.is_staying() && rule.allows(store))
+                .collect(),
+            ranges: 0,
+            pending: 0,
+            misplaced: 0,
+            without_preferred_voter: 0,
+            blocked: None,
+        }
+    }
+
+    fn check_range(&mut self, range: &Descriptor, needs_split: bool, view: &ClusterView<'_>) {
+        let voters = range
+            .replicas
+            .iter()
+            .filter(|replica| replica.role == Role::Voter);
+        let voters: Vec<_> = voters
+            .filter_map(|voter| view.state.stores.get(&voter.store))
+            .collect();
+        let allowed = voters
+            .iter()
+            .filter(|store| self.rule.allows(store))
+            .count();
+        let is_misplaced = needs_split || allowed < voters.len();
+        self.misplaced += usize::from(is_misplaced);
+        if is_misplaced || allowed != self.replicas {
+            self.pending += 1;
+            if self.blocked.is_none() {
+                let reason = self.blocked_reason(range, allowed < self.replicas, view);
+                self.blocked = reason.map(|reason| (range.id, reason));
+            }
+            return;
+        }
+        let rank = |store: &StoreRecord| store.preference_rank(&self.rule.leader_preference);
+        self.without_preferred_voter += usize::from(voters.iter().all(|store| rank(store) > 0));
+        let leader = view
+            .leader(range.id)
+            .and_then(|leader| view.state.stores.get(&leader.store));
+        let leader_rank = leader.map_or(self.rule.leader_preference.len(), rank);
+        let has_better_leader = voters.iter().any(|store| {
+            rank(store) < leader_rank
+                && is_usable(store, view)
+                && !view.is_slow(store.id)
+                && !view.is_full(store.id)
+        });
+        self.pending +=
+            usize::from(has_better_leader && view.state.settings.schedulers.balance_leaders);
+    }
+
+    fn blocked_reason(
+        &self,
+        range: &Descriptor,
+        needs_target: bool,
+        view: &ClusterView<'_>,
+    ) -> Option<&'static str> {
+        let is_target = |store: &&StoreRecord| {
+            is_usable(store, view)
+                && range.voters().all(|voter| voter.store != store.id)
+                && view.has_space_for(store.id, range.id)
+        };
+        if !view.state.settings.schedulers.repair {
+            Some("schedulers.repair is off")
+        } else if view.lacks_quorum(range.id, |voter| view.is_voter_down(range.id, voter)) {
+            Some("it has no quorum")
+        } else if needs_target
+            && !self.stores.iter().any(is_target)
+            && view.is_idle(range)
+            && view.has_all_reports()
+        {
+            Some("no other allowed store is up and active and has enough free space")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the name of the rule's state in the admin API.
+    pub(crate) fn state(&self) -> &'static str {
+        match self.blocked {
+            _ if !self.problems().is_empty() => "unsatisfiable",
+            Some(_) => "blocked",
+            None if self.pending > 0 => "converging",
+            None => "satisfied",
+        }
+    }
+
+    /// Returns the reasons why the cluster's stores cannot satisfy the rule, even if all are up.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        let (name, replicas, stores) = (&self.rule.name, self.replicas, self.stores.len());
+        let mut problems = Vec::new();
+        if stores < replicas {
+            problems.push(format!(
+                "rule {name} needs {replicas} stores, one per replica, but allows only {stores}"
+            ));
+        }
+        let preferred = &self.rule.leader_preference;
+        let is_preferred =
+            |store: &&StoreRecord| store.preference_rank(preferred) < preferred.len();
+        if !preferred.is_empty() && !self.stores.iter().any(is_preferred) {
+            problems.push(format!(
+                "rule {name} allows no store that matches its leader preference"
+            ));
+        }
+        problems
+    }
+
+    /// Returns what blocks the rule, and its consequences that may be unintended.
+    pub(crate) fn warnings(&self, rules: &Rules, view: &ClusterView<'_>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if let Some((range, reason)) = self.blocked {
+            warnings.push(format!("range {range} cannot be changed: {reason}"));
+        }
+        for label in self.rule.labels() {
+            if !view
+                .state
+                .live_stores()
+                .any(|store| store.has_label(&label))
+            {
+                warnings.push(format!("no store has the label {label}"));
+            }
+        }
+        let zones: BTreeSet<_> = self
+            .stores
+            .iter()
+            .map(|store| store.zone().ok_or(store.id))
+            .collect();
+        if self.replicas < 3 {
+            warnings.push("with fewer than 3 replicas, one store failure causes an outage".into());
+        } else if zones.len() < 3 && self.stores.len() >= self.replicas {
+            warnings.push("with fewer than 3 zones, one zone failure can cause an outage".into());
+        }
+        if let Some(outer) = rules.matching(self.rule.span.start()).nth(1)
+            && self.stores.iter().any(|store| !outer.allows(store))
+        {
+            warnings.push(format!(
+                "the rule overrides rule {} and allows stores that it excludes",
+                outer.name
+            ));
+        }
+        if self.without_preferred_voter > 0 {
+            warnings.push(format!(
+                "ranges without a replica that matches the first leader preference: {}",
+                self.without_preferred_voter
+            ));
+        }
+        warnings
+    }
+}
+
+/// Returns true if a store can receive replicas and leaders, possibly after a brief outage.
+fn is_usable(store: &StoreRecord, view: &ClusterView<'_>) -> bool {
+    store.intent == StoreIntent::Active && view.store_health(store.id) != StoreHealth::Down
+}

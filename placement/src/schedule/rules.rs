@@ -1,0 +1,96 @@
+//! The `rules` scheduler: splits ranges at the bounds of placement rules, and moves replicas off
+//! stores that their rule excludes.
+//!
+//! `repair` enforces a rule's replica count, and `balance_leaders` its leader preference. No
+//! operator merges across a bound or adds a replica to an excluded store, so nothing undoes these
+//! changes.
+
+use std::collections::BTreeMap;
+
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::range::Descriptor;
+
+use super::selector::rank_targets_with_assigned;
+use super::{MAX_PROPOSALS, Proposal, Scheduler, limit_proposals};
+use crate::cluster::view::{ClusterView, RangeHealth};
+use crate::fsm::settings::Settings;
+use crate::operator::OperatorKind;
+
+/// The `rules` scheduler. It shares the switch of `repair`.
+#[derive(Clone, Copy, Debug)]
+pub struct EnforceRules;
+
+/// The scheduler's name.
+pub(super) const NAME: &str = "rules";
+
+impl Scheduler for EnforceRules {
+    fn name(&self) -> &'static str {
+        NAME
+    }
+
+    fn is_enabled(&self, settings: &Settings) -> bool {
+        settings.schedulers.repair
+    }
+
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        if view.state.rules.is_empty() {
+            return Vec::new();
+        }
+        // Skip ranges without a quorum, for the same reason as `repair`.
+        let (unsplit, aligned): (Vec<_>, Vec<_>) = view
+            .idle_ranges()
+            .filter(|range| view.range_health(range) != RangeHealth::NoLeader)
+            .partition(|range| view.state.rules.has_bound_in(&range.span));
+        let mut assigned = BTreeMap::new();
+        let splits = unsplit.into_iter().filter_map(|range| split(range, view));
+        let moves = aligned
+            .into_iter()
+            .filter_map(|range| move_replica(range, &mut assigned, view));
+        limit_proposals(splits.chain(moves), MAX_PROPOSALS, |proposal| {
+            proposal.is_actionable(view)
+        })
+    }
+}
+
+/// Proposes a split at the range's middle bound, so that the halves proceed concurrently.
+fn split(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
+    let keys: Vec<_> = view.state.rules.split_keys(&range.span).collect();
+    let at = Some(keys.get(keys.len() / 2).copied()?.clone());
+    Some(Proposal {
+        range: range.id,
+        change: Some(OperatorKind::Split { at }),
+        reason: "a placement rule starts or ends inside the range".to_owned(),
+        scores: Vec::new(),
+    })
+}
+
+/// Proposes to move a voter off an excluded store: one that is down first, and the leader last.
+fn move_replica(
+    range: &Descriptor,
+    assigned: &mut BTreeMap<StoreId, usize>,
+    view: &ClusterView<'_>,
+) -> Option<Proposal> {
+    let (rule, leader) = (view.rule(range)?, view.leader(range.id)?.replica);
+    // `repair` first removes surplus voters and leftover learners, which copies no data.
+    if range.replicas.len() > view.max_voters(range) {
+        return None;
+    }
+    let excluded = range
+        .voters()
+        .filter(|voter| !view.is_allowed(range, voter.store));
+    let voter =
+        excluded.max_by_key(|voter| (view.is_voter_down(range.id, voter), voter.id != leader))?;
+    let scores = rank_targets_with_assigned(range, *voter, assigned, view);
+    let (from, to) = (voter.store, scores.first().map(|best| best.store));
+    let mut reason = format!("rule {} does not allow store {from}", rule.name);
+    match to {
+        Some(to) => *assigned.entry(to).or_default() += 1,
+        None => reason += "; no eligible target store",
+    }
+    Some(Proposal {
+        range: range.id,
+        change: to.map(|to| OperatorKind::MoveReplica { from, to }),
+        reason,
+        scores,
+    })
+}

@@ -1,0 +1,248 @@
+//! Tests of placement rules, with all schedulers running on a mock cluster.
+
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::range::Descriptor;
+use serde_json::{Value, json};
+
+use super::convergence::build_cluster;
+use crate::api::v1::rules::parse_rule;
+use crate::cluster::health::ClusterHealth;
+use crate::cluster::rule_status;
+use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::state::StoreIntent;
+use crate::operator::OperatorKind;
+use crate::schedule::dry_run::{DryRun, Scenario};
+use crate::schedule::precheck::plan_evacuation;
+use crate::schedule::scatter;
+use crate::tests::mock_cluster::MockCluster;
+
+/// Returns a balanced cluster of six stores. Its ranges start at `0001`, `0002` and so on.
+fn six_stores(ranges: usize) -> MockCluster {
+    let mut cluster = build_cluster(&["a", "a", "b", "b", "c", "c"], ranges, &[]);
+    cluster.state.settings.schedulers.merge = false;
+    cluster.converge();
+    cluster
+}
+
+fn set(cluster: &mut MockCluster, name: &str, spec: Value) {
+    let command = Command::SetRule(Box::new(parse_rule(name, spec).unwrap()));
+    assert_eq!(cluster.apply(command), PlacementResult::Rule(Ok(())));
+}
+
+fn set_label(cluster: &mut MockCluster, store: u64, name: &str, value: &str) {
+    let store = cluster.state.stores.get_mut(&StoreId(store)).unwrap();
+    store.labels.insert(name.into(), value.into());
+}
+
+fn range_of(cluster: &MockCluster, key: &str) -> Descriptor {
+    cluster.state.map.find(key.as_bytes()).unwrap().clone()
+}
+
+fn stores_of(cluster: &MockCluster, key: &str) -> Vec<u64> {
+    let mut stores: Vec<_> = range_of(cluster, key)
+        .voters()
+        .map(|voter| voter.store.0)
+        .collect();
+    stores.sort_unstable();
+    stores
+}
+
+fn state(cluster: &MockCluster, name: &str) -> &'static str {
+    rule_status::evaluate(&cluster.state.rules, &cluster.view())[name].state()
+}
+
+fn is_violated(cluster: &MockCluster) -> bool {
+    let problems = ClusterHealth::evaluate(&cluster.view(), Vec::new()).problems;
+    problems
+        .iter()
+        .any(|problem| problem.check == "rule_violated")
+}
+
+#[test]
+fn nested_rules_converge_and_then_nothing_moves() {
+    let mut cluster = six_stores(24);
+    set_label(&mut cluster, 1, "disk", "ssd");
+    set_label(&mut cluster, 6, "disk", "ssd");
+    let outer = json!({"prefix": "001", "forbid": ["zone=c"], "leader_preference": ["zone=b"]});
+    let inner = json!({"prefix": "0015/", "replicas": 1, "require": ["zone=c", "disk=ssd"]});
+    set(&mut cluster, "outer", outer);
+    set(&mut cluster, "inner", inner);
+    set(&mut cluster, "five", json!({"prefix": "x", "replicas": 5}));
+    assert_eq!(state(&cluster, "outer"), "converging");
+    assert!(is_violated(&cluster));
+    cluster.converge();
+    for key in (10..20)
+        .map(|number| format!("00{number}"))
+        .chain(["00150".into()])
+    {
+        let stores = stores_of(&cluster, &key);
+        assert!(matches!(stores[..], [1 | 2, _, 3 | 4]), "{key}: {stores:?}");
+        let leader = cluster.reports.leader(range_of(&cluster, &key).id).unwrap();
+        assert!(matches!(leader.store.0, 3 | 4), "{key}");
+    }
+    assert_eq!(stores_of(&cluster, "0015/a"), [6]);
+    assert_eq!(stores_of(&cluster, "x").len(), 5);
+    for key in ["0009", "002", "w", "y"] {
+        assert!(
+            matches!(stores_of(&cluster, key)[..], [1 | 2, 3 | 4, 5 | 6]),
+            "{key}"
+        );
+    }
+    assert_eq!(
+        ["outer", "inner", "five"].map(|name| state(&cluster, name)),
+        ["satisfied"; 3]
+    );
+    assert!(!is_violated(&cluster));
+    assert!((0..20).all(|_| !cluster.schedule()));
+}
+
+#[test]
+fn ranges_merge_within_a_rule_but_not_across_its_bounds() {
+    let mut cluster = six_stores(4);
+    set(
+        &mut cluster,
+        "five",
+        json!({"prefix": "000", "replicas": 5}),
+    );
+    set(&mut cluster, "plain", json!({"prefix": "m"}));
+    cluster.state.settings.schedulers.merge = true;
+    cluster.state.settings.merge_after_ms = 0;
+    cluster.converge();
+    let starts: Vec<_> = cluster
+        .state
+        .map
+        .iter()
+        .map(|range| range.span.start().clone())
+        .collect();
+    assert_eq!(starts, ["", "000", "001", "m", "n"]);
+    let (into, right) = (range_of(&cluster, "m").id, range_of(&cluster, "n").id);
+    let error = cluster
+        .start(right.0, OperatorKind::Merge { into })
+        .unwrap_err();
+    assert!(error.to_string().contains("placement rule"), "{error}");
+
+    for name in ["five", "plain"] {
+        cluster.apply(Command::DeleteRule(name.into()));
+    }
+    cluster.converge();
+    assert_eq!(cluster.state.map.len(), 1);
+    assert_eq!(stores_of(&cluster, "000").len(), 3);
+}
+
+#[test]
+fn no_key_loses_replicas_before_its_range_is_split() {
+    let mut cluster = six_stores(1);
+    set(&mut cluster, "five", json!({"prefix": "", "replicas": 5}));
+    cluster.converge();
+    set(&mut cluster, "five", json!({"prefix": "m", "replicas": 5}));
+    set(&mut cluster, "one", json!({"prefix": "", "replicas": 1}));
+    for _ in 0..20 {
+        cluster.schedule();
+        assert_eq!(stores_of(&cluster, "m").len(), 5);
+    }
+    assert_eq!(stores_of(&cluster, "n").len(), 1);
+}
+
+#[test]
+fn unsatisfiable_rule_keeps_its_replicas_until_stores_match() {
+    let mut cluster = six_stores(1);
+    set(
+        &mut cluster,
+        "pin",
+        json!({"prefix": "m", "require": ["zone=a"]}),
+    );
+    cluster.converge();
+    assert!(matches!(stores_of(&cluster, "m")[..], [1, 2, _]));
+    assert_eq!(state(&cluster, "pin"), "unsatisfiable");
+    assert!(is_violated(&cluster));
+
+    let rule = json!({"prefix": "m", "replicas": 5, "require": ["zone=a", "zone=b"]});
+    set(&mut cluster, "pin", rule);
+    cluster.converge();
+    assert_eq!(stores_of(&cluster, "m"), [1, 2, 3, 4]);
+    set_label(&mut cluster, 6, "zone", "b");
+    cluster.stores.usable_bytes.insert(StoreId(6), 0);
+    cluster.converge();
+    assert_eq!(state(&cluster, "pin"), "blocked");
+    cluster.stores.usable_bytes.clear();
+    cluster.converge();
+    assert_eq!(stores_of(&cluster, "m"), [1, 2, 3, 4, 6]);
+    assert_eq!(state(&cluster, "pin"), "satisfied");
+}
+
+#[test]
+fn nothing_places_a_replica_on_an_excluded_store() {
+    let mut cluster = six_stores(1);
+    set(
+        &mut cluster,
+        "pin",
+        json!({"prefix": "", "replicas": 4, "forbid": ["zone=c"]}),
+    );
+    cluster.converge();
+    let (range, from, to) = (range_of(&cluster, "m"), StoreId(1), StoreId(5));
+    let error = cluster
+        .start(range.id.0, OperatorKind::MoveReplica { from, to })
+        .unwrap_err();
+    assert!(error.to_string().contains("rule pin"), "{error}");
+    let scattered = scatter(&range, &cluster.view(), &mut |_| 0);
+    assert!(matches!(scattered, OperatorKind::Scatter { moves, .. } if moves.is_empty()));
+    let intent = StoreIntent::Decommissioning;
+    let plan = plan_evacuation(&cluster.state.stores[&from], intent, &cluster.view());
+    assert!(plan.problems[0].contains("rule pin"), "{plan:?}");
+    cluster.stores.stop(from);
+    cluster.now += cluster.state.settings.store_replace_after_ms;
+    cluster.converge();
+    assert_eq!(stores_of(&cluster, "m"), [1, 2, 3, 4]);
+}
+
+#[test]
+fn rules_do_not_apply_to_the_sequencer() {
+    let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
+    let before = cluster.state.map.system().cloned();
+    set(
+        &mut cluster,
+        "all",
+        json!({"prefix": "", "replicas": 1, "require": ["zone=c"]}),
+    );
+    cluster.converge();
+    assert_eq!(stores_of(&cluster, "m"), [3]);
+    assert_eq!(cluster.state.map.system(), before.as_ref());
+}
+
+#[test]
+fn dry_run_simulates_the_splits_and_moves_of_a_rule() {
+    let cluster = six_stores(1);
+    for (replicas, is_satisfiable) in [(3, true), (5, false)] {
+        let rule = json!({"prefix": "m", "replicas": replicas, "forbid": ["zone=c"]});
+        let scenario = Scenario {
+            set_rules: vec![parse_rule("pin", rule).unwrap()],
+            ..Scenario::default()
+        };
+        let plan = DryRun::new(&cluster.view(), 1 << 20)
+            .run(&scenario)
+            .unwrap();
+        let changes = plan
+            .changes
+            .iter()
+            .filter(|change| change.scheduler == "rules");
+        let kinds: Vec<_> = changes.map(|change| change.kind.name()).collect();
+        assert_eq!(kinds, ["split", "split", "move_replica"]);
+        assert!(plan.converged);
+        assert_eq!(plan.final_violations.is_empty(), is_satisfiable);
+        assert_eq!(plan.rule_problems.is_empty(), is_satisfiable);
+    }
+}
+
+#[test]
+fn rules_are_recovered_after_a_disk_rollback() {
+    let mut cluster = MockCluster::new(&["a"]);
+    let old = cluster.state.clone();
+    set(&mut cluster, "pin", json!({"prefix": "m"}));
+    let new = std::mem::replace(&mut cluster.state, old);
+    cluster.apply(Command::RestoreState {
+        ids: new.next_ids.watermarks(),
+        config: Some(Box::new(new.config())),
+        now_ms: 0,
+    });
+    assert_eq!(cluster.state.rules, new.rules);
+}

@@ -1,0 +1,113 @@
+//! Tests of request recording, on a paused clock.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use holdfast_common::proto::method;
+use holdfast_common::proto::router::{Latency, MAX_SLOW_REQUESTS};
+use holdfast_common::proto::timing::StoreTiming;
+use holdfast_common::types::ids::{RangeId, StoreId};
+use serde_json::{Value, json};
+
+use super::timeline::CallTimer;
+use super::*;
+
+fn start(mut settings: Value) -> Result<Diagnostics, ConfigError> {
+    settings["http"] = json!("127.0.0.1:0");
+    settings["placement"] = json!([]);
+    Diagnostics::start(&serde_json::from_value(settings).unwrap(), "router")
+}
+
+/// Makes a call that spends half of its time on the store.
+async fn call(ms: u32) {
+    let target = Some((RangeId(1), StoreId(2)));
+    let mut timer = CallTimer::start(method::KV_GET, target, &[b'k'; 999], clock::now());
+    clock::sleep(Duration::from_millis(ms.into())).await;
+    timer.store = Some(StoreTiming::Read([0, ms * 500]));
+    timer.finish(None);
+}
+
+/// Runs a request whose client disconnects after ten seconds.
+async fn request(diagnostics: &Diagnostics, handler: impl Future) {
+    let recording = diagnostics.begin(&HeaderMap::new(), clock::now()).unwrap();
+    let handler = timeline::scope(Some(recording.timeline()), handler);
+    let result = clock::timeout(Duration::from_secs(10), handler).await;
+    let status = result.ok().map(|_| StatusCode::OK);
+    diagnostics.end(
+        recording,
+        "id",
+        &Principal::Anonymous,
+        RequestOp::Get,
+        status,
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn overlapping_calls_count_once_and_the_longest_are_listed() {
+    let diagnostics = start(json!({})).unwrap();
+    request(&diagnostics, call(499)).await;
+    request(&diagnostics, async {
+        join_all((1..=200).map(call)).await;
+        clock::sleep(Duration::from_millis(100)).await;
+        tokio::spawn(timeline::inherit(call(400))).await.unwrap();
+    })
+    .await;
+    let [entry] = &diagnostics.slow_log.flush()[..] else {
+        panic!("expected one slow request")
+    };
+    let expected = Latency {
+        total: 700_000,
+        router: 100_000,
+        network: 300_000,
+        store: 300_000,
+    };
+    assert_eq!(
+        (entry.us, entry.calls, entry.key.len()),
+        (expected, 201, 128)
+    );
+    assert!(entry.attempts.iter().all(|call| call.us >= 194_000));
+    assert_eq!(entry.attempts[7].start_us, 300_000);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_log_keeps_the_slowest_including_canceled_requests() {
+    let diagnostics = start(json!({})).unwrap();
+    for ms in [60_000].into_iter().chain(500..600) {
+        request(&diagnostics, call(ms)).await;
+    }
+    let entries = diagnostics.slow_log.flush();
+    assert_eq!(entries.len(), MAX_SLOW_REQUESTS);
+    assert_eq!((entries[0].status, entries[0].failures), (CLIENT_CLOSED, 1));
+    assert_eq!(entries[0].attempts[0].failed.as_deref(), Some("canceled"));
+    assert_eq!(entries[1].us.total, 585_000);
+    assert!(diagnostics.slow_log.flush().is_empty());
+}
+
+#[tokio::test]
+async fn sampling_needs_a_collector_and_follows_the_client() {
+    let is_recorded = |endpoint: Option<&str>, ratio: f64, flags: &str| {
+        let settings = json!({
+            "slow_request_ms": 0, "otlp_endpoint": endpoint, "trace_sample_ratio": ratio,
+        });
+        let parent = format!("00-{:032x}-{:016x}-{flags}", 1, 2).parse().unwrap();
+        let headers = HeaderMap::from_iter([(trace_context::TRACEPARENT, parent)]);
+        start(settings)
+            .unwrap()
+            .begin(&headers, clock::now())
+            .is_some()
+    };
+    let collector = Some("http://127.0.0.1:1");
+    assert!(!is_recorded(None, 1.0, "01"));
+    assert!(is_recorded(collector, 0.0, "03"));
+    assert!(!is_recorded(collector, 1.0, "00"));
+    assert!(is_recorded(collector, 1.0, "malformed"));
+    assert!(!is_recorded(collector, 0.0, "malformed"));
+}
+
+#[tokio::test]
+async fn invalid_collector_settings_are_rejected() {
+    for url in ["", "localhost:4317", "ftp://a", "http://a:4318/v1/traces"] {
+        assert!(start(json!({"otlp_endpoint": url})).is_err(), "{url}");
+    }
+    assert!(start(json!({"otlp_endpoint": "http://a", "otlp_headers": {"a b": "c"}})).is_err());
+}

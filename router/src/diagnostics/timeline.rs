@@ -1,0 +1,250 @@
+//! The calls that one request makes to stores.
+//!
+//! The timeline is a task-local value, so the layers between the HTTP handler and the sender do not
+//! pass it on. Calls outside a [`scope`], such as those of background tasks, are not recorded.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::proto::method;
+use holdfast_common::proto::router::Latency;
+use holdfast_common::proto::timing::StoreTiming;
+use holdfast_common::types::ids::{RangeId, StoreId};
+use parking_lot::Mutex;
+
+use crate::dispatch::retry::AttemptFailure;
+
+/// Number of calls per request that are kept in detail. Shorter ones are only counted.
+pub(super) const MAX_CALLS: usize = 32;
+
+/// Length at which the recorded key is truncated, in bytes.
+const MAX_KEY_BYTES: usize = 128;
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<Timeline>>;
+}
+
+/// Records the calls of `future` in `timeline`.
+pub(crate) fn scope<F: Future>(
+    timeline: Option<Arc<Timeline>>,
+    future: F,
+) -> impl Future<Output = F::Output> {
+    CURRENT.scope(timeline, future)
+}
+
+/// Records the calls of a future that is about to be spawned in the current timeline.
+pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    scope(CURRENT.try_with(Clone::clone).ok().flatten(), future)
+}
+
+fn with_current<T>(access: impl FnOnce(&Timeline) -> T) -> Option<T> {
+    CURRENT
+        .try_with(|current| current.as_deref().map(access))
+        .ok()?
+}
+
+/// The calls of an in-flight request.
+pub(crate) struct Timeline {
+    started: Instant,
+    calls: Mutex<Calls>,
+}
+
+impl Timeline {
+    pub(super) fn new(started: Instant) -> Self {
+        Self {
+            started,
+            calls: Mutex::default(),
+        }
+    }
+
+    /// Returns the microseconds from the start of the request to `time`.
+    pub(super) fn offset_us(&self, time: Instant) -> u64 {
+        time.saturating_duration_since(self.started).as_micros() as u64
+    }
+
+    /// Removes the calls of a request that took `total_us`.
+    pub(super) fn take(&self, total_us: u64) -> Calls {
+        let mut calls = std::mem::take(&mut *self.calls.lock());
+        calls.advance(total_us);
+        keep_longest(&mut calls.longest, MAX_CALLS);
+        calls
+    }
+}
+
+/// A summary of calls, of bounded size. Times are relative to the start of the request.
+#[derive(Default)]
+pub(super) struct Calls {
+    /// The first key by which a call was routed.
+    pub key: Vec<u8>,
+    pub count: u64,
+    pub failures: u64,
+    pub longest: Vec<CallRecord>,
+    in_flight: u32,
+    /// Time up to which `waiting_us` is complete.
+    now_us: u64,
+    /// Time during which any call was in flight.
+    waiting_us: u64,
+    /// Sum of the durations of the calls.
+    calls_us: u64,
+    /// The part of `calls_us` that was spent on stores.
+    stores_us: u64,
+}
+
+impl Calls {
+    fn advance(&mut self, now_us: u64) {
+        if self.in_flight > 0 {
+            self.waiting_us += now_us.saturating_sub(self.now_us);
+        }
+        self.now_us = now_us;
+    }
+
+    fn begin(&mut self, key: &[u8], now_us: u64) {
+        self.advance(now_us);
+        self.in_flight += 1;
+        self.count += 1;
+        if self.key.is_empty() {
+            self.key = key[..key.len().min(MAX_KEY_BYTES)].to_vec();
+        }
+    }
+
+    fn end(&mut self, call: CallRecord) {
+        self.advance(call.start_us + call.us);
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.failures += u64::from(call.result != Some(Ok(())));
+        self.calls_us += call.us;
+        self.stores_us += call.store_us();
+        if self.longest.len() == 2 * MAX_CALLS {
+            keep_longest(&mut self.longest, MAX_CALLS);
+        }
+        self.longest.push(call);
+    }
+
+    /// Breaks down the latency of the request. Calls may overlap, so the time spent waiting for
+    /// them is divided between the network and the stores in proportion to their sums.
+    pub(super) fn latency(&self, total: u64) -> Latency {
+        let waiting = self.waiting_us.min(total);
+        let store =
+            u128::from(waiting) * u128::from(self.stores_us) / u128::from(self.calls_us.max(1));
+        Latency {
+            total,
+            router: total - waiting,
+            network: waiting - store as u64,
+            store: store as u64,
+        }
+    }
+}
+
+/// Removes all but the `count` longest calls. Their order is unspecified.
+pub(super) fn keep_longest(calls: &mut Vec<CallRecord>, count: usize) {
+    if calls.len() > count {
+        calls.select_nth_unstable_by_key(count, |call| Reverse(call.us));
+        calls.truncate(count);
+    }
+}
+
+/// A call that has ended.
+#[derive(Clone, Copy)]
+pub(super) struct CallRecord {
+    method: u16,
+    /// `None` for the system range.
+    pub target: Option<(RangeId, StoreId)>,
+    pub start_us: u64,
+    pub us: u64,
+    /// `None` if the router stopped waiting.
+    result: Option<Result<(), AttemptFailure>>,
+    pub store: Option<StoreTiming>,
+}
+
+impl CallRecord {
+    pub(super) fn name(&self) -> &'static str {
+        match self.method {
+            method::KV_GET | method::KV_EXPLAIN_GET => "get",
+            method::KV_WRITE | method::KV_WRITE_IDEMPOTENT | method::KV_EXPLAIN_WRITE => "write",
+            method::KV_SCAN => "scan",
+            method::KV_COUNT => "count",
+            method::KV_HISTORY => "history",
+            method::SEQUENCER => "sequencer",
+            method::LEASE => "lease",
+            _ => "other",
+        }
+    }
+
+    pub(super) fn failure(&self) -> Option<String> {
+        match self.result {
+            Some(result) => result.err().map(|failure| failure.to_string()),
+            None => Some("canceled".to_owned()),
+        }
+    }
+
+    /// Returns the time spent on the store, at most the duration of the call. The system range
+    /// reports no timing, so its calls count in full.
+    pub(super) fn store_us(&self) -> u64 {
+        match self.target {
+            Some(_) => self.store.map_or(0, |store| store.total_us().min(self.us)),
+            None => self.us,
+        }
+    }
+}
+
+/// Adds a call to the current timeline when dropped.
+pub(crate) struct CallTimer {
+    method: u16,
+    target: Option<(RangeId, StoreId)>,
+    /// `None` if there is no timeline.
+    start_us: Option<u64>,
+    result: Option<Result<(), AttemptFailure>>,
+    /// The timing in the store's response.
+    pub store: Option<StoreTiming>,
+}
+
+impl CallTimer {
+    /// Starts timing a call that was routed by `key`.
+    pub(crate) fn start(
+        method: u16,
+        target: Option<(RangeId, StoreId)>,
+        key: &[u8],
+        now: Instant,
+    ) -> Self {
+        let start_us = with_current(|timeline| {
+            let start_us = timeline.offset_us(now);
+            timeline.calls.lock().begin(key, start_us);
+            start_us
+        });
+        Self {
+            method,
+            target,
+            start_us,
+            result: None,
+            store: None,
+        }
+    }
+
+    /// Starts timing a call to the system range.
+    pub(crate) fn start_system(method: u16) -> Self {
+        Self::start(method, None, &[], clock::now())
+    }
+
+    /// Ends the call. Without this, it counts as canceled.
+    pub(crate) fn finish(mut self, failure: Option<AttemptFailure>) {
+        self.result = Some(failure.map_or(Ok(()), Err));
+    }
+}
+
+impl Drop for CallTimer {
+    fn drop(&mut self) {
+        let Some(start_us) = self.start_us else {
+            return;
+        };
+        with_current(|timeline| {
+            timeline.calls.lock().end(CallRecord {
+                method: self.method,
+                target: self.target,
+                start_us,
+                us: timeline.offset_us(clock::now()).saturating_sub(start_us),
+                result: self.result,
+                store: self.store,
+            });
+        });
+    }
+}

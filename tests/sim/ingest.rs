@@ -1,0 +1,92 @@
+//! A client that loads records during the faults, as `holdfast backup restore` does. Its keys lie
+//! between those of the other clients, which ignore them.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
+use holdfast_tests::Client;
+use holdfast_tests::workload::KEY_PREFIXES;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::SimCluster;
+
+/// Number of batches. Each has one key under every prefix.
+const BATCHES: u64 = 6;
+
+/// Pause before each batch, which spreads the batches over the faults.
+const INTERVAL: Duration = Duration::from_millis(1_500);
+
+/// The lease of every other batch.
+const LEASE: &str = "4611686018427387904";
+
+fn item(prefix: &str, batch: u64) -> Value {
+    // Only revision 1 is at or below the compact revision in every run.
+    let mut item = json!({
+        "key": format!("{prefix}-ingest-{batch}"),
+        "value": "restored",
+        "revision": "1",
+        "create_revision": "1",
+        "version": batch + 1,
+    });
+    match batch % 2 {
+        0 => item["lease"] = LEASE.into(),
+        _ => item["expires_ms"] = (1_u64 << 50).into(),
+    }
+    item
+}
+
+/// Sends each batch until it is acknowledged.
+pub(crate) async fn load() -> anyhow::Result<()> {
+    for batch in 0..BATCHES {
+        sleep(INTERVAL).await;
+        let items = KEY_PREFIXES.map(|prefix| item(prefix, batch));
+        let body = json!({"items": items, "leases": [{"id": LEASE, "ttl": MAX_LEASE_TTL_SECONDS}]});
+        let response = send(Method::POST, "/v1/ingest?timeout_ms=2000", Some(body)).await?;
+        ensure!(response["conflicts"] == 0, "ingest conflict: {response}");
+    }
+    Ok(())
+}
+
+/// Checks that all records have their metadata, and that the lease lists all its keys.
+pub(crate) async fn verify() -> anyhow::Result<()> {
+    for prefix in KEY_PREFIXES {
+        let page = send(
+            Method::GET,
+            &format!("/v1/kv?prefix={prefix}-ingest-"),
+            None,
+        )
+        .await?;
+        let expected = Value::from_iter((0..BATCHES).map(|batch| item(prefix, batch)));
+        ensure!(page["items"] == expected, "ingested records differ: {page}");
+    }
+    let lease = send(Method::GET, &format!("/v1/leases/{LEASE}"), None).await?;
+    let keys = lease["keys"].as_array().context("the lease has no keys")?;
+    ensure!(
+        keys.len() == KEY_PREFIXES.len() * BATCHES as usize / 2,
+        "ingested keys are not attached: {lease}"
+    );
+    Ok(())
+}
+
+/// Sends a request to the routers in turn until one serves it.
+async fn send(method: Method, path: &str, body: Option<Value>) -> anyhow::Result<Value> {
+    for url in SimCluster::router_urls().into_iter().cycle().take(200) {
+        let client = Client::new(url);
+        let mut request = client.request(method.clone(), path);
+        if let Some(body) = &body {
+            request = request.json(body);
+        }
+        match timeout(Duration::from_secs(3), client.send(request)).await {
+            Ok(Ok(response)) if !matches!(response.status, 408 | 429 | 502..) => {
+                let json: Value = serde_json::from_slice(&response.body)?;
+                ensure!(response.status == 200, "{path}: {json}");
+                return Ok(json);
+            }
+            _ => sleep(Duration::from_millis(250)).await,
+        }
+    }
+    bail!("{path}: no router served the request")
+}

@@ -1,0 +1,198 @@
+//! Tests what a restore does with metadata, leases, tokens and existing keys.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use futures::TryStreamExt;
+use holdfast_client::{Client, ClientOptions, Scan, ScanItem, Token};
+use holdfast_common::proto::sequencer::initial_revision;
+use holdfast_common::types::limits::MAX_VALUE_BYTES;
+use holdfast_tests::{Cluster, ClusterOptions};
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::history::next_changes;
+use crate::start_cluster;
+
+/// A cluster, and the token with which to use it, which may be empty.
+#[derive(Clone, Copy)]
+struct User<'a>(&'a Cluster, &'a str);
+
+impl User<'_> {
+    fn client(self) -> Result<Client> {
+        let token = (!self.1.is_empty())
+            .then(|| Token::new(self.1))
+            .transpose()?;
+        let options = ClientOptions {
+            token,
+            ..ClientOptions::default()
+        };
+        Ok(Client::with_options(self.0.client().url(), options)?)
+    }
+
+    /// Waits until the router accepts the token.
+    async fn connect(self) -> Result<Client> {
+        let client = self.client()?;
+        let is_known = async || Ok(client.revision().await.is_ok());
+        self.0
+            .admin()
+            .wait_until("the token is valid", Duration::from_secs(30), is_known)
+            .await?;
+        Ok(client)
+    }
+
+    async fn admin(self, method: Method, path: &str, body: Value) -> Result<Value> {
+        let http = holdfast_tests::Client::new(self.0.member("placement-1")?.http);
+        let mut request = http.request(method, path).json(&body);
+        if !self.1.is_empty() {
+            request = request.bearer_auth(self.1);
+        }
+        Ok(serde_json::from_slice(&http.send(request).await?.body).unwrap_or_default())
+    }
+
+    async fn get(self, path: &str) -> Result<Value> {
+        self.admin(Method::GET, path, json!({})).await
+    }
+
+    async fn create_token(self, name: &str, role: &str) -> Result<String> {
+        let body = json!({"name": name, "role": role});
+        let created = self.admin(Method::POST, "/v1/tokens", body).await?;
+        Ok(created["token"].as_str().context("no token")?.to_owned())
+    }
+
+    /// Runs `holdfast backup`, checks its exit code, and returns its output if that is JSON.
+    async fn backup(self, args: &str, code: i32) -> Result<Value> {
+        let output = Command::new(self.0.program())
+            .arg("backup")
+            .args(args.split(' '))
+            .env("HOLDFAST_ROUTER", self.0.client().url())
+            .env("HOLDFAST_PLACEMENT", self.0.member("placement-1")?.http)
+            .env("HOLDFAST_TOKEN", self.1)
+            .output()
+            .await?;
+        ensure!(output.status.code() == Some(code), "{args}: {output:?}");
+        Ok(serde_json::from_slice(&output.stdout).unwrap_or_default())
+    }
+}
+
+async fn scan(client: &Client) -> Result<Vec<ScanItem>> {
+    Ok(client.scan(Scan::all()).try_collect().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
+    let options = ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    };
+    let source = start_cluster(options).await?;
+    let url = format!("file://{}/backup", source.dir().display());
+    source
+        .admin()
+        .configure(json!({"split_bytes": "16MiB"}))
+        .await?;
+    let root = User(&source, "").create_token("root", "admin").await?;
+    let admin = User(&source, &root);
+    let app = admin.create_token("app", "read-write").await?;
+    admin.create_token("leaked", "admin").await?;
+    admin
+        .admin(
+            Method::PUT,
+            "/v1/rules/all-keys?force=true",
+            json!({"prefix": "", "replicas": 1}),
+        )
+        .await?;
+    let tenant = User(&source, &app).connect().await?;
+    ensure!(tenant.ingest(&[], &[]).await.is_err() && tenant.discard_history(9).await.is_err());
+    ensure!(User(&source, &app).get("/v1/backup/config").await?["status"] == 403);
+
+    // A cluster has such revisions after an unsafe recovery of its sequencer.
+    admin
+        .client()?
+        .discard_history(initial_revision(2).0)
+        .await?;
+    let lease = tenant.grant_lease(600).await?.id;
+    tenant.put(b"big\xff", vec![0xff; MAX_VALUE_BYTES]).await?;
+    tenant.put("p/plain", "1").await?;
+    tenant.put("p/plain", "2").await?;
+    tenant.write("p/ttl", "").ttl(600).send().await?;
+    tenant.write("p/leased", "l").lease(lease).send().await?;
+    admin.backup(&format!("create {url}"), 0).await?;
+    let revision = admin.backup(&format!("ls {url} -o json"), 0).await?["revision"].take();
+    let rows = scan(&tenant).await?;
+    let later = tenant.put("p/later", "x").await?.revision;
+    admin
+        .admin(Method::DELETE, "/v1/tokens/3", json!({}))
+        .await?;
+    admin.backup(&format!("create {url}"), 0).await?;
+    let restore = format!("restore {url} -o json");
+    admin.backup(&restore, 4).await?;
+
+    // The state that an interrupted restore of the first backup leaves.
+    let target = source.start_another(options)?;
+    let anonymous = User(&target, "");
+    let record = json!({"source": admin.get("/v1/cluster").await?["id"], "revision": revision});
+    anonymous.admin(Method::PUT, "/v1/restore", record).await?;
+    let early = anonymous.client()?;
+    early.discard_history(later).await?;
+    ensure!(early.ingest(&rows[2..3], &[]).await? == 0);
+    let mut watch = early.watch(Scan::all()).await?;
+    let written = early.put("x", "").await?.revision;
+    next_changes(&mut watch).await?;
+    early.discard_history(written).await?;
+    early.delete("x").await?;
+    ensure!(next_changes(&mut watch).await.is_err());
+    let problems = target.admin().cluster().await?["problems"].to_string();
+    ensure!(problems.contains("restore_unfinished"));
+    ensure!(anonymous.get("/v1/backup/config").await?["status"] == 409);
+    anonymous
+        .backup(&format!("{restore} --to-revision {later}"), 4)
+        .await?;
+
+    let summary = anonymous.backup(&restore, 0).await?;
+    ensure!(
+        summary["restored"] == 3 && summary["existing"] == 1,
+        "{summary}"
+    );
+    ensure!(anonymous.get("/v1/restore").await?["status"] == 401);
+    let operator = User(&target, summary["token"].as_str().context("no token")?);
+    let mut config = operator.get("/v1/backup/config").await?;
+    config["tokens"].as_array_mut().context("no tokens")?.pop();
+    ensure!(config == admin.get("/v1/backup/config").await?, "{config}");
+    let restored = User(&target, &app).connect().await?;
+    ensure!(scan(&restored).await? == rows);
+    ensure!(restored.revision().await?.compact > later + 1_000_000_000);
+    ensure!(restored.keep_alive(lease).await?.ttl == 600);
+    ensure!(restored.revoke_lease(lease).await? && restored.get("p/leased").await?.is_none());
+
+    check_prefix_restore(User(&target, &app), &restore).await?;
+    target.assert_no_errors()
+}
+
+async fn check_prefix_restore(user: User<'_>, restore: &str) -> Result<()> {
+    let client = user.client()?;
+    user.backup(&format!("{restore} --prefix q/"), 3).await?;
+    let restore = format!("{restore} --prefix p/");
+    client.delete(b"big\xff").await?;
+    client.delete("p/ttl").await?;
+    client.put("p/plain", "changed").await?;
+    client.put("p/new", "kept").await?;
+    let before = scan(&client).await?;
+    user.backup(&restore, 4).await?;
+    ensure!(scan(&client).await? == before);
+
+    let summary = user.backup(&format!("{restore} --overwrite"), 0).await?;
+    ensure!(
+        summary["restored"] == 3 && summary["lease_ended"] == 1,
+        "{summary}"
+    );
+    let after = scan(&client).await?;
+    ensure!(
+        Vec::from_iter(after.iter().map(|row| row.record.value.clone())) == ["x", "kept", "2", ""]
+    );
+    ensure!(after[3].record.expires_ms.is_some());
+    ensure!(user.backup(&restore, 0).await?["existing"] == 3);
+    ensure!(scan(&client).await? == after);
+    Ok(())
+}
