@@ -64,6 +64,7 @@ impl Target {
 }
 
 /// The manifests that a location had when it was opened.
+#[derive(Clone)]
 pub(super) struct Catalog {
     pub(super) storage: Storage,
     /// `None` if the file is missing or damaged.
@@ -92,14 +93,12 @@ impl Catalog {
         let mut present = storage
             .list(MANIFESTS, |sequence, _, _| Some(sequence))
             .await?;
-        let first = if_intact(storage.read::<u64>(OLDEST).await)?
-            .flatten()
-            .unwrap_or(1)
-            .max(1);
+        let oldest = if_intact(storage.read::<u64>(OLDEST).await)?.flatten();
+        let first = oldest.unwrap_or(1).max(1);
         present.retain(|sequence| *sequence >= first);
         present.sort_unstable();
         let named = latest.as_ref().map(|latest| latest.sequence);
-        let last = present.last().copied().max(named).unwrap_or(0);
+        let last = present.last().copied().max(named).max(oldest).unwrap_or(0);
         Ok(Self {
             storage,
             latest,
@@ -159,6 +158,32 @@ impl Catalog {
             }
         }
         Ok((bases, newest))
+    }
+
+    /// Returns the restore point for `target`, after checking every file that it needs.
+    pub(super) async fn resolve_verified(&self, target: Target) -> CliResult<RestorePoint> {
+        let verified = async |catalog: &Self| {
+            let point = catalog.resolve(target).await?;
+            point.verify().await?;
+            CliResult::Ok(point)
+        };
+        let error = match verified(self).await {
+            Err(error) if error.kind() == ExitKind::Corrupt => error,
+            result => return result,
+        };
+        // The backups before a damaged full backup usually end at its revision.
+        let (bases, newest) = self.bases().await?;
+        let mut older = self.clone();
+        for base in bases.iter().filter(|base| target.is_at(base.position)) {
+            older.last = base.sequence - 1;
+            older.present.retain(|sequence| *sequence < base.sequence);
+            if let Ok(point) = verified(&older).await
+                && point.revision == base.position.revision
+            {
+                return Ok(RestorePoint { newest, ..point });
+            }
+        }
+        Err(error)
     }
 
     /// Returns the restore point for `target`. Reads only manifests.

@@ -213,7 +213,7 @@ impl Backup {
 
     /// Finishes an interrupted scan, if there is one that can be finished.
     async fn resume(&self, writer: &mut Writer) -> CliResult {
-        let Some(manifest) = writer.checkpoint().await? else {
+        let Some(manifest) = writer.checkpoint(self.needs_full.get()).await? else {
             return Ok(());
         };
         let revision = manifest.end.revision;

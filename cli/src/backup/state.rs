@@ -3,6 +3,7 @@
 //! The changes since the full backup go into a temporary database, which keeps the last one of each
 //! key. The reader merges that database with the sorted chunks of the full backup.
 
+use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 
@@ -10,11 +11,12 @@ use anyhow::Context;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions};
 use futures::stream::LocalBoxStream;
 use futures::{StreamExt, TryStreamExt, future, stream};
-use holdfast_client::ScanItem;
+use holdfast_client::{IngestLease, ScanItem};
 use holdfast_common::types::key::{Key, Span};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use super::catalog::{Catalog, if_intact};
 use super::format::{self, DataFile, Entry, Manifest, Position, damaged};
 use super::join::join;
 use super::storage::{CONCURRENT_READS, Storage};
@@ -61,21 +63,42 @@ impl RestorePoint {
         Ok(documents.pop().unwrap_or_default())
     }
 
-    /// Returns the leases. For a revision between two lists, returns those of both.
-    pub(super) async fn leases(&self) -> CliResult<Vec<Value>> {
+    /// Returns the newest intact configuration in the location, and the number of its manifest.
+    pub(super) async fn newest_config(&self, catalog: &Catalog) -> CliResult<(Value, u64)> {
+        let mut manifests = catalog.manifests(catalog.present.iter().rev().copied());
+        let mut tried = None;
+        while let Some(manifest) = manifests.next().await {
+            if let Some(Manifest {
+                sequence, metadata, ..
+            }) = if_intact(manifest)?
+                && tried.replace(metadata.config) != Some(metadata.config)
+                && let Some(mut documents) = if_intact(self.documents(metadata.config).await)?
+            {
+                return Ok((documents.pop().unwrap_or_default(), sequence));
+            }
+        }
+        Err(damaged(&self.last.metadata.config.name(), "missing"))
+    }
+
+    /// Returns the leases by ID. For a revision between two lists, returns those of both.
+    pub(super) async fn leases(&self) -> CliResult<BTreeMap<u64, IngestLease>> {
         let before = self
             .earlier
             .last()
             .filter(|_| self.revision < self.last.end.revision);
-        let mut leases = std::collections::BTreeMap::new();
+        let mut leases = BTreeMap::new();
         for manifest in before.into_iter().chain([&self.last]) {
             for file in &manifest.metadata.leases {
                 for lease in self.documents(*file).await? {
-                    leases.insert(lease["id"].to_string(), lease);
+                    let id = lease["id"].as_str().and_then(|id| id.parse::<u64>().ok());
+                    let fields = id.zip(lease["ttl"].as_u64());
+                    let (id, ttl) = fields.ok_or_else(|| damaged(&file.name(), "invalid lease"))?;
+                    let owner = lease["owner"].as_u64();
+                    leases.insert(id, IngestLease { id, ttl, owner });
                 }
             }
         }
-        Ok(leases.into_values().collect())
+        Ok(leases)
     }
 
     async fn documents(&self, file: DataFile) -> CliResult<Vec<Value>> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::pending;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -62,7 +63,7 @@ async fn append(writer: &mut Writer, kind: Kind, end: u64) -> CliResult {
         config: writer.documents(kind, &["true".to_owned()]).await?,
         leases: vec![
             writer
-                .documents(kind, &[format!(r#"{{"id":{end}}}"#)])
+                .documents(kind, &[format!(r#"{{"id":"{end}","ttl":5}}"#)])
                 .await?,
         ],
     };
@@ -102,12 +103,8 @@ async fn open(storage: &Storage) -> CliResult<Writer> {
 }
 
 async fn resolve(storage: &Storage, target: Target) -> CliResult<RestorePoint> {
-    let point = Catalog::load(storage.clone())
-        .await?
-        .resolve(target)
-        .await?;
-    point.verify().await?;
-    Ok(point)
+    let catalog = Catalog::load(storage.clone()).await?;
+    catalog.resolve_verified(target).await
 }
 
 async fn revision(storage: &Storage, target: Target) -> Result<u64, ExitKind> {
@@ -202,6 +199,12 @@ async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() ->
                 Some(4) => (Ok(20), Ok(30)),
                 _ => (Ok(20), Err(Corrupt)),
             };
+            // Revision 25 ends the first four backups, and also has a full backup.
+            assert_eq!(
+                revision(&storage, Target::Revision(25)).await,
+                Ok(25),
+                "{name}"
+            );
             let early = revision(&storage, Target::Revision(20)).await;
             assert_eq!(
                 (early, revision(&storage, Target::Latest).await),
@@ -210,6 +213,77 @@ async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() ->
             );
         }
         storage.put(name, intact).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn damaged_full_backup_is_not_replaced_by_an_earlier_revision() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    append(&mut open(&storage).await?, Kind::Full, 40).await?;
+    let file = resolve(&storage, Target::Latest).await?.last.chunks[0].file;
+    storage.delete(&file.name()).await?;
+    assert_eq!(revision(&storage, Target::Revision(40)).await, Err(Corrupt));
+    Ok(())
+}
+
+#[tokio::test]
+async fn newest_config_is_found_beyond_damage() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let point = resolve(&storage, Target::Revision(10)).await?;
+    let config = resolve(&storage, Target::Latest)
+        .await?
+        .last
+        .metadata
+        .config;
+    for (lost, sequence) in [(manifest_name(5), 6), (config.name(), 4)] {
+        storage.delete(&lost).await?;
+        let catalog = Catalog::load(storage.clone()).await?;
+        assert_eq!(point.newest_config(&catalog).await?.1, sequence);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn full_backup_does_not_resume_a_differential_one() -> CliResult {
+    let storage = fill(InMemory::new()).await?;
+    let writer = open(&storage).await?;
+    let metadata = writer.last.clone().unwrap().metadata;
+    let manifest = writer.manifest(Kind::Differential, at(40), metadata);
+    storage.write(format::CHECKPOINT, &manifest).await?;
+    assert!(writer.checkpoint(false).await?.is_some());
+    assert!(writer.checkpoint(true).await?.is_none());
+    Ok(())
+}
+
+#[tokio::test]
+async fn loss_of_the_manifest_that_prune_kept_is_damage() -> CliResult {
+    for storage in [
+        fill(InMemory::new()).await?,
+        Storage::remote(InMemory::new()),
+    ] {
+        storage.write(format::OLDEST, &9u64).await?;
+        assert!(
+            verify(&storage)
+                .await?
+                .problems
+                .concat()
+                .contains(&manifest_name(9))
+        );
+        assert_eq!(failure(open(&storage).await), Some(Corrupt));
+    }
+    Ok(())
+}
+
+#[test]
+fn data_in_an_existing_directory_is_private() -> CliResult {
+    let directory = tempfile::tempdir()?;
+    Storage::open(directory.path().to_str().unwrap(), true)?;
+    for name in [format::DATA, format::MANIFESTS] {
+        assert_eq!(
+            directory.path().join(name).metadata()?.mode() & 0o777,
+            0o700
+        );
     }
     Ok(())
 }

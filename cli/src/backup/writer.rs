@@ -162,12 +162,13 @@ impl Writer {
         (self.chunks, self.entries, self.buffered_bytes) = (chunks, Vec::new(), 0);
     }
 
-    /// Returns the scan that an earlier writer did not finish.
-    pub(super) async fn checkpoint(&self) -> CliResult<Option<Manifest>> {
+    /// Returns the scan that an earlier writer did not finish. If the caller needs a `full`
+    /// backup, ignores a differential one, which may depend on damaged files.
+    pub(super) async fn checkpoint(&self, full: bool) -> CliResult<Option<Manifest>> {
         let checkpoint = if_intact(self.storage.read::<Manifest>(CHECKPOINT).await)?.flatten();
         Ok(checkpoint.filter(|manifest| {
             (manifest.id, manifest.sequence) == (self.latest.id, self.next_sequence())
-                && (manifest.kind == Kind::Full || self.last.is_some())
+                && (manifest.kind == Kind::Full || (!full && self.last.is_some()))
         }))
     }
 

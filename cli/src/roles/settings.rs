@@ -34,6 +34,12 @@ pub(super) fn merge_layers(
     };
     settings.extend(from_environment(role, environment)?);
     settings.extend(Table::try_from(flags).map_err(anyhow::Error::from)?);
+    // The deserializer's error would quote the value, which is a secret.
+    if let Some(Value::String(_)) = settings.get("otlp_headers") {
+        return Err(CliError::usage(
+            "invalid configuration: otlp_headers: expected a table",
+        ));
+    }
     convert_units(&mut settings)?;
     check_rpc_addresses(role, &settings)?;
     Ok(settings)
@@ -100,9 +106,13 @@ pub(super) fn take<T: DeserializeOwned>(settings: &mut Table, name: &str) -> Cli
 fn read(file: &Path) -> CliResult<Table> {
     let text = std::fs::read_to_string(file)
         .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
-    let table: Table = text
-        .parse()
-        .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
+    let table = text.parse::<Table>().map_err(|error| {
+        // The full error quotes the line, which may contain a secret.
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        let line = 1 + before.filter(|byte| *byte == b'\n').count();
+        let (file, message) = (file.display(), error.message());
+        CliError::usage(format!("{file}: line {line}: {message}"))
+    })?;
     // Accept the hyphenated spelling that flags use.
     let pairs = table
         .into_iter()
@@ -153,7 +163,7 @@ fn parse_env_value(setting: &str, text: &str) -> CliResult<Value> {
         let pairs = parts().map(|part| match part.split_once('=') {
             Some((name, text)) => Ok((name.trim().to_owned(), read(text.trim()))),
             None => Err(CliError::usage(format!(
-                "invalid configuration: {setting}: expected NAME=VALUE, found {part:?}"
+                "invalid configuration: {setting}: expected NAME=VALUE pairs, separated by commas"
             ))),
         });
         unique_table(pairs.collect::<CliResult<_>>()?).map(Value::Table)
@@ -300,6 +310,19 @@ mod tests {
             limits = { max_value_bytes = 2048, access_stale_ms = 60000 }
         };
         assert_eq!(merged.unwrap(), expected);
+    }
+
+    #[test]
+    fn errors_do_not_quote_collector_headers() {
+        for result in [
+            merge("", &[("HOLDFAST_STORE_OTLP_HEADERS", "key: SECRET")], None),
+            merge("otlp_headers = 'key=SECRET'", &[], None),
+            merge("otlp_headers = { key = SECRET }", &[], None),
+        ] {
+            let error = result.unwrap_err().to_string();
+            assert!(!error.contains("SECRET"), "{error}");
+            assert!(!error.contains("unknown field"), "{error}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Checks whether placement rules can be satisfied, and whether they are. Performs no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
@@ -183,6 +183,17 @@ impl<'a> RuleStatus<'a> {
         problems
     }
 
+    /// Returns true if the replicas fit on the allowed stores with a minority in every zone.
+    fn can_survive_zone_failure(&self) -> bool {
+        let mut zones = BTreeMap::<_, usize>::new();
+        for store in &self.stores {
+            *zones.entry(store.zone().ok_or(store.id)).or_default() += 1;
+        }
+        let minority = self.replicas.saturating_sub(1) / 2;
+        let usable = zones.into_values().map(|stores| stores.min(minority));
+        usable.sum::<usize>() >= self.replicas
+    }
+
     /// Returns what blocks the rule, and its consequences that may be unintended.
     pub(crate) fn warnings(&self, rules: &Rules, view: &ClusterView<'_>) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -198,15 +209,11 @@ impl<'a> RuleStatus<'a> {
                 warnings.push(format!("no store has the label {label}"));
             }
         }
-        let zones: BTreeSet<_> = self
-            .stores
-            .iter()
-            .map(|store| store.zone().ok_or(store.id))
-            .collect();
         if self.replicas < 3 {
             warnings.push("with fewer than 3 replicas, one store failure causes an outage".into());
-        } else if zones.len() < 3 && self.stores.len() >= self.replicas {
-            warnings.push("with fewer than 3 zones, one zone failure can cause an outage".into());
+        } else if self.stores.len() >= self.replicas && !self.can_survive_zone_failure() {
+            warnings
+                .push("one zone failure can cause an outage: allow more zones or stores".into());
         }
         if let Some(outer) = rules.matching(self.rule.span.start()).nth(1)
             && self.stores.iter().any(|store| !outer.allows(store))

@@ -374,6 +374,13 @@ impl<'a> ClusterView<'a> {
         }
     }
 
+    /// Returns true if a range should lose a voter. One that crosses the bound of a rule never
+    /// should, because a part of it may need all its voters after the split.
+    pub fn has_surplus_voter(&self, range: &Descriptor) -> bool {
+        range.voters().count() > self.max_voters(range)
+            && !self.state.rules.has_bound_in(&range.span)
+    }
+
     /// Returns the health of a range, relative to [`max_voters`](Self::max_voters).
     pub fn range_health(&self, range: &Descriptor) -> RangeHealth {
         self.health_for(range, self.max_voters(range))

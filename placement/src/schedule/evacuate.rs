@@ -93,12 +93,11 @@ fn move_replica(
     if replica.role != Role::Voter {
         return None; // `repair` removes leftover learners.
     }
-    let voters = range.voters().count();
     let reason = format!("store {} is being decommissioned", store.id);
     // A surplus voter can simply be removed, unless other voters are down; `repair` removes those
     // first. A required voter is never a surplus, however few stores remain: another store
     // may have been lost since decommissioning started.
-    if voters > view.max_voters(range) {
+    if view.has_surplus_voter(range) {
         return can_remove_voter(range, replica.id, view).then(|| Proposal {
             range: range.id,
             change: Some(OperatorKind::RemoveReplica {

@@ -176,8 +176,7 @@ fn needed_repair(
     if voters.len() < target {
         return Some((under_replicated, RepairAction::AddVoter));
     }
-    // A part of a range that is about to be split may be under a rule that needs all its voters.
-    if voters.len() > view.max_voters(range) && !view.state.rules.has_bound_in(&range.span) {
+    if view.has_surplus_voter(range) {
         return Some((RepairPriority::Surplus, RepairAction::RemoveVoter));
     }
     lost.map(|lost| (under_replicated, RepairAction::ReplaceVoter(*lost)))

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 
-use anyhow::Context;
 use futures::TryStreamExt;
 use holdfast_client::{Client, IngestLease, Scan, ScanItem};
 use holdfast_common::env::clock;
@@ -51,13 +50,12 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
     let recorded = &status["restore"];
     // The backup may have advanced since the first attempt.
     let resumed = decimal(&recorded["revision"]).map(Target::Revision);
+    // The requested revision is not known yet, but a cluster in use can be rejected at once.
+    check_target(recorded, recorded, has_keys(&client).await?)?;
     let point = catalog
-        .resolve(args.target().or(resumed).unwrap_or(Target::Latest))
+        .resolve_verified(args.target().or(resumed).unwrap_or(Target::Latest))
         .await?;
     let record = json!({"source": point.cluster, "revision": point.revision.to_string()});
-    check_target(recorded, &record, has_keys(&client).await?)?;
-
-    point.verify().await?;
     let config = SavedConfig::read(catalog, &point).await?;
     let state = point.state(Span::everything()).await?;
     let mut plan = LoadPlan::read(&point, &state, &config).await?;
@@ -173,13 +171,10 @@ struct LoadPlan {
 
 impl LoadPlan {
     async fn read(point: &RestorePoint, state: &State, config: &SavedConfig) -> CliResult<Self> {
-        let mut plan = Self::default();
-        for lease in point.leases().await? {
-            let fields = decimal(&lease["id"]).zip(lease["ttl"].as_u64());
-            let (id, ttl) = fields.context("the backup has an invalid lease")?;
-            let owner = lease["owner"].as_u64();
-            plan.leases.insert(id, IngestLease { id, ttl, owner });
-        }
+        let mut plan = Self {
+            leases: point.leases().await?,
+            ..Self::default()
+        };
         let split_bytes = config.settings["split_bytes"].as_u64().unwrap_or(u64::MAX);
         let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
         while let Some(row) = rows.try_next().await? {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::api::ApiClient;
-use crate::backup::catalog::{Catalog, Target};
+use crate::backup::catalog::Catalog;
 use crate::backup::state::RestorePoint;
 use crate::exit::{CliResult, ExitKind};
 use crate::output;
@@ -52,23 +52,29 @@ impl RetryingApi {
     /// Enables authentication. An anonymous operator first gets an admin token, because the backup
     /// has only hashes and the tokens themselves may be lost.
     pub(super) async fn require_auth(&mut self, is_anonymous: bool) -> CliResult {
-        if is_anonymous {
-            let name = format!("restore-{}", clock::wall_ms());
-            let body = json!({"name": name, "role": "admin"});
-            let created = self
-                .api
-                .send_json(Method::POST, "/v1/tokens", &body)
-                .await?;
-            let token = created["token"]
-                .as_str()
-                .context("the response has no token")?;
-            output::note(format!(
-                "the restored cluster requires authentication; save this new admin token, or \
-                 revoke {name} if you have another: {token}"
-            ));
-            self.token = Some(token.to_owned());
+        let required = json!({"required": true});
+        if !is_anonymous {
+            match self.send(Method::PUT, "/v1/auth", &required).await {
+                // The cluster needs an admin token, and the saved ones were all revoked later.
+                Err(error) if error.kind() == ExitKind::PreconditionFailed => {}
+                result => return result.map(drop),
+            }
         }
-        self.send(Method::PUT, "/v1/auth", &json!({"required": true}))
+        let name = format!("restore-{}", clock::wall_ms());
+        let body = json!({"name": name, "role": "admin"});
+        let created = self
+            .api
+            .send_json(Method::POST, "/v1/tokens", &body)
+            .await?;
+        let token = created["token"]
+            .as_str()
+            .context("the response has no token")?;
+        output::note(format!(
+            "the restored cluster requires authentication; save this new admin token, or revoke \
+             {name} if you have another: {token}"
+        ));
+        self.token = Some(token.to_owned());
+        self.send(Method::PUT, "/v1/auth", &required)
             .await
             .map(drop)
     }
@@ -86,34 +92,25 @@ pub(super) struct SavedConfig {
 impl SavedConfig {
     /// Reads the configuration at `point`, without the tokens that were revoked later.
     pub(super) async fn read(catalog: &Catalog, point: &RestorePoint) -> CliResult<Self> {
-        let mut config = Self::read_at(point).await?;
-        let newest = async { Self::read_at(&catalog.resolve(Target::Latest).await?).await };
-        match newest.await {
-            Ok(newest) => {
-                for token in config
-                    .tokens
-                    .extract_if(.., |it| !newest.tokens.contains(it))
-                {
-                    output::note(format!(
-                        "skipping token {}, which was revoked later",
-                        token["name"]
-                    ));
-                }
-            }
-            // Damage to later files must not prevent the restore of an intact point.
-            Err(error) if error.kind() == ExitKind::Corrupt => {
-                output::note(format!(
-                    "warning: tokens that were revoked later become valid again: {error}"
-                ));
-            }
-            Err(error) => return Err(error),
+        let parse = |saved: Value| {
+            serde_json::from_value::<Self>(saved).context("the backup's configuration is invalid")
+        };
+        let mut config = parse(point.config().await?)?;
+        let (newest, sequence) = point.newest_config(catalog).await?;
+        if sequence < catalog.last || catalog.latest.is_none() {
+            output::note(
+                "warning: the newest backup is damaged, so recently revoked tokens may become \
+                 valid again",
+            );
+        }
+        let valid = parse(newest)?.tokens;
+        for token in config.tokens.extract_if(.., |it| !valid.contains(it)) {
+            output::note(format!(
+                "skipping token {}, which was revoked later",
+                token["name"]
+            ));
         }
         Ok(config)
-    }
-
-    async fn read_at(point: &RestorePoint) -> CliResult<Self> {
-        Ok(serde_json::from_value(point.config().await?)
-            .context("the backup's configuration is invalid")?)
     }
 
     /// Restores all but the authentication switch. Returns the tokens' new IDs by their old ones.
@@ -154,5 +151,38 @@ fn skip_conflict(kind: &str, item: &Value, result: CliResult<Value>) -> CliResul
             Ok(Value::Null)
         }
         result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::Router;
+    use axum::http::{HeaderMap, StatusCode};
+    use axum::routing::{post, put};
+
+    use super::*;
+    use crate::api::AuthArgs;
+
+    #[tokio::test]
+    async fn auth_is_enabled_even_if_no_admin_token_was_restored() -> CliResult {
+        let enable = |headers: HeaderMap| async move {
+            match headers.contains_key("authorization") {
+                true => (StatusCode::OK, "{}"),
+                false => (StatusCode::CONFLICT, "{}"),
+            }
+        };
+        let routes = Router::new()
+            .route("/v1/auth", put(enable))
+            .route("/v1/tokens", post(|| async { r#"{"token":"new"}"# }));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let mut admin = RetryingApi {
+            api: ApiClient::new(&listener.local_addr()?.to_string(), &AuthArgs::default())?,
+            timeout: Duration::ZERO,
+            token: None,
+        };
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        admin.require_auth(false).await?;
+        assert_eq!(admin.token.as_deref(), Some("new"));
+        Ok(())
     }
 }

@@ -26,9 +26,8 @@ pub(super) async fn restore(
 ) -> CliResult<RestoreSummary> {
     let client = args.cluster.conn.client()?;
     let point = catalog
-        .resolve(args.target().unwrap_or(Target::Latest))
+        .resolve_verified(args.target().unwrap_or(Target::Latest))
         .await?;
-    point.verify().await?;
     let state = point.state(Span::prefix(prefix.to_vec())).await?;
     if !args.overwrite {
         check_conflicts(&client, &state).await?;

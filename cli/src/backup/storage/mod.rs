@@ -18,7 +18,7 @@ use reqwest::Url;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::format::{self, DataFile, MAX_FILE_BYTES, damaged};
+use super::format::{self, DATA, DataFile, MANIFESTS, MAX_FILE_BYTES, damaged};
 use crate::exit::{CliError, CliResult, ExitKind};
 
 /// Number of data files that a command reads at once.
@@ -32,8 +32,8 @@ pub(super) struct Storage {
 }
 
 impl Storage {
-    /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or a plain path. If `create` is set, a missing
-    /// directory is created, with access only for its owner.
+    /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or a plain path. If `create` is set, missing
+    /// directories are created, with access only for their owner.
     pub(super) fn open(location: &str, create: bool) -> CliResult<Self> {
         // The message omits the URL, which may contain a secret.
         let invalid =
@@ -68,15 +68,21 @@ impl Storage {
 
     fn open_directory(path: PathBuf, create: bool) -> CliResult<Self> {
         let unusable = |error| CliError::usage(format!("{}: {error}", path.display()));
-        if !path.try_exists().map_err(unusable)? {
-            if !create {
-                return Err(no_backup());
+        let is_new = !path.try_exists().map_err(unusable)?;
+        if is_new && !create {
+            return Err(no_backup());
+        }
+        if create {
+            // An existing directory, such as a mount point, is often readable by everyone.
+            for name in [DATA, MANIFESTS] {
+                DirBuilder::new()
+                    .recursive(true)
+                    .mode(0o700)
+                    .create(path.join(name))
+                    .map_err(unusable)?;
             }
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&path)
-                .map_err(unusable)?;
+        }
+        if is_new {
             File::open(path.join(".."))?.sync_all()?;
         }
         let store = LocalFileSystem::new_with_prefix(&path)?.with_fsync(true);

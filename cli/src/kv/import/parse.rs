@@ -34,7 +34,7 @@ pub(super) struct ParseArgs {
     #[arg(long, value_name = "FIELD", conflicts_with = "from_etcd")]
     value_field: Option<String>,
     /// The CSV or TSV file has no header row; its columns are named 1, 2 and so on
-    #[arg(long, requires = "key_field", conflicts_with = "from_etcd")]
+    #[arg(long, conflicts_with = "from_etcd")]
     no_header: bool,
     /// Treat double quotes in CSV or TSV as ordinary characters
     #[arg(long, conflicts_with = "from_etcd")]
@@ -70,6 +70,12 @@ impl ParseArgs {
             FileFormat::Ndjson => self.read_lines(&mut input, LineFormat::Ndjson, sink),
             FileFormat::Json => self.read_array(&mut input, sink).map(|()| true),
             FileFormat::Tsv if self.fields().is_none() && self.delimiter.is_none() => {
+                // Either guess could be wrong: `kv scan` can print this line as a row.
+                if !self.no_header && input.head.trim_ascii() == b"key\tvalue" {
+                    return Err(input.position.invalid(
+                        "set --value-field value if this line is a header, or else --no-header",
+                    ));
+                }
                 self.read_lines(&mut input, LineFormat::Tsv, sink)
             }
             FileFormat::Tsv => self.read_table(&mut input, b'\t', sink).map(|()| false),
@@ -94,7 +100,7 @@ impl ParseArgs {
         }
         rows::parse(format, text).map_err(|error| match error {
             rows::Error::Json(_) | rows::Error::Field(_) | rows::Error::ExtraColumn => {
-                anyhow!("{error} (for records with other fields, set --key-field)")
+                anyhow!("{error} (for other fields or types, set --key-field or --value-field)")
             }
             error => error.into(),
         })
@@ -150,14 +156,19 @@ impl ParseArgs {
 
     /// Reads CSV, or TSV with named columns.
     fn read_table(&self, input: &mut Input, delimiter: u8, sink: Sink<'_>) -> Result<()> {
+        let delimiter = self.delimiter.unwrap_or(delimiter);
         let mut reader = csv::ReaderBuilder::new()
-            .delimiter(self.delimiter.unwrap_or(delimiter))
+            .delimiter(delimiter)
             .quoting(!self.no_quoting)
             .has_headers(false)
             .flexible(true)
-            .from_reader(input.chain(CsvEnd::default()));
+            .from_reader(QuoteChecker {
+                input,
+                delimiter,
+                state: (!self.no_quoting).then_some(FieldState::Start),
+            });
         let mut next = |record: &mut ByteRecord| -> Result<Option<Position>> {
-            let (input, _) = reader.get_mut().get_mut();
+            let input = &mut *reader.get_mut().input;
             let position = input.start_record(b"\r\n")?.map(|_| input.position);
             if position.is_some() {
                 reader.read_byte_record(record)?;
@@ -178,21 +189,46 @@ impl ParseArgs {
     }
 }
 
-/// Follows CSV input with a newline and then an error. Only an open quoted field reads past that
-/// newline. The `csv` crate would accept it, with the rest of the file as its content.
-#[derive(Default)]
-struct CsvEnd {
-    is_past_newline: bool,
+/// Rejects a quoted field that does not end with a quote. The `csv` crate would accept it, drop its
+/// quotes and append the following records to it.
+struct QuoteChecker<'a> {
+    input: &'a mut Input,
+    delimiter: u8,
+    /// `None` if quotes are ordinary characters.
+    state: Option<FieldState>,
 }
 
-impl Read for CsvEnd {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FieldState {
+    Start,
+    Unquoted,
+    Quoted,
+    /// After a quote that either ends the field or escapes another quote.
+    AfterQuote,
+}
+
+impl Read for QuoteChecker<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        if std::mem::replace(&mut self.is_past_newline, true) {
-            return Err(io::Error::other(
-                "a quoted field has no closing quote: the file is incomplete or needs --no-quoting",
-            ));
+        use FieldState::{AfterQuote, Quoted, Start, Unquoted};
+        const UNCLOSED: &str = "a quoted field has no closing quote at its end: the file is \
+                                incomplete, has an unescaped quote or needs --no-quoting";
+        let length = self.input.read(out)?;
+        let Some(state) = &mut self.state else {
+            return Ok(length);
+        };
+        if length == 0 && *state == Quoted {
+            return Err(io::Error::other(UNCLOSED));
         }
-        b"\n".as_slice().read(out)
+        for &byte in &out[..length] {
+            *state = match (*state, byte) {
+                (Quoted, b'"') => AfterQuote,
+                (Quoted, _) | (Start | AfterQuote, b'"') => Quoted,
+                _ if [self.delimiter, b'\r', b'\n'].contains(&byte) => Start,
+                (AfterQuote, _) => return Err(io::Error::other(UNCLOSED)),
+                _ => Unquoted,
+            };
+        }
+        Ok(length)
     }
 }
 

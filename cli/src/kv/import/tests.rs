@@ -119,6 +119,24 @@ fn errors_name_the_line() {
 }
 
 #[test]
+fn stray_quotes_neither_join_rows_nor_disappear() {
+    for text in ["key,value\na,\"x\nb,\"y\n", "key,value\na,\"x\" y\nb,z"] {
+        let error = parse("", text).unwrap_err().to_string();
+        assert!(error.starts_with("line 2: a quoted field"), "{error}");
+        assert_eq!(parse("--no-quoting", text).unwrap().len(), 2);
+    }
+    assert_eq!(parse("", "key,value\na,5\"").unwrap(), ["line 2: a=5\""]);
+}
+
+#[test]
+fn tsv_header_is_not_imported_as_a_row() {
+    let text = "key\tvalue\r\na\t1\r\n";
+    assert!(parse("", text).is_err());
+    assert_eq!(parse("--value-field value", text).unwrap(), ["line 2: a=1"]);
+    assert_eq!(parse("--no-header", text).unwrap().len(), 2);
+}
+
+#[test]
 fn truncated_arrays_and_gzip_files_are_rejected() {
     let array = br#"[{"key":"a","value":"1"}, {"key":"b","value":"2"}]"#.to_vec();
     let mut gzip = Vec::new();

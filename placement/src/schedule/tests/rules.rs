@@ -13,7 +13,7 @@ use crate::fsm::state::StoreIntent;
 use crate::operator::OperatorKind;
 use crate::schedule::dry_run::{DryRun, Scenario};
 use crate::schedule::precheck::plan_evacuation;
-use crate::schedule::scatter;
+use crate::schedule::{EvacuateStores, Scheduler, scatter};
 use crate::tests::mock_cluster::MockCluster;
 
 /// Returns a balanced cluster of six stores. Its ranges start at `0001`, `0002` and so on.
@@ -141,6 +141,30 @@ fn no_key_loses_replicas_before_its_range_is_split() {
         assert_eq!(stores_of(&cluster, "m").len(), 5);
     }
     assert_eq!(stores_of(&cluster, "n").len(), 1);
+}
+
+#[test]
+fn decommissioning_replaces_the_voter_of_a_range_that_awaits_a_split() {
+    let mut cluster = six_stores(1);
+    set(&mut cluster, "one", json!({"prefix": "", "replicas": 1}));
+    set(&mut cluster, "three", json!({"prefix": "m"}));
+    let store = StoreId(stores_of(&cluster, "m")[0]);
+    cluster.state.stores.get_mut(&store).unwrap().intent = StoreIntent::Decommissioning;
+    let change = EvacuateStores.propose(&cluster.view()).remove(0).change;
+    assert!(matches!(change, Some(OperatorKind::MoveReplica { .. })));
+}
+
+#[test]
+fn rule_warns_if_a_zone_must_hold_half_of_its_replicas() {
+    let mut cluster = MockCluster::new(&["a", "a", "a", "b", "c"]);
+    for (replicas, count) in [(3, 0), (4, 1), (5, 1)] {
+        let rule = json!({"prefix": "", "replicas": replicas});
+        set(&mut cluster, "all", rule);
+        let (rules, view) = (&cluster.state.rules, cluster.view());
+        let mut warnings = rule_status::evaluate(rules, &view)["all"].warnings(rules, &view);
+        warnings.retain(|warning| warning.contains("zone failure"));
+        assert_eq!(warnings.len(), count, "{replicas}");
+    }
 }
 
 #[test]
