@@ -1,7 +1,6 @@
 //! Restores a whole backup into an empty cluster. Every step is safe to repeat.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 
 use futures::TryStreamExt;
 use holdfast_client::{Client, IngestLease, Scan, ScanItem};
@@ -10,16 +9,15 @@ use holdfast_common::proto::sequencer::skip_revisions;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_LEASE_TTL_SECONDS};
 use holdfast_common::types::revision::Revision;
-use holdfast_store::storage::record::MAX_HEADER_BYTES;
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::config::{RetryingApi, SavedConfig};
+use super::splits::SplitPlan;
 use super::{
-    KeyCounts, RestoreArgs, RestoreSummary, compare_with_cluster, for_each_batch, is_expired,
-    row_bytes, unfinished,
+    KeyCounts, RestoreArgs, RestoreSummary, admin_api, compare_with_cluster, for_each_batch,
+    has_keys, is_expired, row_bytes, unfinished,
 };
-use crate::admin::presplit;
 use crate::backup::catalog::{Catalog, Target};
 use crate::backup::format_time;
 use crate::backup::progress::Progress;
@@ -36,22 +34,15 @@ const CLOCK_MARGIN_MS: u64 = 86_400_000;
 /// TTL in seconds of a lease that began and ended between two of the backup's lists.
 const UNLISTED_LEASE_TTL: u64 = 60;
 
-/// Maximum number of pre-splits. The scheduler splits the rest during the load.
-const MAX_SPLITS: usize = 10_000;
-
 pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<RestoreSummary> {
-    let (client, api) = (args.cluster.conn.client()?, args.cluster.api()?);
-    if api.get("/v1/cluster").await?["id"] != client.status().await?.cluster {
-        return Err(CliError::usage(
-            "--router and --placement belong to different clusters",
-        ));
-    }
+    let client = args.cluster.conn.client()?;
+    let api = admin_api(args, &client).await?;
     let status = api.get("/v1/restore").await?;
     let recorded = &status["restore"];
     // The backup may have advanced since the first attempt.
     let resumed = decimal(&recorded["revision"]).map(Target::Revision);
     // The requested revision is not known yet, but a cluster in use can be rejected at once.
-    check_target(recorded, recorded, has_keys(&client).await?)?;
+    check_target(recorded, recorded, has_keys(&client, Scan::all()).await?)?;
     let point = catalog
         .resolve_verified(args.target().or(resumed).unwrap_or(Target::Latest))
         .await?;
@@ -61,7 +52,10 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
     let mut plan = LoadPlan::read(&point, &state, &config).await?;
 
     // Reading the backup can take hours.
-    let (status, is_partial) = (api.get("/v1/restore").await?, has_keys(&client).await?);
+    let (status, is_partial) = (
+        api.get("/v1/restore").await?,
+        has_keys(&client, Scan::all()).await?,
+    );
     check_target(&status["restore"], &record, is_partial)?;
     let action = if status["restore"].is_null() {
         "starting"
@@ -87,10 +81,7 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
         }
         // Scattering ranges that have data would only cost time.
         if !is_partial {
-            let failed = presplit::split_at(&admin.api, &plan.split_keys, true, false).await?;
-            if let Some(reason) = failed.first() {
-                output::note(format!("warning: the pre-split is incomplete: {reason}"));
-            }
+            plan.splits.execute(&admin.api).await?;
         }
         let progress = Progress::new("restoring", args.rate_limit);
         let load = async |rows| load_batch(&client, rows, is_partial).await;
@@ -118,11 +109,6 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
 
 fn decimal(text: &Value) -> Option<u64> {
     text.as_str()?.parse().ok()
-}
-
-async fn has_keys(client: &Client) -> CliResult<bool> {
-    let mut scan = pin!(client.scan(Scan::all().keys_only().limit(1)));
-    Ok(scan.try_next().await?.is_some())
 }
 
 /// Checks that the cluster is empty, or that its unfinished restore is the requested one.
@@ -163,9 +149,7 @@ async fn discard_history(client: &Client, point: &RestorePoint) -> CliResult<u64
 struct LoadPlan {
     keys: u64,
     bytes: u64,
-    split_keys: Vec<Vec<u8>>,
-    /// Stored size of the rows from the last split key on.
-    range_bytes: u64,
+    splits: SplitPlan,
     leases: BTreeMap<u64, IngestLease>,
 }
 
@@ -175,7 +159,7 @@ impl LoadPlan {
             leases: point.leases().await?,
             ..Self::default()
         };
-        let split_bytes = config.settings["split_bytes"].as_u64().unwrap_or(u64::MAX);
+        let split_bytes = config.split_bytes();
         let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
         while let Some(row) = rows.try_next().await? {
             plan.add(&row, split_bytes);
@@ -184,15 +168,10 @@ impl LoadPlan {
         Ok(plan)
     }
 
-    /// Adds the next row. Ranges get half of `split_bytes`, as they would from a split.
     fn add(&mut self, row: &ScanItem, split_bytes: u64) {
-        if self.range_bytes >= split_bytes / 2 && self.split_keys.len() < MAX_SPLITS {
-            self.split_keys.push(row.key.to_vec());
-            self.range_bytes = 0;
-        }
+        self.splits.add(row, split_bytes);
         self.keys += 1;
         self.bytes += row_bytes(row) as u64;
-        self.range_bytes += (row_bytes(row) + MAX_HEADER_BYTES) as u64;
         if let Some(id) = row.record.lease {
             self.leases
                 .entry(id)
@@ -282,7 +261,7 @@ mod tests {
             let key = key.into();
             plan.add(&ScanItem { key, record }, 4_000);
         }
-        assert_eq!(plan.split_keys, [b"c", b"e"]);
+        assert_eq!(plan.splits.keys, [b"c", b"e"]);
         assert_eq!(
             [1, 2].map(|id| plan.leases[&id].ttl),
             [5, UNLISTED_LEASE_TTL]

@@ -83,13 +83,17 @@ impl RetryingApi {
 /// A saved response of `GET /v1/backup/config`.
 #[derive(Deserialize)]
 pub(super) struct SavedConfig {
-    pub(super) settings: Value,
+    settings: Value,
     pub(super) auth_required: bool,
     rules: Vec<Value>,
     tokens: Vec<Value>,
 }
 
 impl SavedConfig {
+    pub(super) fn split_bytes(&self) -> u64 {
+        self.settings["split_bytes"].as_u64().unwrap_or(u64::MAX)
+    }
+
     /// Reads the configuration at `point`, without the tokens that were revoked later.
     pub(super) async fn read(catalog: &Catalog, point: &RestorePoint) -> CliResult<Self> {
         let parse = |saved: Value| {

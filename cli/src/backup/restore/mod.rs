@@ -3,12 +3,14 @@
 //! * `cluster` loads a whole backup into an empty cluster, with the original revisions.
 //! * `config` restores that cluster's settings, placement rules and tokens.
 //! * `prefix` writes some of the keys into a live cluster, with new revisions.
+//! * `splits` prepares the ranges for either load.
 //!
 //! A restore keeps no checkpoint. It resumes by comparing the backup with the cluster.
 
 mod cluster;
 mod config;
 mod prefix;
+mod splits;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -24,6 +26,7 @@ use serde::Serialize;
 use super::catalog::{Catalog, Target};
 use super::progress::Progress;
 use super::{ClusterArgs, parse_rate, parse_time};
+use crate::api::ApiClient;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
@@ -126,6 +129,22 @@ fn describe(summary: &RestoreSummary) -> String {
         }
     }
     text
+}
+
+/// Connects to the placement driver of the router's cluster.
+async fn admin_api(args: &RestoreArgs, client: &Client) -> CliResult<ApiClient> {
+    let api = args.cluster.api()?;
+    if api.get("/v1/cluster").await?["id"] != client.status().await?.cluster {
+        return Err(CliError::usage(
+            "--router and --placement belong to different clusters",
+        ));
+    }
+    Ok(api)
+}
+
+async fn has_keys(client: &Client, scan: Scan) -> CliResult<bool> {
+    let mut scan = pin!(client.scan(scan.keys_only().limit(1)));
+    Ok(scan.try_next().await?.is_some())
 }
 
 fn row_bytes(row: &ScanItem) -> usize {

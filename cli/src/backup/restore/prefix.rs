@@ -3,21 +3,25 @@
 use std::cell::OnceCell;
 use std::convert::identity;
 
+use futures::TryStreamExt;
 use holdfast_client::{
-    Client, Condition, Error, Operation, OperationResult, PutBuilder, Record, ScanItem,
+    Client, Condition, Error, Operation, OperationResult, PutBuilder, Record, Scan, ScanItem,
 };
 use holdfast_common::env::clock;
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 
+use super::config::SavedConfig;
+use super::splits::SplitPlan;
 use super::{
-    KeyCounts, RestoreArgs, RestoreSummary, compare_with_cluster, for_each_batch, is_expired,
-    unfinished,
+    KeyCounts, RestoreArgs, RestoreSummary, admin_api, compare_with_cluster, for_each_batch,
+    has_keys, is_expired, row_bytes, unfinished,
 };
 use crate::backup::catalog::{Catalog, Target};
 use crate::backup::progress::Progress;
 use crate::backup::state::State;
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
 
 pub(super) async fn restore(
     args: &RestoreArgs,
@@ -29,7 +33,10 @@ pub(super) async fn restore(
         .resolve_verified(args.target().unwrap_or(Target::Latest))
         .await?;
     let state = point.state(Span::prefix(prefix.to_vec())).await?;
-    if !args.overwrite {
+    if !has_keys(&client, Scan::prefix(prefix.to_vec())).await? {
+        let split_bytes = SavedConfig::read(catalog, &point).await?.split_bytes();
+        presplit(args, &client, &state, split_bytes).await?;
+    } else if !args.overwrite {
         check_conflicts(&client, &state).await?;
     }
     let progress = Progress::new("restoring", args.rate_limit);
@@ -51,6 +58,28 @@ pub(super) async fn restore(
         current_revision: None,
         token: None,
     })
+}
+
+/// Prepares the ranges of an empty prefix. A user without the admin role can restore without it.
+async fn presplit(
+    args: &RestoreArgs,
+    client: &Client,
+    state: &State,
+    split_bytes: u64,
+) -> CliResult {
+    let mut plan = SplitPlan::default();
+    let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
+    while let Some(row) = rows.try_next().await? {
+        plan.add(&row, split_bytes);
+        progress.advance(1, row_bytes(&row) as u64).await;
+    }
+    let execute = async { plan.execute(&admin_api(args, client).await?).await };
+    if !plan.keys.is_empty()
+        && let Err(error) = execute.await
+    {
+        output::note(format!("warning: restoring without a pre-split: {error}"));
+    }
+    Ok(())
 }
 
 /// Returns true if `live` needs no restore. A put cannot reproduce the exact expiry time.

@@ -18,6 +18,9 @@ use crate::kv::rows::{self, LineFormat, RawRow};
 
 const JSON_WHITESPACE: &[u8] = b" \t\r\n";
 
+/// Maximum number of columns in CSV or TSV, which bounds the memory for a line of delimiters.
+const MAX_COLUMNS: usize = 65_536;
+
 /// Receives the rows in input order. An error stops the parser.
 pub(super) type Sink<'a> = &'a mut dyn FnMut(Position, RawRow) -> Result<()>;
 
@@ -162,10 +165,12 @@ impl ParseArgs {
             .quoting(!self.no_quoting)
             .has_headers(false)
             .flexible(true)
-            .from_reader(QuoteChecker {
+            .from_reader(RecordChecker {
                 input,
                 delimiter,
-                state: (!self.no_quoting).then_some(FieldState::Start),
+                quoting: !self.no_quoting,
+                state: FieldState::Start,
+                columns: 1,
             });
         let mut next = |record: &mut ByteRecord| -> Result<Option<Position>> {
             let input = &mut *reader.get_mut().input;
@@ -190,12 +195,15 @@ impl ParseArgs {
 }
 
 /// Rejects a quoted field that does not end with a quote. The `csv` crate would accept it, drop its
-/// quotes and append the following records to it.
-struct QuoteChecker<'a> {
+/// quotes and append the following records to it. Also enforces [`MAX_COLUMNS`].
+struct RecordChecker<'a> {
     input: &'a mut Input,
     delimiter: u8,
-    /// `None` if quotes are ordinary characters.
-    state: Option<FieldState>,
+    /// False if quotes are ordinary characters.
+    quoting: bool,
+    state: FieldState,
+    /// Number of columns that the current record has so far.
+    columns: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -207,23 +215,31 @@ enum FieldState {
     AfterQuote,
 }
 
-impl Read for QuoteChecker<'_> {
+impl Read for RecordChecker<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         use FieldState::{AfterQuote, Quoted, Start, Unquoted};
         const UNCLOSED: &str = "a quoted field has no closing quote at its end: the file is \
                                 incomplete, has an unescaped quote or needs --no-quoting";
         let length = self.input.read(out)?;
-        let Some(state) = &mut self.state else {
-            return Ok(length);
-        };
-        if length == 0 && *state == Quoted {
+        if length == 0 && self.state == Quoted {
             return Err(io::Error::other(UNCLOSED));
         }
         for &byte in &out[..length] {
-            *state = match (*state, byte) {
+            self.state = match (self.state, byte) {
                 (Quoted, b'"') => AfterQuote,
-                (Quoted, _) | (Start | AfterQuote, b'"') => Quoted,
-                _ if [self.delimiter, b'\r', b'\n'].contains(&byte) => Start,
+                (Quoted, _) | (Start | AfterQuote, b'"') if self.quoting => Quoted,
+                (_, b'\r' | b'\n') => {
+                    self.columns = 1;
+                    Start
+                }
+                _ if byte == self.delimiter => {
+                    self.columns += 1;
+                    if self.columns > MAX_COLUMNS {
+                        let message = format!("the record has more than {MAX_COLUMNS} columns");
+                        return Err(io::Error::other(message));
+                    }
+                    Start
+                }
                 (AfterQuote, _) => return Err(io::Error::other(UNCLOSED)),
                 _ => Unquoted,
             };

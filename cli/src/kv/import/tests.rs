@@ -119,6 +119,13 @@ fn errors_name_the_line() {
 }
 
 #[test]
+fn column_limit_applies_to_each_record() {
+    let error = parse("", format!("key,value\n{}", ",".repeat(70_000))).unwrap_err();
+    assert!(error.to_string().contains("more than 65536 columns"));
+    assert!(parse("", format!("key,value\n{}", "a,1\n".repeat(70_000))).is_ok());
+}
+
+#[test]
 fn stray_quotes_neither_join_rows_nor_disappear() {
     for text in ["key,value\na,\"x\nb,\"y\n", "key,value\na,\"x\" y\nb,z"] {
         let error = parse("", text).unwrap_err().to_string();
