@@ -281,25 +281,23 @@ pub fn lease_rows(span: &Span) -> Interval {
 }
 
 fn span_interval(tag: u8, span: &Span) -> Interval {
-    let end = match span.end() {
-        end if end.is_empty() => Bytes::copy_from_slice(&[tag + 1]),
-        end => tagged(tag, end),
-    };
-    Interval {
-        start: tagged(tag, span.start()),
-        end,
-    }
+    encode_span(tag, span, |bound| tagged(tag, bound))
 }
 
 fn escaped_span_interval(tag: u8, span: &Span) -> Interval {
+    encode_span(tag, span, |bound| escape(tag, bound, 0).into())
+}
+
+fn encode_span(tag: u8, span: &Span, encode: impl Fn(&[u8]) -> Bytes) -> Interval {
+    let start = encode(span.start());
     let end = match span.end() {
+        // The system span's bounds enclose the empty key. That is no user key, but the first user
+        // range stores its idempotency floors under it.
+        _ if span.is_system() => start.clone(),
         end if end.is_empty() => Bytes::copy_from_slice(&[tag + 1]),
-        end => escape(tag, end, 0).into(),
+        end => encode(end),
     };
-    Interval {
-        start: escape(tag, span.start(), 0).into(),
-        end,
-    }
+    Interval { start, end }
 }
 
 /// Encodes the tag, the escaped user key, the terminator and `suffix`.
@@ -388,6 +386,14 @@ mod tests {
         assert!(all_outcomes(RangeId(7)).contains(&outcomes(RangeId(7), u64::MAX)));
         assert!(!all_outcomes(RangeId(7)).contains(&outcomes(RangeId(8), 0)));
         assert!(!range_row_interval(RangeId(7)).contains(&range_row(RangeId(8))));
+    }
+
+    #[test]
+    fn system_range_shares_no_row_with_user_ranges() {
+        for rows in SPAN_INTERVALS {
+            let (system, user) = (rows(&Span::system()), rows(&Span::everything()));
+            assert!(system.start.max(user.start) >= system.end.min(user.end));
+        }
     }
 
     #[test]

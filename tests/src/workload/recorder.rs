@@ -339,7 +339,12 @@ impl Recorder {
 
     /// Performs a write.
     pub async fn write(&mut self, write: WriteRequest) -> Outcome {
-        let start = self.shared.now();
+        let start = {
+            let mut open_writes = self.shared.open_writes.lock();
+            let start = self.shared.now();
+            open_writes.insert(start);
+            start
+        };
         let mut outcome = self.attempt(&write, start).await;
         for _ in 0..MAX_RETRIES {
             if !write.is_idempotent || outcome != Outcome::Unknown {
@@ -352,6 +357,7 @@ impl Recorder {
                 retried => outcome = retried,
             }
         }
+        self.shared.open_writes.lock().remove(&start);
         let WriteRequest {
             conditions,
             mutations,
@@ -370,7 +376,16 @@ impl Recorder {
     /// Sends one attempt of the write that began at `start`.
     async fn attempt(&mut self, write: &WriteRequest, start: Micros) -> Outcome {
         let mut request = self.write_request(write);
-        if write.is_idempotent {
+        if write.is_idempotent && start.is_multiple_of(2) {
+            // A numbered key, as the Rust client sends.
+            let done = *self.shared.open_writes.lock().first().unwrap_or(&start);
+            request = request
+                .header(
+                    "idempotency-key",
+                    format!("{:x}/{start}", self.shared.run_id),
+                )
+                .header("idempotency-done", done.to_string());
+        } else if write.is_idempotent {
             let key = format!("{:x}-{start}", self.shared.run_id);
             request = request.header("idempotency-key", key);
         }

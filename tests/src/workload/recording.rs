@@ -1,6 +1,6 @@
 //! The history that the clients of a workload record together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -69,6 +69,8 @@ pub(crate) struct SharedRecording {
     /// Random prefix for idempotency keys, so that a cluster does not mistake a write for a retry
     /// from an earlier run.
     pub(super) run_id: u64,
+    /// The start times of the writes that may still be retried.
+    pub(super) open_writes: Mutex<BTreeSet<Micros>>,
     /// The text that the recorded keys contain. Other keys belong to other histories.
     key_marker: String,
 }
@@ -85,6 +87,7 @@ impl SharedRecording {
             started: Instant::now(),
             last_time: Mutex::new(0),
             run_id: rand::random(),
+            open_writes: Mutex::default(),
             key_marker,
         })
     }
