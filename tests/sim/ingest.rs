@@ -50,7 +50,8 @@ pub(crate) async fn load() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that all records have their metadata, and that the lease lists all its keys.
+/// Checks that all records have their metadata, and that the lease lists all its keys. Then revokes
+/// the lease, because the run ends only when no lease is left.
 pub(crate) async fn verify() -> anyhow::Result<()> {
     for prefix in KEY_PREFIXES {
         let page = send(
@@ -68,6 +69,7 @@ pub(crate) async fn verify() -> anyhow::Result<()> {
         keys.len() == KEY_PREFIXES.len() * BATCHES as usize / 2,
         "ingested keys are not attached: {lease}"
     );
+    send(Method::DELETE, &format!("/v1/leases/{LEASE}"), None).await?;
     Ok(())
 }
 
@@ -80,6 +82,12 @@ async fn send(method: Method, path: &str, body: Option<Value>) -> anyhow::Result
             request = request.json(body);
         }
         match timeout(Duration::from_secs(3), client.send(request)).await {
+            // An earlier attempt may have been applied.
+            Ok(Ok(response))
+                if method == Method::DELETE && matches!(response.status, 204 | 404) =>
+            {
+                return Ok(Value::Null);
+            }
             Ok(Ok(response)) if !matches!(response.status, 408 | 429 | 502..) => {
                 let json: Value = serde_json::from_slice(&response.body)?;
                 ensure!(response.status == 200, "{path}: {json}");
