@@ -57,7 +57,6 @@ with-background foreground background:
 build-unoptimized-release:
     cargo build --release --quiet --target-dir "{{target_dir}}/unoptimized" \
         --config profile.release.opt-level=0 \
-        --config profile.release.package.holdfast-cli.opt-level=0 \
         --config profile.release.package.holdfast-placement.opt-level=0
 
 [private]
@@ -73,8 +72,12 @@ live-checks: (faults "--smoke")
     HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} --timestamp \
         bench-smoke dashboards browser-test compat differential kubernetes --short
 
+# A simulation uses one core, so two run at once.
 [private]
-simulations: (sim "--seeds" "20") sim-crash-points sim-planted
+simulations: (with-background "sim-seeds-and-planted" "sim-crash-points")
+
+[private]
+sim-seeds-and-planted: (sim "--seeds" "20") sim-planted
 
 [private]
 build-holdfast:
