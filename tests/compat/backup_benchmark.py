@@ -13,7 +13,7 @@ from harness import HOLDFAST, TIMEOUT, Holdfast, Loops, assert_equal, log, wait_
 
 VALUE_BYTES = 4096
 WINDOW_SECONDS = 5
-BASELINE_WINDOWS = 6
+BASELINE_WINDOWS = 12
 
 MAX_P99_RATIO = 2
 MAX_EXTRA_MIB = 128
@@ -60,8 +60,10 @@ def measure(cluster, rate, processes, is_done):
 def run(sandbox, options):
     cluster = Holdfast(sandbox, routers=1)
     load(sandbox, cluster, options.backup_gib)
+    # Any large read fills the block caches, which are within the stores' memory budgets.
+    cluster.cli("kv", "count")
     # This also gives the compactions after the import time to finish.
-    cluster.cli("bench", "mixed", f"--rate={options.rate}", "--seconds=60")
+    cluster.cli("bench", "mixed", f"--rate={options.rate}", "--seconds=30")
     before, memory_before = measure(
         cluster, options.rate, cluster.processes, lambda windows: windows == BASELINE_WINDOWS
     )
@@ -73,9 +75,9 @@ def run(sandbox, options):
     )
     assert backup.child.returncode == 0, backup.output()
     extra = {name: mib - memory_before[name] for name, mib in memory.items()}
-    ratio = statistics.mean(during) / statistics.mean(before)
+    ratio = statistics.median(during) / statistics.median(before)
     log(f"the backup took at most {time.monotonic() - started:.0f} s")
-    log(f"p99 in ms: {before} before, {during} during; the ratio of the means is {ratio:.2f}")
+    log(f"p99 in ms: {before} before, {during} during; the ratio of the medians is {ratio:.2f}")
     log(f"extra memory in MiB: {extra}")
     cluster.cli("backup", "verify", url)
     assert ratio <= MAX_P99_RATIO

@@ -110,7 +110,8 @@ impl Catalog {
 
     /// Returns the `LATEST` file, without which the end of the backup is unknown.
     pub(super) fn require_latest(&self) -> CliResult<&Latest> {
-        let reason = "missing or corrupt: only an explicit revision or time can be restored";
+        let reason = "missing or corrupt: only an explicit revision or time can be restored, and \
+            further backups need a new location";
         self.latest.as_ref().ok_or_else(|| damaged(LATEST, reason))
     }
 

@@ -241,6 +241,10 @@ impl Backup {
             .await;
         match copied.ok_or_else(interrupted)? {
             Ok(()) => {}
+            Err(ReadError::Failed(error)) if error.kind() == ExitKind::Corrupt => {
+                let message = format!("{error}; use --full to start a new full backup");
+                return Err(CliError::new(ExitKind::Corrupt, message));
+            }
             Err(ReadError::Failed(error)) => return Err(error),
             // A store whose disk is full discards history despite the hold.
             Err(ReadError::Compacted) => {

@@ -25,7 +25,7 @@ pub(crate) struct PruneArgs {
     /// Keep at least this many full backups, with their increments
     #[arg(long, value_name = "N", required_unless_present = "older_than")]
     keep: Option<NonZeroUsize>,
-    /// Delete only what restores to times longer ago than this need
+    /// Keep the backups that are needed to restore any time within this period
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     older_than: Option<Duration>,
     /// Print the result without deleting anything
@@ -86,10 +86,13 @@ pub(super) async fn delete_before(
     let select = |sequence, name: &str, size| (sequence < first).then(|| (name.to_owned(), size));
     let mut files = storage.list(DATA, select).await?;
     files.extend(storage.list(MANIFESTS, select).await?);
-    if !dry_run && (first > catalog.first || !files.is_empty()) {
+    let has_work = first > catalog.first || !files.is_empty();
+    if has_work {
         storage
             .check(catalog.manifest(first).await?.own_files())
             .await?;
+    }
+    if has_work && !dry_run {
         // Readers ignore older files from here on, so an interruption leaves no visible damage.
         storage.write(OLDEST, &first).await?;
         stream::iter(&files)

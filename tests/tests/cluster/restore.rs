@@ -150,6 +150,10 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         .backup(&format!("{restore} --to-revision {later}"), 4)
         .await?;
 
+    anonymous
+        .backup(&format!("{restore} --prefix big"), 4)
+        .await?;
+
     let summary = anonymous.backup(&restore, 0).await?;
     ensure!(
         summary["restored"] == 3 && summary["existing"] == 1,

@@ -188,14 +188,22 @@ fn unowned_lease(id: u64, ttl: u64) -> IngestLease {
     }
 }
 
-/// Ingests `rows`. If `is_partial`, skips those that an earlier attempt has loaded.
+/// Ingests the unexpired `rows`. If `is_partial`, skips those that an earlier attempt has loaded.
 async fn load_batch(
     client: &Client,
     mut rows: Vec<ScanItem>,
     is_partial: bool,
 ) -> CliResult<KeyCounts> {
-    let (mut counts, total) = (KeyCounts::default(), rows.len());
+    let mut counts = KeyCounts::default();
+    if rows.iter().any(|row| row.record.expires_ms.is_some()) {
+        // The clock of this machine may differ from the cluster's.
+        let now_ms = client.status().await?.time_ms;
+        counts.expired = rows
+            .extract_if(.., |row| is_expired(&row.record, now_ms))
+            .count() as u64;
+    }
     if is_partial {
+        let total = rows.len();
         // A leased key is sent again, because its lease may not list it yet.
         let loaded = compare_with_cluster(client, &rows, Scan::keys_only, |saved, live| {
             Some(saved.revision == live.revision && saved.lease.is_none())
@@ -211,13 +219,7 @@ async fn load_batch(
             .map(|id| unowned_lease(id, MAX_LEASE_TTL_SECONDS)),
     );
     counts.conflicts = client.ingest(&rows, &leases).await?;
-    // Expired rows are loaded too, so that the cluster's clock decides and not this one.
-    let now_ms = clock::wall_ms();
-    counts.expired = rows
-        .iter()
-        .filter(|row| is_expired(&row.record, now_ms))
-        .count() as u64;
-    counts.restored = (rows.len() as u64 - counts.expired).saturating_sub(counts.conflicts);
+    counts.restored = (rows.len() as u64).saturating_sub(counts.conflicts);
     Ok(counts)
 }
 

@@ -120,7 +120,7 @@ fn describe(summary: &RestoreSummary) -> String {
     let mut text = format!("restored {} keys from revision {revision}", keys.restored);
     for (count, outcome) in [
         (keys.existing, "already matched the backup"),
-        (keys.expired, "have expired"),
+        (keys.expired, "expired"),
         (keys.lease_ended, "skipped because their lease has ended"),
         (keys.conflicts, "skipped because a client wrote them first"),
     ] {

@@ -11,13 +11,14 @@ use holdfast_common::env::clock;
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 
-use super::config::SavedConfig;
 use super::splits::SplitPlan;
 use super::{
     KeyCounts, RestoreArgs, RestoreSummary, admin_api, compare_with_cluster, for_each_batch,
     has_keys, is_expired, row_bytes, unfinished,
 };
+use crate::api::ApiClient;
 use crate::backup::catalog::{Catalog, Target};
+use crate::backup::precondition_failed;
 use crate::backup::progress::Progress;
 use crate::backup::state::State;
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -29,13 +30,15 @@ pub(super) async fn restore(
     prefix: &[u8],
 ) -> CliResult<RestoreSummary> {
     let client = args.cluster.conn.client()?;
+    let api = optional_admin_api(args, &client).await?;
     let point = catalog
         .resolve_verified(args.target().unwrap_or(Target::Latest))
         .await?;
     let state = point.state(Span::prefix(prefix.to_vec())).await?;
     if !has_keys(&client, Scan::prefix(prefix.to_vec())).await? {
-        let split_bytes = SavedConfig::read(catalog, &point).await?.split_bytes();
-        presplit(args, &client, &state, split_bytes).await?;
+        if let Some(api) = &api {
+            presplit(api, &state).await?;
+        }
     } else if !args.overwrite {
         check_conflicts(&client, &state).await?;
     }
@@ -60,23 +63,33 @@ pub(super) async fn restore(
     })
 }
 
-/// Prepares the ranges of an empty prefix. A user without the admin role can restore without it.
-async fn presplit(
-    args: &RestoreArgs,
-    client: &Client,
-    state: &State,
-    split_bytes: u64,
-) -> CliResult {
+/// Connects to the admin API if the user has access to it, which a prefix restore does not require.
+/// Fails if the API reports an unfinished whole restore.
+async fn optional_admin_api(args: &RestoreArgs, client: &Client) -> CliResult<Option<ApiClient>> {
+    let Ok(api) = admin_api(args, client).await else {
+        return Ok(None);
+    };
+    match api.get("/v1/restore").await {
+        Ok(status) if status["restore"].is_null() => Ok(Some(api)),
+        Ok(_) => Err(precondition_failed(
+            "a whole restore of this cluster is unfinished: finish it first",
+        )),
+        Err(_) => Ok(None),
+    }
+}
+
+/// Splits and scatters the ranges of an empty prefix.
+async fn presplit(api: &ApiClient, state: &State) -> CliResult {
+    let split_bytes = api.get("/v1/config").await?["split_bytes"]
+        .as_u64()
+        .unwrap_or(u64::MAX);
     let mut plan = SplitPlan::default();
     let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
     while let Some(row) = rows.try_next().await? {
         plan.add(&row, split_bytes);
         progress.advance(1, row_bytes(&row) as u64).await;
     }
-    let execute = async { plan.execute(&admin_api(args, client).await?).await };
-    if !plan.keys.is_empty()
-        && let Err(error) = execute.await
-    {
+    if let Err(error) = plan.execute(api).await {
         output::note(format!("warning: restoring without a pre-split: {error}"));
     }
     Ok(())
@@ -89,7 +102,7 @@ fn is_equal(saved: &Record, live: &Record) -> bool {
         && saved.expires_ms.is_some() == live.expires_ms.is_some()
 }
 
-/// Returns the rows that need a write, each with true if its key exists, and counts the others.
+/// Returns `(row, key_exists)` for each row that needs a write, and counts the other rows.
 async fn differences(
     client: &Client,
     rows: Vec<ScanItem>,
@@ -166,7 +179,7 @@ async fn write_batch(
     Ok(counts)
 }
 
-/// Repeats a put that failed in a batch. Unlike there, the client retries it with backoff.
+/// Repeats a put that failed in a batch as a single write, which the client retries with backoff.
 async fn write_row(
     client: &Client,
     ScanItem { key, record }: &ScanItem,
