@@ -100,7 +100,11 @@ impl Columns {
         }
         let index = |field: &str| {
             let index = names.iter().position(|name| name == field);
-            index.with_context(|| missing(field, names.iter()))
+            let hint = match names.len() {
+                1 => "; for another column separator, set --delimiter",
+                _ => "",
+            };
+            index.with_context(|| missing(field, names.iter()) + hint)
         };
         let (key, value) = (index(fields.key)?, fields.value.map(index).transpose()?);
         Ok(Self { names, key, value })

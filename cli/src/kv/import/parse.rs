@@ -137,9 +137,7 @@ impl ParseArgs {
                 Some(_) => bail!("the array element is not a JSON object"),
                 None => bail!(UNCLOSED),
             }
-            // The deserializer reads nothing after the closing brace of an object.
-            let mut json = serde_json::Deserializer::from_reader(&mut *input);
-            let record = Box::<RawValue>::deserialize(&mut json).map_err(rows::Error::from)?;
+            let record = read_object(input)?;
             sink(
                 input.position,
                 self.decode(LineFormat::Ndjson, record.get().as_bytes())?,
@@ -184,6 +182,11 @@ impl ParseArgs {
         let first = next(&mut record)?.ok_or(framing::Error::Empty)?;
         let fields = self.fields().unwrap_or(Fields::EXPORT);
         let columns = Columns::new(fields, &record, !self.no_header)?;
+        ensure!(
+            self.fields().is_some() || record.len() == 2,
+            "the file has other columns than key and value: set --value-field value to ignore \
+             them, or --key-field key to store whole records"
+        );
         if self.no_header {
             sink(first, columns.select(&record)?)?;
         }
@@ -192,6 +195,18 @@ impl ParseArgs {
         }
         Ok(())
     }
+}
+
+/// Reads one JSON object, and nothing after its closing brace.
+fn read_object(input: &mut Input) -> Result<Box<RawValue>> {
+    // Most objects end within the buffer, and parsing a slice is several times as fast.
+    let mut buffered = serde_json::Deserializer::from_slice(input.fill_buf()?);
+    if let Ok(object) = Box::<RawValue>::deserialize(&mut buffered) {
+        input.consume(object.get().len());
+        return Ok(object);
+    }
+    let mut json = serde_json::Deserializer::from_reader(input);
+    Ok(Box::deserialize(&mut json).map_err(rows::Error::from)?)
 }
 
 /// Rejects a quoted field that does not end with a quote. The `csv` crate would accept it, drop its

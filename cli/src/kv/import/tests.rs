@@ -119,6 +119,20 @@ fn errors_name_the_line() {
 }
 
 #[test]
+fn extra_columns_are_dropped_only_on_request() {
+    let text = "key,value,extra\na,1,2";
+    assert!(parse("", text).is_err());
+    assert_eq!(parse("--value-field value", text).unwrap(), ["line 2: a=1"]);
+}
+
+#[test]
+fn array_elements_can_cross_the_read_buffer() {
+    let rows = [1, 300_000, 2].map(|size| json!({"key": "k", "value": "v".repeat(size)}));
+    let parsed = parse("", json!(rows).to_string()).unwrap();
+    assert_eq!(parsed[2], "line 1, record 3: k=vv");
+}
+
+#[test]
 fn column_limit_applies_to_each_record() {
     let error = parse("", format!("key,value\n{}", ",".repeat(70_000))).unwrap_err();
     assert!(error.to_string().contains("more than 65536 columns"));
