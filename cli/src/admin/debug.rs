@@ -39,7 +39,7 @@ const LISTS: [&str; 6] = [
     "slow-requests",
 ];
 
-/// File names and paths of the endpoints of a process. Only stores have the last.
+/// File names and paths of the endpoints of a process. The last one exists only on stores.
 const PROCESS_FILES: [(&str, &str); 3] = [
     ("metrics.txt", "/metrics"),
     ("ready.json", "/ready"),
@@ -153,7 +153,7 @@ async fn add_cluster(
     };
     for (name, mut result) in names.zip(results) {
         match (name, &mut result) {
-            // A wrong address or credential is the user's to fix.
+            // With a wrong address or credential, the bundle would be empty.
             ("cluster", Err(error)) if error.kind() == ExitKind::Usage => {
                 return Err(CliError::usage(error));
             }
@@ -183,7 +183,7 @@ async fn add_processes(
     scheme: &str,
     admin: &AdminArgs,
 ) -> CliResult {
-    // Processes choose their own addresses, and these endpoints need no token.
+    // These endpoints need no token, and a process could advertise an address to capture one.
     let auth = &admin.auth.without_token();
     let requests = processes.iter().flat_map(|(address, &role)| {
         let dir = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
@@ -246,12 +246,17 @@ fn tail(path: &Path, max_bytes: u64) -> io::Result<String> {
         .collect())
 }
 
-/// Removes tokens, and private keys in PEM format.
+/// Removes tokens, private keys in PEM format, and lines that set the OTLP headers.
 fn redact(text: &str) -> String {
     let (mut redacted, mut is_in_key) = (String::new(), false);
     for line in text.lines() {
         let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=".contains(c);
-        if is_in_key && line.trim().chars().all(is_base64) {
+        // A log collector can add a prefix to each line.
+        let last_word = line.split_whitespace().next_back().unwrap_or_default();
+        if is_in_key && last_word.chars().all(is_base64) {
+            continue;
+        }
+        if line.to_ascii_lowercase().contains("otlp_headers=") {
             continue;
         }
         is_in_key = line.contains("PRIVATE KEY") && !line.contains("-END ");
@@ -324,6 +329,26 @@ impl Bundle {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn secrets_are_removed_from_lines_with_a_prefix() {
+        let lines = [
+            "-----BEGIN PRIVATE KEY-----",
+            "s3cret",
+            "-----END PRIVATE KEY-----",
+            "HOLDFAST_ROUTER_OTLP_HEADERS=key=s3cret",
+            "started",
+        ];
+        let text = redact(
+            &lines
+                .map(|line| format!("host holdfast[1]: {line}\n"))
+                .concat(),
+        );
+        assert!(
+            !text.contains("s3cret") && text.contains("started"),
+            "{text}"
+        );
+    }
 
     #[test]
     fn secrets_are_removed_even_where_a_log_is_cut() {

@@ -118,7 +118,7 @@ fn print_plan(admin: &AdminArgs, plan: &Value) -> CliResult {
     if plan["converged"] == false {
         output::line("plan is incomplete: the simulation did not converge".to_owned())?;
     }
-    print_violations("initial violation", &plan["initial_violations"])?;
+    print_violations("violation before the moves", &plan["initial_violations"])?;
     print_violations("remaining violation", &plan["violations"])?;
     for problem in plan["rule_problems"].as_array().into_iter().flatten() {
         output::line(format!("problem: {}", cell(problem)))?;

@@ -209,7 +209,9 @@ impl<'a> RuleStatus<'a> {
                 warnings.push(format!("no store has the label {label}"));
             }
         }
-        if self.replicas < 3 {
+        if self.replicas == 1 {
+            warnings.push("with one replica, the loss of a disk loses the data".into());
+        } else if self.replicas < 3 {
             warnings.push("with fewer than 3 replicas, one store failure causes an outage".into());
         } else if self.stores.len() >= self.replicas && !self.can_survive_zone_failure() {
             warnings

@@ -16,7 +16,7 @@ use crate::cluster::view::{ClusterView, RangeHealth};
 use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
-/// The `rules` scheduler. It shares the switch of `repair`.
+/// The `rules` scheduler. The setting `schedulers.repair` also enables it.
 #[derive(Clone, Copy, Debug)]
 pub struct EnforceRules;
 
@@ -36,7 +36,7 @@ impl Scheduler for EnforceRules {
         if view.state.rules.is_empty() {
             return Vec::new();
         }
-        // Skip ranges without a quorum, for the same reason as `repair`.
+        // A range without a leader cannot execute an operator.
         let (unsplit, aligned): (Vec<_>, Vec<_>) = view
             .idle_ranges()
             .filter(|range| view.range_health(range) != RangeHealth::NoLeader)
@@ -52,7 +52,8 @@ impl Scheduler for EnforceRules {
     }
 }
 
-/// Proposes a split at the range's middle bound, so that the halves proceed concurrently.
+/// Proposes a split at the median of the rule bounds in the range, so that both halves can then be
+/// split concurrently.
 fn split(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     let keys: Vec<_> = view.state.rules.split_keys(&range.span).collect();
     let at = Some(keys.get(keys.len() / 2).copied()?.clone());
@@ -64,7 +65,8 @@ fn split(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     })
 }
 
-/// Proposes to move a voter off an excluded store: one that is down first, and the leader last.
+/// Proposes to move a voter off an excluded store. Voters that are down move first, and the leader
+/// moves last.
 fn move_replica(
     range: &Descriptor,
     assigned: &mut BTreeMap<StoreId, usize>,
