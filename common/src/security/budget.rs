@@ -54,6 +54,11 @@ impl Budget {
         Self { state, principal }
     }
 
+    /// Returns the principal that this handle charges.
+    pub fn principal(&self) -> PrincipalId {
+        self.principal
+    }
+
     /// Returns the most that this principal can hold.
     pub fn limit(&self) -> usize {
         self.available(&BudgetUsage::default())

@@ -10,6 +10,8 @@
 mod attachments;
 mod revocation;
 
+use std::time::Duration;
+
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request, Response};
@@ -98,6 +100,22 @@ pub(crate) async fn keep_alive(
 ) -> Result<Lease, RequestError> {
     let call = LeaseCall::new(sender, Some(caller), id, deadline);
     call.require_open(call.lease(Op::KeepAlive).await?).await
+}
+
+/// Like [`keep_alive`], but reports an ended lease after `max_wait` even if its keys still exist.
+pub(crate) async fn keep_alive_with_max_wait(
+    sender: &RequestSender,
+    caller: PrincipalId,
+    id: LeaseId,
+    deadline: Instant,
+    max_wait: Duration,
+) -> Result<Lease, RequestError> {
+    let call = LeaseCall::new(sender, Some(caller), id, deadline);
+    let lease = call.lease(Op::KeepAlive).await?;
+    match clock::timeout(max_wait, call.require_open(lease)).await {
+        Ok(Ok(lease)) => Ok(lease),
+        _ => Err(AttemptFailure::LeaseNotFound(id).into()),
+    }
 }
 
 /// Returns a lease with its remaining time.

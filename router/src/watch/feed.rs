@@ -14,6 +14,7 @@ use holdfast_common::proto::feed::{FeedNotice, FeedPage, SubscribeRequest, Subsc
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Lane, Peer};
 use holdfast_common::security::budget::Budget;
+use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -46,7 +47,8 @@ const READ_INTERVAL_PER_RANGE: Duration = Duration::from_micros(15);
 /// The feeds of one worker.
 pub(crate) struct Feeds {
     pub(super) sender: Arc<RequestSender>,
-    running: Mutex<HashMap<WatchFilter, Weak<Feed>>>,
+    /// A feed waits for its principal's memory, so principals do not share feeds.
+    running: Mutex<HashMap<(PrincipalId, WatchFilter), Weak<Feed>>>,
 }
 
 /// A running feed. It stops when its last watcher drops it.
@@ -91,8 +93,9 @@ impl Feeds {
         budget: &Budget,
     ) -> (Arc<Feed>, Arc<Inbox>) {
         let mut running = self.running.lock();
+        let key = (budget.principal(), filter.clone());
         let feed = running
-            .get(filter)
+            .get(&key)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| {
                 let feed = Arc::new(self.spawn(filter, current, budget));
@@ -102,7 +105,7 @@ impl Feeds {
                     let live = running.len();
                     running.reserve(live);
                 }
-                running.insert(filter.clone(), Arc::downgrade(&feed));
+                running.insert(key, Arc::downgrade(&feed));
                 feed
             });
         let inbox = Arc::new(Inbox::default());

@@ -1,5 +1,7 @@
 //! etcd's Lease service, on top of [`crate::lease`].
 
+use std::time::Duration;
+
 use futures::future::{FutureExt, try_join};
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::security::acl::AccessAction;
@@ -24,6 +26,10 @@ const MIN_TTL_SECONDS: i64 = 2;
 
 /// Maximum number of keep-alives in progress on one stream.
 const MAX_PIPELINED: usize = 128;
+
+/// Maximum time that a keep-alive of an ended lease waits for the deletion of its keys. Responses
+/// are ordered, so the wait delays the stream's other leases.
+const MAX_DELETION_WAIT: Duration = Duration::from_secs(1);
 
 /// Number of leases that a listing requests at once.
 const LIST_PAGE_LEN: u32 = 10_000;
@@ -140,7 +146,13 @@ pub(super) async fn grant(
 }
 
 async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-    let renewal = lease::keep_alive(call.sender(), call.caller(), lease_id(id), call.deadline());
+    let renewal = lease::keep_alive_with_max_wait(
+        call.sender(),
+        call.caller(),
+        lease_id(id),
+        call.deadline(),
+        MAX_DELETION_WAIT,
+    );
     let (header, lease) = try_join(header(call), renewal.map(if_found)).await?;
     let ttl = lease.map_or(0, |lease| lease.ttl_seconds.cast_signed());
     Ok(LeaseKeepAliveResponse { header, id, ttl })
