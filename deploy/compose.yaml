@@ -107,7 +107,8 @@ services:
       HOLDFAST_CA: /pki/operators/ca.pem
       HOLDFAST_CERT: /pki/operators/operator.pem
       HOLDFAST_CERT_KEY: /pki/operators/operator-key.pem
-    volumes: ["operators:/pki/operators:ro"]
+    # Restores and differential backups need temporary space.
+    volumes: ["operators:/pki/operators:ro", "/tmp"]
     healthcheck: { disable: true }
 
   placement-1:

@@ -190,7 +190,7 @@ leaders_rebalanced() {
 # Succeeds if each replica on the store is a leader or has nearly caught up, so that it is safe to
 # restart the next store. A replica's lag is unknown until it has responded to its leader.
 has_caught_up() {
-    admin range ls | jq -e --argjson id "$1" '
+    admin range ls --system | jq -e --argjson id "$1" '
         [.[] | .leader_store as $leader | .replicas[]
             | select(.store_id == $id and $leader != $id) | .lag_entries]
         | all(. != null and . < 100)' >/dev/null

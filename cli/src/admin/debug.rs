@@ -132,6 +132,10 @@ async fn add_cluster(
     api: &ApiClient,
 ) -> CliResult<BTreeMap<String, &'static str>> {
     let fetch = async |name| match LISTS.contains(&name) {
+        true if name == "ranges" => api
+            .list("/v1/ranges?limit=1000&system=true")
+            .await
+            .map(Value::Array),
         true => api
             .list(&format!("/v1/{name}?limit=1000"))
             .await

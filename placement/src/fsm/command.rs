@@ -298,12 +298,14 @@ impl ClusterState {
                 PlacementResult::Access(self.access.grant(credential))
             }
             Command::BeginRestore(restore) => {
+                self.settings_version = self.settings_version.saturating_add(1);
                 let recorded = self
                     .unfinished_restore
                     .get_or_insert_with(|| restore.clone());
                 PlacementResult::Applied(*recorded == *restore)
             }
             Command::EndRestore => {
+                self.settings_version = self.settings_version.saturating_add(1);
                 self.unfinished_restore = None;
                 PlacementResult::Done
             }

@@ -8,7 +8,7 @@ use super::access::AccessControl;
 use super::command::StateChanges;
 use super::rules::Rules;
 use super::settings::Settings;
-use super::state::{ClusterState, IdCounters};
+use super::state::{ClusterState, IdCounters, RestoreRecord};
 use crate::operator::OperatorStatus;
 use crate::operator::recover::is_irrevocable;
 
@@ -28,6 +28,7 @@ pub(crate) const MAX_SEEN_ID: u64 = 1 << 52;
 pub struct ClusterConfig {
     settings: Settings,
     rules: Rules,
+    unfinished_restore: Option<RestoreRecord>,
     settings_version: u64,
     access: AccessControl,
 }
@@ -53,6 +54,7 @@ impl ClusterState {
         ClusterConfig {
             settings: self.settings.clone(),
             rules: self.rules.clone(),
+            unfinished_restore: self.unfinished_restore.clone(),
             settings_version: self.settings_version,
             access: self.access.clone(),
         }
@@ -82,6 +84,7 @@ impl ClusterState {
         if let Some(newer) = settings {
             self.settings = newer.settings.clone();
             self.rules = newer.rules.clone();
+            self.unfinished_restore = newer.unfinished_restore.clone();
             self.settings_version = newer.settings_version;
         }
         if let Some(newer) = access {

@@ -41,7 +41,7 @@ pub struct ClusterState {
     pub settings: Settings,
     /// Placement rules.
     pub rules: Rules,
-    /// Incremented on every change to the settings or the placement rules.
+    /// Incremented on every change to the settings, the placement rules or the restore record.
     pub settings_version: u64,
     /// The next IDs to allocate.
     pub next_ids: IdCounters,

@@ -135,6 +135,7 @@ pub(super) async fn leave(
     request: LeaveRequest,
     require_auth: bool,
 ) -> Result<LeaveResponse, Error> {
+    member.wait_for_rollback_check().await;
     let leader = member.leader_state()?;
     check_text("store", &request.store)?;
     check_text("request_id", &request.request_id)?;

@@ -54,13 +54,14 @@ impl Host {
             .collect()
     }
 
-    /// Returns the highest revision that any local replica has applied.
+    /// Returns the highest revision that any local replica has applied, or the GC revision if that
+    /// is higher. A restore advances the GC revision without a write.
     pub(crate) fn last_revision(&self) -> Revision {
         let replicas = self.replicas();
         let revisions = replicas
             .iter()
             .map(|replica| replica.shared.read().last_revision);
-        revisions.max().unwrap_or_default()
+        revisions.fold(self.ctx.engine.gc_revision(), Revision::max)
     }
 
     #[cfg(test)]

@@ -108,7 +108,13 @@ impl SavedConfig {
             );
         }
         let valid = parse(newest)?.tokens;
-        for token in config.tokens.extract_if(.., |it| !valid.contains(it)) {
+        let is_valid = |token: &Value| {
+            let identity = ["id", "token_hash", "certificate"];
+            valid
+                .iter()
+                .any(|other| identity.iter().all(|field| token[field] == other[field]))
+        };
+        for token in config.tokens.extract_if(.., |token| !is_valid(token)) {
             output::note(format!(
                 "skipping token {}, which was revoked later",
                 token["name"]

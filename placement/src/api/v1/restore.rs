@@ -34,6 +34,12 @@ pub(crate) async fn config(
             "a restore into this cluster is unfinished: finish it before a backup",
         ));
     }
+    if state.awaits_settings() {
+        return Err(Problem::unavailable(
+            "the cluster was adopted and has no settings or tokens to back up: restore them and \
+             enable the schedulers first",
+        ));
+    }
     let rules = state.rules.iter().map(|rule| {
         let mut item = json!(rule.spec());
         item["name"] = json!(rule.name);
