@@ -7,6 +7,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::feed::Projection;
 use holdfast_common::proto::history::Change;
 use holdfast_common::security::budget::Budget;
+use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 
@@ -19,8 +20,8 @@ use crate::metrics::RouterMetrics;
 use crate::routing::directory::RoutingTable;
 use crate::watch::{self, Feeds, Watch, WatchEvent, WatchFilter};
 
-/// Starts two watches of all keys that share a feed, without HTTP and its socket buffers.
-async fn start_watches(cluster: &MockCluster, budget: &Budget) -> [Watch; 2] {
+/// Starts two watches of all keys, without HTTP and its socket buffers.
+async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 2] {
     let identity = PeerInfo::new(Role::Router, 0, "router-1");
     let client = rpc::Client::new(
         ClientConfig::default(),
@@ -36,7 +37,7 @@ async fn start_watches(cluster: &MockCluster, budget: &Budget) -> [Watch; 2] {
         MAX_DEADLINE,
         Duration::ZERO,
     ));
-    let start = async || {
+    let start = async |budget: &Budget| {
         let projection = Projection {
             keys_only: false,
             previous: true,
@@ -54,7 +55,7 @@ async fn start_watches(cluster: &MockCluster, budget: &Budget) -> [Watch; 2] {
         );
         started.await.expect("watch starts")
     };
-    [start().await, start().await]
+    [start(budgets[0]).await, start(budgets[1]).await]
 }
 
 async fn next_change(watch: &mut Watch) -> Change {
@@ -96,13 +97,22 @@ async fn watchers_of_one_span_share_subscriptions_and_reads() {
     assert_eq!(cluster.state.lock().feeds.requests.len(), 1);
 }
 
+#[tokio::test]
+async fn principals_do_not_share_a_feed() {
+    let (cluster, _router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    let budget = Budget::new(64 << 20);
+    let shares = [1, 2].map(|id| budget.share(PrincipalId::Tenant(id)));
+    let _watches = start_watches(&cluster, shares.each_ref()).await;
+    wait_for_open_streams(&cluster, 6).await;
+}
+
 /// Together, the two values exceed the maximum size of an RPC message.
 #[tokio::test]
 async fn largest_value_is_delivered_with_its_predecessor() {
     let (cluster, budget) = (MockCluster::start().await, Budget::new(MAX_VALUE_BYTES));
     let [old, new] = ["o", "n"].map(|letter| letter.repeat(MAX_VALUE_BYTES));
     cluster.write("a", &old);
-    let watches = start_watches(&cluster, &budget).await;
+    let watches = start_watches(&cluster, [&budget; 2]).await;
     cluster.write("a", &new);
     cluster.write("a", "later");
     for mut watch in watches {
@@ -120,7 +130,7 @@ async fn largest_value_is_delivered_with_its_predecessor() {
 #[tokio::test]
 async fn slow_client_catches_up_and_delays_no_other() {
     let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
-    let [mut slow, mut fast] = start_watches(&cluster, &budget).await;
+    let [mut slow, mut fast] = start_watches(&cluster, [&budget; 2]).await;
     let mut delivered = Vec::new();
     for key in 0..40 {
         let (_, revision) = cluster.write(&key.to_string(), &"x".repeat(50_000));

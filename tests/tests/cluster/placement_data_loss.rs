@@ -168,7 +168,10 @@ async fn new_placement_driver_adopts_the_surviving_stores() -> anyhow::Result<()
         .map(|name| (name.to_owned(), json!(true)))
         .into_iter()
         .collect();
+    // A backup must not save the blank settings of an adoption.
+    ensure!(admin.get("/v1/backup/config").await.is_err());
     admin.configure(json!({"schedulers": schedulers})).await?;
+    admin.get("/v1/backup/config").await?;
     admin.wait_settled(3, MINUTE).await?;
     for key in ["a", "z"] {
         let read = client.get(key).await?;
