@@ -171,13 +171,9 @@ planted bug *args: (sim "--seeds" "40" "--planted" bug args)
 fuzz seconds="60" target="":
     bash fuzz/run.sh {{seconds}} {{target}}
 
-# Strings that occur only in builds with failpoints or the simulation.
-test_only_strings := "answer-lost|read-without-lease|outcomes-forgotten|bounds-unchecked" + \
-    "|merge-fence-ignored|forgetting-hidden|locks-ignored|syncs-skipped|applied-apart" + \
-    "|revisions-prefetched|sealed-term-unchecked|sealed-bounds-unchecked|secondaries-overtake" + \
-    "|unallocated-ignored|snapshot-passes-locks|secondary-new-revision|get-ignores-pending" + \
-    "|span-locks-admit-inserts|ended-lease-attaches|lease-ttl-shortened" + \
-    "|wiped-id-reused|rollback-ignored|step:log-written|not a valid simulation address"
+# Strings that are compiled only with failpoints or the simulation. The names of planted bugs are
+# not among them: an unoptimized build keeps those as unused arguments.
+test_only_strings := "answer-lost|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, starts, serves a write and a read, and stops
 smoke: build-holdfast
