@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Packages a binary that runs on this machine as DIRECTORY/holdfast-VERSION-linux-ARCH.tar.gz, with
+# a .sha256 file next to it. Then unpacks the archive and verifies it.
+set -euo pipefail
+usage='usage: package.sh PATH-TO-HOLDFAST DIRECTORY'
+holdfast=$(realpath "${1:?$usage}")
+out=$(realpath --canonicalize-missing "${2:?$usage}")
+repository=$(realpath "$(dirname "$0")/..")
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+umask 022
+
+version=$("$holdfast" --version)
+name=holdfast-${version#* }-linux-$(uname -m)
+mkdir -p "$out" "$work/$name/completions" "$work/unpacked"
+
+cd "$work/$name"
+install -m 0755 "$holdfast" holdfast
+install -m 0644 "$repository"/{CHANGELOG.md,LICENSE,README.md} .
+./holdfast completions bash >completions/holdfast.bash
+./holdfast completions fish >completions/holdfast.fish
+./holdfast completions zsh >completions/_holdfast
+sha256sum holdfast CHANGELOG.md LICENSE README.md completions/* >SHA256SUMS
+
+cd "$out"
+tar --create --gzip --file="$name.tar.gz" --sort=name --owner=0 --group=0 --numeric-owner \
+    --directory="$work" "$name"
+sha256sum "$name.tar.gz" >"$name.tar.gz.sha256"
+
+tar --extract --file="$name.tar.gz" --directory="$work/unpacked"
+cd "$work/unpacked/$name"
+sha256sum --check --quiet SHA256SUMS
+[ "$(./holdfast --version)" = "$version" ]
+bash -c 'source completions/holdfast.bash && complete -p holdfast' >/dev/null
+echo "$out/$name.tar.gz"
