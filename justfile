@@ -26,9 +26,10 @@ default:
 up *args:
     cargo run --release -- up {{args}}
 
-# Build the binary for deployment with the `dist` profile (fat LTO) into target/dist/holdfast
+# Build target/dist/holdfast with the `dist` profile (fat LTO), and a release archive next to it
 dist:
     cargo build --profile dist --locked
+    bash deploy/package.sh "{{target_dir}}/dist/holdfast" "{{target_dir}}/dist"
 
 # Run all CI checks
 ci: format spelling links workflows lint docs deploy-check console \
@@ -70,7 +71,7 @@ build-long-tests:
 [private]
 live-checks: (faults "--smoke")
     HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} --timestamp \
-        bench-smoke dashboards browser-test compat differential kubernetes --short
+        bench-smoke dashboards browser-test compat tutorials differential kubernetes --short
 
 # A simulation uses one core, so two run at once.
 [private]
@@ -175,11 +176,12 @@ fuzz seconds="60" target="":
 # not among them: an unoptimized build keeps those as unused arguments.
 test_only_strings := "answer-lost|step:log-written|not a valid simulation address"
 
-# Check that the release binary contains no test hooks, starts, serves a write and a read, and stops
+# Check that the release binary contains no test hooks, serves requests, and can be packaged
 smoke: build-holdfast
     ! grep -aqE '{{test_only_strings}}' "{{holdfast}}" \
         || { echo 'the release binary contains failpoints'; exit 1; }
     bash deploy/smoke.sh "{{holdfast}}"
+    bash deploy/package.sh "{{holdfast}}" "{{target_dir}}/smoke"
 
 # Test the `compare` tool, including a one-second run against the release binary
 bench-smoke: build-holdfast

@@ -89,13 +89,26 @@ def http_post(url, body):
         return json.load(response)
 
 
+def use_ports_from(first):
+    """Makes the search for unused ports continue at `first`."""
+    global _ports
+    _ports = itertools.count(first)
+
+
+def free_ports(count):
+    """Returns the first of `count` consecutive unused ports."""
+    while True:
+        ports = list(itertools.islice(_ports, count))
+        with contextlib.suppress(OSError):
+            for port in ports:
+                with socket.socket() as probe:
+                    probe.bind(("127.0.0.1", port))
+            return ports[0]
+
+
 def free_address():
     """Returns an unused `127.0.0.1:PORT`."""
-    while True:
-        port = next(_ports)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return f"127.0.0.1:{port}"
+    return f"127.0.0.1:{free_ports(1)}"
 
 
 class Loops(contextlib.AbstractContextManager):

@@ -20,6 +20,7 @@ DEFAULT_TESTS = [
     "etcdctl",
     "grpcurl",
     "examples",
+    "tutorials",
     "migration",
     "traefik",
     "patroni",
@@ -30,6 +31,8 @@ DEFAULT_TESTS = [
 ]
 # These need a lot of disk space or an idle machine, so they run only when named.
 LARGE_TESTS = ["kubernetes_large", "import_benchmark", "backup_benchmark"]
+# These write to the repository, so they also run only when named.
+GENERATORS = ["format_fixture"]
 
 
 def enter_virtual_environment():
@@ -61,7 +64,7 @@ def main():
     # Unwind on SIGTERM too, so that the sandbox stops its processes.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
-    known = DEFAULT_TESTS + LARGE_TESTS
+    known = DEFAULT_TESTS + LARGE_TESTS + GENERATORS
     names = [argument for argument in sys.argv[1:] if argument in known] or DEFAULT_TESTS
     modules = {name: importlib.import_module(name) for name in names}
     parser = argparse.ArgumentParser(prog="just compat")

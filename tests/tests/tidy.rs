@@ -171,3 +171,29 @@ fn all_dependencies_are_published_crates() {
         }
     }
 }
+
+#[test]
+fn every_readme_guarantee_links_to_a_test() {
+    let read = |path: &str| fs::read_to_string(Path::new(ROOT).join(path)).expect(path);
+    let readme = read("README.md");
+    let section = readme
+        .split("\n## ")
+        .find(|section| section.starts_with("Guarantees"))
+        .expect("the README has a section on guarantees");
+    assert!(section.contains("\n* "), "no guarantees are listed");
+    for guarantee in section.split("\n* ").skip(1) {
+        assert!(guarantee.contains("[`"), "no test for {guarantee}");
+        for link in guarantee.split("[`").skip(1) {
+            let (name, rest) = link.split_once("`](").expect("link has a target");
+            let (path, _) = rest.split_once(')').expect("link is closed");
+            let (source, signature) = (read(path), format!("fn {name}("));
+            let is_test = source
+                .lines()
+                .zip(source.lines().skip(1))
+                .any(|(above, line)| {
+                    line.contains(&signature) && above.starts_with("#[") && above.contains("test")
+                });
+            assert!(is_test, "{path} has no test `{name}`");
+        }
+    }
+}

@@ -22,6 +22,7 @@ mod disk_rollback;
 mod edge_cases;
 mod etcd;
 mod exactly_once;
+mod format_fixtures;
 mod hibernation;
 mod history;
 mod hot_ranges;
