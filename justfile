@@ -229,7 +229,7 @@ deny:
 sbom:
     bash deploy/sbom.sh
 
-# Profile CPU time by role and function: `just profile [put|get] [CLIENTS=64] [RANGES=8]`
+# Profile CPU by function and thread: `just profile [put|get] [CLIENTS=64] [RANGES=8] [THREADS]`
 profile *args:
     cargo build --profile {{bench_profile}}
     bash bench/profile.sh "{{bench_dir}}/holdfast" {{args}}

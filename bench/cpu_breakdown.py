@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints CPU usage by role and function from a perf recording. Called by profile.sh.
+"""Prints CPU usage by role, function and thread from a perf recording. Called by profile.sh.
 
 Usage: cpu_breakdown.py PERF.DATA CLUSTER.JSON GENERATOR-PID
 
@@ -15,7 +15,8 @@ from collections import Counter, defaultdict
 from pathlib import Path
 
 SAMPLE = re.compile(
-    r"\s*(?P<thread>.+?)\s+(?P<pid>-?\d+)\s+[0-9a-f]+ (?P<function>.*) \((?P<object>.*)\)"
+    r"\s*(?P<thread>.+?)\s+(?P<pid>-?\d+)/(?P<tid>-?\d+)"
+    r"\s+[0-9a-f]+ (?P<function>.*) \((?P<object>.*)\)"
 )
 # Store activity by thread name prefix.
 STORE_THREADS = {
@@ -40,19 +41,22 @@ def classify(process, thread):
 
 
 def count_samples(recording, processes):
-    """Counts samples by role and function. Kernel functions are prefixed with `[k]`."""
-    script = ["perf", "script", "--input", recording, "--fields", "comm,pid,ip,sym,dso"]
-    roles = defaultdict(Counter)
+    """Counts samples by role and function, and those of stores and routers also by thread.
+
+    Kernel functions are prefixed with `[k]`.
+    """
+    script = ["perf", "script", "--input", recording, "--fields", "comm,pid,tid,ip,sym,dso"]
+    roles, threads = defaultdict(Counter), defaultdict(Counter)
     for line in subprocess.run(
         script, check=True, stdout=subprocess.PIPE, text=True
     ).stdout.splitlines():
         sample = SAMPLE.fullmatch(line) or sys.exit(f"unrecognized `perf script` line: {line}")
-        role = classify(
-            processes.get(int(sample["pid"]), "kernel threads and other processes"),
-            sample["thread"],
-        )
+        process = processes.get(int(sample["pid"]), "kernel threads and other processes")
+        if process in ("store", "router"):
+            threads[process, sample["thread"]][sample["pid"], sample["tid"]] += 1
+        role = classify(process, sample["thread"])
         roles[role][("[k] " if "kernel" in sample["object"] else "") + sample["function"]] += 1
-    return roles
+    return roles, threads
 
 
 def print_report(roles):
@@ -69,13 +73,31 @@ def print_report(roles):
                 print(f"{count / total:7.1%}  {function}")
 
 
+def print_threads(threads):
+    """A process whose busiest thread has the share S can use at most 1/S cores."""
+    by_role, by_pid = Counter(), Counter()
+    for (role, _), counts in threads.items():
+        for (pid, _), count in counts.items():
+            by_role[role] += count
+            by_pid[pid] += count
+    print("\nBy thread name: share of the role, top share of one thread in its process, threads")
+    ordered = sorted(threads.items(), key=lambda item: (item[0][0], -item[1].total()))
+    for (role, name), counts in ordered:
+        share = counts.total() / by_role[role]
+        largest = max(count / by_pid[pid] for (pid, _), count in counts.items())
+        print(f"{share:7.1%} {largest:7.1%} {len(counts):4}  {role}: {name}")
+
+
 def main():
     if len(sys.argv) != 4:
         sys.exit(__doc__)
     recording, cluster, generator = sys.argv[1:]
     members = json.loads(Path(cluster).read_text(encoding="utf-8"))["members"]
     processes = {member["pid"]: member["name"].partition("-")[0] for member in members}
-    print_report(count_samples(recording, processes | {0: IDLE, int(generator): "load generator"}))
+    processes |= {0: IDLE, int(generator): "load generator"}
+    roles, threads = count_samples(recording, processes)
+    print_report(roles)
+    print_threads(threads)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
 # CPU profile of a local cluster under load. Samples the whole machine with perf and reports CPU
-# usage by role, then by function for the busiest roles. The recording is kept in target/profile for
-# `perf report`.
+# usage by role, by function for the busiest roles, and by thread name. The recording is kept in
+# target/profile for `perf report`.
 #
-# Usage: bench/profile.sh HOLDFAST [WORKLOAD [CLIENTS [RANGES]]]
+# Usage: bench/profile.sh HOLDFAST [WORKLOAD [CLIENTS [RANGES [THREADS]]]]
+#
+# THREADS is the number of worker threads of each store and router.
 #
 # `just profile` first builds HOLDFAST with the `dist` Cargo profile. Needs root and the Debian
 # packages linux-perf and python3.
@@ -14,6 +16,7 @@ holdfast=$(realpath "$1")
 workload=${2:-put}
 clients=${3:-64}
 ranges=${4:-8}
+[ -z "${5:-}" ] || export HOLDFAST_STORE_THREADS=$5 HOLDFAST_ROUTER_THREADS=$5
 seconds=6
 command -v perf >/dev/null || { echo "perf not found: apt-get install linux-perf"; exit 1; }
 

@@ -33,6 +33,8 @@ pub struct NetnsOptions {
     /// The binary of another version. If set, members switch between the two versions at every
     /// start.
     pub other_version: Option<PathBuf>,
+    /// Number of worker threads of each store and router, at least 1. `None` keeps their defaults.
+    pub threads: Option<usize>,
 }
 
 impl Default for NetnsOptions {
@@ -43,6 +45,7 @@ impl Default for NetnsOptions {
             routers: 2,
             failpoints: String::new(),
             other_version: None,
+            threads: None,
         }
     }
 }

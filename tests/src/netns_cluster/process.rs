@@ -84,6 +84,9 @@ pub(super) fn configure_members(
                 add_flag("members", members.join(","));
             } else {
                 add_flag("placement", placements.join(","));
+                if let Some(threads) = options.threads {
+                    add_flag("threads", threads.to_string());
+                }
             }
             MemberProcess {
                 role,

@@ -40,6 +40,9 @@ struct Args {
     /// Binary of another version; members switch between the two versions at every restart
     #[arg(long, value_name = "PROGRAM")]
     mixed_version: Option<PathBuf>,
+    /// Number of worker threads of each store and router, except in runs with a planted bug
+    #[arg(long, conflicts_with = "planted")]
+    threads: Option<usize>,
     /// Run the short CI test instead: a fixed list of faults, then planted bugs that must be
     /// detected
     #[arg(long)]
@@ -87,6 +90,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     let options = NetnsOptions {
         failpoints: format!("answer-lost={}%return", args.lost_responses),
         other_version: args.mixed_version.clone(),
+        threads: args.threads,
         ..NetnsOptions::default()
     };
     let mut cluster = NetnsCluster::start(Path::new(PROGRAM), &dir, options).await?;
@@ -167,8 +171,11 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         scheduled
     });
     let dir = create_run_dir(&format!("{seed}-smoke"))?;
-    let mut cluster =
-        NetnsCluster::start(Path::new(PROGRAM), &dir, NetnsOptions::default()).await?;
+    let options = NetnsOptions {
+        threads: args.threads,
+        ..NetnsOptions::default()
+    };
+    let mut cluster = NetnsCluster::start(Path::new(PROGRAM), &dir, options).await?;
     let started = Instant::now();
     let round = Round {
         number: 1,
