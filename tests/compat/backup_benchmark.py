@@ -1,15 +1,12 @@
 """Measures the effect of a full backup on foreground latency and on memory use."""
 
-import base64
 import collections
 import contextlib
-import json
 import random
 import statistics
-import subprocess
 import time
 
-from harness import HOLDFAST, TIMEOUT, Holdfast, Loops, assert_equal, log, wait_for
+from harness import Holdfast, Loops, assert_equal, log, wait_for
 
 VALUE_BYTES = 4096
 WINDOW_SECONDS = 5
@@ -24,16 +21,10 @@ def add_arguments(parser):
     parser.add_argument("--rate", type=int, default=2000, help="foreground requests per second")
 
 
-def load(sandbox, cluster, gib):
+def load(cluster, gib):
     """Imports incompressible values."""
-    options = {"env": cluster.cli_environment, "stdin": subprocess.PIPE}
-    process = sandbox.spawn("import", HOLDFAST, "kv", "import", "-", **options)
-    with process.child.stdin as pipe:
-        for number in range(int(gib * 2**30) // VALUE_BYTES):
-            value = base64.b64encode(random.randbytes(VALUE_BYTES)).decode()
-            row = {"key": f"data/{number:09}", "value_base64": value}
-            pipe.write(f"{json.dumps(row)}\n".encode())
-    assert process.child.wait(TIMEOUT) == 0, process.output()
+    numbers = range(int(gib * 2**30) // VALUE_BYTES)
+    cluster.import_rows((f"data/{number:09}", random.randbytes(VALUE_BYTES)) for number in numbers)
     wait_for("the ranges to settle", lambda: cluster.cli_json("status")["settled"])
 
 
@@ -59,7 +50,7 @@ def measure(cluster, rate, processes, is_done):
 
 def run(sandbox, options):
     cluster = Holdfast(sandbox, routers=1)
-    load(sandbox, cluster, options.backup_gib)
+    load(cluster, options.backup_gib)
     # Any large read fills the block caches, which are within the stores' memory budgets.
     cluster.cli("kv", "count")
     # This also gives the compactions after the import time to finish.

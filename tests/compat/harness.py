@@ -1,5 +1,6 @@
 """Processes, clusters and assertions shared by the compatibility tests."""
 
+import base64
 import concurrent.futures
 import contextlib
 import http.client
@@ -109,6 +110,20 @@ def free_ports(count):
 def free_address():
     """Returns an unused `127.0.0.1:PORT`."""
     return f"127.0.0.1:{free_ports(1)}"
+
+
+def bench_key(index, count):
+    """Returns a key of `holdfast bench --keys COUNT`."""
+    return f"k{index * (10**15 // count):015}"
+
+
+def describe_report(report):
+    """Formats the JSON output of `holdfast bench` as one line."""
+    p50, p99 = (report["latency"][name] / 1000 for name in ("p50_us", "p99_us"))
+    return (
+        f"{report['workload']}, {report['clients']} clients: {report['operations_per_second']:.0f}"
+        f" ops/s, p50 {p50:.2f} ms, p99 {p99:.2f} ms, errors: {report['errors'] or 'none'}"
+    )
 
 
 class Loops(contextlib.AbstractContextManager):
@@ -247,6 +262,9 @@ class Holdfast:
     With `tls`, the cluster also requires credentials.
     """
 
+    # The default budget assumes that a store has the machine to itself.
+    store_settings = {"HOLDFAST_STORE_MEMORY_BYTES": "1GiB"}
+
     def __init__(self, sandbox, stores=3, routers=2, tls=False):
         self.sandbox = sandbox
         self.tls = tls
@@ -268,14 +286,11 @@ class Holdfast:
             )
 
         bootstrap = [f"--rpc={rpc}", f"--members=placement-1={rpc}", "--bootstrap"]
-        join = f"--placement={rpc}"
+        self.join = f"--placement={rpc}"
         self.placement = self._spawn("placement", 1, admin, *bootstrap)
-        self.stores = [
-            self._spawn("store", number, free_address(), f"--rpc={free_address()}", join)
-            for number in range(1, stores + 1)
-        ]
+        self.stores = [self.spawn_store(number) for number in range(1, stores + 1)]
         self.routers = [
-            self._spawn("router", number, endpoint, join)
+            self._spawn("router", number, endpoint, self.join)
             for number, endpoint in enumerate(self.endpoints, 1)
         ]
         self.processes = [self.placement, *self.stores, *self.routers]
@@ -296,9 +311,15 @@ class Holdfast:
         if self.tls:
             cert, key = self.certificate("create-node", name, "--role", role)
             argv += [f"--tls-ca={self.ca}", f"--tls-cert={cert}", f"--tls-key={key}"]
-        # The default budget assumes that a store has the machine to itself.
-        environment = {"HOLDFAST_STORE_MEMORY_BYTES": "1GiB", **os.environ}
-        return self.sandbox.spawn(name, *argv, env=environment)
+        environment = {**self.store_settings, **os.environ}
+        return self.sandbox.spawn(name, *self.wrapper(role, number), *argv, env=environment)
+
+    def wrapper(self, role, number):
+        """Returns the prefix of a server's command. Subclasses override this."""
+        return []
+
+    def spawn_store(self, number):
+        return self._spawn("store", number, free_address(), f"--rpc={free_address()}", self.join)
 
     def recreate(self):
         """Replaces the cluster with an empty one that has the same addresses and certificates."""
@@ -324,6 +345,36 @@ class Holdfast:
             and status["sequencer"] is not None
             and status["sequencer"]["voters"] >= 3
         )
+
+    def has_no_operators(self):
+        return self.cli_json("status")["counts"]["operators"] == 0
+
+    def describe_store(self, store):
+        """Returns the item of `store ls` for a process, or None if it has not registered."""
+        return {item["name"]: item for item in self.cli_json("store", "ls")}.get(store.name)
+
+    def has_caught_up(self, store):
+        """Returns whether `store` has applied, in every range, what the other stores have."""
+
+        def applied(process):
+            url = f"http://{self.describe_store(process)['http']}/debug/ranges"
+            items = json.loads(http_get(url))["items"]
+            return [(item["range"], item["applied"]["index"]) for item in items if item["applied"]]
+
+        goals = [goal for other in self.stores if other is not store for goal in applied(other)]
+        indexes = dict(applied(store))
+        return all(indexes.get(range, -1) >= index for range, index in goals)
+
+    def import_rows(self, rows):
+        """Runs `kv import` on pairs of a text key and a binary value."""
+        options = {"env": self.cli_environment, "stdin": subprocess.PIPE}
+        argv = [HOLDFAST, "kv", "import", f"--timeout={TIMEOUT}s", "-"]
+        process = self.sandbox.spawn("import", *argv, **options)
+        with contextlib.suppress(BrokenPipeError), process.child.stdin as pipe:
+            for key, value in rows:
+                row = {"key": key, "value_base64": base64.b64encode(value).decode()}
+                pipe.write(f"{json.dumps(row)}\n".encode())
+        assert process.child.wait(TIMEOUT) == 0, process.output()
 
     def cli(self, *arguments):
         """Runs a `holdfast` command as an admin and returns its output."""

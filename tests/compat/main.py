@@ -30,7 +30,13 @@ DEFAULT_TESTS = [
     "backup",
 ]
 # These need a lot of disk space or an idle machine, so they run only when named.
-LARGE_TESTS = ["kubernetes_large", "import_benchmark", "backup_benchmark"]
+LARGE_TESTS = [
+    "kubernetes_large",
+    "import_benchmark",
+    "backup_benchmark",
+    "memory_benchmark",
+    "network_benchmark",
+]
 # These write to the repository, so they also run only when named.
 GENERATORS = ["format_fixture"]
 

@@ -1,0 +1,93 @@
+"""Network namespaces with a delay between them. Needs root, `ip` and `nsenter`.
+
+Each zone has one TUN device. A relay process forwards IP packets between the devices after half the
+round-trip time (RTT), so the kernel does not need netem. The namespaces have no names and no link
+to the host, and disappear with their last process.
+"""
+
+import collections
+import contextlib
+import ctypes
+import fcntl
+import os
+import select
+import socket
+import struct
+import sys
+import time
+
+from harness import TIMEOUT, command
+
+HOSTS = ["10.77.0.1", "10.77.0.2", "10.77.0.3"]
+# Jumbo frames reduce the CPU time of the relay.
+MTU = 9000
+
+CLONE_NEWNET = 0x4000_0000
+TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x4004_54CA, 0x1, 0x1000
+
+
+def libc(function, *arguments):
+    """Calls a C function. `os` has `unshare` and `setns` only from Python 3.12."""
+    if getattr(ctypes.CDLL(None, use_errno=True), function)(*arguments) != 0:
+        raise OSError(ctypes.get_errno(), f"{function} failed; network namespaces need root")
+
+
+def create(sandbox, rtt_ms):
+    """Creates a zone for each of HOSTS, and returns the prefixes of commands that run in them.
+
+    The calling thread, and what it starts, is in the first zone until the sandbox closes.
+    """
+
+    def open_fd(path, flags=os.O_RDONLY):
+        fd = os.open(path, flags)
+        sandbox.callback(os.close, fd)
+        return fd
+
+    sandbox.callback(libc, "setns", open_fd("/proc/thread-self/ns/net"), CLONE_NEWNET)
+    namespaces, devices = [], []
+    for host in HOSTS:
+        libc("unshare", CLONE_NEWNET)
+        namespaces.append(open_fd("/proc/thread-self/ns/net"))
+        devices.append(open_fd("/dev/net/tun", os.O_RDWR))
+        fcntl.ioctl(devices[-1], TUNSETIFF, struct.pack("16sH22x", b"zone", IFF_TUN | IFF_NO_PI))
+        command("ip", "address", "add", f"{host}/24", "dev", "zone")
+        command("ip", "link", "set", "zone", "up", "mtu", MTU, "txqueuelen", 10_000)
+        command("ip", "link", "set", "lo", "up")
+    libc("setns", namespaces[0], CLONE_NEWNET)
+    argv = [sys.executable, "-B", __file__, rtt_ms / 2000, *devices]
+    sandbox.spawn("relay", *argv, pass_fds=devices).wait_for_output("ready")
+    return [["nsenter", f"--net=/proc/{os.getpid()}/fd/{fd}"] for fd in namespaces]
+
+
+def measure_rtt_ms():
+    """Returns the time that the second zone takes to refuse a connection."""
+    with socket.socket() as probe, contextlib.suppress(ConnectionRefusedError):
+        probe.settimeout(TIMEOUT)
+        started = time.monotonic()
+        probe.connect((HOSTS[1], 1))
+    return (time.monotonic() - started) * 1000
+
+
+def relay(delay_seconds, devices):
+    # Time that the relay waits for a CPU adds to the delay.
+    try:
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+    except PermissionError:
+        print("real-time scheduling is not permitted; the RTT will rise under load")
+    print("ready", flush=True)
+    routes = dict(zip(map(socket.inet_aton, HOSTS), devices))
+    # The TCP windows bound this queue.
+    queue = collections.deque()
+    while True:
+        timeout = max(0, queue[0][0] - time.monotonic()) if queue else None
+        for source in select.select(devices, [], [], timeout)[0]:
+            packet = os.read(source, MTU)
+            # Bytes 16 to 19 of an IPv4 header are the destination address.
+            if target := routes.get(packet[16:20]):
+                queue.append((time.monotonic() + delay_seconds, target, packet))
+        while queue and queue[0][0] <= time.monotonic():
+            os.write(*queue.popleft()[1:])
+
+
+if __name__ == "__main__":
+    relay(float(sys.argv[1]), [int(fd) for fd in sys.argv[2:]])
