@@ -24,7 +24,7 @@
 //! [`Epoch::bounds`]: holdfast_common::types::range::Epoch::bounds
 //! [`Epoch::membership`]: holdfast_common::types::range::Epoch::membership
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -39,10 +39,36 @@ use serde::{Deserialize, Serialize};
 /// ranges have the same start key; no range starts inside another with an equal or higher bounds
 /// version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(from = "StoredMap")]
 pub struct RangeMap {
     ranges: BTreeMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,
     system: Option<Descriptor>,
+    /// Start keys of the few ranges that overlap the next range. Only these can contain a key
+    /// without being the last range that starts at or before it.
+    #[serde(skip)]
+    overlapping: BTreeSet<Bytes>,
+}
+
+/// The serialized fields of a [`RangeMap`].
+#[derive(Deserialize)]
+struct StoredMap {
+    ranges: BTreeMap<RangeId, Descriptor>,
+    by_start: BTreeMap<Bytes, RangeId>,
+    system: Option<Descriptor>,
+}
+
+impl From<StoredMap> for RangeMap {
+    fn from(stored: StoredMap) -> Self {
+        let mut map = Self {
+            ranges: stored.ranges,
+            by_start: stored.by_start,
+            system: stored.system,
+            overlapping: BTreeSet::new(),
+        };
+        map.overlapping = map.filter_overlapping(map.by_start.keys());
+        map
+    }
 }
 
 /// Effect of merging one descriptor into the map.
@@ -90,8 +116,13 @@ impl RangeMap {
                 self.by_start.remove(removed.span.start());
             }
         }
-        self.by_start.insert(merged.span.start().clone(), merged.id);
+        let start = merged.span.start().clone();
+        self.by_start.insert(start.clone(), merged.id);
         self.ranges.insert(merged.id, merged);
+        // Only this range and its predecessor can have begun to overlap their successors.
+        let affected = self.by_start.range(..=start).rev().take(2);
+        let candidates = affected.map(|(start, _)| start).chain(&self.overlapping);
+        self.overlapping = self.filter_overlapping(candidates);
         update
     }
 
@@ -271,12 +302,19 @@ impl RangeMap {
     fn other_owner_of_start(&self, range: &Descriptor) -> Option<&Descriptor> {
         let start = &range.span.start()[..];
         let up_to = (Bound::Unbounded, Bound::Included(start));
-        let mut earlier = self
-            .by_start
-            .range::<[u8], _>(up_to)
-            .rev()
-            .filter_map(|(_, id)| self.ranges.get(id));
-        earlier.find(|other| other.id != range.id && other.span.contains(start))
+        let overlapping = self.overlapping.range::<[u8], _>(up_to).rev();
+        let overlapping = overlapping.filter_map(|key| self.find(key));
+        let mut candidates = self.find(start).into_iter().chain(overlapping);
+        candidates.find(|other| other.id != range.id && other.span.contains(start))
+    }
+
+    /// Returns those of `starts` at which a range starts that overlaps the next range.
+    fn filter_overlapping<'a>(&self, starts: impl Iterator<Item = &'a Bytes>) -> BTreeSet<Bytes> {
+        let ranges = starts.filter_map(|start| self.ranges.get(self.by_start.get(start)?));
+        ranges
+            .filter(|range| self.effective_span(range) != range.span)
+            .map(|range| range.span.start().clone())
+            .collect()
     }
 }
 
@@ -285,6 +323,7 @@ mod tests {
     //! Range map tests. Given a cluster's whole history in any order and with duplicates, the map
     //! must converge to the final state.
 
+    use holdfast_common::proto;
     use holdfast_common::types::ids::{ReplicaId, StoreId};
     use holdfast_common::types::key::Key;
     use holdfast_common::types::range::{Epoch, Replica, Role};
@@ -397,6 +436,13 @@ mod tests {
     }
 
     #[test]
+    fn range_supersedes_reports_beyond_a_newer_range_inside_it() {
+        let map = map(&[range(1, "a", "z", 5, 1), range(3, "f", "g", 7, 1)]);
+        assert!(!map.would_update(&range(2, "m", "z", 4, 1)));
+        assert!(map.would_update(&range(4, "m", "z", 7, 1)));
+    }
+
+    #[test]
     fn uninitialized_replica_is_ignored() {
         let mut empty = range(1, "", "", 0, 0);
         empty.replicas.clear();
@@ -497,6 +543,9 @@ mod tests {
                 map.validate()
                     .map_err(|error| TestCaseError::fail(error.to_string()))?;
                 prop_assert_eq!(update.changed, before != map);
+                // Decoding rebuilds the index of overlaps, which `update` maintains incrementally.
+                let decoded: RangeMap = proto::decode(&proto::encode(&map)).unwrap();
+                prop_assert_eq!(&decoded, &map);
                 for previous in before.iter() {
                     // A known range is either reported as removed or keeps at least its epoch.
                     let now = map.get(previous.id);
