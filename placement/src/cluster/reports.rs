@@ -199,7 +199,10 @@ impl StoreReports {
         if same_incarnation && !heartbeat.full {
             return Vec::new();
         }
-        self.stores.remove(&heartbeat.store);
+        if self.stores.remove(&heartbeat.store).is_none() {
+            // After a failover, this saves a scan of all leaders for every store.
+            return Vec::new();
+        }
         self.leaders
             .iter()
             .filter(|(_, leader)| leader.store == heartbeat.store)

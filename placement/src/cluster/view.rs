@@ -251,6 +251,14 @@ impl<'a> ClusterView<'a> {
         self.busy.get_or_init(running).contains(&range)
     }
 
+    /// Returns the operator that is running on a range. Takes constant time if there is none.
+    pub fn operator_on(&self, range: RangeId) -> Option<&'a Operator> {
+        if !self.has_operator(range) {
+            return None;
+        }
+        self.state.operators.on_range(range)
+    }
+
     /// Returns true if a range has no running operator and is not in a joint configuration.
     pub fn is_idle(&self, range: &Descriptor) -> bool {
         !self.has_operator(range.id) && !range.is_joint()

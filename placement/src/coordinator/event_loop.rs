@@ -4,6 +4,7 @@
 //! operator steps to stores. Pure functions of a [`ClusterView`] make all decisions; this module
 //! turns them into Raft commands and RPCs.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -216,7 +217,8 @@ fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
         .routers
         .retain(|address, _| state.routers.contains_key(address));
     reports.retain_ranges(|range| state.map.get(range).is_some());
-    reports.retain_stores(|store| state.present_stores().any(|present| present.id == store));
+    let present: BTreeSet<StoreId> = state.present_stores().map(|store| store.id).collect();
+    reports.retain_stores(|store| present.contains(&store));
 }
 
 fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {

@@ -229,7 +229,11 @@ impl RangeMap {
                     .then(|| Span::new(from, range.span.start().clone()).ok())
                     .flatten(),
             );
-            let end = self.effective_span(range).end().clone();
+            let end = if self.overlapping.contains(range.span.start()) {
+                self.effective_span(range).end().clone()
+            } else {
+                range.span.end().clone()
+            };
             expected = (!end.is_empty()).then_some(end);
         }
         holes.extend(expected.and_then(|from| Span::new(from, Bytes::new()).ok()));

@@ -123,7 +123,7 @@ impl<'a> BalancePlan<'a> {
         let mut skewed = Vec::new();
         for range in view.state.map.iter() {
             let weight = range_weight(range, view);
-            let running = view.state.operators.on_range(range.id);
+            let running = view.operator_on(range.id);
             let projected = running.map(|operator| operator.resulting_descriptor(range));
             for replica in &projected.as_ref().unwrap_or(range).replicas {
                 if let Some(store_weight) = weights.get_mut(&replica.store) {

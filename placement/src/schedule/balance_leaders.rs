@@ -108,6 +108,9 @@ fn preferred_transfer(
 ) -> Option<(StoreId, StoreId)> {
     let from = view.leader(range.id)?.store;
     let current_rank = preference_rank(range, from, view);
+    if current_rank == 0 {
+        return None;
+    }
     // Stores that are being evacuated are left to `evacuate`.
     let better = leader_candidates(range, view)
         .into_iter()

@@ -159,7 +159,7 @@ pub(super) fn is_schedulable(store: StoreId, view: &ClusterView<'_>) -> bool {
 pub(super) fn projected_leader_counts(view: &ClusterView<'_>) -> BTreeMap<StoreId, usize> {
     let mut counts = BTreeMap::new();
     for range in view.state.map.iter() {
-        let running = view.state.operators.on_range(range.id);
+        let running = view.operator_on(range.id);
         let leader = match running.map(|operator| &operator.intent.kind) {
             Some(
                 OperatorKind::TransferLeader { to } | OperatorKind::Scatter { leader: to, .. },

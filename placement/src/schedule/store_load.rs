@@ -177,7 +177,7 @@ pub(super) fn range_load(range: RangeId, view: &ClusterView<'_>) -> f64 {
 /// Returns the store that will lead a range after its running operator.
 pub(super) fn projected_leader(range: &Descriptor, view: &ClusterView<'_>) -> Option<StoreId> {
     let current = view.leader(range.id).map(|leader| leader.store)?;
-    let running = view.state.operators.on_range(range.id);
+    let running = view.operator_on(range.id);
     match running.map(|operator| &operator.intent) {
         Some(intent) => match &intent.kind {
             OperatorKind::TransferLeader { to } => Some(*to),
