@@ -39,8 +39,14 @@ use crate::schedule::{decision, interval, store_load};
 /// Interval between passes when nothing wakes the loop.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Interval between updates of the metrics and the heatmap.
+/// Minimum interval between updates of the metrics and the heatmap.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Duration of a scan over all ranges after which the coordinator pauses.
+const LONG_SCAN: Duration = Duration::from_millis(100);
+
+/// Length of that pause. It exceeds the time for which Raft heartbeats wait to be batched.
+const SCAN_PAUSE: Duration = Duration::from_millis(25);
 
 /// Delay before a new leader retries its initial ReadIndex.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -153,6 +159,7 @@ async fn coordinate(member: &Arc<Member>) {
     let (mut ticks, mut last_scheduled, mut last_stats_update) =
         (clock::every(TICK_INTERVAL), None, None);
     let mut schedule_interval = interval::MIN_INTERVAL;
+    let mut stats_interval = STATS_INTERVAL;
     loop {
         let wait_started = clock::now();
         tokio::select! {
@@ -177,9 +184,11 @@ async fn coordinate(member: &Arc<Member>) {
         }
         dispatch_steps(member, &leader);
         let previous = last_stats_update;
-        if is_due(&mut last_stats_update, STATS_INTERVAL) {
+        if is_due(&mut last_stats_update, stats_interval) {
             let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
-            update_stats(member, &leader, elapsed);
+            let started = clock::now();
+            update_stats(member, &leader, elapsed).await;
+            stats_interval = interval::next_interval(started.elapsed(), false).max(STATS_INTERVAL);
         }
         reconcile::reconcile(member, &conf_change);
     }
@@ -187,14 +196,29 @@ async fn coordinate(member: &Arc<Member>) {
 
 /// Updates the metrics, the load sampling threshold and the heatmap, requeues reports that the map
 /// has missed, and drops the data of removed ranges, stores and routers.
-fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
-    let lag = member.with_view(leader, LagTracker::observe);
+async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
+    let lag = scan(|| member.with_view(leader, LagTracker::observe)).await;
     leader.reports().lag = lag;
-    metrics::observe_health(&member.health(leader));
+    scan(|| metrics::observe_health(&member.health(leader))).await;
+    scan(|| member.with_view(leader, metrics::observe)).await;
+    scan(|| update_loads(member, leader, elapsed)).await;
+    scan(|| reconcile_reports(member, leader)).await;
+}
+
+/// Runs a scan over all ranges, and pauses if it took long. Raft may share the thread, and
+/// consecutive scans could otherwise delay its heartbeats beyond the election timeout.
+async fn scan<T>(work: impl FnOnce() -> T) -> T {
+    let started = clock::now();
+    let result = work();
+    if started.elapsed() >= LONG_SCAN {
+        clock::sleep(SCAN_PAUSE).await;
+    }
+    result
+}
+
+fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
     let loads: Vec<(Bytes, Load)> = member.with_view(leader, |view| {
-        metrics::observe(view);
         leader.set_sample_threshold(store_load::sampling_threshold(view));
-        leader.mark_dirty(replica_checker::reports_filling_holes(view));
         let load = |range| {
             view.reports
                 .leader_stats(range)
@@ -211,6 +235,10 @@ fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
         elapsed.as_secs_f64(),
         loads.into_iter(),
     );
+}
+
+fn reconcile_reports(member: &Member, leader: &LeaderState) {
+    leader.mark_dirty(member.with_view(leader, replica_checker::reports_filling_holes));
     let state = member.group.shared().state();
     let mut reports = leader.reports();
     reports
@@ -393,12 +421,14 @@ async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result
 async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Error> {
     reassign_initial_range(member, leader).await?;
     let started = clock::now();
-    let proposals = member.with_view(leader, |view| {
+    let check = |view: &ClusterView<'_>| {
         let mut scheduling = leader.scheduling();
         scheduling.replica_checker.check(view);
         scheduling.drain_progress.observe(view);
-        scheduling.controller.run_schedulers(view)
-    });
+    };
+    scan(|| member.with_view(leader, check)).await;
+    let propose = |view: &ClusterView<'_>| leader.scheduling().controller.run_schedulers(view);
+    let proposals = scan(|| member.with_view(leader, propose)).await;
     let is_idle = member
         .group
         .shared()
