@@ -56,6 +56,9 @@ pub struct LeaderState {
     sample_above: AtomicU64,
     /// Presplit jobs.
     presplits: Mutex<PresplitJobs>,
+    /// Held while a watcher lists all ranges. After a failover every watcher does so, and Raft must
+    /// be able to run in between.
+    pub(crate) full_map_lock: tokio::sync::Mutex<()>,
     wake: Notify,
     /// Number of clients subscribed to the live event stream.
     pub watchers: AtomicUsize,
@@ -98,6 +101,7 @@ impl LeaderState {
             sample_above: AtomicU64::new(u64::MAX),
             // Job IDs must not collide with those of the previous leader.
             presplits: Mutex::new(PresplitJobs::starting_after(clock::wall_ms())),
+            full_map_lock: tokio::sync::Mutex::new(()),
             wake: Notify::new(),
             watchers: AtomicUsize::new(0),
             state_cache: LiveStateCache::default(),

@@ -161,7 +161,7 @@ impl WatchHub {
         ))
     }
 
-    /// Returns the events that bring a watcher from `from` to the current state and reports.
+    /// Returns the events that bring a watcher from `from` to the current state.
     ///
     /// # Errors
     /// Fails if `from` is no longer valid. Start over with [`WatchHub::full_map`].
@@ -169,8 +169,7 @@ impl WatchHub {
         &self,
         from: MapVersion,
         state: &ClusterState,
-        reports: &StoreReports,
-    ) -> Result<Vec<MapEvent>, PositionLost> {
+    ) -> Result<Vec<MapPage>, PositionLost> {
         let (changes, version) = self.changes_since(from)?;
         let (mut ranges, mut stores) = (Vec::new(), Vec::new());
         for change in changes {
@@ -179,9 +178,7 @@ impl WatchHub {
                 MapChange::Store(id) => stores.push(id),
             }
         }
-        Ok(build_events(
-            false, from, version, &ranges, &stores, state, reports,
-        ))
+        Ok(build_pages(false, from, version, &ranges, &stores, state))
     }
 
     /// Returns the whole current map. `state` must be locked before the call, so that concurrent
@@ -189,7 +186,7 @@ impl WatchHub {
     ///
     /// While the map has holes, the events are not marked `full`. The watcher's cached routes for
     /// those keys may be correct, and all of them are if the placement driver has lost its state.
-    pub fn full_map(&self, state: &ClusterState, reports: &StoreReports) -> Vec<MapEvent> {
+    pub fn full_map(&self, state: &ClusterState) -> Vec<MapPage> {
         let version = self.ring.lock().version;
         let ranges: Vec<RangeId> = state.map.iter_with_system().map(|range| range.id).collect();
         let stores: Vec<StoreId> = state.present_stores().map(|store| store.id).collect();
@@ -198,21 +195,45 @@ impl WatchHub {
             ..version
         };
         let full = state.map.holes().is_empty();
-        build_events(full, partial, version, &ranges, &stores, state, reports)
+        build_pages(full, partial, version, &ranges, &stores, state)
     }
 }
 
-/// Builds one event, or several if there are many ranges. Only the last event advances the
-/// watcher's position.
-fn build_events(
+/// An event whose routes are looked up just before it is sent. A watcher thus holds range IDs
+/// instead of a copy of the map. A range that changes in the meantime is sent again later.
+#[derive(Debug, PartialEq, Eq)]
+pub struct MapPage {
+    event: MapEvent,
+    ranges: Vec<RangeId>,
+}
+
+impl MapPage {
+    /// Returns the event, with the current routes of its ranges.
+    pub fn into_event(self, state: &ClusterState, reports: &StoreReports) -> MapEvent {
+        let mut event = self.event;
+        for id in self.ranges {
+            match state.map.get(id) {
+                Some(descriptor) => event.ranges.push(RangeRoute {
+                    descriptor: descriptor.clone(),
+                    leader: reports.leader(id).map(|leader| leader.store),
+                }),
+                None => event.removed_ranges.push(id),
+            }
+        }
+        event
+    }
+}
+
+/// Builds one page, or several if there are many ranges. Only the last page advances the watcher's
+/// position.
+fn build_pages(
     full: bool,
     before: MapVersion,
     after: MapVersion,
     ranges: &[RangeId],
     stores: &[StoreId],
     state: &ClusterState,
-    reports: &StoreReports,
-) -> Vec<MapEvent> {
+) -> Vec<MapPage> {
     let stores = stores.iter().filter_map(|id| state.stores.get(id));
     let stores = stores
         .map(|store| StoreRoute {
@@ -220,38 +241,23 @@ fn build_events(
             rpc_address: store.rpc_address.clone(),
         })
         .collect();
-    let event = |full, stores| MapEvent {
-        version: before,
-        full,
-        ranges: Vec::new(),
-        removed_ranges: Vec::new(),
-        stores,
+    let page = |full, stores, ranges: &[RangeId]| MapPage {
+        event: MapEvent {
+            version: before,
+            full,
+            ranges: Vec::new(),
+            removed_ranges: Vec::new(),
+            stores,
+        },
+        ranges: ranges.to_vec(),
     };
-    let mut events = vec![event(full, stores)];
-    for (i, page) in ranges.chunks(MAX_RANGES_PER_EVENT).enumerate() {
-        if i > 0 {
-            events.push(event(false, Vec::new()));
-        }
-        let Some(event) = events.last_mut() else {
-            continue;
-        };
-        for id in page {
-            match state.map.get(*id) {
-                Some(descriptor) => {
-                    let leader = reports.leader(*id).map(|leader| leader.store);
-                    event.ranges.push(RangeRoute {
-                        descriptor: descriptor.clone(),
-                        leader,
-                    });
-                }
-                None => event.removed_ranges.push(*id),
-            }
-        }
+    let mut chunks = ranges.chunks(MAX_RANGES_PER_EVENT);
+    let mut pages = vec![page(full, stores, chunks.next().unwrap_or_default())];
+    pages.extend(chunks.map(|ranges| page(false, Vec::new(), ranges)));
+    if let Some(last) = pages.last_mut() {
+        last.event.version = after;
     }
-    if let Some(last) = events.last_mut() {
-        last.version = after;
-    }
-    events
+    pages
 }
 
 #[cfg(test)]
@@ -263,6 +269,13 @@ mod tests {
     use super::*;
     use crate::tests::mock_cluster::MockCluster;
 
+    fn resolve(pages: Vec<MapPage>, cluster: &MockCluster) -> Vec<MapEvent> {
+        pages
+            .into_iter()
+            .map(|page| page.into_event(&cluster.state, &cluster.reports))
+            .collect()
+    }
+
     fn changed(ranges: &[u64]) -> StateChanges {
         StateChanges {
             ranges: ranges.iter().map(|id| RangeId(*id)).collect(),
@@ -273,7 +286,7 @@ mod tests {
     #[test]
     fn watcher_receives_changes_since_its_position() {
         let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
-        let events = hub.full_map(&cluster.state, &cluster.reports);
+        let events = resolve(hub.full_map(&cluster.state), &cluster);
         assert_eq!(
             (
                 events.len(),
@@ -290,7 +303,7 @@ mod tests {
             stores: vec![StoreId(1)],
             ..changed(&[1])
         });
-        let events = hub.events(from, &cluster.state, &cluster.reports).unwrap();
+        let events = resolve(hub.events(from, &cluster.state).unwrap(), &cluster);
         assert_eq!(
             (events.len(), events[0].full, events[0].ranges.len()),
             (1, false, 1)
@@ -300,16 +313,17 @@ mod tests {
             (&[RangeId(9)][..], 1)
         );
         assert_eq!(events[0].version.number, from.number + 4);
-        let nothing = hub
-            .events(events[0].version, &cluster.state, &cluster.reports)
-            .unwrap();
+        let nothing = resolve(
+            hub.events(events[0].version, &cluster.state).unwrap(),
+            &cluster,
+        );
         assert!(nothing[0].ranges.is_empty() && nothing[0].stores.is_empty());
     }
 
     #[test]
     fn map_with_holes_is_not_marked_full() {
         let (mut cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
-        let is_full = |state: &ClusterState| hub.full_map(state, &StoreReports::default())[0].full;
+        let is_full = |state: &ClusterState| hub.full_map(state)[0].event.full;
         assert!(!is_full(&ClusterState::default()), "the map is empty");
         assert!(is_full(&cluster.state));
         let whole = cluster.state.map.get(RangeId(1)).unwrap().clone();
@@ -332,32 +346,22 @@ mod tests {
     #[test]
     fn foreign_or_evicted_position_is_lost() {
         let (cluster, hub) = (MockCluster::new(&["a"]), WatchHub::default());
-        let from = hub.full_map(&cluster.state, &cluster.reports)[0].version;
+        let from = hub.full_map(&cluster.state)[0].event.version;
         for _ in 0..=MAX_CHANGES {
             hub.publish(changed(&[1]));
         }
-        assert_eq!(
-            hub.events(from, &cluster.state, &cluster.reports),
-            Err(PositionLost)
-        );
+        assert_eq!(hub.events(from, &cluster.state), Err(PositionLost));
         let near = MapVersion {
             number: from.number + 1,
             ..from
         };
-        assert!(hub.events(near, &cluster.state, &cluster.reports).is_ok());
+        assert!(hub.events(near, &cluster.state).is_ok());
         assert_eq!(
-            hub.events(
-                MapVersion { number: 0, ..from },
-                &cluster.state,
-                &cluster.reports
-            ),
+            hub.events(MapVersion { number: 0, ..from }, &cluster.state),
             Err(PositionLost)
         );
         hub.restart();
-        assert_eq!(
-            hub.events(near, &cluster.state, &cluster.reports),
-            Err(PositionLost)
-        );
+        assert_eq!(hub.events(near, &cluster.state), Err(PositionLost));
     }
 
     #[test]
@@ -384,7 +388,7 @@ mod tests {
                 ..whole.clone()
             });
         }
-        let events = hub.full_map(&cluster.state, &cluster.reports);
+        let events = resolve(hub.full_map(&cluster.state), &cluster);
         let shape: Vec<_> = events
             .iter()
             .map(|event| (event.full, event.ranges.len(), event.version.number))

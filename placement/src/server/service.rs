@@ -561,21 +561,22 @@ async fn stream_map_changes(
     let mut sent_version = from;
     loop {
         position.mark_unchanged();
-        let events = {
-            let (state, reports) = (shared.state(), leader.reports());
-            let since = sent_version
-                .map(|sent_version| shared.hub().events(sent_version, &state, &reports));
-            match (since, from == sent_version) {
-                (Some(Ok(events)), _) => events,
-                // If the initial position is too old, send the whole map. A watcher that falls
-                // behind in mid-stream must reconnect.
-                (None | Some(Err(_)), true) => shared.hub().full_map(&state, &reports),
-                (_, false) => {
-                    return Some(Error::Unavailable("watcher fell too far behind".to_owned()));
-                }
+        let since = sent_version.map(|version| shared.hub().events(version, &shared.state()));
+        let pages = match (since, from == sent_version) {
+            (Some(Ok(pages)), _) => pages,
+            // If the initial position is too old, send the whole map. A watcher that falls behind
+            // in mid-stream must reconnect.
+            (None | Some(Err(_)), true) => {
+                let _guard = leader.full_map_lock.lock().await;
+                tokio::task::yield_now().await;
+                shared.hub().full_map(&shared.state())
+            }
+            (_, false) => {
+                return Some(Error::Unavailable("watcher fell too far behind".to_owned()));
             }
         };
-        for event in events {
+        for page in pages {
+            let event = member.with_view(leader, |view| page.into_event(view.state, view.reports));
             let version = event.version;
             tokio::select! {
                 sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => {
@@ -586,6 +587,8 @@ async fn stream_map_changes(
                 () = leader.ended() => return Some(member.group.not_leader()),
             }
             sent_version = Some(version);
+            // A send that is within the stream's window does not yield.
+            tokio::task::yield_now().await;
         }
         tokio::select! {
             changed = position.changed() => if changed.is_err() { return None },
