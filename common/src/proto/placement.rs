@@ -521,7 +521,7 @@ pub enum StepError {
     Rejected(String),
 }
 
-/// Subscribes to changes of the range map.
+/// Subscribes to changes of the range map. A store receives only [`MapEvent::stores`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchMapRequest {
     /// The version that the subscriber has. The stream starts after it, or with the full map if the

@@ -37,6 +37,7 @@ pub struct WatchHub {
     position: watch::Sender<MapVersion>,
     scheduling: watch::Sender<u64>,
     access: watch::Sender<u64>,
+    stores: watch::Sender<()>,
 }
 
 struct ChangeRing {
@@ -56,6 +57,7 @@ impl Default for WatchHub {
             position: watch::Sender::new(version),
             scheduling: watch::Sender::new(0),
             access: watch::Sender::new(0),
+            stores: watch::Sender::new(()),
         }
     }
 }
@@ -77,6 +79,9 @@ impl WatchHub {
     pub fn publish(&self, changes: StateChanges) {
         if changes.scheduling {
             self.scheduling.send_modify(|count| *count += 1);
+        }
+        if !changes.stores.is_empty() {
+            self.stores.send_replace(());
         }
         if changes.access {
             self.access.send_modify(|count| *count += 1);
@@ -134,6 +139,27 @@ impl WatchHub {
     /// Subscribes to changes of the access rules.
     pub fn subscribe_access(&self) -> watch::Receiver<u64> {
         self.access.subscribe()
+    }
+
+    /// Subscribes to changes of the store records.
+    pub fn subscribe_stores(&self) -> watch::Receiver<()> {
+        self.stores.subscribe()
+    }
+
+    /// Returns an event with all stores and no ranges. No watcher can resume from its position.
+    pub fn store_addresses(&self, state: &ClusterState) -> MapEvent {
+        let stores = state.present_stores().map(|store| StoreRoute {
+            id: store.id,
+            rpc_address: store.rpc_address.clone(),
+        });
+        let stream = self.ring.lock().version.stream;
+        MapEvent {
+            version: MapVersion { stream, number: 0 },
+            full: false,
+            ranges: Vec::new(),
+            removed_ranges: Vec::new(),
+            stores: stores.collect(),
+        }
     }
 
     /// Returns the changes after `from`, and the latest position.

@@ -124,10 +124,14 @@ impl PlacementService {
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
             return reply.fail(ErrorCode::Overloaded, "too many range map watchers");
         };
+        let is_store = request.peer.role == Role::Store;
         tokio::spawn(async move {
             let _permit = permit;
             let mut stream = reply.into_stream();
             let end_error = match member.leader_state() {
+                Ok(leader) if is_store => {
+                    stream_store_addresses(&member, &leader, &mut stream).await
+                }
                 Ok(leader) => stream_map_changes(&member, &leader, watch.from, &mut stream).await,
                 Err(error) => Some(error),
             };
@@ -545,6 +549,28 @@ async fn join_member(member: &Member, join: JoinRequest) -> Result<JoinResponse,
             response
         }
         other => Err(unexpected_result(&other)),
+    }
+}
+
+/// Like [`stream_map_changes`], but omits the ranges, which stores do not use.
+async fn stream_store_addresses(
+    member: &Member,
+    leader: &LeaderState,
+    stream: &mut StreamReply,
+) -> Option<Error> {
+    let shared = member.group.shared();
+    let mut changes = shared.hub().subscribe_stores();
+    loop {
+        let event = shared.hub().store_addresses(&shared.state());
+        tokio::select! {
+            sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => sent.ok()?,
+            () = leader.ended() => return Some(member.group.not_leader()),
+        }
+        tokio::select! {
+            changed = changes.changed() => changed.ok()?,
+            () = stream.closed() => return None,
+            () = leader.ended() => return Some(member.group.not_leader()),
+        }
     }
 }
 

@@ -325,6 +325,27 @@ async fn presplit_waits_at_the_operator_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stores_receive_addresses_without_ranges() {
+    let (placement, _mock_stores, _stores) = start_cluster(1, 3).await;
+    let identity = PeerInfo::new(Role::Store, 1, "store-1");
+    let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
+    let mut events = PlacementClient::new(placement.rpc_addresses(), client).watch_map();
+    let event = clock::timeout(TIMEOUT, events.next())
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!((event.stores.len(), event.ranges.len()), (3, 0));
+    register(&placement.client(), 4, "127.0.0.1:9", None)
+        .await
+        .unwrap();
+    let event = clock::timeout(TIMEOUT, events.next())
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!((event.stores.len(), event.ranges.len()), (4, 0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn map_watch_continues_across_failover() {
     let (mut placement, _mock_stores, _stores) = start_cluster(3, 3).await;
     let mut events = placement.client().watch_map();
