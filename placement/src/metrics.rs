@@ -29,6 +29,7 @@ const SEQUENCER_VOTERS: &str = "holdfast_placement_sequencer_voters";
 const SEQUENCER_LEADER: &str = "holdfast_placement_sequencer_leader_store";
 const OPERATORS: &str = "holdfast_placement_operators_total";
 const OPERATOR_SECONDS: &str = "holdfast_placement_operator_duration_seconds";
+const WORK_SECONDS: &str = "holdfast_placement_work_duration_seconds";
 const PENDING: &str = "holdfast_placement_operators_pending";
 const HEARTBEAT_AGE: &str = "holdfast_placement_heartbeat_age_seconds";
 const STORE_SCORE: &str = "holdfast_placement_store_score";
@@ -44,6 +45,9 @@ const RANKS: [&str; 20] = [
 const DIRECTIONS: [&str; 2] = ["read", "write"];
 /// Label values for the kinds of store score.
 const SCORE_KINDS: [&str; 3] = ["replicas", "leaders", "load"];
+
+/// Label values for the kinds of work that the leader times.
+const WORK_KINDS: [&str; 3] = ["heartbeat", "schedule", "stats"];
 
 /// All store states.
 const STORE_STATES: [&str; 7] = [
@@ -123,6 +127,11 @@ pub const METRICS: &[Metric] = &[
         &[TYPE],
         "Duration of operators from start to end. Reported by the leader at the time.",
     ),
+    Metric::histogram(
+        WORK_SECONDS,
+        &[Label::one_of("kind", &WORK_KINDS)],
+        "Time that the leader takes for a store heartbeat, scheduler pass or statistics update.",
+    ),
     Metric::gauge(
         PENDING,
         &[TYPE],
@@ -156,6 +165,9 @@ pub fn describe() {
     raft::metrics::init();
     set_leader(false);
     reset_leader_gauges();
+    for kind in WORK_KINDS {
+        let _ = histogram!(WORK_SECONDS, "kind" => kind);
+    }
     for kind in OperatorKind::NAMES {
         for end in OperatorStatus::FINAL_NAMES {
             counter!(OPERATORS, "type" => kind, "state" => end).absolute(0);
@@ -167,6 +179,11 @@ pub fn describe() {
 /// Records whether this member is the leader.
 pub fn set_leader(is_leader: bool) {
     gauge!(LEADER).set(if is_leader { 1.0 } else { 0.0 });
+}
+
+/// Records the duration of one of the [`WORK_KINDS`].
+pub(crate) fn work_done(kind: &'static str, duration: Duration) {
+    histogram!(WORK_SECONDS, "kind" => kind).record(duration.as_secs_f64());
 }
 
 /// Records an operator that has ended.

@@ -188,6 +188,7 @@ async fn coordinate(member: &Arc<Member>) {
             let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
             let started = clock::now();
             update_stats(member, &leader, elapsed).await;
+            metrics::work_done("stats", started.elapsed());
             stats_interval = interval::next_interval(started.elapsed(), false).max(STATS_INTERVAL);
         }
         reconcile::reconcile(member, &conf_change);
@@ -429,6 +430,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
     scan(|| member.with_view(leader, check)).await;
     let propose = |view: &ClusterView<'_>| leader.scheduling().controller.run_schedulers(view);
     let proposals = scan(|| member.with_view(leader, propose)).await;
+    metrics::work_done("schedule", started.elapsed());
     let is_idle = member
         .group
         .shared()

@@ -34,6 +34,7 @@ use crate::fsm::command::{Command, PlacementResult, check_text, unexpected_resul
 use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
+use crate::metrics;
 use crate::recovery::{rollback, store_failure};
 
 /// Maximum number of concurrent requests waiting for Raft.
@@ -187,7 +188,9 @@ impl PlacementService {
     fn dispatch(&self, member: Arc<Member>, request: &Request, reply: Reply) {
         match request.method {
             method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_CHUNK => {
+                let started = clock::now();
                 self.handle_heartbeat(member, request, reply);
+                metrics::work_done("heartbeat", started.elapsed());
             }
             method::PLACEMENT_WATCH_MAP => self.watch_map(member, request, reply),
             method::PLACEMENT_WATCH_ACCESS => self.watch_access(member, request, reply),
