@@ -65,6 +65,8 @@ pub struct MemberInfo {
     pub pid: Option<u32>,
     /// Base URL of the HTTP server.
     pub http: String,
+    /// RPC address, for placement members and stores.
+    pub rpc: Option<String>,
     /// Data directory, if the member has one.
     pub data_dir: Option<PathBuf>,
     /// `running`, `stopped` or `exited`.

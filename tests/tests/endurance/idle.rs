@@ -19,7 +19,7 @@ const MAX_CPU_PERCENT_ONE_DOWN: f64 = 10.0;
 const MAX_KIB_PER_REPLICA: u64 = 200;
 
 /// Returns the cumulative CPU time of a process.
-fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
+pub(crate) fn cpu_time(pid: u32) -> anyhow::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let (_, fields) = stat
         .rsplit_once(')')

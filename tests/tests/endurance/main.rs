@@ -12,6 +12,7 @@ mod fairness;
 mod hot;
 mod idle;
 mod ingest;
+mod large_cluster;
 mod large_move;
 mod memory;
 mod merging;
