@@ -48,6 +48,8 @@ pub(crate) struct Recording {
     pub(crate) grpc_path: Option<&'static str>,
     /// True for a call such as `Lock`, which waits by design and is never slow.
     pub(crate) is_long_lived: bool,
+    /// True once the request has passed authentication. Other recordings are discarded.
+    pub(crate) is_authenticated: bool,
 }
 
 impl Recording {
@@ -94,6 +96,7 @@ impl Diagnostics {
             trace,
             grpc_path: None,
             is_long_lived: false,
+            is_authenticated: false,
         })
     }
 
@@ -108,13 +111,12 @@ impl Diagnostics {
     ) {
         let total_us = recording.timeline.offset_us(clock::now());
         let is_slow = (1..=total_us).contains(&self.slow_us) && !recording.is_long_lived;
-        if !is_slow && recording.trace.is_none() {
+        if !recording.is_authenticated || (!is_slow && recording.trace.is_none()) {
             return;
         }
         let calls = recording.timeline.take(total_us);
-        // Health checks, scrapes and unauthenticated requests would only displace useful entries.
-        if calls.count == 0 && (op == RequestOp::Other || status == Some(StatusCode::UNAUTHORIZED))
-        {
+        // Requests such as `MemberList` would only displace useful entries.
+        if calls.count == 0 && op == RequestOp::Other {
             return;
         }
         let request = Arc::new(FinishedRequest {

@@ -29,7 +29,8 @@ async fn call(ms: u32) {
 
 /// Runs a request whose client disconnects after ten seconds.
 async fn request(diagnostics: &Diagnostics, handler: impl Future) {
-    let recording = diagnostics.begin(&HeaderMap::new(), clock::now()).unwrap();
+    let mut recording = diagnostics.begin(&HeaderMap::new(), clock::now()).unwrap();
+    recording.is_authenticated = true;
     let handler = timeline::scope(Some(recording.timeline()), handler);
     let result = clock::timeout(Duration::from_secs(10), handler).await;
     let status = result.ok().map(|_| StatusCode::OK);

@@ -39,7 +39,12 @@ impl RequestContext<'_> {
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
         let identity = conn_state.client().identity.as_ref();
-        match self.service.authorizer.admit(header, identity) {
+        let admitted = self.service.authorizer.admit(header, identity);
+        if let Some(recording) = &mut self.recording {
+            recording.is_authenticated =
+                matches!(admitted, Ok(_) | Err(AuthError::QuotaExceeded(_)));
+        }
+        match admitted {
             Ok((principal, quota_guard)) => {
                 if let Err(exceeded) = conn_state.owner().assign(principal.id()) {
                     self.close_connection = true;

@@ -142,6 +142,14 @@ async fn check_traces(cluster: &Cluster, collector: &Collector) -> anyhow::Resul
         |path| client.request(Method::GET, path),
         |path, body: Value| client.request(Method::POST, path).json(&body),
     );
+    // The router rejects this call before authentication, with a status other than 401.
+    let rejected = post("/v3/kv/put", json!({}))
+        .header("grpc-timeout", "never")
+        .header(
+            "traceparent",
+            format!("00-{:x}-{CLIENT_SPAN:016x}-01", u128::MAX),
+        );
+    ensure!(!rejected.send().await?.status().is_success());
     let puts = ["a", "z"].map(|key| json!({"put": {"key": key, "value": PRIVATE}}));
     let cases = [
         (
@@ -176,6 +184,8 @@ async fn check_traces(cluster: &Cluster, collector: &Collector) -> anyhow::Resul
         let count = paths.iter().filter(|path| *path == expected).count();
         ensure!(count >= at_least, "expected {expected} in {paths:#?}");
     }
+    let is_rejected = |span: &Span| span.trace_id == u128::MAX.to_be_bytes();
+    ensure!(!collector.0.borrow().iter().any(is_rejected));
     cluster.await_metric("router-1", &exported).await
 }
 
