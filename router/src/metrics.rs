@@ -157,7 +157,7 @@ const LOCK_RESOLUTIONS: [&str; 2] = ["finished", "released"];
 
 /// HTTP statuses that the router returns, plus [`CLIENT_CLOSED`]. Any other status is counted as
 /// `other`.
-const CODES: [&str; 24] = [
+pub(crate) const CODES: [&str; 25] = [
     "200",
     "201",
     "204",
@@ -168,6 +168,7 @@ const CODES: [&str; 24] = [
     "404",
     "405",
     "408",
+    "409",
     "410",
     "412",
     "413",

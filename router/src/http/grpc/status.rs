@@ -130,6 +130,15 @@ pub(super) fn describe(code: Code) -> (&'static str, http::StatusCode) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::metrics::CODES;
+
+    #[test]
+    fn every_error_status_has_a_metric_label() {
+        let calls = (0..=16).map(|code| describe(Code::from_i32(code)).1);
+        for status in calls.chain(ProblemCode::ALL.map(ProblemCode::status)) {
+            assert!(CODES.contains(&status.as_str()), "{status}");
+        }
+    }
 
     #[test]
     fn unknown_outcome_differs_from_every_rejection() {
