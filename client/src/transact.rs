@@ -10,7 +10,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use crate::client::{Client, Record};
-use crate::error::Error;
+use crate::error::{Error, Problem};
 use crate::history::Revisions;
 use crate::operations::{Condition, Operation, Txn};
 use crate::transport::retry;
@@ -50,14 +50,16 @@ impl Client {
     ///
     /// All reads of an attempt see one snapshot, taken at the first read. If `body` returns an
     /// error or buffers no write, nothing is committed and it cannot conflict. It must have no side
-    /// effects that are unsafe to repeat.
+    /// effects that are unsafe to repeat. If a read finds the snapshot compacted, the result of
+    /// `body` is discarded and it is rerun as after a conflict.
     ///
     /// A transaction that writes is limited to 256 reads and writes, and the other limits of a
     /// [`Txn`] apply. A transaction is cheapest if all its keys are in one range.
     ///
     /// # Errors
     /// Returns the error from `body`, or an [`Error`] if a read or the commit fails.
-    /// [`Error::is_precondition_failed`] is true if every attempt conflicted.
+    /// [`Error::is_precondition_failed`] is true if the last attempt conflicted, and
+    /// [`Error::is_compacted`] if its snapshot was compacted.
     pub async fn transact<T, E, F, Fut>(&self, mut body: F) -> Result<T, E>
     where
         // Not `AsyncFnMut`: with that bound, a caller whose closure borrows anything could not
@@ -71,20 +73,31 @@ impl Client {
         loop {
             let transaction = Transaction::new(self);
             let rw_set = transaction.rw_set.clone();
-            let output = body(transaction).await?;
-            let Some(txn) = take_rw_set(&rw_set).into_txn() else {
-                return Ok(output);
+            // The block drops `result` before the next await, so `E` need not be `Send`.
+            let attempt = {
+                let result = body(transaction).await;
+                let mut rw_set = take_rw_set(&rw_set);
+                match rw_set.compacted.take() {
+                    Some(problem) => Err(Error::Rejected(problem)),
+                    None => Ok((result?, rw_set.into_txn())),
+                }
             };
-            if self.txn(&txn).await?.succeeded {
-                return Ok(output);
-            }
             attempts += 1;
+            let error = match attempt {
+                Ok((output, None)) => return Ok(output),
+                Ok((output, Some(txn))) => {
+                    if self.txn(&txn).await?.succeeded {
+                        return Ok(output);
+                    }
+                    Error::precondition_failed(format!(
+                        "transaction conflicted with concurrent writes after {attempts} attempts"
+                    ))
+                }
+                Err(error) => error,
+            };
             let remaining = self.options.timeout.saturating_sub(started.elapsed());
             let Some(delay) = retry_delay(attempts, remaining) else {
-                let reason = format!(
-                    "transaction conflicted with concurrent writes in all {attempts} attempts"
-                );
-                return Err(Error::precondition_failed(reason).into());
+                return Err(error.into());
             };
             retry::sleep_with_jitter(delay, remaining).await;
         }
@@ -137,7 +150,13 @@ impl Transaction {
             .snapshot
             .get_or_try_init(|| self.client.revision())
             .await?;
-        let record = self.client.get_at(&key, revisions.current).await?;
+        let result = self.client.get_at(&key, revisions.current).await;
+        if let Err(error @ Error::Rejected(problem)) = &result
+            && error.is_compacted()
+        {
+            self.with_rw_set(|rw_set| rw_set.compacted = Some(problem.clone()));
+        }
+        let record = result?;
         Ok(self.with_rw_set(|rw_set| rw_set.record_read(key, record)))
     }
 
@@ -186,6 +205,8 @@ struct ReadWriteSet {
     reads: BTreeMap<Bytes, Option<Record>>,
     /// Resulting value and last buffered operation for each key.
     writes: BTreeMap<Bytes, (Option<Bytes>, Operation)>,
+    /// The error of a read whose snapshot was compacted. The closure may convert or ignore it.
+    compacted: Option<Problem>,
 }
 
 impl ReadWriteSet {
@@ -310,6 +331,24 @@ mod tests {
         let requests = router.requests();
         assert_eq!(requests.len(), 3, "{requests:?}");
         assert!(requests[1..].iter().all(|get| get.contains("?revision=9&")));
+    }
+
+    #[tokio::test]
+    async fn compacted_snapshot_reruns_the_closure() {
+        let problem = r#"{"status":410,"code":"compacted","detail":"d","request_id":"r"}"#;
+        let replies = vec![
+            snapshot(7),
+            reply(410, "", problem),
+            snapshot(9),
+            found(8, "5"),
+        ];
+        let router = MockRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let value: Result<u64, Error> = client
+            .transact(async |txn| Ok(number(txn.get("k").await?)))
+            .await;
+        assert_eq!(value.expect("second attempt succeeds"), 5);
+        assert!(router.requests()[3].contains("?revision=9&"));
     }
 
     #[tokio::test]
