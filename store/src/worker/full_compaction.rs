@@ -13,15 +13,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::compaction::{
     CompactionRequest, CompactionState, CompactionStatus, MAX_WAIT,
 };
+use holdfast_common::types::key::Span;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;
 use crate::metrics::{self, CompactionResult, CompactionTrigger};
+use crate::storage::engine::{Engine, Error};
+use crate::storage::{expiry_index, keys};
 
 /// Interval between checks for a due round.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +47,12 @@ const MAX_BACKOFF_EXPONENT: u32 = 5;
 /// L0 runs at which a round for dead rows is cancelled. No leveled compaction runs during a round,
 /// and flow control starts to throttle writes at one run more.
 const MAX_L0_RUNS: usize = 7;
+
+/// Rows that [`measure_metadata`] reads from one snapshot, which pins memtables and SSTs.
+const MEASUREMENT_PAGE_ROWS: usize = 16_384;
+
+/// A measurement that prevents a round is followed by a pause that is this many times as long.
+const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
 
 /// Inputs to the scheduling decision.
 #[derive(Clone, Copy, Debug)]
@@ -94,10 +103,10 @@ impl SpaceSample {
 /// Decides when to run a round on a store that accepts puts.
 #[derive(Debug, Default)]
 struct DeadDataScheduler {
-    /// The end of the last round, and the pause that must follow it.
+    /// The end of the last round or measurement, and the pause that must follow it.
     last: Option<(Instant, Duration)>,
     /// Consecutive rounds that freed little: they were cancelled, or the estimate was wrong because
-    /// it counts live metadata rows as dead.
+    /// it counts live rows such as idempotency keys as dead.
     futile_rounds: u32,
 }
 
@@ -112,6 +121,16 @@ impl DeadDataScheduler {
         let is_pause_over =
             |(ended, pause): (Instant, Duration)| now >= ended + pause * (1 << self.futile_rounds);
         sample.fits_within_limits && self.last.is_none_or(is_pause_over)
+    }
+
+    /// True if the round is still due after a measurement that took `duration` has corrected the
+    /// sample. Otherwise, starts a pause.
+    fn confirm(&mut self, sample: SpaceSample, duration: Duration, now: Instant) -> bool {
+        let is_due = self.is_due(sample, now);
+        if !is_due {
+            self.last = Some((now, MIN_PAUSE.max(MEASUREMENT_PAUSE_FACTOR * duration)));
+        }
+        is_due
     }
 
     /// Records a finished round. The pause limits rounds to a tenth of the time.
@@ -240,13 +259,23 @@ async fn run_rounds(host: &Host) {
         (LowSpaceScheduler::default(), DeadDataScheduler::default());
     loop {
         let _ = clock::timeout(CHECK_INTERVAL, requests.changed()).await;
-        let (sample, started) = (sample_space(host), clock::now());
+        let (mut sample, started) = (sample_space(host), clock::now());
         metrics::set_dead_bytes(sample.dead_bytes());
         let trigger = if advance_manual(CompactionState::Queued, CompactionState::Running) {
             CompactionTrigger::Manual
         } else if low_space.is_due(sample, started) {
             CompactionTrigger::LowSpace
         } else if dead_data.is_due(sample, started) && !has_backlog(host) {
+            match measure_metadata(&host.ctx.engine).await {
+                Ok(bytes) => sample.live_bytes += bytes,
+                Err(error) => {
+                    host.ctx.engine.report_failure(error);
+                    return;
+                }
+            }
+            if !dead_data.confirm(sample, started.elapsed(), clock::now()) {
+                continue;
+            }
             CompactionTrigger::DeadData
         } else {
             continue;
@@ -316,6 +345,30 @@ fn sample_space(host: &Host) -> SpaceSample {
     }
 }
 
+/// Returns the size in bytes of the lease rows and the expiry index. No range's size includes them,
+/// so this function has to scan them.
+async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
+    let mut total = 0;
+    let mut intervals = vec![keys::lease_rows(&Span::system()), expiry_index::all()];
+    while let Some(interval) = intervals.pop() {
+        let snapshot = engine.snapshot().await?;
+        let page = blocking::run(move || -> Result<_, Error> {
+            let (mut rows, mut bytes) = (snapshot.rows(&interval), 0_u64);
+            for row in rows.by_ref().take(MEASUREMENT_PAGE_ROWS) {
+                let (key, value) = row?;
+                bytes += (key.len() + value.len()) as u64 + RECORD_OVERHEAD_BYTES;
+            }
+            let next = rows.next().transpose()?;
+            let rest = next.map(|(start, _)| keys::Interval { start, ..interval });
+            Ok((bytes, rest))
+        });
+        let (bytes, rest) = page.await.unwrap_or(Err(Error::Closed))?;
+        total += bytes;
+        intervals.extend(rest);
+    }
+    Ok(total)
+}
+
 /// Runs one round. The log goes first: it is small, and the data compaction can use the space that
 /// it frees.
 async fn reclaim(host: &Host, sample: SpaceSample) -> CompactionResult {
@@ -333,7 +386,10 @@ async fn reclaim(host: &Host, sample: SpaceSample) -> CompactionResult {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::types::ids::LeaseId;
+
     use super::*;
+    use crate::storage::engine::{Options, WriteBatch};
 
     const LOW_SPACE: SpaceSample = SpaceSample {
         rejects_puts: true,
@@ -434,6 +490,31 @@ mod tests {
             ..with_data(300, 100)
         }));
         assert_eq!(with_data(300, 100).dead_bytes(), 10 << 20);
+    }
+
+    #[test]
+    fn measurement_that_finds_live_rows_postpones_the_round() {
+        let (mut scheduler, now) = (DeadDataScheduler::default(), clock::now());
+        let estimate = with_data(100, 100);
+        assert!(scheduler.confirm(estimate, Duration::ZERO, now));
+        assert!(!scheduler.confirm(with_data(200, 0), Duration::ZERO, now));
+        assert!(!scheduler.is_due(estimate, now));
+        assert!(scheduler.is_due(estimate, now + MIN_PAUSE));
+    }
+
+    #[tokio::test]
+    async fn lease_rows_and_expiry_index_are_measured() {
+        let dir = tempfile::TempDir::new().unwrap();
+        let engine = Engine::open(dir.path(), Options::default()).unwrap();
+        let (mut rows, expiring) = (WriteBatch::default(), MEASUREMENT_PAGE_ROWS as u64 + 2);
+        // Each row has ten bytes.
+        rows.put(keys::lease(LeaseId(1)), "v".into());
+        for expires_ms in 1..=expiring {
+            expiry_index::update(&mut rows, b"k", 0, expires_ms);
+        }
+        engine.write(rows);
+        let expected = (1 + expiring) * (10 + RECORD_OVERHEAD_BYTES);
+        assert_eq!(measure_metadata(&engine).await.unwrap(), expected);
     }
 
     #[test]
