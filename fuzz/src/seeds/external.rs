@@ -78,7 +78,11 @@ fn requests() -> Vec<Seed> {
         http("path", http::PATH, "/v1/kv/a%2Fb%00%FF"),
         http("path-explain", http::PATH, "/v1/explain/a"),
         http("path-history", http::PATH, "/v1/history/a"),
-        http("history", http::HISTORY, "limit=5&revision=9&cursor=h9-4"),
+        http(
+            "history",
+            http::HISTORY,
+            "limit=5&revision=9&cursor=h9-4-ca978112ca1bbdca",
+        ),
         http("scan-at", http::SCAN, "at=2026-01-31T12:00:00.5-08:00"),
         http("path-compat", http::PATH, "/api/v1/users"),
         http(

@@ -76,12 +76,12 @@ pub fn scan(query: &str) -> Result<Option<Span>, RejectedRequest> {
     Ok(scan::parse_query(query)?)
 }
 
-/// Parses the query of a key history request.
+/// Parses the query of a request for the history of the key `a`.
 ///
 /// # Errors
 /// The query is invalid.
 pub fn history(query: &str) -> Result<(), RejectedRequest> {
-    Ok(HistoryQuery::parse(Some(query)).map(drop)?)
+    Ok(HistoryQuery::parse(Some(query), b"a").map(drop)?)
 }
 
 /// Parses the query of a single-key write and returns its TTL in seconds.

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
+use holdfast_common::security::acl::key_tag;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use holdfast_common::types::revision::Revision;
@@ -84,16 +85,17 @@ impl HistoryCursor {
         Some(Self { revision, through })
     }
 
-    /// Encodes the cursor for the client.
-    pub(crate) fn encode(self) -> String {
-        format!("h{}-{}", self.revision, self.through)
+    /// Encodes the cursor for the client, with a hash of its `key`.
+    pub(crate) fn encode(self, key: &[u8]) -> String {
+        format!("h{}-{}-{}", self.revision, self.through, key_tag(key))
     }
 
-    /// Decodes a cursor sent by a client.
-    pub(crate) fn decode(text: &[u8]) -> Option<Self> {
+    /// Decodes a cursor sent by a client. Returns `None` if it is malformed or not for `key`.
+    pub(crate) fn decode(text: &[u8], key: &[u8]) -> Option<Self> {
         let fields = str::from_utf8(text).ok()?.strip_prefix('h')?;
+        let (fields, tag) = fields.rsplit_once('-')?;
         let (revision, through) = fields.split_once('-')?;
         let (revision, through) = (revision.parse().ok()?, through.parse().ok()?);
-        (through < revision).then_some(Self { revision, through })
+        (through < revision && tag == key_tag(key)).then_some(Self { revision, through })
     }
 }

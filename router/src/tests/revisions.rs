@@ -146,7 +146,7 @@ async fn conflicting_and_misplaced_parameters_are_rejected() {
         "revision=1&at=2026-01-31T12:00:00Z",
         "revision=1&consistency=stale",
         "at=2026-01-31T12:00:00Z&max_staleness=5",
-        "cursor=h4-9",
+        "cursor=h4-9-ca978112ca1bbdca",
     ];
     let reads = READS
         .iter()
@@ -180,6 +180,9 @@ async fn history_is_paged_newest_first() {
     let first = client.get("/v1/history/a?limit=2").await;
     let delete = json!({"type": "delete", "key": "a", "revision": "4"});
     assert_eq!(first.json()["items"], json!([put("5", "5", 1), delete]));
+    let other_key = format!("/v1/history/z?{}", cursor_of(&first));
+    let rejected = client.get(&other_key).await;
+    assert_eq!(rejected.problem_code(), "invalid_parameter");
     cluster.put(b"a", b"6");
     let older = [put("3", "2", 2), put("2", "2", 1)];
     for (compact, retained) in [(1, 2), (3, 1), (4, 0)] {

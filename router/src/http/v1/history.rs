@@ -31,11 +31,12 @@ pub(crate) struct HistoryQuery {
 }
 
 impl HistoryQuery {
-    /// Parses and validates a raw query.
-    pub(crate) fn parse(raw: Option<&str>) -> Result<Self, Problem> {
+    /// Parses and validates a raw query for the history of `key`.
+    pub(crate) fn parse(raw: Option<&str>, key: &[u8]) -> Result<Self, Problem> {
         let query = Query::parse(raw, &PARAMETERS)?;
         let cursor = query.bytes("cursor").map(|text| {
-            HistoryCursor::decode(&text).ok_or_else(|| invalid("cursor: invalid history cursor"))
+            HistoryCursor::decode(&text, key)
+                .ok_or_else(|| invalid("cursor: not a history cursor for this key"))
         });
         let cursor = cursor.transpose()?;
         let limit = query.number("limit", 1..=MAX_SCAN_LIMIT)?;
@@ -58,7 +59,7 @@ pub(crate) async fn handle(
     }
     let key = kv::requested_key(&ctx.head.uri, key_offset)?;
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
-    let query = HistoryQuery::parse(ctx.head.uri.query())?;
+    let query = HistoryQuery::parse(ctx.head.uri.query(), key.as_bytes())?;
     let _permit = ctx.reserve_scan()?;
     let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout);
     let mut snapshot = sender.resolve_snapshot(query.point, deadline).await?;
@@ -78,7 +79,8 @@ pub(crate) async fn handle(
         match sender.send(&mut op, deadline).await {
             Ok(page) => {
                 let cursor = HistoryCursor::after(&page, snapshot.revision);
-                break page_json(&page.changes, cursor, snapshot);
+                let cursor = cursor.map(|cursor| cursor.encode(op.key.as_bytes()));
+                break page_json(&page.changes, cursor.as_deref(), snapshot);
             }
             Err(error) => match error.failure {
                 // The oldest versions were dropped while the request was waiting.
@@ -95,7 +97,7 @@ pub(crate) async fn handle(
     Ok(revision::json_response(body, snapshot.revision))
 }
 
-fn page_json(changes: &[Change], cursor: Option<HistoryCursor>, snapshot: Snapshot) -> Vec<u8> {
+fn page_json(changes: &[Change], cursor: Option<&str>, snapshot: Snapshot) -> Vec<u8> {
     let mut out = b"{\"items\":[".to_vec();
     for (index, change) in changes.iter().enumerate() {
         out.extend_from_slice(if index == 0 { b"{" } else { b",{" });
@@ -111,8 +113,7 @@ fn page_json(changes: &[Change], cursor: Option<HistoryCursor>, snapshot: Snapsh
         out.push(b'}');
     }
     out.extend_from_slice(b"],");
-    let cursor = cursor.map(HistoryCursor::encode);
-    json::write_plain(&mut out, "next_cursor", cursor.as_deref());
+    json::write_plain(&mut out, "next_cursor", cursor);
     out.push(b',');
     json::write_revision(&mut out, "revision", snapshot.revision);
     out.push(b',');
