@@ -132,7 +132,8 @@ impl SequencerClient {
         done: impl FnOnce(Result<Revision, Error>) + Send + 'static,
     ) {
         if let Err(unsent) = self.callers.send(Caller::Allocate(count, Box::new(done))) {
-            // The runtime is shutting down, and the destructor might need the caller's lock.
+            // The runtime is shutting down, so leak `done`: its destructor might take a lock that
+            // the caller holds.
             std::mem::forget(unsent);
         }
     }
@@ -230,8 +231,8 @@ impl SequencerClient {
     /// Sends a request to the lease service, and retries [`lease::Error::Unavailable`] until
     /// `deadline`. Only for routers.
     ///
-    /// These requests are many and may wait, so they are not hedged. They go only to the known
-    /// leader, and share the search for a new one through [`current`](Self::current).
+    /// Lease requests are frequent and may wait on the leader, so they are not hedged. They go only
+    /// to the known leader, and share the search for a new one through [`current`](Self::current).
     pub async fn lease(
         &self,
         request: lease::Request,
@@ -267,14 +268,16 @@ impl SequencerClient {
         }
     }
 
-    /// Waits until a store other than `leader` leads the sequencer, once `op` is overdue.
+    /// Waits until a store other than `leader` leads the sequencer. If `op` is a long poll, the
+    /// checks start only after its normal wait.
     async fn leader_changed(&self, leader: &str, op: &lease::Op, deadline: Instant) {
         if matches!(op, lease::Op::ClaimEnded(_)) {
             clock::sleep(lease::CLAIM_WAIT).await;
         }
         while self.leader_hint().as_deref() == Some(leader) {
             clock::sleep(LEADER_CHECK_INTERVAL).await;
-            // Only the search matters. The pending request fails at the same deadline.
+            // This call only refreshes the leader hint. Its error can be ignored, because the
+            // pending request fails at the same deadline.
             let _ = self.current(deadline).await;
         }
     }
@@ -348,8 +351,8 @@ type Target = Option<Arc<str>>;
 /// Delivers requests to the sequencer's leader.
 struct Transport {
     client: rpc::Client,
-    /// Dropping the last clone of the parent would close `client`. Lease requests use its
-    /// connections, so that they do not delay revisions.
+    /// The RPC client from which `client` was derived, and which keeps it open. Lease requests use
+    /// the parent's connections, so that they do not delay revision requests.
     parent: rpc::Client,
     locator: Arc<dyn Locator>,
     leader: Mutex<KnownLeader>,

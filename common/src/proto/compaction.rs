@@ -20,7 +20,7 @@ pub struct CompactionRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CompactionState {
-    /// None was requested since the store started.
+    /// No manual compaction was requested since the store started.
     #[default]
     Idle,
     /// It starts when the current compaction ends.

@@ -78,7 +78,8 @@ pub struct FeedResponse {
     pub page: FeedPage,
     /// The ranges that failed, by their index in the request.
     pub failures: Vec<(usize, kv::Error)>,
-    /// Locks that hold up the failed ranges, so that the router can resolve them in parallel.
+    /// Locks that block the reads of the failed ranges, so that the router can resolve them in
+    /// parallel.
     pub locks: Vec<LockInfo>,
 }
 
@@ -173,9 +174,9 @@ impl FeedPage {
         Self { changes, through }
     }
 
-    /// Adds a page with the same start and other keys. The result ends where the shorter page does,
-    /// or before the first revision that does not fit in `max_bytes`. The first revision always
-    /// stays, but without the values that do not fit.
+    /// Merges in a page that starts at the same revision and covers other keys. The result ends
+    /// where the shorter page does, or before the first revision that does not fit in `max_bytes`.
+    /// The first revision always stays, but without the values that do not fit.
     pub fn merge(&mut self, other: Self, max_bytes: usize) {
         self.through = self.through.min(other.through);
         self.changes.extend(other.changes);

@@ -160,7 +160,8 @@ pub enum Mutation {
         value: Bytes,
         /// Time to live in milliseconds from the write, or 0 for no expiry.
         ttl_ms: u64,
-        /// The key's lease, or [`LeaseId::NONE`]. Only a locked key can get a lease.
+        /// The key's lease, or [`LeaseId::NONE`]. To set a lease, the router must hold the key's
+        /// lock.
         lease: LeaseId,
     },
     /// Removes the record.

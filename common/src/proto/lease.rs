@@ -51,7 +51,8 @@ pub struct Request {
     pub op: Op,
 }
 
-/// The operation of a [`Request`]. One that names a nonce treats another grant as not found.
+/// The operation of a [`Request`]. If it has a nonce that differs from [`Lease::nonce`], the leader
+/// treats the lease as not found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Op {
     /// Creates the lease, unless its ID is in use. Returns the lease that has the ID afterwards, in
@@ -73,7 +74,7 @@ pub enum Op {
     /// Records the keys if the lease is open. Returns the lease. The sender must hold write locks
     /// on the keys.
     Attach(Vec<Key>),
-    /// Forgets those of the keys that were not attached again after [`Response::version`].
+    /// Removes the keys from the lease, except those attached again after [`Response::version`].
     Detach {
         /// The version of the listing that the keys come from.
         version: u64,
@@ -87,8 +88,9 @@ pub enum Op {
     /// Waits up to a second for ended leases, and returns up to this many. The leader offers each
     /// again if it is not removed within a few seconds.
     ClaimEnded(u32),
-    /// Like `Grant`, but an open lease with this ID gets the caller as its owner and this TTL. A
-    /// TTL that changes starts again. Only on behalf of an admin who restores a backup.
+    /// Like `Grant`, but an open lease with this ID gets the caller as its owner and this TTL. If
+    /// the TTL changes, the leader restarts it. A router sends this only for an admin who restores
+    /// a backup.
     Restore {
         /// The nonce for a new lease.
         nonce: u64,
@@ -123,7 +125,7 @@ pub enum Error {
     /// The principal has used its share of the leases.
     #[error("too many leases")]
     TooManyLeases,
-    /// The keys would exceed a limit of the lease.
+    /// The keys would exceed a limit of the lease, or its owner's share of all attachments.
     #[error("too many keys are attached to the lease")]
     TooManyKeys,
     /// The disk guard rejects grants and attachments.

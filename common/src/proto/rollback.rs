@@ -23,11 +23,11 @@ pub struct IdWatermarks {
 pub struct ConfigVersion {
     /// The member that signed the backup. No other member can restore it.
     pub issuer: MemberId,
-    /// Increases with every change to the settings or the access rules.
+    /// Increases with every change to the contents.
     pub number: u64,
 }
 
-/// A copy of the live settings and the access rules. It is opaque to stores.
+/// A copy of the live settings, the placement rules and the access rules. It is opaque to stores.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigBackup {
     /// The version of the contents.

@@ -118,8 +118,9 @@ pub enum Request {
     CompactNow(Revision),
     /// Skips revisions until the current one exceeds this one. History stays readable.
     AdvanceTo(Revision),
-    /// Unless the retained revision exceeds this one, moves the current and compact revisions above
-    /// it and above every allocated revision, regardless of holds. May enter a later generation.
+    /// Moves the current and compact revisions above this revision and all allocated ones,
+    /// regardless of holds, possibly into a later generation. Has no effect if the retained
+    /// revision is already higher.
     RestartAt(Revision),
 }
 

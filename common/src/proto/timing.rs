@@ -1,7 +1,8 @@
 //! The time that a store spent on a request, sent as an optional trailer of the response.
 //!
-//! A router learns only afterwards that a request was slow, so stores send the trailer unasked. It
-//! takes about ten bytes. Responses to gets, writes, scans, counts and history reads can have one.
+//! A router learns only afterwards that a request was slow, so stores send the trailer without a
+//! request for it. It takes about ten bytes. Responses to gets, writes, scans, counts and history
+//! reads can have one.
 
 use std::slice;
 

@@ -88,7 +88,8 @@ impl LockKeys {
 /// The response to [`TxnStep::Lock`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockKeysResponse {
-    /// The revision of the locks. A snapshot read at it passes them and sees the latest records.
+    /// The revision of the locks. A snapshot read at this revision does not wait for them, and sees
+    /// the latest records.
     pub revision: Revision,
     /// True if all conditions hold.
     pub conditions_met: bool,

@@ -84,8 +84,9 @@ impl Budget {
     }
 
     /// Reserves `amount` (at most [`limit`](Self::limit)), waiting if necessary. The waiter keeps
-    /// units as they are released; otherwise smaller requests could starve it. A tenant does not,
-    /// because it could then block all other waiters by staying at its share.
+    /// units as they are released; otherwise smaller requests could starve it. A tenant instead
+    /// waits for the whole amount: only one waiter accumulates at a time, so a tenant at its limit
+    /// would block all others.
     pub async fn reserve_when_available(&self, amount: usize) -> Reservation {
         let mut reservation = Reservation {
             budget: self.clone(),

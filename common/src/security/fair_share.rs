@@ -58,9 +58,10 @@ impl PrincipalId {
 /// Returns how much more of a resource of size `limit` a principal may take, if `used` is in use
 /// and the principal holds `held` of that.
 ///
-/// * A tenant may hold two thirds of what the others leave of the first three quarters. One tenant
-///   thus gets at most half, and busy tenants converge to equal shares (Choudhury and Hahne,
-///   "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998).
+/// * Tenants share the first three quarters of the resource. Each may hold two thirds of the part
+///   that other principals are not using. One tenant thus gets at most half, and busy tenants
+///   converge to equal shares (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+///   Shared-Memory Packet Switches", 1998).
 /// * The next eighth is for tenants that hold at most 1/256, so that no number of busy tenants
 ///   blocks one that needs little.
 /// * The last eighth is for admins.
@@ -77,7 +78,7 @@ pub fn available(principal: PrincipalId, limit: usize, used: usize, held: usize)
     share.saturating_sub(held).min(free)
 }
 
-/// Returns the part of a resource that tenants cannot use. A single unit cannot be divided.
+/// Returns the part of a resource that tenants cannot use. It is 0 if `limit` is 1.
 fn admin_reserve(limit: usize) -> usize {
     limit.div_ceil(8).min(limit.saturating_sub(1))
 }

@@ -31,7 +31,7 @@ struct CatchUp {
 }
 
 impl LagTracker {
-    /// Returns the successor of the tracker in `view`. Call it periodically.
+    /// Returns the tracker in `view`, updated with the latest reports. Call it periodically.
     pub(crate) fn observe(view: &ClusterView<'_>) -> Self {
         let previous = &view.reports.lag;
         let mut voters = HashMap::new();

@@ -194,7 +194,7 @@ impl<'a> RuleStatus<'a> {
         usable.sum::<usize>() >= self.replicas
     }
 
-    /// Returns what blocks the rule, and its consequences that may be unintended.
+    /// Returns warnings about a blocked range and about effects of the rule that may be unintended.
     pub(crate) fn warnings(&self, rules: &Rules, view: &ClusterView<'_>) -> Vec<String> {
         let mut warnings = Vec::new();
         if let Some((range, reason)) = self.blocked {

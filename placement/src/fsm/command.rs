@@ -419,7 +419,8 @@ impl ClusterState {
     }
 
     fn register_router(&mut self, address: &str, incarnation: u64) -> bool {
-        // A router that listens on a wildcard address may reach each leader from a different one.
+        // A router that listens on a wildcard address may reach each leader from a different source
+        // address, so also remove other entries with its incarnation.
         self.routers
             .retain(|other_address, other| other_address != address && *other != incarnation);
         let has_room = self.routers.len() < MAX_ROUTERS;

@@ -47,7 +47,7 @@ pub struct Rule {
     pub(crate) span: Span,
     /// Overrides `replication_factor`.
     pub(crate) replicas: Option<u8>,
-    /// For each label name, the values of which a store needs one.
+    /// For each label name, the allowed values. A store must have one of them.
     require: BTreeMap<String, BTreeSet<String>>,
     /// Labels that exclude a store.
     forbid: Vec<String>,

@@ -71,7 +71,7 @@ pub struct BackupStatus {
     pub revision: u64,
     /// A time at which that revision was current, in milliseconds since the Unix epoch.
     pub time_ms: u64,
-    /// True if the backup was going to continue.
+    /// True if a continuous backup sent the report, so that further reports are expected.
     pub is_continuous: bool,
 }
 
@@ -168,7 +168,8 @@ impl StoreRecord {
             .is_some_and(|(name, value)| self.labels.get(name).is_some_and(|own| own == value))
     }
 
-    /// Returns the index of the first of `preferred` that the store has, or else their number.
+    /// Returns the index of the first of `preferred` that the store has, or `preferred.len()` if it
+    /// has none.
     pub fn preference_rank(&self, preferred: &[String]) -> usize {
         let position = preferred.iter().position(|label| self.has_label(label));
         position.unwrap_or(preferred.len())

@@ -52,7 +52,7 @@ pub(super) fn plan(
         && !descriptor.replicas.is_empty()
         && !holders.any(|store| recovery.lost_stores.contains(&store))
     {
-        // It was reported or recovered after the request was assessed.
+        // The system range was reported or recovered after the request was assessed.
         return Err(PlanError::Conflict(
             "the sequencer has no replica on a lost store".to_owned(),
         ));

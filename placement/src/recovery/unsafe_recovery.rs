@@ -65,7 +65,7 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
     }
     for store in lost {
         // A store that was lost before adoption never registered, and appears only in range
-        // descriptors. That of the system range may be lost too.
+        // descriptors. If the system range's descriptor is missing, the store may appear in none.
         let state = view.state;
         let is_known = state.stores.contains_key(store)
             || state.map.has_replica_on(*store)

@@ -73,8 +73,9 @@ pub(crate) fn is_sequencer_changing(view: &ClusterView<'_>) -> bool {
     is_due || (view.has_operator(range.id) && !view.is_unavailable(range))
 }
 
-/// Returns true if user ranges wait for their third voter, so that they do not appear to tolerate a
-/// failure that would stop all writes. They never wait for a sequencer that cannot be repaired.
+/// Returns true if user ranges must not get a third voter yet, because the sequencer has fewer than
+/// three. They would appear fault tolerant, although one failure could stop all writes. They never
+/// wait for a sequencer that cannot be repaired.
 fn waits_for_sequencer(view: &ClusterView<'_>) -> bool {
     let system = view.state.map.system();
     system.is_none_or(|range| view.live_voters(range) < FAULT_TOLERANT_VOTERS)

@@ -223,7 +223,7 @@ async fn serve(
             cluster,
             member: member_id,
         })?;
-        // A process runs only one Raft replica in its lifetime.
+        // A process can start its Raft replica only once. If it has, it must exit to rejoin.
         if member.get().is_some() {
             break result;
         }

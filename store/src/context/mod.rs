@@ -97,7 +97,8 @@ pub(crate) struct StoreContext {
     pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,
     /// Permits for reads of history on blocking threads.
     pub history_reads: Arc<Semaphore>,
-    /// Permits for counts, which also need one of `history_reads` and must leave some for watches.
+    /// Permits for key counts. A count also takes a `history_reads` permit, so this lower limit
+    /// leaves some of those for watches.
     pub count_reads: Semaphore,
     /// State of the latest manual compaction.
     pub manual_compaction: watch::Sender<CompactionState>,

@@ -164,7 +164,8 @@ impl SharedAppliedState {
         Revision(self.0.unpublished_revision.load(Ordering::Acquire))
     }
 
-    /// Raises that bound. Call it before the applied state includes those changes.
+    /// Raises the bound that `unpublished_revision` returns. Call it before the applied state
+    /// includes those changes.
     pub(crate) fn record_unpublished(&self, revision: Revision) {
         self.0
             .unpublished_revision

@@ -258,7 +258,8 @@ impl SpanIndex {
         })
     }
 
-    /// Returns the subscriptions that end after `key`, up to the first that has not started.
+    /// Returns the subscriptions whose spans end after `key`, in start key order. Stops at the
+    /// first start key for which `is_started` is false.
     fn ending_after(
         &self,
         key: &Bytes,

@@ -78,7 +78,7 @@ pub struct RangeRow {
     pub merge: MergeState,
     /// Watermarks for the cross-range transactions that can no longer commit here.
     pub txn_watermarks: TxnWatermarks,
-    /// The sequencer's state. Set exactly for the system range.
+    /// The sequencer's state. `None` for a user range.
     pub sequencer: Option<Arc<SequencerState>>,
 }
 

@@ -45,7 +45,7 @@ pub struct RangeState {
     pub idempotency: IdempotencyTable,
     /// Locks and commit decisions of in-flight cross-range transactions.
     pub transactions: TxnTable,
-    /// The sequencer's state. Set exactly for the system range.
+    /// The sequencer's state. `None` for a user range.
     pub sequencer: Option<Arc<SequencerState>>,
 }
 

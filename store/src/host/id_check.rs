@@ -31,7 +31,8 @@ impl Host {
                 let mut ids = replicas.iter().map(|(_, id)| *id);
                 let is_used = descriptor(*right).is_some()
                     || ids.clone().any(|id| self.local_state.is_tombstoned(id));
-                // Read the bounds last: a repeated step finds the IDs in use by its own split.
+                // A retried step finds the IDs in use by its own split, which has changed the
+                // bounds. Read the bounds last, in case that split is applied during this check.
                 if is_used && descriptor(*range).is_some_and(|left| left.epoch.bounds == *bounds) {
                     return Err(StepError::Rejected(format!(
                         "the IDs for the new range {right} were already used on this store"

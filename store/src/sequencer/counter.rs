@@ -9,7 +9,8 @@ use crate::fsm::sequencer::{Sample, SequencerOp, SequencerState};
 /// Number of revisions that the leader reserves ahead. A leader change skips the unused ones.
 const RESERVED_REVISIONS: u64 = 1_000_000;
 
-/// Age of the last sample at which the next is due. The next tick takes it, after about a second.
+/// Minimum interval between samples for the time index. Rounded up to the next tick, it is about a
+/// second.
 const SAMPLE_INTERVAL_MS: u64 = 900;
 
 /// Maximum interval between entries while there is history to compact.
@@ -27,7 +28,7 @@ pub(super) struct Counter {
     current: Revision,
     /// The sequencer clock when `current` last changed.
     changed_ms: u64,
-    /// The sequencer clock read `base_ms` no later than `base`.
+    /// An instant by which the sequencer clock had reached `base_ms`.
     base: Instant,
     base_ms: u64,
     /// Nothing is reserved before the first allocation, so idle terms skip no revisions.

@@ -241,7 +241,8 @@ impl Locator for Sequencer {
 struct Leader<'a> {
     service: &'a Sequencer,
     replica: Arc<Replica>,
-    /// The term before the confirmation. It is the confirmed term if it is still current.
+    /// The term read before the leadership check. If the replica is still in this term, the check
+    /// applies to it.
     term: u64,
 }
 

@@ -108,7 +108,8 @@ async fn retire_store(
 ) -> Result<(), Error> {
     if marker.rolled_back {
         // The disk may be a clone of a running store, which must not be retired. Registration waits
-        // while that store sends heartbeats. A rejection recurs below, where it is handled.
+        // while that store sends heartbeats. Ignore a rejection here: the call below gets it too
+        // and handles it.
         let registration = config.register_request(marker.store, marker.directory);
         let _ = crate::placement::client::register(placement, &registration).await;
     }

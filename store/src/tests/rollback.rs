@@ -1,4 +1,4 @@
-//! Tests of a store's last defenses against rollbacks: of its own Raft log, and of the placement
+//! Tests of a store's fallback checks for rollbacks: of its own Raft log, and of the placement
 //! driver's ID allocator.
 
 use holdfast_common::proto::placement::{Step, StepError};

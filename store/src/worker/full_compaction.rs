@@ -32,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum delay before a round that ran out of space is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Uncompressed bytes of dead rows below which they start no round.
+/// Uncompressed bytes of dead rows below which `DeadDataScheduler` starts no round.
 const MIN_DEAD_BYTES: u64 = 8 << 20;
 
 /// Approximate bytes that an SST adds to each record.
@@ -76,8 +76,8 @@ struct SpaceSample {
 }
 
 impl SpaceSample {
-    /// Estimates the uncompressed size of the dead rows. Both inputs are durable, and neither
-    /// depends on how a row died.
+    /// Estimates the uncompressed size of the dead rows. The estimate survives restarts, and covers
+    /// both deleted and overwritten rows.
     fn raw_dead_bytes(&self) -> u64 {
         self.raw_bytes.saturating_sub(self.live_bytes)
     }

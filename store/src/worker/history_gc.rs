@@ -20,7 +20,8 @@ use crate::storage::history;
 /// Pause between two rounds, and the timeout of a request to the sequencer.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// A measurement is followed by a pause that is this many times as long, up to five rounds.
+/// Interval between measurements of the history size, as a multiple of the last measurement's
+/// duration. It is capped at five times [`INTERVAL`].
 const MEASUREMENT_PAUSE_FACTOR: u32 = 50;
 
 /// Bytes of history below which a store does not shorten the retention of the whole cluster.

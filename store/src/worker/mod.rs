@@ -1,5 +1,4 @@
-//! Background jobs: the store tick, space reclamation, expiry, consistency checks and export
-//! snapshots.
+//! Background jobs: the store tick, full compaction, history GC, expiry and consistency checks.
 
 pub(crate) mod consistency_check;
 pub(crate) mod expiry;

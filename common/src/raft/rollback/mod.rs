@@ -205,7 +205,7 @@ impl RollbackDetector {
         report.position
     }
 
-    /// Signals a rollback. Returns false if rollbacks are accepted.
+    /// Signals a rollback. If `accept_rollback` is set, only logs it and returns false.
     pub(crate) fn raise(&self, evidence: String) -> bool {
         if self.config.accept_rollback || failpoint::fires("rollback-ignored") {
             tracing::warn!(

@@ -38,7 +38,8 @@ const CHECK_BYTES: usize = 1 << 20;
 const URGENT_RUNS: usize = 12;
 
 /// Level 0 runs at which a full compaction no longer flushes first. It is well above
-/// [`URGENT_RUNS`], because on a full disk level 0 may shrink only with the memtable's tombstones.
+/// [`URGENT_RUNS`], because on a full disk level 0 may be impossible to compact until the
+/// memtable's tombstones are flushed.
 const MAX_FLUSH_RUNS: usize = 28;
 
 /// Bounds of the delay before a compaction that ran out of space is retried. No compaction runs

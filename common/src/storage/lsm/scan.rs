@@ -50,7 +50,7 @@ impl KeyScan {
                 newest = Some(entry.key.seqno);
                 value = (!entry.is_tombstone()).then(|| entry.value.into());
             }
-            // An error may hide a newer version, so it belongs to this key.
+            // Consume an error too: the unreadable entry may be a newer version of this key.
             let next = self
                 .entries
                 .next_if(|next| !matches!(next, Ok(next) if next.key.user_key != key));

@@ -80,7 +80,7 @@ pub(crate) async fn dry_run(
     };
     let (rate, simulator) = prepared.ok_or_else(unsettled)?;
     let result = blocking::run(move || {
-        // The run continues if the client disconnects.
+        // Hold the permits until the run ends, which may be after the client disconnects.
         let _guards = (pending, permit);
         simulator.run(&scenario)
     })

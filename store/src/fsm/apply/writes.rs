@@ -283,7 +283,8 @@ impl<'a> ApplyContext<'a> {
                         .transactions
                         .unlock_spans(*txn, &mut self.metadata_rows);
                 } else if current.is_some_and(|current| current.header.revision >= *committed) {
-                    // A span lock outlasts its writes, so only the record identifies a duplicate.
+                    // A write does not release a span lock, so apply detects a duplicate by the
+                    // record's revision.
                     return Ok(Ok(failed));
                 }
                 if !failpoint::secondaries_get_new_revisions() {

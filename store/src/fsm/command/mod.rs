@@ -22,7 +22,7 @@
 //!          | count u16 | count × (store u64, replica u64)
 //! kind 3, freeze; 4, unfreeze; 5, yield: bounds u64
 //! kind 6, commit merge: bounds u64 | membership u64 | source u64 | freeze index u64
-//! kind 7, consistency check: check id u64
+//! kind 7, consistency check: check id u64 | oldest revision to compare u64
 //! kind 8, sequencer: `SequencerCommand` (postcard)
 //! kind 9, leases: `LeaseCommand` (postcard)
 //! ```

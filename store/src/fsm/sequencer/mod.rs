@@ -2,7 +2,8 @@
 //! no I/O.
 //!
 //! Durations are measured on the *sequencer clock*, which counts milliseconds of monotonic time.
-//! Each leader continues it from the last entry. It can lose time, but it never gains any.
+//! Each leader continues it from the last entry. It can fall behind real time, but never runs
+//! ahead.
 
 mod time_index;
 
@@ -30,7 +31,8 @@ const MAX_TENANT_EXTENSION_MS: u64 = 3_600_000;
 
 const MIN_RETENTION_MS: u64 = MIN_RETENTION_SECONDS * 1_000;
 
-/// Age up to which history outlasts [`SequencerOp::CompactNow`], for the watches that lag.
+/// Stores keep history younger than this even after [`SequencerOp::CompactNow`], so that lagging
+/// watches can continue.
 const WATCH_GRACE_MS: u64 = 60_000;
 
 /// A change to the sequencer's state. Every command also expires holds and compacts history.

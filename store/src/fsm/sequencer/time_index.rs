@@ -76,9 +76,9 @@ impl TimeIndex {
     /// Returns the newest revision that became current by `unix_ms`. `latest` describes the current
     /// revision by the present wall clock, which is assumed to be right.
     ///
-    /// The offset from the sequencer clock to real time only grows, by the time that restarts lose.
-    /// A sample whose offset is below an earlier one or above the present one was therefore taken
-    /// with a wrong wall clock, and the preceding offset replaces its own.
+    /// The offset from the sequencer clock to real time only grows, because the sequencer clock
+    /// does not count downtime. A sample whose offset is below an earlier one or above the present
+    /// one was therefore taken with a wrong wall clock, and the preceding offset replaces its own.
     pub(crate) fn revision_at(&self, unix_ms: u64, latest: &Sample) -> Option<Revision> {
         let (present, mut offset, mut found) = (latest.clock_offset(), None, None);
         for sample in self.0.iter().chain([latest]) {

@@ -225,7 +225,7 @@ impl SessionTable {
             }
         }
         let over_limit = self.sessions.len() > MAX_SESSIONS;
-        // A merge entry has no time, so all times count as past.
+        // A merge entry has no timestamp. With `u64::MAX`, the earliest last use is evicted first.
         while self.sessions.len() > MAX_SESSIONS && self.evict_lru_session(u64::MAX, released) {}
         while self.entries.live() > MAX_OUTCOMES && self.evict_oldest_entry(index, released) {}
         over_limit

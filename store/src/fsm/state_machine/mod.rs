@@ -219,7 +219,7 @@ impl RangeStateMachine {
                 found,
             });
         }
-        // The rows may have been ingested, or committed by an earlier process.
+        // The list of recent deletes lacks those from a Raft snapshot or from before a restart.
         self.engine
             .recent_deletes()
             .mark_incomplete(row.last_revision);
@@ -402,7 +402,8 @@ impl RangeStateMachine {
         let Some((last, result)) = last else {
             return Ok(None);
         };
-        // A reader that sees the new applied state relies on this having happened.
+        // Do this before updating the applied state. Otherwise a watch could resolve these
+        // revisions and read a buffer that lacks their changes.
         match changes {
             Some(changes) => self.host.publish_changes(&changes),
             None => self.shared.record_unpublished(state.last_revision),

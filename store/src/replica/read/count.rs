@@ -51,7 +51,8 @@ async fn count(
     let (span, revision) = (request.span, request.revision);
     replica.resolve(request.target, &span, revision).await?;
     replica.load.record_read(span.start(), span.start(), 0);
-    // All changes up to `revision` are applied, so the span had the same keys at this revision.
+    // All changes up to `revision` are applied, so the span has the same keys at `unchanged_since`.
+    // With that as the cache key, later counts hit until the range changes.
     let unchanged_since = replica.shared.read().last_revision.min(revision);
     if let Some(response) = replica.counts.lock().get(&span, unchanged_since) {
         return Ok(response);

@@ -9,7 +9,7 @@
 //!
 //! A snapshot scan first waits for the pending batches that may have revisions up to its own. Its
 //! page ends before the first key that a transaction may still write at such a revision. If the
-//! page would be empty, the scan waits for that lock. A stale scan passes locks, and then reports
+//! page would be empty, the scan waits for that lock. A stale scan ignores locks, and then reports
 //! unknown staleness.
 
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //! replicated, or is needed by an earlier waiter. Waiters are not sealed, so they block no reads.
 //! The queue only provides fairness: apply checks the locks again.
 //!
-//! A transaction that already holds a lock in this range passes the waiters, which may be waiting
+//! A transaction that already holds a lock in this range bypasses the waiters, which may be waiting
 //! for it. It then waits only for locks on smaller keys, so the queue adds no deadlocks.
 
 use std::cell::OnceCell;
@@ -164,7 +164,8 @@ impl LockQueue {
         let txn = match (&write.condition, &write.mutation) {
             (Condition::Prepared(prepared), _) => prepared.txn,
             (_, Mutation::Step(TxnStep::Lock(lock))) => lock.txn,
-            // Reads depend on an expiry, and the waiter would have to commit it first anyway.
+            // An expiry bypasses the waiters, because reads wait for it. A waiting write could not
+            // be applied before the expiry anyway.
             (_, mutation) => return *mutation == Mutation::Expire,
         };
         let holders = || locks.iter().map(|(_, lock)| lock.txn).collect();

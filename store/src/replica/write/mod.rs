@@ -87,7 +87,7 @@ impl Replica {
         let mut writes = self.writes.lock();
         let is_put = matches!(pending.write.mutation, Mutation::Put { .. });
         if failpoint::secondaries_overtake() || is_put && failpoint::span_locks_admit_inserts() {
-            // The lock queue would hide the bug, except after its timeout.
+            // The lock queue would hide these planted bugs, except after its timeout.
             return writes.push((pending, Ok(())));
         }
         let dequeued = writes.lock_queue.offer(pending, &self.shared.read().locks);
@@ -122,7 +122,8 @@ impl Replica {
             ));
         }
         while self.writes.lock().proposals.can_take_entry() {
-            // The election and the last change of bounds must precede the request for revisions.
+            // Read the term and the bounds before requesting revisions. The revisions then exceed
+            // those of all reads that an earlier leader or owner of the keys has served.
             let status = self.leader_status();
             match self.descriptor() {
                 _ if self.is_stopped() => self.reject_pending(&stopping_error()),

@@ -189,14 +189,14 @@ impl LeaseService {
             Op::Keys => {
                 let lease = self.execute_on_lease(request).await?;
                 let _permit = self.key_reads.acquire().await;
-                // Waiting here would let a slow router keep the permit from the others.
+                // Fail instead of waiting, so that a slow router cannot hold the permit.
                 if !reply.has_capacity() {
                     return Err(unavailable("the router is not reading its responses"));
                 }
                 response.version = self.table.lock().committed.version;
                 let keys = rows::attached_keys(&self.leadership.replica.ctx.engine, lease).await;
                 let keys = keys.map_err(|error| self.leadership.read_failed(error))?;
-                // The rows of a replica that is being destroyed are incomplete.
+                // Confirm again: if the replica is being destroyed, the read may have missed rows.
                 self.confirm().await?;
                 response.keys = keys.ok_or(Error::NotFound)?;
                 vec![lease]

@@ -68,7 +68,7 @@ pub(super) async fn attachments_for(
             _ => {}
         }
     }
-    // A snapshot makes the engine commit early, so point reads do without one.
+    // A snapshot makes the engine commit early, so open one only to scan removed leases.
     let view = match (named.is_empty(), removed.is_empty()) {
         (true, true) => return Ok(Attachments::new()),
         (false, true) => None,

@@ -1,7 +1,8 @@
 //! The leader's table of committed leases, with their deadlines. Performs no I/O.
 //!
 //! Times are on the *lease clock*, which runs only while a leader serves. Every entry carries it,
-//! and the next leader continues from the last entry. It can lose time, but it never gains any.
+//! and the next leader continues from the last entry. It can fall behind real time, but never runs
+//! ahead.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,13 +33,14 @@ const MAX_OVERDUE_MS: u64 = 300_000;
 /// Time for clients to reach a new leader. It extends a checkpoint by at most this much in total.
 const ELECTION_GRACE_MS: u64 = 2_000;
 
-/// Time that a router has to finish an ended lease before it is offered to the others.
+/// Time that a router has to delete an ended lease's keys and remove the lease. The leader then
+/// offers the lease to the routers again.
 const FINISH_TIMEOUT_MS: u64 = 2_000;
 
 /// Maximum number of leases in a response.
 const MAX_LISTED: u32 = 10_000;
 
-/// A committed lease, and what only the leader knows about it.
+/// A committed lease, with the leader's unreplicated deadline and timer.
 #[derive(Clone, Copy)]
 pub(super) struct Entry {
     pub row: LeaseRow,
@@ -60,7 +62,7 @@ impl Entry {
 
     fn restart_ttl(&mut self, now_ms: u64) {
         let ttl_ms = ttl_ms(&self.row);
-        // The clock is rounded down.
+        // Add 1 ms because `now_ms` is rounded down, and a lease must never end early.
         self.deadline_ms = now_ms.saturating_add(ttl_ms).saturating_add(1);
         // Clients renew after a third or half of the TTL.
         let overdue_ms = (ttl_ms / 3 * 2).clamp(MIN_OVERDUE_MS, MAX_OVERDUE_MS);
@@ -70,8 +72,8 @@ impl Entry {
         };
     }
 
-    /// Fewer offers go first, and then later ends. Leases that cannot be finished thus do not delay
-    /// one that ends after them.
+    /// Returns the sort key for offering ended leases to routers: the least often offered first,
+    /// then the most recently ended. Leases whose keys cannot be deleted thus do not delay others.
     fn offer_order(&self, id: LeaseId) -> OfferOrder {
         (self.offers, Reverse(self.deadline_ms), id)
     }
@@ -89,7 +91,7 @@ pub(super) struct LeaseTable {
     open_by_tenant: BTreeSet<(PrincipalId, LeaseId)>,
     timers: BTreeSet<(u64, LeaseId)>,
     claimable: BTreeSet<OfferOrder>,
-    /// The clock at the load, and the time served since then.
+    /// The lease clock when the table was loaded. `served` is the time that it has run since.
     started_ms: u64,
     served: Duration,
     last_confirmed: Option<Instant>,
@@ -134,7 +136,8 @@ impl LeaseTable {
         self.started_ms + self.served.as_millis() as u64
     }
 
-    /// Returns true if the clock must be logged. An election loses at most an eighth of the term.
+    /// Returns true if the clock must be logged. The interval is about an eighth of the time
+    /// served, which limits how far an election sets the clock back.
     pub(super) fn is_clock_due(&self) -> bool {
         let interval_ms = (self.now_ms() - self.started_ms) / 8;
         let interval_ms = interval_ms.clamp(MIN_CLOCK_INTERVAL_MS, MAX_CLOCK_INTERVAL_MS);
@@ -154,7 +157,8 @@ impl LeaseTable {
         check_owner(request.caller, &entry.row)?;
         let is_renewal = request.op == Op::KeepAlive;
         if is_renewal {
-            // Also if it is logged, so that the lease does not expire while the request is queued.
+            // Renew in memory even if the keep-alive needs a log entry, so that the lease does not
+            // expire while the request is queued.
             self.renew(request.id);
         }
         let needs_entry = entry.is_due(self.now_ms()) || (is_renewal && entry.has_checkpoint);

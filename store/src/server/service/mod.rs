@@ -203,7 +203,8 @@ impl StoreService {
         let Some((call, reply)) = decode::<proto::sequencer::Request>(request, reply) else {
             return;
         };
-        // The caller was authorized by method number.
+        // Authorization checks only the method number, so the body must match it. Otherwise a
+        // router could allocate revisions.
         if call.method() != request.method {
             return reply.fail(ErrorCode::BadRequest, "wrong method for this request");
         }

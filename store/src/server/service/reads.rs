@@ -12,7 +12,8 @@ use crate::replica::read::lease::LeaseState;
 use crate::replica::read::{self, point, scan};
 use crate::storage::keys;
 
-/// A linearizable point read that waits for the end of its socket read.
+/// A linearizable point read that is held until all requests from the same socket read are decoded,
+/// so that they can share a lease check.
 pub(super) type PendingGet = (Arc<Replica>, GetRequest, Reply);
 
 /// Serves a batch of linearizable reads. Reads that need no disk access are served immediately.

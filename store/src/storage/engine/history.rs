@@ -144,7 +144,7 @@ impl Engine {
             .store(bytes, Ordering::Relaxed);
     }
 
-    /// Locks the list of recent deletes. It accounts for every snapshot that is already open.
+    /// Locks the list of recent deletes. The list is at least as recent as every open snapshot.
     pub(crate) fn recent_deletes(&self) -> MutexGuard<'_, RecentDeletes> {
         self.0.shared.history.recent_deletes.lock()
     }

@@ -20,9 +20,9 @@ const MAX_BUCKETS: usize = 1024;
 const MAX_SORT_BYTES: usize = 1 << 20;
 
 /// Returns the changes to `span` after revision `after`, in revision and key order, and the
-/// revision through which the list is complete. That is less than `through` if the list reached
-/// `max_bytes` or a work limit, but then greater than `after`. The rest of the last revision has
-/// its values omitted. Blocks.
+/// revision through which the list is complete. If the list reaches `max_bytes` or a work limit,
+/// that revision may be less than `through`, but it exceeds `after`. A revision is never divided:
+/// its changes beyond `max_bytes` are returned without values. Blocks on I/O.
 pub(crate) fn changes(
     view: &EngineSnapshot,
     span: &Span,

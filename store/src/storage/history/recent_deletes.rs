@@ -18,8 +18,8 @@ const ENTRY_BYTES: usize = 64;
 /// A bounded list of deleted keys, in commit order.
 #[derive(Default)]
 pub(crate) struct RecentDeletes {
-    /// Each key with the highest revision up to its entry. Deletes are not committed in revision
-    /// order, but these upper bounds are sorted.
+    /// Each deleted key, with the highest revision of its delete and all earlier entries. Deletes
+    /// are not committed in revision order, but these upper bounds are sorted.
     entries: VecDeque<(Revision, Bytes)>,
     bytes: usize,
     /// Deletes up to this revision may be missing.

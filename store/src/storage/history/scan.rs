@@ -150,7 +150,7 @@ impl KeysWithHistory {
         while cost < SEEK_COST {
             cost += row.cost;
             may_have_changed |= !format::is_below(&row.key, self.revision.next());
-            // An error may hide another version, so it belongs to this key.
+            // Consume an error too: the unreadable row may be another version of this key.
             match self
                 .rows
                 .next_if(|next| !matches!(next, Ok(next) if !versions.contains(&next.key)))

@@ -232,8 +232,9 @@ fn all_idempotency_keys_expired(replica: &Replica, now_ms: u64) -> bool {
     expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
 }
 
-/// Frees the idempotency keys of an idle range. Every entry of writes drops some that have expired,
-/// and an expiry of the range's first key is a write that is always safe.
+/// Frees the idempotency keys of an idle range. Apply drops expired keys only when it applies
+/// writes, so this proposes `Expire` for the range's first key. That write changes no record unless
+/// the record is overdue.
 async fn drop_idempotency_keys(replica: Arc<Replica>) -> Result<(), kv::Error> {
     while all_idempotency_keys_expired(&replica, clock::wall_ms())
         && let Some(range) = replica.descriptor()
