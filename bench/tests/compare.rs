@@ -74,7 +74,8 @@ fn check_open_loop(mode: &str, cases: &str, target: &str) {
     let results: serde_json::Value = serde_json::from_slice(&results).expect("parse results");
     let runs = results["runs"].as_array().expect("runs");
     assert_eq!(runs.len(), cases.split(',').count());
-    // A stream message is in the window only if it arrives in that second, which a stall prevents.
+    // A stream message is measured only if it arrives within the measurement window. A stalled
+    // machine can miss the window, so check the total instead.
     let counter = match mode {
         "--holdfast-grpc" => "total_operations",
         _ => "operations",

@@ -60,8 +60,8 @@ impl Cli {
     }
 }
 
-/// Returns true for a value, another program's argument, and a bound of a read. `kv delete` checks
-/// its own bounds.
+/// Returns true if an argument may be empty: the value of a put, an argument of the command that
+/// `holdfast lock` runs, or a key bound. `kv delete` checks its own bounds.
 fn may_be_empty(command: &[&str], argument: &str) -> bool {
     matches!(
         (command, argument),

@@ -14,9 +14,10 @@ impl Client {
     /// Deletes every key that `scan` selects and streams the running count of deleted keys. The
     /// scan's direction and limit are ignored. The router rejects a scan at a revision or time.
     ///
-    /// The router deletes one page at a time, each atomically. A key written concurrently may or
-    /// may not be deleted. If the connection breaks, the delete resumes with the remaining keys,
-    /// and the count omits keys whose progress report was lost.
+    /// The delete is not atomic: the router reads one page at a time and deletes each key
+    /// individually. A key written concurrently may or may not be deleted. If the connection
+    /// breaks, the delete resumes with the remaining keys, and the count omits keys whose progress
+    /// report was lost.
     ///
     /// Dropping the stream stops the delete after the current page. So does an error, which is the
     /// last item. Deleted keys are not restored, so once a router has started the delete, every

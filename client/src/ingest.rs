@@ -12,7 +12,8 @@ use crate::transport::encoding;
 pub struct IngestLease {
     /// The lease ID.
     pub id: u64,
-    /// Time to live in seconds. If the lease exists with another TTL, this one starts now.
+    /// Time to live in seconds. If the lease exists with another TTL, its countdown restarts with
+    /// this TTL.
     pub ttl: u64,
     /// ID of the credential that may use the lease, in addition to admins.
     pub owner: Option<u64>,
@@ -40,8 +41,9 @@ impl Client {
             .ok_or_else(|| encoding::missing("conflicts"))
     }
 
-    /// Makes the compact revision exceed `revision`, and returns the current revision. Unless it
-    /// already does, this discards all history and ends all watches. It cannot be undone.
+    /// Makes the compact revision exceed `revision`, and returns the current revision. If the
+    /// compact revision has to advance, the cluster discards all history and ends all watches. It
+    /// cannot be undone.
     ///
     /// # Errors
     /// See [`Error`]. The history may be discarded despite an error.

@@ -35,7 +35,7 @@ struct QueueEntry {
 
 impl Session {
     /// Waits for a lock. Contenders get it in arrival order. It is not reentrant: a second call on
-    /// this session waits too. Dropping the future leaves the queue.
+    /// this session waits too. Dropping the future removes the session from the queue.
     ///
     /// All keys under `name/` count as contenders, so do not nest names.
     ///
@@ -141,7 +141,8 @@ impl Lock {
         &self.entry.key
     }
 
-    /// Adds the condition that this lock is still held. [`Lock::proclaim`] invalidates it.
+    /// Adds the condition that this lock is still held. The condition also fails after a later call
+    /// to [`Lock::proclaim`], which changes the key's revision.
     pub fn guard(&self, txn: Txn) -> Txn {
         txn.when(self.key().clone(), Condition::Revision(self.revision))
     }
@@ -164,7 +165,8 @@ impl Lock {
         Ok(())
     }
 
-    /// Waits until the session is lost, or the lock's key is deleted or may no longer be read.
+    /// Waits until the session is lost, the lock's key is deleted, or the credential loses read
+    /// access to the key.
     pub async fn lost(&self) {
         let session = &self.entry.session;
         tokio::select! {

@@ -112,7 +112,8 @@ fn safe_ttl(lease: Lease) -> Duration {
 /// Extends `deadline` until the session is lost.
 async fn renew(mut client: Client, lease: Lease, deadline: &watch::Sender<Instant>) {
     let ttl = safe_ttl(lease);
-    // An unresponsive router must leave time to try another one.
+    // Shorten the timeout, so that the client has time to try another router if one does not
+    // respond.
     client.options.timeout = client.options.timeout.min(ttl / 4);
     loop {
         let current = *deadline.borrow();

@@ -63,7 +63,8 @@ impl Watch {
         Self::new(format!("key={}", url_encode(key.as_ref())))
     }
 
-    /// Starts at this revision (inclusive), from the compact revision to the current one plus 1.
+    /// Starts at this revision (inclusive). It must be at least the compact revision, and at most
+    /// the current revision plus 1.
     #[must_use]
     pub fn start_revision(mut self, revision: u64) -> Self {
         self.start_revision = Some(revision);

@@ -12,9 +12,8 @@
 //! ```
 //! * `server` starts and stops the router and its threads. A connection, its requests and their
 //!   RPCs to stores stay on one thread.
-//! * `http` parses requests, writes responses and enforces request limits. Except for cross-range
-//!   transactions, no task is spawned per request: the connection's task polls the request until
-//!   the store responds.
+//! * `http` parses requests, writes responses and enforces request limits. A plain read or write
+//!   spawns no task: the connection's task polls the request until the store responds.
 //! * [`embedded`] provides reads, writes and scans without `http`, for programs that route their
 //!   own requests.
 //! * `kv` implements point reads, point writes, scans and key history.

@@ -28,7 +28,8 @@ use crate::dispatch::sender::RequestSender;
 use crate::routing::directory::RoutingTable;
 use crate::txn;
 
-/// Heartbeat interval while the router is not ready, so that health recovers soon after it is.
+/// Heartbeat interval while the router is not ready. It is short, so that the placement driver
+/// learns quickly when the router becomes ready.
 const NOT_READY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout of a heartbeat, of a store probe and of the deregistration.
@@ -137,8 +138,8 @@ impl Membership {
             never = heartbeats => match never {},
             never = self.probe_stores(client, sender) => match never {},
         }
-        // A first heartbeat may still be in flight. If the placement driver was never reachable,
-        // there is no point in waiting long for it.
+        // Deregister even if no heartbeat has succeeded, because the first may still be in flight.
+        // The timeout is then short, since the placement driver may be unreachable.
         let timeout = if is_registered {
             CALL_TIMEOUT
         } else {
@@ -199,7 +200,8 @@ impl Membership {
     /// Probes the stores periodically. Failed requests cannot serve this purpose, because a router
     /// that is not ready receives no requests and would never recover.
     ///
-    /// The responses list locks on expired keys, which no request may ever touch.
+    /// A store's response also lists the locks on expired keys. The router resolves them here,
+    /// because there may never be a client request that conflicts with them.
     async fn probe_stores(&self, client: &Client, sender: &RequestSender) -> Infallible {
         loop {
             clock::sleep(HEARTBEAT_INTERVAL).await;

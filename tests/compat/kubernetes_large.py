@@ -12,7 +12,7 @@ import time
 from apiserver import ApiError, ApiServer, name_of
 from harness import Holdfast, assert_equal, log, wait_for
 
-# Not Secrets: the API server's own informers keep all of those in memory.
+# The test uses ConfigMaps, because the API server's own informers keep all Secrets in memory.
 PATH = "/api/v1/namespaces/default/configmaps"
 
 # The API server still reads whole objects from storage, but returns only their metadata.

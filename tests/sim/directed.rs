@@ -31,7 +31,7 @@ const REPEATS: usize = 2;
 const MERGES: usize = 5;
 const MERGE_WRITERS: usize = 6;
 
-/// Two ranges with different leaders.
+/// Runs the schedules on two ranges with different leaders.
 struct Schedules<'a> {
     admin: &'a Admin,
     world: Arc<SimWorld>,
@@ -193,8 +193,8 @@ impl Schedules<'_> {
         Ok(())
     }
 
-    /// A revocation has listed the lease's keys, so the lease must accept no more. It must keep
-    /// a listed key that loses the lease before the revocation locks it.
+    /// Once a revocation has listed a lease's keys, the lease must accept no more. The revocation
+    /// must not delete a listed key that is detached before the revocation locks it.
     async fn attach_during_revocation(&mut self) -> anyhow::Result<()> {
         let id = self.lease_with_keys(1, 5).await?;
         self.permit(self.left, 0);

@@ -58,7 +58,7 @@ pub(crate) struct FaultOptions {
     pub(crate) directed: bool,
     /// Select the directed schedules for leases and span locks.
     pub(crate) leases: bool,
-    /// Retain history for only 10 seconds, and double the fault phase so that stores collect it.
+    /// Retain history for only 10 seconds, and double the fault phase so that history GC runs.
     pub(crate) collects_history: bool,
     /// Replace process kills with power loss.
     pub(crate) power_loss_only: bool,

@@ -69,8 +69,8 @@ impl MachineSnapshot {
     }
 }
 
-/// Reports processes that gave up their data without a rollback. Either they lost synced writes or
-/// the detection is wrong, and the automatic rebuild would hide both.
+/// Reports processes that quarantined their data without a rollback. Either they lost synced writes
+/// or the detection is wrong, and the automatic rebuild would hide both.
 ///
 /// Also reports a store that kept its rolled-back data. Raft usually repairs such a store, so
 /// clients would notice only under a rare sequence of further faults.

@@ -60,7 +60,7 @@ async fn converge(admin: &Admin) -> anyhow::Result<()> {
             is_satisfied,
         )
         .await?;
-    // An operator that started before the last change can undo it once.
+    // An operator that started before the last rule change can still violate the rule temporarily.
     let is_placed = async || {
         let ranges = admin.wait_settled(3, CONVERGENCE_TIMEOUT).await?;
         let names = admin.store_names().await.unwrap_or_default();

@@ -187,7 +187,8 @@ async fn add_processes(
     scheme: &str,
     admin: &AdminArgs,
 ) -> CliResult {
-    // These endpoints need no token, and a process could advertise an address to capture one.
+    // These endpoints need no token. Do not send it, because a malicious process could advertise
+    // its own address to capture it.
     let auth = &admin.auth.without_token();
     let requests = processes.iter().flat_map(|(address, &role)| {
         let dir = address.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "-");
@@ -275,7 +276,7 @@ fn redact(text: &str) -> String {
     redacted
 }
 
-/// An archive that gets its name once it is complete. Only its owner can read it.
+/// An archive in a temporary file, which is renamed when complete. Only its owner can read it.
 struct Bundle {
     archive: tar::Builder<GzEncoder<NamedTempFile>>,
     files: Vec<String>,

@@ -55,7 +55,7 @@ pub(crate) struct SetArgs {
     change: ChangeArgs,
 }
 
-/// The contents of a rule. The enclosing command has its `name` argument.
+/// The contents of a rule. The enclosing command must define a `name` argument.
 #[derive(Debug, Args)]
 #[group(requires = "name", multiple = true)]
 pub(super) struct RuleArgs {

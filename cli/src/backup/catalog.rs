@@ -88,7 +88,8 @@ impl Catalog {
     }
 
     pub(super) async fn load(storage: Storage) -> CliResult<Self> {
-        // In this order, the list has every manifest that LATEST names, even during a backup.
+        // Read LATEST before listing the manifests. The list then includes the manifest that LATEST
+        // names, even while a backup is running.
         let latest: Option<Latest> = if_intact(storage.read(LATEST).await)?.flatten();
         let mut present = storage
             .list(MANIFESTS, |sequence, _, _| Some(sequence))
@@ -172,7 +173,8 @@ impl Catalog {
             Err(error) if error.kind() == ExitKind::Corrupt => error,
             result => return result,
         };
-        // The backups before a damaged full backup usually end at its revision.
+        // If the target is the revision of a damaged full backup, try the previous full backup and
+        // its increments, which usually end at the same revision.
         let (bases, newest) = self.bases().await?;
         let mut older = self.clone();
         for base in bases.iter().filter(|base| target.is_at(base.position)) {
@@ -198,7 +200,8 @@ impl Catalog {
         let mut later = self.manifests(base.sequence + 1..=self.last);
         let position = loop {
             let next = later.try_next().await;
-            // Tokens, settings and leases change without a new revision.
+            // Tokens, settings and leases change without a new revision, so several manifests can
+            // end at the target. Use the last one.
             let is_replaced = matches!(&next, Ok(Some(next)) if target.is_at(next.end));
             if target.is_at(last.end) && !is_replaced {
                 if_intact(next)?;

@@ -1,7 +1,8 @@
 //! `holdfast backup create`.
 //!
-//! The command always holds the oldest revision that it still needs. After a transient error it
-//! starts again from the files in the location, exactly as a new process would after a crash.
+//! The command keeps a history hold on the oldest revision that it still needs. After a transient
+//! error it starts again from the files in the location, exactly as a new process would after a
+//! crash.
 
 use std::cell::Cell;
 use std::pin::{Pin, pin};
@@ -261,7 +262,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Writes the rows that differ from the saved ones. For a full backup, none count as saved.
+    /// Scans the cluster and writes all rows for a full backup. For a differential backup, writes
+    /// only the changes from the latest restore point.
     async fn copy_rows(
         &self,
         writer: &mut Writer,
@@ -473,7 +475,8 @@ impl ChangeFeed {
     }
 }
 
-/// Converts the failure to hold a new revision. An explicit compaction can pass it at any time.
+/// Converts an error from creating a history hold. `compacted` is transient here: an explicit
+/// compaction can pass even a revision that was just read, and the retry uses a newer one.
 fn hold_error(error: holdfast_client::Error) -> CliError {
     match error.is_compacted() {
         true => CliError::new(ExitKind::Unavailable, error),

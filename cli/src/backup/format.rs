@@ -97,7 +97,7 @@ pub(super) struct Manifest {
     pub(super) created_ms: u64,
     pub(super) sequence: u64,
     pub(super) kind: Kind,
-    /// The full backup that this one builds on, or is.
+    /// The full backup that this one builds on. A full backup refers to itself.
     pub(super) base: Base,
     /// The `end` of the previous manifest.
     pub(super) start: Position,
@@ -145,8 +145,8 @@ pub(super) struct Base {
     pub(super) position: Position,
 }
 
-/// The state that has no history, as listed shortly after a manifest's end. Unchanged files are
-/// shared with earlier manifests of the same base.
+/// Cluster state that has no MVCC history, read shortly after the manifest's end revision.
+/// Manifests with the same base share unchanged files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Metadata {
     /// Settings, tokens and placement rules.

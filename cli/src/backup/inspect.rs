@@ -49,7 +49,8 @@ impl Report {
         report.record(catalog.require_latest())?;
         report.record(catalog.storage.read::<u64>(OLDEST).await)?;
         let (mut previous, mut seen) = (None::<Manifest>, catalog.first - 1);
-        // Requests that stayed in flight while data files are read could time out.
+        // Fetch each batch of manifests completely. Read-ahead requests would not be polled while
+        // the data files are read, and could time out.
         for batch in catalog.present.chunks(256) {
             let manifests: Vec<_> = catalog.manifests(batch.iter().copied()).collect().await;
             for (&sequence, manifest) in batch.iter().zip(manifests) {

@@ -20,7 +20,7 @@ pub(super) struct Progress {
     rows: u64,
     bytes: u64,
     reported_at: Instant,
-    /// The time at which the rate limit allows the bytes so far.
+    /// The time at which the bytes counted so far would have been transferred at the rate limit.
     allowed_at: Instant,
 }
 

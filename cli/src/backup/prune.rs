@@ -65,8 +65,8 @@ pub(super) async fn run(args: PruneArgs) -> CliResult {
     }
 }
 
-/// Selects from full backups, newest first, so that at least `keep` remain and every time from
-/// `cutoff_ms` on stays restorable.
+/// Returns the oldest full backup to keep, so that at least `keep` remain and every time from
+/// `cutoff_ms` on stays restorable. `bases` is sorted newest first.
 pub(super) fn oldest_to_keep(bases: &[Base], keep: usize, cutoff_ms: u64) -> Option<Base> {
     let mut candidates = bases.iter().skip(keep - 1);
     candidates

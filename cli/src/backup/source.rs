@@ -18,7 +18,8 @@ use crate::api::ApiClient;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
-/// Error that the timeline adds to that of the cluster's time index, in milliseconds.
+/// Resolution of a manifest's timeline, in milliseconds. It adds to the inaccuracy of the cluster's
+/// time index.
 const TIMELINE_STEP_MS: u64 = 100;
 
 /// Average number of leases in a file. A hash of the ID selects the lease that ends a file, so a
@@ -85,15 +86,15 @@ impl Source {
     ) -> CliResult<Vec<Position>> {
         let revision_at = async |time_ms| match self.client.revision_at(&format_time(time_ms)).await
         {
-            // A revision that is too low is safe: a restore then has no write after its time.
+            // Too low a revision is safe: a restore to this time still includes no later write.
             Err(error) if error.is_compacted() || error.is_future_revision() => Ok(0),
             result => result.map_err(CliError::from),
         };
         bisect(start, end, revision_at).await
     }
 
-    /// Saves the metadata for the next manifest. With `allow_stale`, the previous settings stand in
-    /// while the placement driver is unavailable.
+    /// Saves the metadata for the next manifest. With `allow_stale`, reuses the previous manifest's
+    /// configuration while the placement driver is unavailable.
     pub(super) async fn metadata(
         &self,
         writer: &Writer,
@@ -166,7 +167,7 @@ impl Source {
         }
     }
 
-    /// Updates the cluster's backup age.
+    /// Reports the backup's position to the placement driver, which derives the backup age from it.
     pub(super) async fn report(&self, end: Position, is_continuous: bool) {
         let body = json!({
             "revision": end.revision.to_string(),

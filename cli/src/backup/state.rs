@@ -80,7 +80,8 @@ impl RestorePoint {
         Err(damaged(&self.last.metadata.config.name(), "missing"))
     }
 
-    /// Returns the leases by ID. For a revision between two lists, returns those of both.
+    /// Returns the leases by ID. For a revision between the ends of two manifests, returns the
+    /// leases of both.
     pub(super) async fn leases(&self) -> CliResult<BTreeMap<u64, IngestLease>> {
         let before = self
             .earlier
@@ -156,7 +157,7 @@ impl State {
             changes.map_ok(Entry::into_row),
         )
         .try_filter_map(|(key, full, change)| async move {
-            // The database never waits, but timers and connections need their turn.
+            // Reads of the temporary database are synchronous, so yield to let other tasks run.
             tokio::task::coop::consume_budget().await;
             Ok(change
                 .or(full)

@@ -11,7 +11,7 @@ use super::precondition_failed;
 use super::storage::Storage;
 use crate::exit::{CliError, CliResult, ExitKind};
 
-/// Memory used by buffered entries at which they become a chunk.
+/// Size in bytes at which the writer flushes its buffered entries as a chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// The writer of a location. After an error, it must be opened again.

@@ -52,7 +52,7 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
     let ttl = Duration::from_secs(args.ttl);
     let (term_margin, kill_margin) = (ttl / 4, ttl / 10);
     let until = |deadline: Duration, margin| deadline.saturating_sub(monotonic_now() + margin);
-    // If a keep-alive is overdue, the command starts only once it has succeeded.
+    // If the lease is close to its deadline, wait for a keep-alive before starting the command.
     let mut deadline = Duration::ZERO;
     while until(deadline, term_margin).is_zero() {
         match receive(&mut messages).await {
@@ -67,8 +67,8 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
     for fatal in [Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2] {
         let _ = signal(SignalKind::from_raw(fatal.as_raw()));
     }
-    // The command stays in the terminal's process group. Ctrl-Z must not stop this process too.
-    // The call fails only for a session leader.
+    // Leave the terminal's foreground process group, so that Ctrl-Z stops the command but not this
+    // process. The call fails only for a session leader.
     let _ = setpgid(None, None);
     let code = loop {
         tokio::select! {

@@ -49,7 +49,7 @@ pub(super) fn merge_layers(
 fn convert_units(settings: &mut Table) -> CliResult {
     for (name, value) in settings {
         match (&mut *value, Unit::of_setting(name)) {
-            // Users choose the names of labels, so those imply no unit.
+            // Label names are user-defined, so a suffix such as `_ms` implies no unit.
             (Value::Table(table), _) if name != "labels" => convert_units(table)?,
             (Value::String(text), Some(unit)) => {
                 *value = Value::Integer(unit.parse(text).map_err(|error| {

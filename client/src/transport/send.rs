@@ -82,8 +82,8 @@ impl Client {
         encoding::json(&response.await?.body)
     }
 
-    /// Sends a POST that is harmless if it takes effect despite an error, so that its outcome is
-    /// never reported as unknown. Parses the JSON response.
+    /// Sends a POST that is safe to repeat, and parses the JSON response. Errors are never reported
+    /// as an unknown outcome, although the request may have taken effect.
     pub(crate) async fn post_repeatable(
         &self,
         path: &str,

@@ -1,8 +1,8 @@
 //! Per-principal connection limits, so that no client can use up all connections. Performs no I/O.
 //!
 //! The principal of a connection is known only from its first request and may change with the next
-//! one. A connection is therefore charged to the principal of its latest authenticated request.
-//! Until it has one, a full router can evict it.
+//! one. A connection is therefore charged to the principal of its latest authenticated request. A
+//! router at its connection limit can evict connections that have no principal yet.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::quota::QuotaExceeded;
 pub(crate) struct ConnQuota {
     max_per_principal: usize,
     authenticated: Budget,
-    /// Tokens that close the connections without a principal, in arrival order.
+    /// Cancellation handles of the connections without a principal, in arrival order.
     unauthenticated: Mutex<BTreeMap<u64, CancellationToken>>,
     next_id: AtomicU64,
 }

@@ -23,10 +23,10 @@ use super::spans::SpanBatch;
 use crate::config::ConfigError;
 use crate::metrics::TRACES;
 
-/// Size of the queue. A trace counts as one, plus one for each of its calls.
+/// Capacity of the queue. A trace uses one unit, plus one for each of its recorded calls.
 const QUEUE_CAPACITY: usize = 16_384;
 
-/// Number of spans at which a batch is full. It stays well below gRPC's usual limit of 4 MiB.
+/// Number of spans at which a batch is full. Such a batch is well below gRPC's usual 4 MiB limit.
 const BATCH_SPANS: usize = 1_024;
 
 /// Time for which a batch collects traces. It also limits the CPU time that exports take.

@@ -33,7 +33,7 @@ const CLIENT_CLOSED: u16 = 499;
 pub(crate) struct Diagnostics {
     /// The slow requests since the last heartbeat.
     pub(crate) slow_log: SlowLog,
-    /// Latency from which a request is slow, in microseconds, or 0 if none is.
+    /// Latency threshold of the slow-request log, in microseconds. 0 disables the log.
     slow_us: u64,
     exporter: Option<Exporter>,
     sample_ratio: f64,
@@ -46,7 +46,7 @@ pub(crate) struct Recording {
     trace: Option<Box<TraceContext>>,
     /// The method, if the request is a gRPC or JSON gateway call.
     pub(crate) grpc_path: Option<&'static str>,
-    /// True for a call such as `Lock`, which waits by design and is never slow.
+    /// True for a call such as `Lock`, which waits by design and is never logged as slow.
     pub(crate) is_long_lived: bool,
     /// True once the request has passed authentication. Other recordings are discarded.
     pub(crate) is_authenticated: bool,
@@ -87,7 +87,8 @@ impl Diagnostics {
         })
     }
 
-    /// Starts recording a request, unless nothing would use the result.
+    /// Starts recording a request. Returns `None` if it is not sampled and the slow-request log is
+    /// disabled.
     pub(crate) fn begin(&self, headers: &HeaderMap, started: Instant) -> Option<Recording> {
         let sample = |_| TraceContext::sample(headers, self.sample_ratio).map(Box::new);
         let trace = self.exporter.as_ref().and_then(sample);

@@ -22,7 +22,8 @@ const MAX_LISTED_CALLS: usize = 8;
 pub(crate) struct SlowLog(Mutex<Vec<(PrincipalId, Arc<FinishedRequest>)>>);
 
 impl SlowLog {
-    /// Adds a request. If the log is full, evicts the fastest of the principal that has the most.
+    /// Adds a request. If the log is full, evicts the fastest request of the principal with the
+    /// most entries.
     pub(super) fn record(&self, request: Arc<FinishedRequest>) {
         counter!(SLOW_REQUESTS).increment(1);
         let mut pending = self.0.lock();

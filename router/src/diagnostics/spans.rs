@@ -81,7 +81,7 @@ impl SpanBatch {
         self.0.entry(None).or_default().push(rpc);
     }
 
-    /// Builds the request of the router at the address `router`.
+    /// Builds the OTLP export request. `router` is this router's address.
     pub(super) fn into_request(self, router: &str) -> ExportTraceServiceRequest {
         let resource_spans = self.0.into_iter().map(|(store, spans)| {
             let (service, instance) = match store {

@@ -33,7 +33,8 @@ pub(crate) fn scope<F: Future>(
     CURRENT.scope(timeline, future)
 }
 
-/// Records the calls of a future that is about to be spawned in the current timeline.
+/// Wraps a future that is about to be spawned, so that it records its calls in the current
+/// request's timeline.
 pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     scope(CURRENT.try_with(Clone::clone).ok().flatten(), future)
 }
@@ -225,7 +226,8 @@ impl CallTimer {
         Self::start(method, None, &[], clock::now())
     }
 
-    /// Ends the call. Without this, it counts as canceled.
+    /// Records the result of the call. A timer that is dropped without this records a canceled
+    /// call.
     pub(crate) fn finish(mut self, failure: Option<AttemptFailure>) {
         self.result = Some(failure.map_or(Ok(()), Err));
     }

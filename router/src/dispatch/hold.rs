@@ -21,7 +21,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
 /// Minimum time for which a hold outlasts an interrupted export, so that the client can resume it.
 const RESUME_WINDOW: Duration = Duration::from_secs(60);
 
-/// A hold that is renewed until it is dropped. It then expires after [`RESUME_WINDOW`].
+/// A hold that is renewed until it is dropped. It then lasts for at least [`RESUME_WINDOW`].
 pub(crate) struct HistoryHold {
     release: oneshot::Sender<()>,
 }
@@ -55,7 +55,8 @@ impl HistoryHold {
         Ok(Self { release })
     }
 
-    /// Ends the renewals, and releases the hold of a short export in the background.
+    /// Stops the renewals. If the export took less than the minimum history retention, a background
+    /// task also releases the hold. Otherwise the hold expires.
     pub(crate) fn release(self) {
         // The task has ended only if the runtime is shutting down.
         let _ = self.release.send(());

@@ -398,8 +398,8 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
     } else {
         delay
     };
-    // A request waits for locks and revisions at the leader, and is then resent at once. Only a
-    // rejection that came without a wait is followed by a backoff.
+    // The leader makes a request wait for locks and revisions before it rejects it. That wait
+    // counts toward the backoff, so the router resends such a request at once.
     let remaining_delay = delay.saturating_sub(attempt_time);
     // A write attempt that runs into the deadline has an unknown outcome. It is better to fail as
     // "not applied" while that is certain. The delay counts twice because of its jitter.

@@ -114,8 +114,9 @@ impl RequestSender {
         };
         let known = self.known_revisions.bounds();
         let bounds = if revision <= known.current {
-            // The call only makes the `compacted` error exact. Without it the read is still
-            // correct, because a store rejects a revision for which it may lack history.
+            // The revision is known to be allocated, so this call only refreshes the compact
+            // revision. If the call fails, the read is still correct: a store rejects a revision
+            // for which it may lack history.
             let bounds = self.revision_bounds(optional_call_deadline(deadline));
             bounds.await.unwrap_or(known)
         } else {
@@ -129,7 +130,8 @@ impl RequestSender {
     }
 }
 
-/// Returns the deadline for a sequencer call whose failure must leave time for the request.
+/// Returns the deadline for a sequencer call that the request can proceed without. The call gets at
+/// most half of the remaining time.
 pub(super) fn optional_call_deadline(deadline: Instant) -> Instant {
     let now = clock::now();
     now + OPTIONAL_CALL_TIMEOUT.min(deadline.saturating_duration_since(now) / 2)

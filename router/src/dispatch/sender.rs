@@ -479,8 +479,8 @@ impl RequestSender {
             .sent_at
             .take()
             .map_or(Duration::ZERO, |at| at.elapsed());
-        // A request loses its place in a lock queue when its attempt ends. If the queue is that
-        // long, the next attempt needs more time to reach the front.
+        // A request loses its place in a lock queue when its attempt ends. If it waited for over
+        // half of its timeout, the next attempt gets a longer one, so that it can reach the front.
         if failure == AttemptFailure::Locked && attempt_time > self.attempt_timeout(retry_state) / 2
         {
             retry_state.timeouts += 1;

@@ -52,7 +52,7 @@ pub(super) enum CompatRoute {
 
 const KEY_PREFIX: &str = "/kv/";
 
-/// Time that `/status` waits for the placement driver.
+/// Maximum time that `/status` waits for the placement driver.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Instructions for adding a store.

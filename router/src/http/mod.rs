@@ -60,8 +60,8 @@ use crate::watch::Feeds;
 /// key can take 3 x 4 KiB, a scan's bounds twice that, and its cursor as much again.
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 
-/// Number of in-flight operations that tenants share. A store accepts this many requests on one
-/// connection, so tenants cannot use them all.
+/// Maximum number of in-flight operations of all tenants. It equals a store's request limit per
+/// connection, and each tenant gets only a share, so no tenant can exhaust that limit.
 const MAX_IN_FLIGHT_OPS: usize = 65_536;
 
 /// Reason why a connection ended early. Used only for logging.
@@ -98,8 +98,8 @@ pub(crate) struct HttpService {
     conn_quota: Arc<ConnQuota>,
     request_ids: RequestIdGenerator,
     read_limits: BodyReadLimits,
-    /// Memory for request and response bodies. A request that does not fit is rejected, since
-    /// waiting would only move the queue. Only watches wait: their events stay on the stores.
+    /// Memory for request and response bodies. The router rejects a request that does not fit
+    /// instead of queueing it. Only watches and other gRPC response streams wait for memory.
     budget: Budget,
     operations: Budget,
     txns: Budget,
@@ -302,7 +302,7 @@ impl HttpService {
 
 impl Drop for RequestContext<'_> {
     fn drop(&mut self) {
-        // The slowest requests are often those whose client has given up.
+        // Also record a request whose client has disconnected, because these are often the slowest.
         self.end_recording();
     }
 }

@@ -127,8 +127,9 @@ impl Operation for CountOp {
     }
 }
 
-/// The number of keys that each paged list has left, oldest first. Without it, every page would
-/// count the rest of its list again. A snapshot never changes, so entries stay correct.
+/// Caches the number of keys that remain after each page of an etcd Range request, oldest entry
+/// first. etcd returns the total count with every page, so without the cache the router would count
+/// the rest of the span each time. A snapshot never changes, so entries stay correct.
 #[derive(Debug, Default)]
 pub(crate) struct RemainderCache(Mutex<VecDeque<Remainder>>);
 

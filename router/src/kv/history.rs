@@ -76,8 +76,8 @@ impl HistoryCursor {
     /// Returns the position after `page` of the snapshot `revision`, or `None` after the last page.
     pub(crate) fn after(page: &HistoryResponse, revision: Revision) -> Option<Self> {
         let resume = page.resume?;
-        // With the position just below the last change, a position below the compact revision
-        // implies that no retained version is left.
+        // Resume just below the last returned change. If that position is below the compact
+        // revision, the handler then knows that no retained version is left.
         let through = page
             .changes
             .last()

@@ -38,8 +38,8 @@ pub(crate) struct ScanOptions {
     pub reverse: bool,
     /// Omit values.
     pub keys_only: bool,
-    /// Consistency requirements for each page. A linearizable scan reads each page at the
-    /// revision that is current then, so it is no snapshot and can outlast the retention time.
+    /// Consistency requirements for each page. A linearizable scan reads each page at the revision
+    /// that is current then, so it is not a snapshot and can outlast the retention time.
     pub read_consistency: ReadConsistency,
     /// Maximum total number of rows.
     pub limit: usize,
@@ -137,7 +137,8 @@ impl Scanner {
         let read_consistency = self.options.read_consistency;
         let mut page = self.page_op(sender, remaining, read_consistency.consistency, max_bytes);
         let mut response = page.send(sender, deadline).await?;
-        // The leader's own state is usually fresh enough, and reading it needs no sequencer.
+        // If the replica was too stale, first try a stale read on the leader. That is usually fresh
+        // enough and, unlike a linearizable read, needs no sequencer call.
         for consistency in [Consistency::Stale, Consistency::Linearizable] {
             if read_consistency.is_exceeded_by(response.staleness_ms) {
                 (page.consistency, page.selector) = (consistency, ReplicaSelector::Leader);

@@ -25,7 +25,8 @@ use crate::kv::scan::{ScanOptions, Scanner};
 /// Maximum number of concurrent reads of one lease's keys.
 const MAX_CONCURRENT_READS: usize = 16;
 
-/// Number of keys that are checked and removed together. A put waits for that.
+/// Number of keys that [`prune`] checks and removes at a time. A put to a full lease waits
+/// meanwhile.
 const PRUNE_KEYS: usize = 512;
 
 /// Returns the keys that `actions` attach to each lease.
@@ -65,8 +66,8 @@ pub(crate) async fn attach(
     Ok(())
 }
 
-/// Handles a transaction's error if it came from [`attach`]: finishes an ended lease, or prunes a
-/// full one. Returns true if the transaction should be retried.
+/// Handles a transaction's error if it came from [`attach`]: deletes the keys of an ended lease, or
+/// prunes the list of a full one. Returns true if the transaction should be retried.
 pub(crate) async fn prepare_retry(
     sender: &RequestSender,
     error: &RequestError,

@@ -2,7 +2,7 @@
 //!
 //! The system range stores the leases and decides when they end. Stores have no range map, so
 //! routers delete the keys. A router reports a lease as not found only after that deletion has
-//! committed.
+//! committed, except in [`keep_alive_with_max_wait`].
 //!
 //! * `attachments` adds keys to a lease's list, and removes those that no longer belong to it.
 //! * `revocation` deletes the keys of ended leases.
@@ -137,7 +137,7 @@ pub(crate) async fn keys(
     deadline: Instant,
 ) -> Result<(Lease, Vec<Key>), RequestError> {
     let call = LeaseCall::new(sender, Some(caller), id, deadline);
-    // Taken first, so that the listing has every key that was attached at this revision.
+    // Get the revision before the list, so that the list has every key that was attached at it.
     let revision = sender.revision_bounds(deadline).await?.current;
     let listing = call.send(Op::Keys).await?;
     let lease = call.require_open(only_lease(&listing)?).await?;

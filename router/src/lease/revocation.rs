@@ -20,7 +20,7 @@ use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::txn::{self, LockedSpans};
 
-/// Maximum number of leases that a router finishes concurrently in the background.
+/// Maximum number of ended leases whose keys a router deletes concurrently in the background.
 const MAX_CONCURRENT_LEASES: usize = 128;
 
 /// Timeout of a request for ended leases, which waits at the leader for up to a second.
@@ -93,8 +93,8 @@ async fn try_finish(mut call: LeaseCall<'_>) -> Result<(), RequestError> {
     if keys.len() <= MAX_LOCK_SPANS {
         call.deadline = deadline;
     } else {
-        // The locks may cover other keys too, and cannot be resolved while the anchor range is
-        // unavailable. So check that range first.
+        // With this many keys, lock escalation may also lock unrelated keys. No router can resolve
+        // those locks while the anchor range is unavailable, so first check that it serves reads.
         let revision = call.sender.revision_bounds(deadline).await?.current;
         still_attached(
             LeaseCall { deadline, ..call },

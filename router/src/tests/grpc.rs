@@ -224,7 +224,7 @@ async fn quiet_streams_outlive_the_idle_timeout_and_end_at_shutdown() {
     for _ in 1..150 {
         streams.push(send(&client, HEALTH_WATCH, &[], frame(b"")).await);
     }
-    // This connection became idle later.
+    // A newer connection reaches its idle timeout, so the first one has outlasted that timeout.
     assert!(router.client().await.is_closed().await);
     assert_eq!(call(&client, CHECK, &[], frame(b"")).await, Code::Ok);
     router.shutdown.cancel();

@@ -163,7 +163,8 @@ impl<'a> TxnAttempt<'a> {
             self.lock_next_range().await?;
         }
         failpoint::reached(CrashPoint::KeysLocked);
-        // With leases, all keys are locked, so the branch is known.
+        // A transaction with leased puts locks all its keys, so its branch is already known. For
+        // other transactions, `attach` does nothing.
         let branch = ctx.txn.branch(self.conditions_met);
         lease::attach(self.sender, Some(ctx.caller), branch, ctx.deadline).await
     }

@@ -44,7 +44,7 @@ const MAX_RESOLVING_RETRIES: usize = MAX_RESOLVING / 2;
 /// should not block requests much longer.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
 
-/// Time per pending write that the coordinator of a large transaction gets to finish it.
+/// Time per pending write that the resolver waits for a large transaction's own coordinator.
 const FINISH_TIME_PER_WRITE: Duration = Duration::from_micros(50);
 
 /// Maximum number of conflicting keys recorded per transaction.
@@ -129,8 +129,8 @@ pub(crate) fn on_lock_conflict(sender: &RequestSender, holder: &LockInfo) {
         ..
     } = sender.txn_manager();
     let lock_timeout = *lock_timeout;
-    // The leader waits for half of the default lock timeout before it reports a lock, so its second
-    // report must trigger the resolution.
+    // The leader waits for half of the default lock timeout before each report of a lock. The delay
+    // is shorter than that, so that the second report starts the resolution.
     let initial_delay = lock_timeout / 3 + Duration::from_millis(holder.grace_ms.into());
     let Some(keys) = conflicts
         .lock()

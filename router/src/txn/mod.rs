@@ -1,10 +1,11 @@
 //! Transactions over any number of ranges, using two-phase commit (2PC) where needed
 //! (`docs/internals/transactions.md`).
 //!
-//! If one range holds all keys, the transaction is a single write (one-phase commit). Otherwise the
-//! range of the smallest key, the **anchor**, decides the outcome. Keys in other ranges, the
-//! *secondaries*, are locked before the commit and written individually after it. All writes get
-//! the revision of the commit. A transaction without writes is a snapshot read and takes no locks.
+//! If one range holds all keys and no put has a lease, the transaction is a single write (one-phase
+//! commit). Otherwise the range of the smallest key, the **anchor**, decides the outcome. Keys in
+//! other ranges, the *secondaries*, are locked before the commit and written individually after it.
+//! All writes get the revision of the commit. A transaction without writes is a snapshot read and
+//! takes no locks.
 //!
 //! * `attempt` runs the protocol once, under one transaction ID, and `coordinator` retries failed
 //!   attempts. Both make their decisions in pure functions.

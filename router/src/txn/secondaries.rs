@@ -22,10 +22,10 @@ use crate::kv::point::WriteOp;
 /// Timeout for one pass of committing or releasing a transaction's locks.
 pub(super) const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Number of keys in one pass. A larger transaction takes several, each with its own timeout.
+/// Number of keys in one chunk. Chunks are processed in sequence, each with its own timeout.
 const CHUNK_KEYS: usize = 2_048;
 
-/// Number of keys that are finished concurrently, unless a quarter of the pass is more.
+/// Lower bound on the concurrency limit, which is otherwise a quarter of a chunk's keys.
 const MIN_CONCURRENT_KEYS: usize = 64;
 
 /// Time for which a key may hold a permit on its first try. If its range is unavailable, it must
@@ -112,7 +112,7 @@ async fn finish_all(
     true
 }
 
-/// Finishes one key and returns true if its range responded.
+/// Applies one key's action and releases its key lock. Returns true if the range responded.
 async fn finish_key(
     sender: &RequestSender,
     condition: Condition,

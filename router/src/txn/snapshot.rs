@@ -45,9 +45,9 @@ pub(super) async fn execute_read_only(
     Ok(outcome)
 }
 
-/// Completes the outcome of a duplicate, for which the range remembers only the branch and the
-/// revision. A branch does not write the keys that it reads, so their records at that revision are
-/// the ones that it saw.
+/// Repeats the reads of a retried transaction that had already committed. The range stores only its
+/// branch and revision. A branch does not write the keys that it reads, so their records at that
+/// revision are the ones that it saw.
 ///
 /// # Errors
 /// Always [`FailureCode::OutcomeUnknown`], because every other code means "not applied".

@@ -87,7 +87,7 @@ where
     let permit = acquire_permit(sender)?;
     let mut txn = SpanTxn {
         sender: sender.clone_handle(),
-        // The plan needs about one read per span.
+        // The plan needs about one read per span, so allow 0.25 ms for each.
         grace: Duration::from_millis(spans.len() as u64 / 4),
         spans,
         anchor,
@@ -245,7 +245,8 @@ impl SpanTxn {
         self.abandon(next);
         if let AttemptFailure::TxnAborted { floor } = error.failure {
             self.sender.txn_manager().advance_clock(floor);
-            // Otherwise waiting requests would abort every attempt of a slow transaction.
+            // Extend the grace period, or waiting requests would abort every attempt of a slow
+            // transaction.
             self.grace = self.grace.max(2 * elapsed).min(MAX_GRACE);
         }
         if next != NextStep::Restart
@@ -257,7 +258,8 @@ impl SpanTxn {
         self.failures += 1;
         back_off(self.failures, self.deadline).await;
         if self.client_disconnected.is_cancelled() || clock::now() >= self.deadline {
-            // Only locks are in doubt. The transaction has not committed.
+            // The transaction has not committed, so it was not applied, even if a lock request had
+            // an unknown outcome.
             let code = FailureCode::Unavailable;
             return Err(RequestError { code, ..error });
         }
@@ -275,7 +277,8 @@ impl SpanTxn {
             .spawn(abandon(sender, self.id, anchor, locked, next));
     }
 
-    /// Returns the keys to unlock. If the router has missed a split, lock resolution does the rest.
+    /// Returns one key to unlock in each locked range. If the range cache has missed a split, lock
+    /// resolution releases the remaining locks.
     fn take_locked_keys(&mut self) -> Vec<Key> {
         let mut keys = Vec::new();
         for span in self.held.drain(..) {

@@ -25,11 +25,12 @@ use super::inbox::{Batch, Inbox};
 use super::reader::{Reader, users};
 use crate::dispatch::sender::RequestSender;
 
-/// Interval at which a feed asks for the current revision. Far below the least history retention.
+/// Interval at which a feed asks for the current revision. It must stay well below the minimum
+/// history retention, or the position of an idle watch could be compacted.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Bounds in microseconds on a random addition to that interval, so that thousands of idle feeds
-/// read less often and not all at once.
+/// Maximum jitter that is added to that interval, in microseconds: per feed task or watcher on this
+/// worker, and in total. Thousands of idle feeds thus read less often and not all at once.
 const SPREAD_US_PER_USER: u64 = 200;
 const MAX_SPREAD_US: u64 = 5_000_000;
 
@@ -47,7 +48,8 @@ const READ_INTERVAL_PER_RANGE: Duration = Duration::from_micros(15);
 /// The feeds of one worker.
 pub(crate) struct Feeds {
     pub(super) sender: Arc<RequestSender>,
-    /// A feed waits for its principal's memory, so principals do not share feeds.
+    /// A feed charges its batches to one principal's memory budget, so principals do not share
+    /// feeds.
     running: Mutex<HashMap<(PrincipalId, WatchFilter), Weak<Feed>>>,
 }
 
@@ -189,7 +191,8 @@ async fn read_changes(shared: Arc<Shared>, mut reader: Reader) {
         let started = clock::now();
         // Boxed, so that an idle feed uses little memory.
         let batch = Box::pin(reader.read(after, through)).await;
-        // An error need not apply to watchers that joined later. The others get it on their own.
+        // After an error, each watcher reads these revisions itself. Only the watchers that need
+        // them then get the error, and not those that joined later.
         shared.publish(batch.unwrap_or_else(|_| skip_to(through, &reader.budget)));
         let next = started + READ_INTERVAL_PER_RANGE * reader.ranges;
         if clock::now() < next {

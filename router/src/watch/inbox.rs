@@ -19,13 +19,13 @@ pub(super) const PAGE_BYTES: usize = 128 * 1024;
 /// Maximum size of an inbox while the budget has spare memory, in bytes.
 const MAX_INBOX_BYTES: usize = 8 * 1024 * 1024;
 
-/// Reserves memory that a watch can do without, if half of the budget stays free for requests.
+/// Reserves `bytes` only if half of the budget then remains free for requests.
 pub(super) fn reserve_spare(budget: &Budget, bytes: usize) -> Option<Reservation> {
     let is_spare = budget.has_capacity_for(bytes + budget.limit() / 2);
     is_spare.then(|| budget.reserve(bytes))?
 }
 
-/// A page of changes with its start.
+/// A page of changes, the revision after which it starts, and its memory reservation.
 pub(super) struct Batch {
     after: Revision,
     pub page: FeedPage,
@@ -40,9 +40,10 @@ impl Batch {
         page.changes.shrink_to_fit();
         let sizes = page.changes.iter().map(|item| item.change.size());
         let bytes = size_of::<Self>() + sizes.sum::<usize>();
-        // The largest revision must pass even with a small budget.
+        // Cap the charge, so that a revision of any size can be delivered even with a small budget.
         let memory = reserve_spare(budget, bytes.min(budget.limit() / 4));
-        // The backlogs of slow watchers leave half of the spare memory for pages.
+        // Inboxes may grow only while three quarters of the budget are free, so that slow watchers
+        // leave memory for reading new pages.
         let max_inbox_bytes =
             match memory.is_some() && budget.has_capacity_for(budget.limit() / 4 * 3) {
                 true => MAX_INBOX_BYTES,

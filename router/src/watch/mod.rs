@@ -38,7 +38,7 @@ pub(crate) struct WatchFilter {
 /// One item of a watch.
 #[derive(Debug)]
 pub(crate) enum WatchEvent {
-    /// The next change, by revision and then by position.
+    /// The next change, ordered by revision and then by position within its transaction.
     Change {
         /// The change.
         change: Change,
@@ -49,8 +49,8 @@ pub(crate) enum WatchEvent {
     Progress(Revision),
 }
 
-/// A running watch. It waits for unavailable ranges, and ends only after an error. Large values are
-/// charged to the memory budget until the poll after their chunk.
+/// A running watch. It waits for unavailable ranges, and ends only after an error. A chunk with
+/// large values stays charged to the memory budget until the caller polls for the next chunk.
 pub(crate) type Watch = BoxStream<'static, Result<WatchEvent, RequestError>>;
 
 /// Starts a watch at the revision `from`, or after the current revision. If there can be no earlier

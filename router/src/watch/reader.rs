@@ -119,8 +119,10 @@ impl Reader {
             if bytes <= MAX_FEED_PAGE_BYTES {
                 return Ok(batch);
             }
-            // One revision can take tens of MiB, which not every watcher may hold at once. A waiter
-            // in the budget's queue would take the half that is kept for requests.
+            // One revision can take tens of MiB, too much for every watcher to hold without a
+            // reservation. Drop the page, and read it again once there is spare memory. The reader
+            // polls, because waiting in the budget's queue would use the half that is kept for
+            // requests.
             drop(batch);
             while memory.is_none() {
                 clock::sleep(clock::jittered(MEMORY_RETRY_INTERVAL)).await;
@@ -151,8 +153,10 @@ impl Reader {
             }
             let served = self.ranges;
             parts = self.attempt(parts, after, &mut page, max_bytes).await?;
-            // Only the sequencer knows if an unsafe recovery has lost changes. A feed can skip most
-            // checks, because it notices that a range was unavailable, or the gap of a restore.
+            // Only the sequencer knows if an unsafe recovery or a restore has discarded changes. A
+            // watcher that is catching up checks every page. A feed checks periodically, after a
+            // failed attempt (as during a recovery), and after a large revision gap (as after a
+            // restore).
             if (parts.is_empty() && (failures > 0 || self.subscription.is_none()))
                 || through.0.saturating_sub(after.0) >= RESTART_GAP
                 || self.compact_checked_at.elapsed() >= COMPACT_CHECK_INTERVAL

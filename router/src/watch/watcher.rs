@@ -20,8 +20,8 @@ use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::kv::point::GetOp;
 
-/// Maximum number of concurrent reads of omitted values, and their size in bytes unless there is
-/// only one.
+/// Limits on the concurrent reads of omitted values: their number, and their total size in bytes. A
+/// single read may exceed the size.
 const MAX_VALUE_READS: usize = 128;
 const MAX_VALUE_READ_BYTES: usize = 2 * 1024 * 1024;
 
@@ -142,7 +142,8 @@ impl Watcher {
             return Ok((items.iter().map(|it| it.change.clone()).collect(), None));
         }
         let (sender, budget) = (self.reader.sender.clone(), self.reader.budget.clone());
-        // Batches can hold the other half until this watcher continues.
+        // Reserve at most half of the budget. Queued batches can hold the other half until this
+        // watcher continues, so waiting for more could deadlock.
         let bytes = bytes.min(budget.limit() / 2);
         let memory = detach(async move { budget.reserve_when_available(bytes).await }).await?;
         let (items, concurrency) = (items.to_vec(), MAX_VALUE_READ_BYTES / largest.max(1));
@@ -166,8 +167,9 @@ fn full_size(item: &FeedChange) -> usize {
     item.change.size() + item.omitted_bytes
 }
 
-/// Given the revisions and sizes of changes, returns the number in the first chunk: the whole
-/// revisions that fit in [`PAGE_BYTES`], or else up to `max_bytes` of one, or else one change.
+/// Returns the number of changes in the first chunk, given their revisions and sizes. The chunk has
+/// the whole revisions that fit in [`PAGE_BYTES`]. If the first revision is larger, the chunk has
+/// up to `max_bytes` of it, and at least one change.
 fn chunk_len(changes: impl Iterator<Item = (Revision, usize)>, max_bytes: usize) -> usize {
     let (mut len, mut whole, mut bytes, mut last) = (0, 0, 0, None);
     for (revision, size) in changes {
@@ -193,7 +195,8 @@ async fn read_values(sender: Arc<RequestSender>, item: FeedChange) -> Result<Cha
     }
     let (key, before) = (change.key.clone(), change.revision.previous());
     for record in change.records_mut() {
-        // The previous record's own revision may be compacted.
+        // Read the previous record just before the change, because its own revision may be
+        // compacted.
         let snapshot = Consistency::Snapshot(record.revision.max(before));
         let mut get = GetOp::new(&sender, key.clone(), snapshot);
         let found = sender

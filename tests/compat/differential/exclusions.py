@@ -53,7 +53,8 @@ def _order_ties(request, response):
     field = operator.attrgetter(name)
     ties = [sorted(tie, key=lambda kv: kv.key) for _, tie in itertools.groupby(response.kvs, field)]
     if response.more and ties:
-        # The limit may have cut the last tie at any key.
+        # If the limit falls among rows with equal sort fields, each server may return different
+        # ones.
         ties[-1] = [rpc.KeyValue(**{name: field(kv)}) for kv in ties[-1]]
     ordered = rpc.RangeResponse(kvs=itertools.chain(*ties))
     response.ClearField("kvs")

@@ -221,7 +221,7 @@ impl CoordinationHistory {
         let mut empty_at: Vec<u64> = set.iter().filter_map(|key| key.removed_at()).collect();
         for &(revision, deleted) in &self.range_deletes {
             let removed = set.iter().filter(|key| key.removed_at() == Some(revision));
-            // A delete of nothing may report the revision of another write.
+            // A range delete that removes no key may report the revision of another write.
             let is_checkable = deleted > 0 && revision <= versions.complete_through;
             if is_checkable && removed.count() as u64 != deleted {
                 violations.push(format!("wrong count {deleted} of the delete at {revision}"));

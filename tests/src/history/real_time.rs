@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 use super::timeline::Timeline;
 use super::{History, Interval, KeyState, Micros, Outcome};
 
-/// The highest position of any completed operation, by time. Both increase from entry to entry.
+/// Maps each time to the highest position of any operation completed by then. Positions increase
+/// with time.
 #[derive(Default)]
 pub(super) struct RealTime(BTreeMap<Micros, u64>);
 

@@ -2,7 +2,8 @@
 //! transactions in the order of their actions, with correct previous records, and with no event ID
 //! ahead of the changes.
 //!
-//! Delivered changes are part of the timeline, so [`super::writes`] reports the invented ones.
+//! Delivered changes are part of the timeline, so [`super::writes`] reports those that no write
+//! explains.
 
 use std::collections::BTreeSet;
 

@@ -18,7 +18,8 @@ const FULL_DISK_FREE_BYTES: u64 = 64 << 20;
 /// How long to wait for a leader to become known while no fault is active.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The same while a fault is active. That fault may hide the leader, and must still end on time.
+/// How long to wait for a leader while a fault is active. The wait is short, because the fault may
+/// make the leader unreachable and must still end on time.
 const LEADER_TIMEOUT_DURING_FAULT: Duration = Duration::from_secs(1);
 
 /// Statistics of an executed schedule.

@@ -41,7 +41,7 @@ async fn restores_equal_scans_despite_splits_and_crashes() -> Result<()> {
         source.client.put(format!("large/{number}"), value).await?;
     }
     let full = source.resume_killed_backup().await?;
-    // The bank's audits read every key.
+    // Delete the large values, because the bank's audits read every key.
     source.run("kv delete --prefix large/").await?;
 
     let follow = "create --follow --interval 1s";

@@ -82,7 +82,7 @@ async fn placement_member_rejoins_under_a_new_id() -> anyhow::Result<()> {
     let (admin, name) = (cluster.admin(), "placement-3");
     wait_until_healthy(&admin).await?;
     let old = snapshot(&cluster, name).await?;
-    // Becoming leader takes a vote, which the snapshot lacks.
+    // To become leader, the member must persist a vote, which the snapshot lacks.
     let leads = async || {
         admin
             .post_json("/v1/placement/transfer-leader", &json!({"to": name}))

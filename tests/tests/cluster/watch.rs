@@ -157,7 +157,7 @@ async fn watch_resumes_after_a_cluster_crash_and_without_placement() -> anyhow::
 
     client.put("other", "1").await?;
     client.delete("k9").await?;
-    // Too large to travel in a page of changes.
+    // A feed page omits a value of this size, so the watcher has to read it separately.
     let large = "x".repeat(100_000);
     let puts = [("k9", "2"), ("k1", &large)];
     let puts = puts.map(|(key, value)| json!({"put": {"key": key, "value": value}}));

@@ -74,7 +74,7 @@ impl Round<'_> {
         cluster: &mut NetnsCluster,
         report: &mut FaultReport,
     ) -> anyhow::Result<()> {
-        // Every second round collects history while the clients read it.
+        // In every second round, history GC runs while the clients read old revisions.
         let retention = [600, 10][self.number as usize % 2];
         let settings = serde_json::json!({"history_retention_seconds": retention});
         cluster.admin().configure(settings).await?;

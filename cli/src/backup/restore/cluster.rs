@@ -31,7 +31,8 @@ const REVISIONS_PER_MS: u64 = 10_000;
 /// Allowance for a clock that is behind that of the backup: one day.
 const CLOCK_MARGIN_MS: u64 = 86_400_000;
 
-/// TTL in seconds of a lease that began and ended between two of the backup's lists.
+/// TTL in seconds for a lease whose own TTL is unknown, because it was granted and ended between
+/// two manifests.
 const UNLISTED_LEASE_TTL: u64 = 60;
 
 pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<RestoreSummary> {
@@ -39,7 +40,8 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
     let api = admin_api(args, &client).await?;
     let status = api.get("/v1/restore").await?;
     let recorded = &status["restore"];
-    // The backup may have advanced since the first attempt.
+    // Resume at the recorded revision, because the backup may have advanced since the first
+    // attempt.
     let resumed = decimal(&recorded["revision"]).map(Target::Revision);
     // The requested revision is not known yet, but a cluster in use can be rejected at once.
     check_target(recorded, recorded, has_keys(&client, Scan::all()).await?)?;
@@ -51,7 +53,7 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
     let state = point.state(Span::everything()).await?;
     let mut plan = LoadPlan::read(&point, &state, &config).await?;
 
-    // Reading the backup can take hours.
+    // Check the cluster again, because reading the backup can take hours.
     let (status, is_partial) = (
         api.get("/v1/restore").await?,
         has_keys(&client, Scan::all()).await?,
@@ -86,7 +88,8 @@ pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<
         let progress = Progress::new("restoring", args.rate_limit);
         let load = async |rows| load_batch(&client, rows, is_partial).await;
         let keys = for_each_batch(state.rows(), progress, load).await?;
-        // Snapshots and watches that began during the load lack keys.
+        // Discard the history again, because snapshots and watches that began during the load lack
+        // keys.
         let current = discard_history(&client, &point).await?;
         for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
             client.ingest(&[], leases).await?;
@@ -127,8 +130,9 @@ fn check_target(recorded: &Value, requested: &Value, has_keys: bool) -> CliResul
     Err(CliError::new(ExitKind::PreconditionFailed, message))
 }
 
-/// Returns a bound on the revisions of the source and of earlier restores, given the backup's
-/// newest revision and the age of its first. The bound grows faster than any of those clusters.
+/// Returns an upper bound on the revisions that the source cluster, or a cluster restored from it
+/// earlier, can have used. `newest` is the backup's newest revision, and `age_ms` the age of the
+/// backup location. The bound grows with time faster than any cluster's revision.
 fn revision_bound(newest: u64, age_ms: u64) -> u64 {
     let count = age_ms
         .saturating_add(CLOCK_MARGIN_MS)
@@ -212,7 +216,8 @@ async fn load_batch(
         rows.retain(|_| loaded.next() != Some(Some(true)));
         counts.existing = (total - rows.len()) as u64;
     }
-    // The leases get their TTLs after the load, so they also outlast an interruption.
+    // The leases have the maximum TTL until the load ends, so that they cannot expire during the
+    // restore or while it is interrupted.
     let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.record.lease));
     let leases = Vec::from_iter(
         ids.into_iter()

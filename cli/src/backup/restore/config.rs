@@ -49,8 +49,8 @@ impl RetryingApi {
         }
     }
 
-    /// Enables authentication. An anonymous operator first gets an admin token, because the backup
-    /// has only hashes and the tokens themselves may be lost.
+    /// Enables authentication. If the user has no credential, first creates an admin token, because
+    /// the backup has only hashes and the tokens themselves may be lost.
     pub(super) async fn require_auth(&mut self, is_anonymous: bool) -> CliResult {
         let required = json!({"required": true});
         if !is_anonymous {
@@ -123,7 +123,8 @@ impl SavedConfig {
         Ok(config)
     }
 
-    /// Restores all but the authentication switch. Returns the tokens' new IDs by their old ones.
+    /// Restores the settings, placement rules and tokens, but does not enable authentication.
+    /// Returns a map from old to new token IDs.
     pub(super) async fn apply(&self, admin: &RetryingApi) -> CliResult<BTreeMap<u64, u64>> {
         admin
             .send(Method::PATCH, "/v1/config", &self.settings)

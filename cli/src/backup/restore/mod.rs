@@ -213,7 +213,7 @@ async fn compare_with_cluster(
     Ok(results)
 }
 
-/// Completes an error that occurred after the first write.
+/// Adds instructions for resuming to an error that occurred after the first write.
 fn unfinished(error: CliError, revision: u64) -> CliError {
     let message = format!(
         "{error}; the restore of revision {revision} is unfinished: run it again to resume"

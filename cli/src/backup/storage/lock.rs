@@ -53,7 +53,8 @@ impl Storage {
         self.write(LOCK, &(owner, 0u64)).await
     }
 
-    /// Returns once another writer has taken the lock. The locked work reports storage errors.
+    /// Refreshes the lock file until another writer has taken the lock. Ignores storage errors,
+    /// because the backup's own writes report them.
     async fn heartbeat(&self, owner: u64) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;

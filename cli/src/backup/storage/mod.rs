@@ -73,7 +73,8 @@ impl Storage {
             return Err(no_backup());
         }
         if create {
-            // An existing directory, such as a mount point, is often readable by everyone.
+            // Restrict the subdirectories, because an existing directory, such as a mount point, is
+            // often world-readable.
             for name in [DATA, MANIFESTS] {
                 DirBuilder::new()
                     .recursive(true)
@@ -109,7 +110,8 @@ impl Storage {
             .transpose()
     }
 
-    /// Returns the encoded contents of a data file. Fails unless they are what its manifest names.
+    /// Returns the encoded contents of a data file. Fails unless their size and checksum match the
+    /// manifest.
     pub(super) async fn read_checked(&self, file: DataFile) -> CliResult<Bytes> {
         let reason = match self.get(&file.name()).await? {
             Some(contents) if file.matches(&contents) => return Ok(contents),

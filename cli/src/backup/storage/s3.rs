@@ -74,7 +74,8 @@ impl HttpConnector for Transport {
 #[async_trait::async_trait]
 impl HttpService for Transport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        // This kind is always retried, and every request of a backup is safe to repeat.
+        // `object_store` always retries errors of kind `Request`. Every request of a backup is safe
+        // to repeat.
         let failed = |error: reqwest::Error| {
             let causes = format!("{:#}", anyhow::Error::from(error.without_url()));
             HttpError::new_boxed(HttpErrorKind::Request, causes.into())

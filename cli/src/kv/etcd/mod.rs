@@ -35,7 +35,8 @@ use crate::signals::StopSignals;
 /// need another advance.
 const REVISION_HEADROOM: u64 = 1_000_000;
 
-/// Maximum number of passes in a row that end within [`STABLE_AFTER`] of their copy.
+/// Maximum number of consecutive failed passes. The count resets once a pass has followed the
+/// source for [`STABLE_AFTER`].
 const MAX_PASSES: u32 = 5;
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
@@ -191,7 +192,8 @@ impl Import<'_> {
                 Err(PassError::LeaseLost) => "a lease has ended in Holdfast but not in etcd",
             };
             self.passes += 1;
-            // Another pass must delete the keys whose delete events it skips.
+            // A new pass skips events, including deletes, so it is correct only if it may prune
+            // keys.
             if !self.prune || self.passes >= MAX_PASSES {
                 return Err(CliError::new(ExitKind::PreconditionFailed, reason));
             }
@@ -239,7 +241,8 @@ impl Import<'_> {
         while let Some(Page { span, kvs }) = pages.try_next().await? {
             keys += kvs.len() as i64;
             self.leases.copy(kvs.iter().map(|kv| kv.lease)).await?;
-            // Each row has the target's create revision, or 0, and whether it is up to date.
+            // Each entry has the source's record, the key's create revision on the target (0 if
+            // absent), and a flag that is true if the target is up to date.
             let mut rows: BTreeMap<_, _> = kvs
                 .into_iter()
                 .map(|kv| (kv.key.clone(), (kv, 0, false)))
@@ -274,6 +277,7 @@ impl Import<'_> {
                 .set_position(keys.unsigned_abs() - leased.len() as u64);
         }
         // Locks and elections order their keys by create revision, and use it as a fencing token.
+        // The import therefore creates leased keys one at a time, in the source's order.
         leased.sort_by_key(|(source_created, ..)| *source_created);
         let mut previous = 0;
         for (source_created, write, created, is_current) in leased {
@@ -381,8 +385,8 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Returns the highest mod revision and the number of keys at `revision`. A copy that includes
-    /// that put and has as many keys is equal to the source.
+    /// Returns the highest mod revision and the number of keys at `revision`. The target equals the
+    /// source once it has applied that mod revision and has as many keys.
     ///
     /// This detects the end of a cutover whose revision has no event under the prefix. A progress
     /// request cannot, because older etcd versions send the response ahead of pending events.

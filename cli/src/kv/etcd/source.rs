@@ -28,7 +28,8 @@ use tonic::{Code, Request, Status};
 use super::{EtcdArgs, PassError, PassResult};
 use crate::exit::{CliError, CliResult, ExitKind};
 
-/// etcd limits a page only by its number of keys, so the import adapts that number to this size.
+/// Target size of a page in bytes. etcd limits a page only by its number of keys, so the import
+/// adjusts that number after each page.
 const PAGE_BYTES: usize = 8 << 20;
 const FIRST_PAGE_KEYS: usize = 32;
 const MAX_PAGE_KEYS: usize = 2_048;
@@ -71,7 +72,7 @@ impl Source {
             .connect_timeout(CONNECT_TIMEOUT)
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_INTERVAL)
-            // An unread watch must not use up the window that other responses need.
+            // An unread watch stream must not fill the connection's flow-control window.
             .initial_stream_window_size(4 << 20)
             .initial_connection_window_size(16 << 20)
             .connect_lazy();
@@ -154,7 +155,8 @@ impl Source {
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
-        // etcd can report an expired token as missing permission here.
+        // Authenticate again, because etcd can reject a watch with an expired token as "permission
+        // denied", which the import does not retry.
         self.token.lock().await.take();
         let responses = self.call(request, async |request| {
             let mut client =

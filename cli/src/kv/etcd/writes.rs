@@ -174,7 +174,8 @@ async fn send_batch(target: &Client, writes: &[Write]) -> PassResult {
         Err(Error::Rejected(_)) => Vec::new(),
         results => results?,
     };
-    // A single write is retried with backoff, and identifies the key that the target rejects.
+    // Resend each failed write on its own. The client then retries it with backoff, and an error
+    // names the key.
     for (index, write) in writes.iter().enumerate() {
         if matches!(
             results.get(index),

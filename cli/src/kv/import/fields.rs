@@ -59,7 +59,7 @@ fn json_content(text: &[u8]) -> Result<Vec<u8>, rows::Error> {
     if text.starts_with(b"\"") {
         return Ok(serde_json::from_slice::<String>(text)?.into_bytes());
     }
-    // A newline cannot be inside a string, so neither can the whitespace around it.
+    // JSON strings contain no raw newlines, so trimming each line cannot change a string.
     let mut content = Vec::with_capacity(text.len());
     for line in text.split(|byte| *byte == b'\n') {
         content.extend_from_slice(line.trim_ascii());

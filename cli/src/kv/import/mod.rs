@@ -108,8 +108,8 @@ fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<u64> {
     Ok(rows)
 }
 
-/// Adds what was written to the error of the first row that failed. Once any row may have been
-/// written, the import cannot report `Unavailable`, which means that nothing was applied.
+/// Adds the number of written rows to the error of the first row that failed. Once any row may have
+/// been written, the import cannot report `Unavailable`, which means that nothing was applied.
 fn failure(counts: &Counts, error: &CliError) -> CliError {
     let mut message = format!("import failed, {} rows written", counts.written);
     if counts.unknown > 0 {

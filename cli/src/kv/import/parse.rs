@@ -57,7 +57,7 @@ fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
 
 impl ParseArgs {
     /// Passes every row to `sink`, with `prefix` prepended to its key. Returns true if the input
-    /// could be an export that was truncated without a trace.
+    /// has the layout of an export, but no checksum or end marker that would reveal truncation.
     ///
     /// # Errors
     /// Returns a usage error with the position of the first invalid record.
@@ -73,7 +73,7 @@ impl ParseArgs {
             FileFormat::Ndjson => self.read_lines(&mut input, LineFormat::Ndjson, sink),
             FileFormat::Json => self.read_array(&mut input, sink).map(|()| true),
             FileFormat::Tsv if self.fields().is_none() && self.delimiter.is_none() => {
-                // Either guess could be wrong: `kv scan` can print this line as a row.
+                // This line is ambiguous: it can be a header, or a row that `kv scan` printed.
                 if !self.no_header && input.head.trim_ascii() == b"key\tvalue" {
                     return Err(input.position.invalid(
                         "set --value-field value if this line is a header, or else --no-header",

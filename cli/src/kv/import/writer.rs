@@ -171,7 +171,8 @@ impl Writer {
         let (senders, queues): (Vec<_>, Vec<_>) = (0..concurrency)
             .map(|_| mpsc::channel::<PendingRow>(MAX_BATCH_OPS))
             .unzip();
-        // Not a task: after a failure, the runtime would wait for a reader blocked on a pipe.
+        // Use a thread instead of a blocking task. After a failure, the runtime's shutdown would
+        // wait for a task that is blocked on a pipe.
         let reader = std::thread::spawn(move || {
             let (hasher, buffer) = (RandomState::new(), Arc::new(Semaphore::new(BUFFER_BYTES)));
             read(&mut |position, row| {

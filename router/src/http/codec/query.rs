@@ -130,7 +130,7 @@ impl<'a> Query<'a> {
     /// Returns the point to read at: that of the request's cursor, or of `revision` or `at`.
     ///
     /// # Errors
-    /// These contradict each other or are combined with a stale read.
+    /// The cursor, `revision` and `at` conflict, or one of them is combined with a stale read.
     pub(crate) fn read_point(&self, of_cursor: Option<Revision>) -> Result<ReadPoint, Problem> {
         let point = match (of_cursor, self.revision("revision")?, self.time("at")?) {
             (None, None, None) => return Ok(ReadPoint::Latest),

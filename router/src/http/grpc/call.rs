@@ -130,7 +130,7 @@ impl Call {
         })
     }
 
-    /// Returns the client as the audit log names it.
+    /// Returns the client's identity, for authorization and the audit log.
     pub(super) fn requester(&self) -> Requester<'_> {
         Requester {
             principal: &self.0.principal,
@@ -229,8 +229,9 @@ impl Call {
         Ok(())
     }
 
-    /// Replaces the memory that a handler has reserved for its next streamed response. Waiting for
-    /// the same bytes again could deadlock.
+    /// Stores the reservation for the next streamed response, and returns the previous one. A
+    /// handler passes its reservation to the encoder this way, because the encoder could deadlock
+    /// if it waited to reserve the same bytes again.
     pub(super) fn replace_response_memory(
         &self,
         memory: Option<Reservation>,

@@ -32,7 +32,8 @@ use crate::auth::authorizer::AuthError;
 use crate::http::compat;
 use crate::membership::member_id;
 
-/// The etcd release whose API the router serves. Kubernetes uses progress requests from this one.
+/// The etcd version that the router reports. Kubernetes sends watch progress requests only if etcd
+/// 3.5 has at least this patch version.
 pub(crate) const ETCD_VERSION: &str = "3.5.13";
 
 /// Time that `Status` waits for the sequencer before it reports that there is no leader.
@@ -79,7 +80,8 @@ impl pb::cluster_server::Cluster for Services {
 /// A router on a wildcard address is registered under the IP address that the placement driver
 /// sees, which may be loopback or behind NAT. `dialed` is then the address that the client used.
 fn client_address(address: &str, summary: &ClusterSummary, dialed: Option<&Authority>) -> String {
-    // A client with several endpoints may name the first one on all its connections.
+    // A client with several endpoints may send the first one as the authority on all its
+    // connections, so ignore an authority that is a registered router's address.
     let dialed = dialed.filter(|dialed| {
         dialed.port().is_some()
             && !summary
@@ -168,7 +170,8 @@ impl pb::auth_server::Auth for Services {
         }))
     }
 
-    /// Returns the password as the token, which is therefore valid on every router.
+    /// Checks that the password is a Holdfast token, and returns it as the etcd auth token. Every
+    /// router therefore accepts the result.
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,
@@ -231,7 +234,7 @@ impl v1::cluster_server::Cluster for Services {
         request: Request<v1::ListStoresRequest>,
     ) -> Reply<v1::ListStoresResponse> {
         let call = Call::of(&request)?;
-        // The admin API requires the same for its store list.
+        // The admin API also requires read access to all keys for its store list.
         call.authorize_span(AccessAction::Read, Some(&Span::everything()))?;
         let placement = &call.service().membership.placement;
         let stores: Vec<StoreSummary> = placement

@@ -38,11 +38,12 @@ use super::{Services, kv, lease, status};
 use crate::dispatch::retry::FailureCode;
 use crate::watch::{self, WatchEvent, WatchFilter};
 
-/// TTL of the lease for a contender that names none, in seconds. Nothing renews it.
+/// TTL in seconds of the lease that the router grants if a request has none. The router does not
+/// renew it.
 const DEFAULT_TTL_SECONDS: i64 = 60;
 
-/// Attempts to delete an abandoned key, and the pause between them. The key then stays until its
-/// lease ends.
+/// Attempts to delete an abandoned key, and the pause between them. If all fail, the key stays
+/// until its lease ends.
 const CLEANUP_ATTEMPTS: usize = 20;
 const CLEANUP_RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -197,8 +198,8 @@ async fn acquire(
     };
     let is_held = match own.kvs.first() {
         Some(own) if own.mod_revision == contender.mod_revision => true,
-        // Another call with this lease has put the key since, and would delete it if it is
-        // cancelled. A new revision prevents that.
+        // Another call with the same lease has overwritten the key, and would delete it if it were
+        // canceled. Writing the key again makes that conditional delete fail.
         Some(_) => {
             let op = Op::RequestPut(put(&leader.key, value, lease));
             kv::txn(call, if_leader(leader.clone(), op))
@@ -214,7 +215,8 @@ async fn acquire(
     }
 }
 
-/// The key of a call that waits.
+/// The key of a waiting `Lock` or `Campaign` call. If the call is canceled, dropping this value
+/// deletes the key.
 struct Contender {
     call: Call,
     key: Bytes,
@@ -300,7 +302,8 @@ impl Observer {
     }
 }
 
-/// Returns the changes to `span` after a read. The stream ends if they are compacted.
+/// Streams the changes to `span` after the revision in the header `read`. The stream ends without
+/// an error if they are compacted.
 fn changes_after(
     call: &Call,
     span: Span,

@@ -19,7 +19,7 @@ use super::{Call, status, wire};
 /// Messages of at least this many bytes are translated on a blocking thread.
 const OFFLOAD_MIN_BYTES: usize = 64 * 1024;
 
-/// Limits the concurrent translations of such messages, whose object trees are far larger.
+/// Limits the concurrent translations of large messages, which take far more memory once decoded.
 static LARGE_TRANSLATIONS: Semaphore = Semaphore::const_new(2);
 
 /// Bytes of memory per byte of protobuf while both encodings exist.
@@ -61,7 +61,8 @@ pub(super) async fn read_requests(call: &Call, body: Bytes) -> Result<Vec<Bytes>
     .await
 }
 
-/// Returns an upper bound on the memory that [`parse`] needs. Base64 has no braces or commas.
+/// Returns an upper bound on the bytes of memory that [`parse`] needs. It counts braces and commas
+/// as objects and list elements. Keys and values are base64, which contains neither.
 pub(super) fn request_memory(body: &[u8]) -> Result<usize, Status> {
     let count = |wanted| body.iter().filter(|byte| **byte == wanted).count();
     match count(b'{') {

@@ -54,7 +54,8 @@ impl lease_server::Lease for Services {
         authorize_write(&call)?;
         let _slot = call.reserve_txn()?;
         lease::revoke(call.sender(), call.caller(), id, call.deadline()).await?;
-        // The revision must cover the deletes, and an error must not imply that nothing changed.
+        // The header is read afterwards, so that its revision includes the deletes. If that fails,
+        // the lease is already revoked, so the error must not mean "not applied".
         let header = header(&call).await.map_err(|_| status::timed_out())?;
         Ok(Response::new(LeaseRevokeResponse { header }))
     }
@@ -158,7 +159,7 @@ async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Stat
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }
 
-/// Checks that the principal may write some key.
+/// Checks that the principal may write at least one key.
 fn authorize_write(call: &Call) -> Result<(), Status> {
     let credential = call.requester().principal.credential();
     let prefix = credential.and_then(|credential| credential.prefixes.first());

@@ -147,7 +147,7 @@ methods! {
         LongLived Other bidirectional(Services::reflect);
 }
 
-/// Stands for all other paths in the metrics.
+/// Placeholder under which the metrics count calls to unknown and unsupported methods.
 pub(super) static UNKNOWN: Method = Method {
     path: "unknown",
     routes: &[],
@@ -157,7 +157,8 @@ pub(super) static UNKNOWN: Method = Method {
     metrics: GrpcMethodMetrics::new("unknown"),
 };
 
-/// etcd's other calls: a prefix of their gRPC names, a prefix of their routes, and the alternative.
+/// Unsupported etcd calls: the prefix of the gRPC name, the prefix of the gateway route, and the
+/// alternative that the error suggests.
 const UNSUPPORTED: [(&str, &str, &str); 7] = [
     ("Auth/", "auth/", "manage credentials with `holdfast token`"),
     (
@@ -239,7 +240,8 @@ impl Method {
         matches!(self.handler, Handler::Stream(_))
     }
 
-    /// Returns the method's message types. Health and reflection have none here.
+    /// Returns the method's protobuf descriptor. Fails for health and reflection, which are not in
+    /// [`POOL`].
     pub(super) fn descriptor(&self) -> Result<MethodDescriptor, Status> {
         let find = || {
             let (service, name) = self.path.strip_prefix('/')?.split_once('/')?;

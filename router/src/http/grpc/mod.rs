@@ -50,7 +50,8 @@ const ENVELOPE_BYTES: usize = MAX_TXN_ITEMS * MAX_KEY_BYTES;
 /// Maximum size in bytes of a request that needs no credential.
 const MAX_PUBLIC_BYTES: usize = 1024;
 
-/// The result of a write is sent even if memory is exhausted, unless it needs more than this.
+/// Maximum size in bytes of a write's response that the router sends even if the memory budget is
+/// exhausted.
 const MAX_UNRESERVED_RESULT_BYTES: usize = 1024 * 1024;
 
 /// Implements all services. Their state is in the [`Call`] of each request.
@@ -245,7 +246,8 @@ async fn admit(
         ctx.admit(conn_state).await?;
     }
     // The host check protects plaintext listeners from browsers, which use HTTP/2 only with TLS.
-    // gRPC clients often send the name of another endpoint, or of none.
+    // gRPC is exempt, because its clients often send another endpoint's name or a placeholder as
+    // the authority.
     match protocol {
         Protocol::Grpc => Ok(()),
         Protocol::Json => ctx.check_host(),

@@ -29,7 +29,7 @@ const CALL_BYTES: usize = 8 * 1024;
 /// Maximum bytes of requests that a stream has received and not yet handled.
 const MAX_BACKLOG_BYTES: usize = 4 << 20;
 
-/// Number of requests that are passed to a handler ahead of time.
+/// Maximum number of requests that are queued for a stream's handler.
 const QUEUED_FRAMES: usize = 4;
 
 /// The requests of a stream, one complete frame each.
@@ -149,7 +149,8 @@ async fn forward_frames(
     }
 }
 
-/// Admits each request of a stream. The admission of the call has charged the first one.
+/// Applies the rate limit to each request of a stream, and revalidates the credential. The first
+/// request was already charged when the router admitted the call.
 pub(super) fn throttle(call: Call, frames: Frames) -> Frames {
     let admit = move |(index, frame)| {
         let call = call.clone();
@@ -255,7 +256,8 @@ async fn encode(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result
     };
     let mut reservation = call.replace_response_memory(None);
     if needed > SMALL_BYTES && reservation.is_none() {
-        // The handler may hold the memory that this waits for. Clients resume after `Unavailable`.
+        // The wait has a timeout, because this stream's own handler may hold the memory. Clients
+        // resume their streams after `Unavailable`.
         let memory = call.memory();
         let reserving = memory.reserve_when_available(needed.min(memory.limit() / 4));
         let reserved = clock::timeout(DEFAULT_DEADLINE, reserving).await;

@@ -30,7 +30,7 @@ const MAX_DEPTH: usize = 64;
 const DECODED_MESSAGE_BYTES: usize = 512;
 
 pub(super) fn malformed(reason: impl Display) -> Status {
-    // A parser may quote its input.
+    // Truncate the reason, because a parser may quote its input.
     Status::invalid_argument(format!("malformed request: {:.256}", reason.to_string()))
 }
 
@@ -90,7 +90,7 @@ pub(super) fn only_message(body: Bytes) -> Result<Bytes, Status> {
 pub(super) fn split_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
     match message_len(buffer)? {
         Some(len) if len > MAX_STREAMED_BYTES => Err(status::request_too_large()),
-        // A copy does not keep the whole buffer allocated.
+        // Copy the frame, because a slice would keep the whole buffer allocated.
         Some(len) if PREFIX_BYTES + len <= buffer.len() => Ok(Some(Bytes::copy_from_slice(
             &buffer.split_to(PREFIX_BYTES + len),
         ))),

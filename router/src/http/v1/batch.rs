@@ -38,8 +38,8 @@ pub(crate) const CONCURRENCY: usize = 64;
 /// Maximum bytes of values in one response.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// No write starts with less time left than this, or than a quarter of a short timeout. It could
-/// run into the deadline, and its outcome would then be unknown.
+/// Minimum time before the deadline that a write needs in order to start, capped at a quarter of
+/// the batch's timeout. A later write could reach the deadline and have an unknown outcome.
 const MIN_WRITE_TIME: Duration = Duration::from_millis(100);
 
 /// A batch of independent operations.

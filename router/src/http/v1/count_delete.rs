@@ -72,7 +72,7 @@ pub(crate) struct BulkOp {
     processed: u64,
     /// Number of keys already reported to the client.
     reported: u64,
-    /// Applies to each page of a stream.
+    /// Timeout for each page of a stream.
     timeout: Duration,
     id: RequestId,
     _permit: Reservation,
@@ -232,7 +232,8 @@ impl BulkOp {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Formats the running total. The last line also has the cursor, and a count's snapshot.
+    /// Formats the running total. The last line also has the cursor, and for a count the snapshot
+    /// revision.
     fn count_line(&self, is_last: bool) -> Vec<u8> {
         let mut line =
             format!("{{\"{}\":{}", self.op_kind.json_field(), self.processed).into_bytes();

@@ -95,9 +95,10 @@ struct ExportStream {
     access: AccessGrant,
     service: Arc<HttpService>,
     scanner: Scanner,
-    /// Released when there is nothing to resume.
+    /// Released when the export completes, or fails before its first chunk. After any other
+    /// failure, the hold remains until it expires, so that the client can resume.
     hold: Option<HistoryHold>,
-    /// Applies to each page.
+    /// Timeout for each page.
     timeout: Duration,
     /// Rows received but not yet written.
     buffered_rows: vec::IntoIter<Row>,

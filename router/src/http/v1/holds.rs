@@ -15,7 +15,8 @@ pub(crate) const PREFIX: &str = "/v1/holds/";
 /// Methods allowed on a hold.
 pub(crate) const ALLOW: &str = "PUT, DELETE";
 
-/// Creates, replaces or releases a hold. Only admins may, because IDs are global.
+/// Creates, replaces or releases a hold. Requires the admin role, because hold IDs are not scoped
+/// to a principal.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let parameters: &[&str] = match ctx.head.method {
         Method::PUT => &["revision", "ttl", "timeout_ms"],

@@ -154,7 +154,8 @@ impl Ingest {
         Ok(())
     }
 
-    /// Returns the number of keys that exist with another revision.
+    /// Restores the leases and writes the records. Returns the number of keys that already exist
+    /// with another revision.
     async fn execute(
         self,
         sender: &RequestSender,
@@ -165,14 +166,15 @@ impl Ingest {
         run_all(self.leases.into_iter().map(restore)).await?;
         let write = move |row| write_row(sender, row, deadline);
         let stored = run_all(self.rows.into_iter().map(write)).await?;
-        // The keys are not locked, so they must exist by the time a revocation finds them listed.
+        // Attach the keys last. An ingest takes no locks, so a revocation would miss a key that is
+        // listed in the lease but not yet written.
         let attach = move |(id, keys)| lease::attach_ingested(sender, id, keys, deadline);
         run_all(self.attachments.into_iter().map(attach)).await?;
         Ok(stored.into_iter().filter(|is_stored| !is_stored).count())
     }
 }
 
-/// Returns true if the key has this record afterwards.
+/// Writes a record if its key is absent. Returns false if the key exists with another revision.
 async fn write_row(
     sender: &RequestSender,
     row: Row,

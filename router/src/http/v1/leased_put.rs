@@ -1,5 +1,5 @@
-//! A single put with a lease. It runs as a transaction, because only a locked key can be attached,
-//! but has the outcomes of a plain put.
+//! A single put with a lease. It runs as a transaction, because only a locked key can be attached
+//! to a lease. The client gets the same responses as for a plain put.
 
 use bytes::Bytes;
 use holdfast_common::env::clock::Instant;

@@ -107,8 +107,8 @@ pub(crate) async fn handle(
     }
 }
 
-/// Checks that the principal may write some key, and returns the request's timeout. The lease
-/// service checks who owns the lease.
+/// Checks that the principal may write at least one key, and returns the request's timeout. The
+/// lease service checks who owns the lease.
 fn admit_write(ctx: &RequestContext<'_>) -> Result<Duration, Problem> {
     let prefix = ctx
         .principal

@@ -268,7 +268,7 @@ pub(crate) struct ScanResponder {
     page_sizer: PageSizer,
     /// Rows of a stream that were received but not yet written.
     buffered_rows: vec::IntoIter<Row>,
-    /// Applies to each page of a stream.
+    /// Timeout for each page of a stream.
     timeout: Duration,
     id: RequestId,
     gzip: Option<GzipStream>,

@@ -90,8 +90,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     Ok(response)
 }
 
-/// Executes an authorized transaction within the principal's shares. `reservation` covers its
-/// values.
+/// Executes an authorized transaction, and charges it to the principal's shares of transaction
+/// slots and memory. `reservation` is the memory for the values that it writes.
 pub(super) async fn run(
     ctx: &RequestContext<'_>,
     txn: Txn,

@@ -1,7 +1,7 @@
 //! Computes a transaction's branches, writes and responses.
 //!
 //! Comparisons and writes depend only on the state before the transaction. Range reads also see its
-//! earlier writes, but influence nothing, so they run after the commit.
+//! earlier writes, but no write depends on them, so the router serves them after the commit.
 
 use std::collections::BTreeSet;
 
@@ -46,12 +46,13 @@ impl InitialState {
 pub(super) struct Evaluation {
     pub reader: Reader,
     initial: InitialState,
-    /// The result of each transaction that runs, in request order.
+    /// The result of the comparisons of each executed transaction, including nested ones, in
+    /// request order.
     pub succeeded: Vec<bool>,
-    /// The changes in event order.
+    /// The writes, in the order in which watchers receive their events.
     pub writes: Vec<Action>,
     deleted: BTreeSet<Key>,
-    /// One entry per operation that runs, which is `None` for a range.
+    /// One response per executed operation. It is `None` for a range read until [`Self::respond`].
     responses: Vec<Option<Response>>,
     /// Index of the first operation that changes a key.
     first_change: Option<usize>,
@@ -100,7 +101,7 @@ impl Evaluation {
         Ok(holds)
     }
 
-    /// Returns the ranges, puts and deletes of the selected branches, in order.
+    /// Returns the range reads, puts and deletes of the selected branches, in order.
     pub(super) fn ops<'a>(&self, txn: &'a Transaction) -> Vec<&'a Op> {
         let mut succeeded = self.succeeded.iter();
         let mut branch = |txn: &'a Transaction| txn.branch(succeeded.next() == Some(&true));
@@ -188,7 +189,8 @@ impl Evaluation {
         }))
     }
 
-    /// Serves the ranges of a transaction that took effect at `revision`, and returns its response.
+    /// Serves the range reads of a transaction that took effect at `revision`, and returns its
+    /// response.
     pub(super) async fn respond(
         mut self,
         txn: &Transaction,
@@ -235,7 +237,7 @@ pub(super) fn put_action(put: &Put, previous: Option<&Record>) -> Option<Action>
     let (lease, ttl_ms) = match put.lease {
         Some(lease) => (lease, 0),
         None if previous?.expires_ms == 0 => (previous?.lease, 0),
-        // A native TTL takes the place of a lease, so the key keeps it too.
+        // `ignore_lease` also preserves a TTL that was set through the HTTP API.
         None => (
             LeaseId::NONE,
             previous?.expires_ms.saturating_sub(clock::wall_ms()).max(1),
@@ -251,8 +253,10 @@ pub(super) fn put_action(put: &Put, previous: Option<&Record>) -> Option<Action>
     })
 }
 
-/// Returns the snapshots that show `span` between the `earlier` and `later` writes of a transaction
-/// at `revision`. No later write changes a key in the span of an earlier one.
+/// Divides `span` for a range read that comes between the `earlier` and `later` writes of a
+/// transaction that committed at `revision`. If a later write overlaps the span, only the parts
+/// that earlier writes cover are read at `revision`, and the rest at the previous revision. This is
+/// correct because no later write changes a key in the span of an earlier one.
 fn visible_parts(
     span: &Span,
     (earlier, later): (&[Option<Span>], &[Option<Span>]),

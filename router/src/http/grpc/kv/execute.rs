@@ -91,7 +91,8 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
     Ok(TxnResponse { header, ..response })
 }
 
-/// Selects the branches and evaluates their writes. Then checks their explicit revisions.
+/// Selects the branches and evaluates their writes. Then checks the revisions that their range
+/// reads request against `bounds`.
 async fn plan(
     evaluation: &mut Evaluation,
     txn: &Transaction,
@@ -107,7 +108,8 @@ async fn plan(
     revisions.try_for_each(|revision| check_revision(bounds, revision))
 }
 
-/// Returns the revision that a range names. Within a transaction, etcd also checks a negative one.
+/// Returns the revision that a range read requests. This includes a negative one, because etcd
+/// checks that too within a transaction.
 fn explicit_revision(op: &Op) -> Option<i64> {
     match op {
         Op::Range(range) if range.options.revision != 0 => Some(range.options.revision),
@@ -115,7 +117,8 @@ fn explicit_revision(op: &Op) -> Option<i64> {
     }
 }
 
-/// Translates a transaction that the stores can decide by themselves.
+/// Translates `txn` to a native transaction, whose conditions the stores evaluate. Returns `None`
+/// if it needs span locks, for example for a range delete or a nested transaction.
 fn native_txn(txn: &Transaction) -> Option<Txn> {
     let condition = |comparison: &Comparison| {
         let condition = Condition::Compare(comparison.relation, comparison.operand.clone());
@@ -156,7 +159,8 @@ fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Acti
             Op::Range(_) | Op::Txn(_) => return None,
         }
     }
-    // Reading a compared key in the commit saves a round trip. Another key might need a lock.
+    // Reading a compared key in the commit saves a round trip. Other keys are read after the
+    // commit, because including them could require more locks.
     for (key, _) in conditions.iter().filter(|(key, _)| reads.contains(key)) {
         let (key, kind) = (key.clone(), ActionKind::Get);
         add(Action { key, kind });
@@ -171,8 +175,9 @@ async fn commit_native(
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let (mut read_memory, mut write_memory) = (Memory::new(call), Memory::new(call));
-    // Secondaries are written after the call has released its memory. Until then the bytes are
-    // charged twice, which is no reason to reject the request.
+    // The router writes the secondaries after the call has released its memory, so they need their
+    // own reservation. Until then the bytes are charged twice, so a failure to reserve them does
+    // not reject the request.
     write_memory.cover(proto::encoded_len(&native));
     let result = txn::execute(
         call.sender(),
@@ -264,7 +269,8 @@ async fn commit_locked(
     };
     match txn::execute_locked(sender, spans, Some(call.caller()), deadline, attempt).await {
         Ok(committed) => Ok(committed),
-        // The plan cannot check leases, because finishing an ended lease needs locks.
+        // etcd reports a missing lease before other errors. The router checks this only after the
+        // transaction has ended, because deleting the keys of an ended lease needs locks.
         Err(Failure { status, leases }) => check_leases(call, leases).await.and(Err(status)),
     }
 }
@@ -279,7 +285,8 @@ pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<()
     Ok(())
 }
 
-/// Converts an error after the commit, because every other error means "not applied".
+/// Reports a failure after the commit as an unknown outcome, because every other error means "not
+/// applied".
 fn outcome_unknown(revision: Revision, error: &Status) -> Status {
     let detail = format!(
         "the transaction committed at revision {revision}, but reading its results failed: {}",

@@ -39,7 +39,8 @@ impl Memory {
         Self(call.memory(), None)
     }
 
-    /// Raises the charge to `bytes`, unless that is small. Returns false if it does not fit.
+    /// Raises the charge to `bytes`. A total of up to [`SMALL_BYTES`] needs no reservation. Returns
+    /// false if the budget has no room.
     pub(super) fn cover(&mut self, bytes: usize) -> bool {
         let Self(budget, reserved) = self;
         match reserved {
@@ -154,7 +155,8 @@ impl Reader {
             Some(total) => total.saturating_sub(scanned),
             None => self.count(cursor.remaining, revision).await?,
         };
-        // A client continues directly after the last key, which may be before the scanner's cursor.
+        // Cache the remaining count for the client's next page. That page starts directly after the
+        // last key, which may be before the scanner's cursor.
         let next_span = last_key.map(|key| match cursor.reverse {
             false => Span::new(Span::single(&key).end().clone(), span.end().clone()),
             true => Span::new(span.start().clone(), key),
@@ -270,7 +272,7 @@ impl Reader {
             return Ok(());
         }
         let rejection = self.call.reject(Problem::memory_exhausted());
-        // A small request failed because of the others, and can be retried as it is.
+        // The request is small enough to succeed once other requests have released their memory.
         if needed < self.call.memory().limit() / 2 {
             return Err(rejection);
         }
@@ -281,7 +283,8 @@ impl Reader {
 
     fn read_error(&self, mut error: RequestError) -> Status {
         if error.code == FailureCode::Compacted && !self.is_historical {
-            // A retry gets a new revision, and can succeed.
+            // The router chose the revision, so the client's retry gets a newer one and can
+            // succeed.
             error.code = FailureCode::Unavailable;
         }
         error.into()

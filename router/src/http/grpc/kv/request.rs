@@ -19,10 +19,12 @@ use tonic::Status;
 
 use crate::http::grpc::status;
 
-/// Maximum length of a transaction's longest list, plus those of the transactions around it.
+/// Maximum number of comparisons, and of operations in each branch, like etcd's `--max-txn-ops`. A
+/// nested transaction gets its parent's limit minus the length of the parent's longest list.
 const MAX_OPS: usize = 128;
 
-/// Maximum number of comparisons and operations at all levels. Nesting multiplies [`MAX_OPS`].
+/// Maximum total number of comparisons and operations. With nested transactions, [`MAX_OPS`] alone
+/// would allow exponentially many.
 const MAX_TOTAL_OPS: usize = 10_000;
 
 /// Returns the keys that etcd's `key` and `range_end` select, or `None` if no valid key is among
@@ -40,7 +42,7 @@ pub(in crate::http::grpc) fn span(key: &Bytes, range_end: &Bytes) -> Option<Span
     span.first_key().map(|_| span)
 }
 
-/// Returns the key of a span that [`Span::single`] could have created.
+/// Returns the only key of `span`, or `None` if the span is not a [`Span::single`].
 pub(super) fn single_key(span: &Span) -> Option<Key> {
     let is_single = span.end().strip_suffix(&[0]) == Some(&span.start()[..]);
     is_single.then(|| Key::new(span.start().clone()).ok())?
@@ -73,7 +75,8 @@ impl Range {
     }
 }
 
-/// A put. If `value` or `lease` is `None`, the key must exist and keeps its own.
+/// A put. `value` is `None` for `ignore_value`, and `lease` for `ignore_lease`. The key must then
+/// exist, and keeps its current value or lease.
 pub(super) struct Put {
     pub key: Key,
     pub value: Option<Bytes>,

@@ -18,7 +18,7 @@ enum Rank {
     Descending(Reverse<(i64, Bytes)>),
 }
 
-/// The best rows so far. It never holds more than the limit.
+/// The rows that sort first among those offered so far, up to the request's limit.
 pub(super) struct Selection<'a> {
     request: &'a RangeRequest,
     limit: usize,

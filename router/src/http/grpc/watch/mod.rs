@@ -40,7 +40,8 @@ impl watch_server::Watch for Services {
         if !requires_leader {
             return Ok(Response::new(responses.boxed()));
         }
-        // No write can succeed without the sequencer, so it stands for etcd's leader.
+        // No write can succeed without the sequencer, so the router reports an unavailable
+        // sequencer as "no leader".
         call.sender().revision_bounds(call.deadline()).await?;
         let leader_lost = stream::once(async move {
             loop {

@@ -1,5 +1,5 @@
 //! The watches of one stream. They wait for changes concurrently, but responses are built one at a
-//! time and only on demand, so a slow client causes no queue.
+//! time and only on demand, so they do not pile up for a slow client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -30,13 +30,16 @@ use crate::http::problem::Problem;
 use crate::metrics::WatchGaugeGuard;
 use crate::watch::{Feed, WatchFilter, Watcher};
 
-/// The watch ID of a response to a rejected watch, and of one for all watches.
+/// The watch ID in a response that rejects a new watch, and in a progress response for the whole
+/// stream.
 const NO_WATCH: i64 = -1;
 
-/// Size in bytes above which a revision is divided for a watch that asked for fragments.
+/// Size in bytes above which the events of one revision are split into fragments, if the watch has
+/// enabled them.
 const FRAGMENT_BYTES: usize = 1024 * 1024;
 
-/// Size in bytes above which a revision is divided for any watch. Go clients always join fragments.
+/// Size in bytes above which the events of one revision are split even if the watch has not enabled
+/// fragments. Go clients always reassemble them.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 /// Interval of progress notifications. With etcd's default of ten minutes, a client would resume an
@@ -46,7 +49,7 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time for which a progress request delays events.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits until the watcher with this ID is ready.
+/// A future that returns a watcher and its watch ID once the watcher is ready.
 type Wait = Abortable<BoxFuture<'static, (i64, Result<Watcher, RequestError>)>>;
 
 /// Turns the requests of a stream into its responses.
@@ -83,13 +86,15 @@ struct WatchState {
     _gauge: WatchGaugeGuard,
 }
 
-/// A progress request that waits until all watches are at exactly one revision.
+/// A pending progress request. The router responds once every watch has sent all events up to
+/// `revision` and none after it.
 struct Barrier {
     revision: Revision,
     behind: BTreeSet<i64>,
     /// Watchers whose next events follow the revision.
     paused: BTreeMap<i64, Watcher>,
-    /// Set when the first watcher is paused.
+    /// Time at which the router drops the request and resumes the paused watchers. Set when the
+    /// first watcher is paused.
     expires_at: Option<Instant>,
 }
 
@@ -217,7 +222,7 @@ impl Multiplexer {
             _gauge: self.call.service().metrics.track_watch(),
         };
         self.watches.insert(id, state);
-        // The new watch may start after the barrier's revision.
+        // The new watch may start after the barrier's revision, so restart a pending barrier.
         self.is_progress_requested |= self.barrier.is_some();
         self.end_barrier();
         self.wait(id, watcher);
@@ -277,7 +282,8 @@ impl Multiplexer {
             return Err(resumable(error));
         };
         self.remove(id);
-        // A store reports its GC revision, at which a new watch might not be admitted.
+        // A store reports its GC revision, which can be below the compact revision. The client
+        // needs a revision at which a new watch can start.
         let compact = bounds(&self.call).await?.compact.max(oldest);
         self.report_compacted(id, compact);
         Ok(())
@@ -320,7 +326,7 @@ impl Multiplexer {
             Err(error) => return self.fail(id, error).await,
         };
         (state.position, state.has_started) = (watcher.position(), true);
-        // Some clients resume after the header's revision.
+        // Some clients resume after the header's revision, so it must not be ahead of the events.
         let revision = chunk
             .changes
             .last()
@@ -378,7 +384,8 @@ impl Multiplexer {
 
     async fn begin_barrier(&mut self) -> Result<(), Status> {
         self.is_progress_requested = false;
-        // Nothing is sent during this call, so no event above the revision has been sent.
+        // The stream sends nothing while it waits for the sequencer, so it has sent no event above
+        // this revision.
         let revision = bounds(&self.call).await?.current;
         if self.watches.is_empty() || self.watches.values().any(|it| it.position > revision) {
             return Ok(());
