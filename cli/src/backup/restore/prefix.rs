@@ -7,7 +7,7 @@ use futures::TryStreamExt;
 use holdfast_client::{
     Client, Condition, Error, Operation, OperationResult, PutBuilder, Record, Scan, ScanItem,
 };
-use holdfast_common::env::clock;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 
@@ -106,8 +106,8 @@ fn is_equal(saved: &Record, live: &Record) -> bool {
 async fn differences(
     client: &Client,
     rows: Vec<ScanItem>,
+    now_ms: u64,
 ) -> CliResult<(Vec<(ScanItem, bool)>, KeyCounts)> {
-    let now_ms = clock::wall_ms();
     let compared = compare_with_cluster(client, &rows, identity, |saved, live| {
         (!is_expired(live, now_ms)).then(|| is_equal(saved, live))
     })
@@ -126,7 +126,8 @@ async fn differences(
 async fn check_conflicts(client: &Client, state: &State) -> CliResult {
     let example = OnceCell::new();
     let check = async |rows| {
-        let (different, mut counts) = differences(client, rows).await?;
+        let time = ClusterClock::read(client).await?;
+        let (different, mut counts) = differences(client, rows, time.now_ms()).await?;
         for (row, _) in different.iter().filter(|(_, exists)| *exists) {
             example.get_or_init(|| escape::field(&row.key));
             counts.conflicts += 1;
@@ -150,14 +151,16 @@ async fn write_batch(
     rows: Vec<ScanItem>,
     overwrite: bool,
 ) -> CliResult<KeyCounts> {
-    let (different, mut counts) = differences(client, rows).await?;
+    let time = ClusterClock::read(client).await?;
+    let (different, mut counts) = differences(client, rows, time.now_ms()).await?;
     if different.is_empty() {
         return Ok(counts);
     }
     let condition = (!overwrite).then_some(Condition::Absent);
     let operations = Vec::from_iter(different.iter().map(|(ScanItem { key, record }, _)| {
         let put = Operation::put(key.clone(), record.value.clone());
-        let put = remaining_ttl(record).into_iter().fold(put, Operation::ttl);
+        let ttl = record.expires_ms.map(|ms| time.ttl_until(ms));
+        let put = ttl.into_iter().fold(put, Operation::ttl);
         let put = record.lease.into_iter().fold(put, Operation::lease);
         condition.iter().cloned().fold(put, Operation::only_if)
     }));
@@ -166,7 +169,7 @@ async fn write_batch(
             OperationResult::Rejected(problem) if problem.code == "lease_not_found" => {
                 &mut counts.lease_ended
             }
-            OperationResult::Rejected(_) => match write_row(client, row, &condition).await {
+            OperationResult::Rejected(_) => match write_row(client, row, &condition, time).await {
                 Ok(()) => &mut counts.restored,
                 Err(error) if error.is_lease_not_found() => &mut counts.lease_ended,
                 Err(error) if error.is_precondition_failed() => &mut counts.conflicts,
@@ -184,9 +187,11 @@ async fn write_row(
     client: &Client,
     ScanItem { key, record }: &ScanItem,
     condition: &Option<Condition>,
+    time: ClusterClock,
 ) -> Result<(), Error> {
     let put = client.write(key, record.value.clone());
-    let put = remaining_ttl(record).into_iter().fold(put, PutBuilder::ttl);
+    let ttl = record.expires_ms.map(|ms| time.ttl_until(ms));
+    let put = ttl.into_iter().fold(put, PutBuilder::ttl);
     let put = record.lease.into_iter().fold(put, PutBuilder::lease);
     let put = condition.iter().cloned().fold(put, PutBuilder::only_if);
     match put.send().await {
@@ -199,8 +204,48 @@ async fn write_row(
     }
 }
 
-/// Returns the seconds until the record expires, rounded up and at least 1.
-fn remaining_ttl(record: &Record) -> Option<u64> {
-    let remaining_ms = record.expires_ms?.saturating_sub(clock::wall_ms());
-    Some(remaining_ms.div_ceil(1_000).max(1))
+/// The cluster's wall clock, which may differ from that of this machine.
+#[derive(Clone, Copy)]
+struct ClusterClock {
+    time_ms: u64,
+    read_at: Instant,
+}
+
+impl ClusterClock {
+    async fn read(client: &Client) -> Result<Self, Error> {
+        Ok(Self {
+            time_ms: client.status().await?.time_ms,
+            read_at: clock::now(),
+        })
+    }
+
+    fn now_ms(self) -> u64 {
+        let elapsed = clock::now() - self.read_at;
+        self.time_ms.saturating_add(elapsed.as_millis() as u64)
+    }
+
+    /// Returns the seconds until `expires_ms`, rounded up and at least 1.
+    fn ttl_until(self, expires_ms: u64) -> u64 {
+        let remaining_ms = expires_ms.saturating_sub(self.now_ms());
+        remaining_ms.div_ceil(1_000).max(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn ttl_follows_the_cluster_clock() {
+        let time = ClusterClock {
+            time_ms: 1_000,
+            read_at: clock::now(),
+        };
+        for ttl in [10, 4, 1] {
+            assert_eq!(time.ttl_until(10_500), ttl);
+            tokio::time::advance(Duration::from_secs(6)).await;
+        }
+    }
 }
