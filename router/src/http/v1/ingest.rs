@@ -34,6 +34,7 @@ use crate::metrics::{OperationKind, RequestOp};
 const CONCURRENCY: usize = 256;
 
 /// Records and leases from a backup.
+/// The request is not atomic: after any error, some of them may be stored. It is safe to repeat.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct IngestRequest {
@@ -217,7 +218,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         .execute(sender, deadline)
         .await
         .map_err(|mut error| {
-            // These codes mean "not applied", but other writes of the request may have been.
+            // Other writes of the request may have been applied. Codes that name a cause for the
+            // operator to fix, such as a full disk, are kept and documented as an exception.
             if matches!(
                 error.code,
                 FailureCode::Unavailable | FailureCode::Overloaded
