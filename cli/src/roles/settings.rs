@@ -49,8 +49,10 @@ pub(super) fn merge_layers(
 fn convert_units(settings: &mut Table) -> CliResult {
     for (name, value) in settings {
         match (&mut *value, Unit::of_setting(name)) {
-            // Label names are user-defined, so a suffix such as `_ms` implies no unit.
-            (Value::Table(table), _) if name != "labels" => convert_units(table)?,
+            // Label and header names are user-defined, so a suffix such as `_ms` implies no unit.
+            (Value::Table(table), _) if name != "labels" && name != "otlp_headers" => {
+                convert_units(table)?
+            }
             (Value::String(text), Some(unit)) => {
                 *value = Value::Integer(unit.parse(text).map_err(|error| {
                     CliError::usage(format!("invalid configuration: {name} = {text:?}: {error}"))
@@ -294,6 +296,7 @@ mod tests {
         std::fs::write(&file, "memory-bytes = '1KiB'\nlabels.ping_ms = '1s'").unwrap();
         let environment = [
             ("HOLDFAST_ROUTER_GRACE_MS", "2s"),
+            ("HOLDFAST_ROUTER_OTLP_HEADERS", "key_bytes=SECRET"),
             (
                 "HOLDFAST_ROUTER_LIMITS",
                 "max_value_bytes=2KiB,access_stale_ms=1m",
@@ -307,6 +310,7 @@ mod tests {
             memory_bytes = 1024
             grace_ms = 2000
             labels = { ping_ms = "1s" }
+            otlp_headers = { key_bytes = "SECRET" }
             limits = { max_value_bytes = 2048, access_stale_ms = 60000 }
         };
         assert_eq!(merged.unwrap(), expected);
