@@ -246,7 +246,7 @@ impl Client {
     }
 
     /// Streams the result of [`Client::leader`], at once and whenever it changes. It can skip
-    /// short-lived states, and ends after the first error.
+    /// short-lived states. It continues after a history compaction, and ends after any other error.
     pub fn observe<N: AsRef<[u8]>>(
         &self,
         name: N,
@@ -254,18 +254,30 @@ impl Client {
         let state = (self.clone(), contenders(name.as_ref()), None);
         stream::try_unfold(state, |(client, scan, last)| async move {
             loop {
-                let revision = client.revision().await?.current;
-                let leader = client
-                    .queue(scan.clone().at(revision))
-                    .await?
-                    .into_iter()
-                    .next();
-                if last.as_ref() != Some(&leader) {
-                    return Ok(Some((leader.clone(), (client, scan, Some(leader)))));
+                match client.next_leader(&scan, &last).await {
+                    Ok(leader) => return Ok(Some((leader.clone(), (client, scan, Some(leader))))),
+                    Err(error) if error.is_compacted() => sleep(RETRY_DELAY).await,
+                    Err(error) => return Err(error),
                 }
-                client.wait_changed(scan.clone().into(), revision).await?;
             }
         })
+    }
+
+    /// Returns the leader once it differs from the `last` result, or at once if there is none.
+    async fn next_leader(
+        &self,
+        scan: &Scan,
+        last: &Option<Option<ScanItem>>,
+    ) -> Result<Option<ScanItem>, Error> {
+        loop {
+            let revision = self.revision().await?.current;
+            let queue = self.queue(scan.clone().at(revision)).await?;
+            let leader = queue.into_iter().next();
+            if last.as_ref() != Some(&leader) {
+                return Ok(leader);
+            }
+            self.wait_changed(scan.clone().into(), revision).await?;
+        }
     }
 
     /// Returns a snapshot of the contenders, in arrival order.
@@ -321,4 +333,36 @@ fn contenders(name: &[u8]) -> Scan {
 
 fn lost_error() -> Error {
     Error::precondition_failed("the session was lost or its lock key was deleted".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use super::*;
+    use crate::mock_router::{MockRouter, item, reply};
+
+    #[tokio::test]
+    async fn observe_continues_after_compaction() {
+        let revision = || reply(200, "", r#"{"revision":"9","compact_revision":"1"}"#);
+        let scan = |key: &str| {
+            let rows = format!("{}\n{{\"next_cursor\":null}}\n", item(key, 7, "v"));
+            reply(200, "Holdfast-Revision: 9\r\n", &rows)
+        };
+        let compacted = || reply(410, "", "");
+        // First a scan fails, and later a watch.
+        let replies = [
+            vec![revision(), compacted()],
+            vec![revision(), scan("e/1")],
+            vec![revision(), scan("e/1"), compacted()],
+            vec![revision(), scan("e/2")],
+        ];
+        let router = MockRouter::start(replies.concat()).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let mut leaders = pin!(client.observe("e"));
+        for key in ["e/1", "e/2"] {
+            let leader = leaders.try_next().await.expect("the stream continues");
+            assert_eq!(leader.flatten().expect("a leader exists").key, key);
+        }
+    }
 }
