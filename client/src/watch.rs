@@ -242,7 +242,9 @@ impl WatchConnection {
                 return Ok(WatchResponse { revision, changes });
             }
         }
-        Err(encoding::missing("id"))
+        Err(Error::InvalidResponse(format!(
+            "a revision has more than {MAX_CHANGES} changes: watch fewer keys"
+        )))
     }
 
     async fn next_message(&mut self) -> Result<SseMessage, Error> {
@@ -374,6 +376,16 @@ mod tests {
         client.routers.fail_over(1);
         assert!(client.watch(Scan::all()).await.is_ok());
         assert_eq!((full.requests().len(), other.requests().len()), (1, 1));
+    }
+
+    #[tokio::test]
+    async fn oversized_revision_names_the_limit() {
+        let delete = "event: delete\ndata: {\"key\":\"a\",\"revision\":\"7\"}\n\n";
+        let router = MockRouter::start(vec![reply(200, "", &delete.repeat(MAX_CHANGES))]).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let result = client.watch(Scan::all()).await.map(drop);
+        let error = result.expect_err("the watch fails").to_string();
+        assert!(error.contains("more than 131072 changes"), "{error}");
     }
 
     #[test]
