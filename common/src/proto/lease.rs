@@ -126,7 +126,7 @@ pub enum Error {
     #[error("too many leases")]
     TooManyLeases,
     /// The keys would exceed a limit of the lease, or its owner's share of all attachments.
-    #[error("too many keys are attached to the lease")]
+    #[error("too many keys are attached to the lease, or to all leases of its owner")]
     TooManyKeys,
     /// The disk guard rejects grants and attachments.
     #[error("the store's disk is nearly full")]

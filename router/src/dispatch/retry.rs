@@ -162,10 +162,11 @@ pub(crate) enum AttemptFailure {
     /// The principal has used its share of the leases.
     #[error("too many leases: revoke some, or attach more keys to each")]
     TooManyLeases,
-    /// The lease has no room for the keys.
+    /// The keys would exceed a limit of the lease, or its owner's share of all attachments.
     #[error(
-        "lease {0} is full ({MAX_LEASE_KEYS} keys or {MAX_LEASE_KEY_BYTES} bytes of keys): use \
-         another lease"
+        "cannot attach the keys to lease {0}: if it would exceed {MAX_LEASE_KEYS} keys or \
+         {MAX_LEASE_KEY_BYTES} bytes of keys, use another lease; otherwise its owner's share of \
+         memory for leased keys is used up, so revoke leases that have keys"
     )]
     TooManyLeaseKeys(LeaseId),
     /// The transaction's writes exceed a limit. Not applied.
