@@ -207,7 +207,7 @@ impl SequencerClient {
         self.transport.call(request, deadline).await
     }
 
-    /// Makes the current revision exceed `revision`. Fails with [`Error::OutOfReach`].
+    /// Makes the current revision exceed `revision`. Fails with [`Error::TargetTooHigh`].
     pub async fn advance_to(
         &self,
         revision: Revision,
@@ -218,13 +218,13 @@ impl SequencerClient {
     }
 
     /// Makes the compact revision exceed `revision`, and discards all history to do so. Fails with
-    /// [`Error::OutOfReach`].
-    pub async fn restart_at(
+    /// [`Error::TargetTooHigh`].
+    pub async fn discard_history(
         &self,
         revision: Revision,
         deadline: Instant,
     ) -> Result<RevisionBounds, Error> {
-        let request = Request::RestartAt(revision);
+        let request = Request::DiscardHistory(revision);
         self.transport.call(request, deadline).await
     }
 

@@ -188,7 +188,7 @@ impl Backup {
                 .hold(writer.latest.id, end.revision)
                 .await
                 .map_err(hold_error)?;
-            let metadata = self.source.metadata(writer, kind, false).await?;
+            let metadata = self.source.write_metadata(writer, kind, false).await?;
             let manifest = writer.manifest(kind, end, metadata);
             self.save_scan(writer, manifest).await?;
             if !self.args.follow {
@@ -352,7 +352,10 @@ impl Backup {
         end: Position,
     ) -> Result<(), ReadError> {
         let (kind, start) = (Kind::Incremental, writer.latest.position);
-        let metadata = self.source.metadata(writer, kind, self.args.follow).await?;
+        let metadata = self
+            .source
+            .write_metadata(writer, kind, self.args.follow)
+            .await?;
         let is_current =
             |last: &Manifest| last.end.revision == end.revision && last.metadata == metadata;
         if writer.last.as_ref().is_some_and(is_current) {

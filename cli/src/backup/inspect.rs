@@ -183,7 +183,10 @@ fn check_no_gap(seen: u64, expected: u64) -> CliResult {
     if seen >= expected {
         return Ok(());
     }
-    let reason = format!("missing: gap of {} in the manifests", expected - seen);
+    let reason = match expected - seen {
+        1 => "missing".to_owned(),
+        count => format!("the first of {count} consecutive missing manifests"),
+    };
     Err(damaged(&manifest_name(seen + 1), reason))
 }
 

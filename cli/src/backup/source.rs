@@ -95,7 +95,7 @@ impl Source {
 
     /// Saves the metadata for the next manifest. With `allow_stale`, reuses the previous manifest's
     /// configuration while the placement driver is unavailable.
-    pub(super) async fn metadata(
+    pub(super) async fn write_metadata(
         &self,
         writer: &Writer,
         kind: Kind,
@@ -114,7 +114,7 @@ impl Source {
                 ));
                 previous.metadata.config
             }
-            (config, _) => writer.documents(kind, &[config?.to_string()]).await?,
+            (config, _) => writer.write_documents(kind, &[config?.to_string()]).await?,
         };
         Ok(Metadata { config, leases })
     }
@@ -125,11 +125,15 @@ impl Source {
         while let Some(Lease { id, ttl, owner, .. }) = listed.try_next().await? {
             leases.push(json!({"id": id.to_string(), "ttl": ttl, "owner": owner}).to_string());
             if xxh3_64(&id.to_le_bytes()).is_multiple_of(LEASES_PER_FILE) {
-                files.push(writer.documents(kind, &std::mem::take(&mut leases)).await?);
+                files.push(
+                    writer
+                        .write_documents(kind, &std::mem::take(&mut leases))
+                        .await?,
+                );
             }
         }
         if !leases.is_empty() {
-            files.push(writer.documents(kind, &leases).await?);
+            files.push(writer.write_documents(kind, &leases).await?);
         }
         Ok(files)
     }

@@ -60,10 +60,10 @@ fn rows_at(revision: u64) -> Vec<(Bytes, Record)> {
 async fn append(writer: &mut Writer, kind: Kind, end: u64) -> CliResult {
     let start = writer.latest.position.revision + 1;
     let metadata = Metadata {
-        config: writer.documents(kind, &["true".to_owned()]).await?,
+        config: writer.write_documents(kind, &["true".to_owned()]).await?,
         leases: vec![
             writer
-                .documents(kind, &[format!(r#"{{"id":"{end}","ttl":5}}"#)])
+                .write_documents(kind, &[format!(r#"{{"id":"{end}","ttl":5}}"#)])
                 .await?,
         ],
     };

@@ -112,7 +112,11 @@ impl Writer {
     }
 
     /// Writes JSON documents to a metadata file, unless the predecessor has the same file.
-    pub(super) async fn documents(&self, kind: Kind, documents: &[String]) -> CliResult<DataFile> {
+    pub(super) async fn write_documents(
+        &self,
+        kind: Kind,
+        documents: &[String],
+    ) -> CliResult<DataFile> {
         let contents = format::encode(&documents)?;
         let previous = self
             .predecessor(kind)

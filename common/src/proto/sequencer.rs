@@ -39,12 +39,12 @@ pub fn advance_limit(current: Revision) -> Revision {
     Revision((generation_of(current) << GENERATION_BITS) | (1 << (GENERATION_BITS - 1)))
 }
 
-/// Minimum number of revisions that [`Request::RestartAt`] skips, so that watches notice it.
-pub const RESTART_GAP: u64 = 1 << 20;
+/// Minimum number of revisions that [`Request::DiscardHistory`] skips, so that watches notice it.
+pub const DISCARD_GAP: u64 = 1 << 20;
 
-/// Returns the limit for a [`Request::RestartAt`] with this target. Half of the target's generation
-/// remains for writes, and half of all generations for unsafe recovery.
-pub fn restart_limit(target: Revision) -> Revision {
+/// Returns the limit for a [`Request::DiscardHistory`] with this target. Half of the target's
+/// generation remains for writes, and half of all generations for unsafe recovery.
+pub fn discard_limit(target: Revision) -> Revision {
     advance_limit(target.min(initial_revision(MAX_GENERATION / 2)))
 }
 
@@ -121,7 +121,7 @@ pub enum Request {
     /// Moves the current and compact revisions above this revision and all allocated ones,
     /// regardless of holds, possibly into a later generation. Has no effect if the retained
     /// revision is already higher.
-    RestartAt(Revision),
+    DiscardHistory(Revision),
 }
 
 impl Request {
@@ -165,9 +165,9 @@ pub enum Error {
     #[error("the revision is in the future: the current revision is {0}")]
     Future(Revision),
     /// The principal has used its share of the holds.
-    #[error("too many exports are holding history: retry when one has finished")]
+    #[error("too many exports and backups are holding history: retry when one has finished")]
     TooManyHolds,
-    /// The target of [`Request::AdvanceTo`] or [`Request::RestartAt`] exceeds this limit.
-    #[error("the revision is out of reach: this cluster can advance to at most {0}")]
-    OutOfReach(Revision),
+    /// The target of [`Request::AdvanceTo`] or [`Request::DiscardHistory`] exceeds this limit.
+    #[error("the target revision is too high: this cluster can advance to at most {0}")]
+    TargetTooHigh(Revision),
 }

@@ -142,7 +142,7 @@ impl From<sequencer::Error> for RequestError {
         match error {
             sequencer::Error::Compacted(compact) => Self::compacted(compact),
             sequencer::Error::Future(current) => Self::future_revision(current),
-            sequencer::Error::OutOfReach(_) => AttemptFailure::InvalidRequest.into(),
+            sequencer::Error::TargetTooHigh(_) => AttemptFailure::InvalidRequest.into(),
             sequencer::Error::TooManyHolds => {
                 Self::new(FailureCode::Overloaded, AttemptFailure::TooManyHolds)
             }

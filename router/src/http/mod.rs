@@ -47,7 +47,7 @@ use crate::auth::conn_quota::ConnQuota;
 use crate::auth::quota::QuotaGuard;
 use crate::diagnostics::{Recording, timeline};
 use crate::dispatch::sender::RequestSender;
-use crate::kv::count::RemainderCache;
+use crate::kv::count::RemainingCountCache;
 use crate::membership::Membership;
 use crate::metrics::{
     RejectionReason, RenderMetrics, RequestMetricsGuard, RequestOp, RouterMetrics,
@@ -104,7 +104,7 @@ pub(crate) struct HttpService {
     operations: Budget,
     txns: Budget,
     scans: Budget,
-    remainders: Arc<RemainderCache>,
+    remaining_counts: Arc<RemainingCountCache>,
     foreground_load: Arc<ForegroundLoad>,
     exports: Budget,
     watches: Budget,
@@ -176,7 +176,7 @@ impl HttpService {
             operations: Budget::new(MAX_IN_FLIGHT_OPS),
             txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
             scans: Budget::new(limits.scans),
-            remainders: Arc::default(),
+            remaining_counts: Arc::default(),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(v1::export::MAX_CONCURRENT),
             watches: Budget::new(limits.watches),
@@ -204,7 +204,7 @@ impl HttpService {
             operations: self.operations.clone(),
             txns: self.txns.clone(),
             scans: self.scans.clone(),
-            remainders: self.remainders.clone(),
+            remaining_counts: self.remaining_counts.clone(),
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),

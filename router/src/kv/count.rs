@@ -21,8 +21,8 @@ use crate::routing::range_cache::CachedRoute;
 /// Maximum number of ranges that one request counts concurrently.
 const MAX_CONCURRENT_RANGES: usize = 16;
 
-/// Maximum number of entries in a [`RemainderCache`]. Each holds two span bounds.
-const MAX_REMAINDERS: usize = 256;
+/// Maximum number of entries in a [`RemainingCountCache`]. Each holds two span bounds.
+const MAX_REMAINING_COUNTS: usize = 256;
 
 /// Counts the keys in the first ranges of `span`. Returns the count and the rest of the span.
 ///
@@ -131,18 +131,18 @@ impl Operation for CountOp {
 /// first. etcd returns the total count with every page, so without the cache the router would count
 /// the rest of the span each time. A snapshot never changes, so entries stay correct.
 #[derive(Debug, Default)]
-pub(crate) struct RemainderCache(Mutex<VecDeque<Remainder>>);
+pub(crate) struct RemainingCountCache(Mutex<VecDeque<RemainingCount>>);
 
 /// The number of keys in a span at a revision.
 #[derive(Debug)]
-pub(crate) struct Remainder {
+pub(crate) struct RemainingCount {
     pub owner: PrincipalId,
     pub span: Span,
     pub revision: Revision,
     pub count: u64,
 }
 
-impl RemainderCache {
+impl RemainingCountCache {
     /// Removes and returns the count that `owner` stored for `span` at `revision`.
     pub(crate) fn take(&self, owner: PrincipalId, span: &Span, revision: Revision) -> Option<u64> {
         let mut entries = self.0.lock();
@@ -153,10 +153,10 @@ impl RemainderCache {
     }
 
     /// Stores a count. If the cache is full, the principal with the most entries loses its oldest.
-    pub(crate) fn insert(&self, remainder: Remainder) {
+    pub(crate) fn insert(&self, remaining_count: RemainingCount) {
         let mut entries = self.0.lock();
-        entries.push_back(remainder);
-        if entries.len() > MAX_REMAINDERS
+        entries.push_back(remaining_count);
+        if entries.len() > MAX_REMAINING_COUNTS
             && let Some(index) =
                 fair_share::eviction_victim(entries.iter().map(|entry| entry.owner).zip(0..))
         {
@@ -170,18 +170,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn busy_tenant_evicts_only_its_own_remainders() {
-        let (cache, span) = (RemainderCache::default(), Span::prefix("a"));
+    fn busy_tenant_evicts_only_its_own_remaining_counts() {
+        let (cache, span) = (RemainingCountCache::default(), Span::prefix("a"));
         let (quiet, busy) = (PrincipalId::Tenant(1), PrincipalId::Tenant(2));
         for count in 0..1_000 {
-            cache.insert(Remainder {
+            cache.insert(RemainingCount {
                 owner: if count == 0 { quiet } else { busy },
                 span: span.clone(),
                 revision: Revision(count),
                 count,
             });
         }
-        assert_eq!(cache.0.lock().len(), MAX_REMAINDERS);
+        assert_eq!(cache.0.lock().len(), MAX_REMAINING_COUNTS);
         assert_eq!(cache.take(busy, &span, Revision(0)), None);
         assert_eq!(cache.take(quiet, &span, Revision(0)), Some(0));
         assert_eq!(cache.take(busy, &span, Revision(1)), None);

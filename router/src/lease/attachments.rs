@@ -76,7 +76,7 @@ pub(crate) async fn prepare_retry(
 ) -> Result<bool, RequestError> {
     match error.failure {
         AttemptFailure::LeaseEnded(id) => {
-            revocation::finish(sender, id, deadline).await?;
+            revocation::clean_up_if_ended(sender, id, deadline).await?;
             Err(AttemptFailure::LeaseNotFound(id).into())
         }
         AttemptFailure::TooManyLeaseKeys(id) => {

@@ -21,7 +21,7 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 
 pub(crate) use self::attachments::{attach, keys_by_lease, prepare_retry};
-pub(crate) use self::revocation::finish_ended_leases;
+pub(crate) use self::revocation::clean_up_ended_leases;
 use crate::diagnostics::timeline::CallTimer;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
@@ -51,7 +51,7 @@ pub(crate) async fn grant(
             lease if lease.state == LeaseState::Open => {
                 return Err(AttemptFailure::LeaseExists(id).into());
             }
-            _ => revocation::finish(sender, id, deadline).await?,
+            _ => revocation::clean_up_if_ended(sender, id, deadline).await?,
         }
     }
 }
@@ -69,7 +69,7 @@ pub(crate) async fn restore(
         clock::random_id(),
     );
     while call.lease(Op::Restore { nonce, ttl_seconds }).await?.state != LeaseState::Open {
-        revocation::finish(sender, id, deadline).await?;
+        revocation::clean_up_if_ended(sender, id, deadline).await?;
     }
     Ok(())
 }
@@ -156,9 +156,9 @@ pub(crate) async fn revoke(
     let nonce = get(sender, caller, id, deadline).await?.nonce;
     let call = LeaseCall::new(sender, Some(caller), id, deadline);
     found(call.send(Op::Revoke(nonce)).await).map_err(outcome_unknown_if_unavailable)?;
-    let finished = revocation::finish(sender, id, deadline).await;
+    let cleanup = revocation::clean_up_if_ended(sender, id, deadline).await;
     // The lease has ended, so the error must not mean "not applied".
-    finished.map_err(|error| RequestError {
+    cleanup.map_err(|error| RequestError {
         code: FailureCode::OutcomeUnknown,
         ..error
     })
@@ -237,7 +237,7 @@ impl<'a> LeaseCall<'a> {
         if lease.state == LeaseState::Open {
             return Ok(lease);
         }
-        revocation::finish(self.sender, self.id, self.deadline).await?;
+        revocation::clean_up_if_ended(self.sender, self.id, self.deadline).await?;
         Err(AttemptFailure::LeaseNotFound(self.id).into())
     }
 }

@@ -27,7 +27,7 @@ const MAX_CONCURRENT_LEASES: usize = 128;
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the system range for ended leases and deletes their keys, until the future is dropped.
-pub(crate) async fn finish_ended_leases(sender: RequestSender) {
+pub(crate) async fn clean_up_ended_leases(sender: RequestSender) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
     loop {
         if tasks.len() >= MAX_CONCURRENT_LEASES
@@ -50,7 +50,9 @@ pub(crate) async fn finish_ended_leases(sender: RequestSender) {
             }
             let sender = sender.clone_handle();
             tasks.spawn(async move {
-                if let Err(error) = finish(&sender, id, clock::now() + MAX_DEADLINE).await {
+                if let Err(error) =
+                    clean_up_if_ended(&sender, id, clock::now() + MAX_DEADLINE).await
+                {
                     tracing::warn!(lease = %id, %error, "cannot delete the keys of an ended lease; \
                         will retry");
                 }
@@ -66,13 +68,13 @@ pub(crate) async fn finish_ended_leases(sender: RequestSender) {
 ///
 /// # Errors
 /// Always [`FailureCode::Unavailable`], since the caller's own request was not applied.
-pub(super) fn finish(
+pub(super) fn clean_up_if_ended(
     sender: &RequestSender,
     id: LeaseId,
     deadline: Instant,
 ) -> BoxFuture<'_, Result<(), RequestError>> {
     Box::pin(async move {
-        match found(try_finish(LeaseCall::new(sender, None, id, deadline)).await) {
+        match found(try_clean_up(LeaseCall::new(sender, None, id, deadline)).await) {
             Ok(_) => Ok(()),
             Err(error) => Err(RequestError {
                 code: FailureCode::Unavailable,
@@ -82,7 +84,7 @@ pub(super) fn finish(
     })
 }
 
-async fn try_finish(mut call: LeaseCall<'_>) -> Result<(), RequestError> {
+async fn try_clean_up(mut call: LeaseCall<'_>) -> Result<(), RequestError> {
     let listing = call.send(Op::Keys).await?;
     let (lease, keys) = (only_lease(&listing)?, listing.keys);
     if lease.state == LeaseState::Open {

@@ -82,7 +82,7 @@ pub struct Router {
     requires_auth: bool,
     names: AllowedHosts,
     /// True if the router polls for ended leases. Tests that count requests turn this off.
-    pub(crate) finishes_leases: bool,
+    pub(crate) cleans_up_ended_leases: bool,
 }
 
 impl Router {
@@ -158,7 +158,7 @@ impl Router {
             access,
             requires_auth,
             names,
-            finishes_leases: true,
+            cleans_up_ended_leases: true,
         })
     }
 
@@ -210,9 +210,11 @@ impl Router {
         let workers = self.workers.runtimes().zip(fronts);
         let access_task = tokio::spawn(authorizer.follow_updates(self.access));
         let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
-        let lease_task = self
-            .finishes_leases
-            .then(|| tokio::spawn(lease::finish_ended_leases(background_sender.clone_handle())));
+        let lease_task = self.cleans_up_ended_leases.then(|| {
+            tokio::spawn(lease::clean_up_ended_leases(
+                background_sender.clone_handle(),
+            ))
+        });
         let (stopping, grace) = (shutdown.clone(), limits.shutdown_grace());
         let grace_deadline = async move {
             stopping.cancelled().await;

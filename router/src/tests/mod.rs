@@ -110,7 +110,7 @@ impl TestRouter {
         )
         .await
         .expect("start the router");
-        router.finishes_leases = false;
+        router.cleans_up_ended_leases = false;
         let (address, shutdown) = (router.local_addr(), CancellationToken::new());
         let serving = tokio::spawn(router.serve(shutdown.clone()));
         let _shutdown_guard = shutdown.clone().drop_guard();

@@ -22,7 +22,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::WatchFilter;
 use super::inbox::{Batch, Inbox};
-use super::reader::{Reader, users};
+use super::reader::{Reader, task_count};
 use crate::dispatch::sender::RequestSender;
 
 /// Interval at which a feed asks for the current revision. It must stay well below the minimum
@@ -31,7 +31,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum jitter that is added to that interval, in microseconds: per feed task or watcher on this
 /// worker, and in total. Thousands of idle feeds thus read less often and not all at once.
-const SPREAD_US_PER_USER: u64 = 200;
+const SPREAD_US_PER_TASK: u64 = 200;
 const MAX_SPREAD_US: u64 = 5_000_000;
 
 /// Minimum interval between two requests of a feed for the current revision. A store failure causes
@@ -216,7 +216,7 @@ async fn refresh(shared: Arc<Shared>, sender: Arc<RequestSender>, request: Subsc
             });
         }
         clock::sleep(MIN_REFRESH_INTERVAL).await;
-        let spread_us = MAX_SPREAD_US.min(SPREAD_US_PER_USER * u64::from(users(&sender)));
+        let spread_us = MAX_SPREAD_US.min(SPREAD_US_PER_TASK * u64::from(task_count(&sender)));
         let interval = PROGRESS_INTERVAL + Duration::from_micros(clock::random_below(spread_us));
         // The timeout is the normal case.
         let _ = clock::timeout(interval, shared.refresh.notified()).await;

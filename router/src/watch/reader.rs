@@ -13,7 +13,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::feed::{
     FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES, SubscriptionId,
 };
-use holdfast_common::proto::sequencer::RESTART_GAP;
+use holdfast_common::proto::sequencer::DISCARD_GAP;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::security::budget::Budget;
@@ -37,7 +37,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum backoff per feed task and watcher, so that the retries of thousands of watches do not
 /// overload the stores during an election.
-const BACKOFF_PER_USER: Duration = Duration::from_micros(25);
+const BACKOFF_PER_TASK: Duration = Duration::from_micros(25);
 
 /// Maximum age of the last check of the compact revision when a page is returned.
 const COMPACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -147,8 +147,8 @@ impl Reader {
         self.ranges = 0;
         while !parts.is_empty() {
             if failures > 1 {
-                let users = users(&self.sender);
-                let backoff = restart_backoff(failures - 1).max(BACKOFF_PER_USER * users);
+                let tasks = task_count(&self.sender);
+                let backoff = restart_backoff(failures - 1).max(BACKOFF_PER_TASK * tasks);
                 clock::sleep(clock::jittered(backoff)).await;
             }
             let served = self.ranges;
@@ -158,7 +158,7 @@ impl Reader {
             // failed attempt (as during a recovery), and after a large revision gap (as after a
             // restore).
             if (parts.is_empty() && (failures > 0 || self.subscription.is_none()))
-                || through.0.saturating_sub(after.0) >= RESTART_GAP
+                || through.0.saturating_sub(after.0) >= DISCARD_GAP
                 || self.compact_checked_at.elapsed() >= COMPACT_CHECK_INTERVAL
             {
                 self.check_retained(after).await?;
@@ -235,7 +235,7 @@ impl Reader {
 }
 
 /// Returns the approximate number of feed tasks and watchers on this worker, which share `sender`.
-pub(super) fn users(sender: &Arc<RequestSender>) -> u32 {
+pub(super) fn task_count(sender: &Arc<RequestSender>) -> u32 {
     Arc::strong_count(sender) as u32
 }
 

@@ -115,7 +115,10 @@ impl Host {
         order: RecoverRequest,
     ) -> Result<(), StepError> {
         if order.span.is_system() && !(1..=MAX_GENERATION).contains(&order.epoch.generation()) {
-            return Err(rejected(format!("epoch {} has no revisions", order.epoch)));
+            return Err(rejected(format!(
+                "the system range's generation must be between 1 and {MAX_GENERATION}, but is {}",
+                order.epoch.generation()
+            )));
         }
         if !order.from.is_some() {
             return self.recreate_empty_range(range, order).await;

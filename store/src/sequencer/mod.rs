@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
 use holdfast_common::proto::sequencer::{
-    Error, Rejection, Request, Response, advance_limit, restart_limit,
+    Error, Rejection, Request, Response, advance_limit, discard_limit,
 };
 use holdfast_common::rpc::Reply;
 use holdfast_common::sequencer_client::Locator;
@@ -169,7 +169,7 @@ impl Sequencer {
                 let current = leader.bounds()?.current;
                 let limit = advance_limit(current);
                 if target >= current && target > limit {
-                    return Err(Error::OutOfReach(limit).into());
+                    return Err(Error::TargetTooHigh(limit).into());
                 }
                 while let Err(reserve) =
                     leader.with_counter(|counter, state| counter.skip_to(state, target.next()))?
@@ -178,10 +178,10 @@ impl Sequencer {
                 }
                 return leader.bounds();
             }
-            Request::RestartAt(target) if target > restart_limit(target) => {
-                return Err(Error::OutOfReach(restart_limit(target)).into());
+            Request::DiscardHistory(target) if target > discard_limit(target) => {
+                return Err(Error::TargetTooHigh(discard_limit(target)).into());
             }
-            Request::RestartAt(target) => SequencerOp::RestartAt(target),
+            Request::DiscardHistory(target) => SequencerOp::DiscardHistory(target),
             Request::InvalidateHistory => SequencerOp::InvalidateHistory,
         };
         let _permit = self.proposals.acquire().await;

@@ -231,7 +231,7 @@ async fn load_batch(
 #[cfg(test)]
 mod tests {
     use holdfast_client::Record;
-    use holdfast_common::proto::sequencer::{initial_revision, restart_limit};
+    use holdfast_common::proto::sequencer::{discard_limit, initial_revision};
 
     use super::*;
 
@@ -242,12 +242,12 @@ mod tests {
             for day in 0..10_000 {
                 let bound = revision_bound(newest, day * 86_400_000);
                 assert!(bound > earlier + 86_400 * 1_000_000);
-                assert!(bound <= restart_limit(Revision(bound)).0);
+                assert!(bound <= discard_limit(Revision(bound)).0);
                 earlier = bound;
             }
         }
         assert_eq!(
-            restart_limit(Revision(revision_bound(u64::MAX, u64::MAX))).0 >> 62,
+            discard_limit(Revision(revision_bound(u64::MAX, u64::MAX))).0 >> 62,
             0
         );
     }

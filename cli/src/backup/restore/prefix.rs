@@ -72,7 +72,7 @@ async fn optional_admin_api(args: &RestoreArgs, client: &Client) -> CliResult<Op
     match api.get("/v1/restore").await {
         Ok(status) if status["restore"].is_null() => Ok(Some(api)),
         Ok(_) => Err(precondition_failed(
-            "a whole restore of this cluster is unfinished: finish it first",
+            "a restore without --prefix is unfinished in this cluster: finish it first",
         )),
         Err(_) => Ok(None),
     }

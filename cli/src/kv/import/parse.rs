@@ -184,7 +184,7 @@ impl ParseArgs {
         let columns = Columns::new(fields, &record, !self.no_header)?;
         ensure!(
             self.fields().is_some() || record.len() == 2,
-            "the file has other columns than key and value: set --value-field value to ignore \
+            "the file has columns other than key and value: set --value-field value to ignore \
              them, or --key-field key to store whole records"
         );
         if self.no_header {

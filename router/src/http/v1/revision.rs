@@ -93,11 +93,11 @@ async fn advance(
     );
     let sequencer = ctx.service.sender.sequencer();
     let advanced = match discard_history {
-        true => sequencer.restart_at(revision, deadline).await,
+        true => sequencer.discard_history(revision, deadline).await,
         false => sequencer.advance_to(revision, deadline).await,
     };
     advanced.map_err(|error| match error {
-        sequencer::Error::OutOfReach(_) => invalid(error.to_string()),
+        sequencer::Error::TargetTooHigh(_) => invalid(error.to_string()),
         _ => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),
     })
 }

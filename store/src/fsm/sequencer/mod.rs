@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use holdfast_common::proto::sequencer::{
-    DEFAULT_RETENTION_SECONDS, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS, RESTART_GAP,
+    DEFAULT_RETENTION_SECONDS, DISCARD_GAP, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS,
     generation_of, initial_revision,
 };
 use holdfast_common::security::fair_share::{self, PrincipalId};
@@ -64,7 +64,7 @@ pub enum SequencerOp {
     /// Advances the compact revision to this one as soon as the holds allow.
     CompactNow(Revision),
     /// Like `InvalidateHistory`, and also moves above this revision. A duplicate has no effect.
-    RestartAt(Revision),
+    DiscardHistory(Revision),
 }
 
 /// The sequencer's replicated state. It is part of the system range's row.
@@ -164,9 +164,9 @@ impl SequencerState {
             SequencerOp::CompactNow(target) => {
                 self.requested_compact = self.requested_compact.max(target);
             }
-            SequencerOp::RestartAt(target) if target < self.retained => {}
-            SequencerOp::RestartAt(target) => {
-                self.reserve(Revision(self.ceiling.0.saturating_add(RESTART_GAP)))?;
+            SequencerOp::DiscardHistory(target) if target < self.retained => {}
+            SequencerOp::DiscardHistory(target) => {
+                self.reserve(Revision(self.ceiling.0.saturating_add(DISCARD_GAP)))?;
                 self.ceiling = self.ceiling.max(target);
                 self.apply_op(SequencerOp::InvalidateHistory)?;
             }

@@ -180,15 +180,15 @@ fn revisions_stay_within_their_generation() {
 }
 
 #[test]
-fn restart_discards_history_once_and_may_change_the_generation() {
+fn discard_history_applies_once_and_may_change_the_generation() {
     let mut state = written_for(30, |_| WALL_MS);
     apply(&mut state, 30, hold(1, ADMIN, 5)).unwrap();
     let later = initial_revision(3).0;
-    for (target, compact) in [(30, 32 + RESTART_GAP), (later, later + 2)] {
-        let restart = SequencerOp::RestartAt(Revision(target));
-        assert_eq!(apply(&mut state, 30, restart), Ok(compact));
+    for (target, compact) in [(30, 32 + DISCARD_GAP), (later, later + 2)] {
+        let discard = SequencerOp::DiscardHistory(Revision(target));
+        assert_eq!(apply(&mut state, 30, discard), Ok(compact));
         assert_eq!(state.holds(), 0);
         state.reserve(Revision(compact + 9)).unwrap();
-        assert_eq!(apply(&mut state, 30, restart), Ok(compact));
+        assert_eq!(apply(&mut state, 30, discard), Ok(compact));
     }
 }

@@ -341,7 +341,9 @@ impl Heartbeater {
             .await
         {
             Ok(()) => self.reregister().await,
-            Err(error) => tracing::warn!(%error, "failed to restore outdated placement state"),
+            Err(error) => {
+                tracing::warn!(%error, "failed to restore the placement driver's lost state")
+            }
         }
     }
 

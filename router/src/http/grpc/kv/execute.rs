@@ -178,7 +178,7 @@ async fn commit_native(
     // The router writes the secondaries after the call has released its memory, so they need their
     // own reservation. Until then the bytes are charged twice, so a failure to reserve them does
     // not reject the request.
-    write_memory.cover(proto::encoded_len(&native));
+    write_memory.reserve_total(proto::encoded_len(&native));
     let result = txn::execute(
         call.sender(),
         native.clone(),
@@ -186,7 +186,7 @@ async fn commit_native(
         None,
         deadline,
         (call.reserve_txn()?, write_memory),
-        move |bytes| read_memory.cover(bytes),
+        move |bytes| read_memory.reserve_total(bytes),
     )
     .await?;
     let (revision, mut reader) = (result.revision, Reader::new(call, deadline));
@@ -263,7 +263,9 @@ async fn commit_locked(
             for span in written.filter(|span| single_key(span).is_none()) {
                 call.audit_range_delete(&span);
             }
-            held.1.lock().cover(proto::encoded_len(&evaluation.writes));
+            held.1
+                .lock()
+                .reserve_total(proto::encoded_len(&evaluation.writes));
             Ok((mem::take(&mut evaluation.writes), evaluation))
         }
     };

@@ -20,7 +20,7 @@ use crate::dispatch::sender::RequestError;
 use crate::http::grpc::call::Call;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::SMALL_BYTES;
-use crate::kv::count::{self, Remainder};
+use crate::kv::count::{self, RemainingCount};
 use crate::kv::point::{GetOp, ReadConsistency};
 use crate::kv::scan::{ScanOptions, Scanner};
 
@@ -41,7 +41,7 @@ impl Memory {
 
     /// Raises the charge to `bytes`. A total of up to [`SMALL_BYTES`] needs no reservation. Returns
     /// false if the budget has no room.
-    pub(super) fn cover(&mut self, bytes: usize) -> bool {
+    pub(super) fn reserve_total(&mut self, bytes: usize) -> bool {
         let Self(budget, reserved) = self;
         match reserved {
             Some(reserved) => reserved.grow(bytes.saturating_sub(reserved.amount())),
@@ -151,7 +151,12 @@ impl Reader {
             return Ok(scanned);
         };
         let owner = self.call.caller();
-        let count = match self.call.service().remainders.take(owner, &span, revision) {
+        let count = match self
+            .call
+            .service()
+            .remaining_counts
+            .take(owner, &span, revision)
+        {
             Some(total) => total.saturating_sub(scanned),
             None => self.count(cursor.remaining, revision).await?,
         };
@@ -162,13 +167,13 @@ impl Reader {
             true => Span::new(span.start().clone(), key),
         });
         if let Some(Ok(span)) = next_span {
-            let remainder = Remainder {
+            let remaining_count = RemainingCount {
                 owner,
                 span,
                 revision,
                 count,
             };
-            self.call.service().remainders.insert(remainder);
+            self.call.service().remaining_counts.insert(remaining_count);
         }
         Ok(scanned + count)
     }
@@ -268,7 +273,7 @@ impl Reader {
     /// Makes the reservation cover the kept rows and `extra_bytes`.
     fn reserve(&mut self, extra_bytes: usize) -> Result<(), Status> {
         let needed = self.kept_bytes + extra_bytes;
-        if self.memory.cover(needed) {
+        if self.memory.reserve_total(needed) {
             return Ok(());
         }
         let rejection = self.call.reject(Problem::memory_exhausted());
