@@ -1,13 +1,6 @@
-//! Histograms that increment a bucket counter on each observation. The exporter's own histograms
-//! store every value with a timestamp until they are aggregated, which uses new memory on every
-//! call and occupies a thread every few seconds.
+//! Histogram buckets.
 
-use std::sync::atomic::Ordering;
-
-use metrics::atomics::AtomicU64;
-use metrics::{GaugeFn, HistogramFn};
-use metrics_exporter_prometheus::LabelSet;
-use metrics_exporter_prometheus::formatting::write_metric_line;
+use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder};
 
 /// Bucket upper bounds for `_seconds` histograms: 0.1 ms to 10 s in 16 steps.
 const SECONDS_BUCKETS: [f64; 16] = [
@@ -48,66 +41,17 @@ const LONG_RUNNING_METRICS: [&str; 2] = [
     "holdfast_raft_snapshot_duration_seconds",
 ];
 
-/// Returns the inclusive bucket upper bounds of the named histogram, in ascending order.
-pub(super) fn bounds(name: &str) -> &'static [f64] {
-    if LONG_RUNNING_METRICS.contains(&name) {
-        &LONG_BUCKETS
-    } else if name.ends_with("_seconds") {
-        &SECONDS_BUCKETS
-    } else if name.ends_with("_bytes") {
-        &BYTES_BUCKETS
-    } else {
-        &COUNT_BUCKETS
+/// Returns a recorder builder that selects each histogram's buckets by its name.
+pub(super) fn recorder_builder() -> Result<PrometheusBuilder, BuildError> {
+    let mut builder = PrometheusBuilder::new()
+        .set_buckets(&COUNT_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS_BUCKETS)?
+        .set_buckets_for_metric(Matcher::Suffix("_bytes".into()), &BYTES_BUCKETS)?;
+    // A full name takes precedence over a suffix.
+    for name in LONG_RUNNING_METRICS {
+        builder = builder.set_buckets_for_metric(Matcher::Full(name.into()), &LONG_BUCKETS)?;
     }
-}
-
-/// The counters of one histogram series.
-pub(super) struct BucketHistogram {
-    bounds: &'static [f64],
-    /// Non-cumulative count per bucket. The last entry counts values above the highest bound.
-    counts: Box<[AtomicU64]>,
-    /// Sum of the values, as the bits of an `f64`. Integer nanoseconds would overflow within months
-    /// with thousands of concurrent waiters.
-    sum: AtomicU64,
-}
-
-impl BucketHistogram {
-    /// Creates an empty series for the named histogram.
-    pub(super) fn new(name: &str) -> Self {
-        let bounds = bounds(name);
-        Self {
-            bounds,
-            counts: (0..=bounds.len()).map(|_| AtomicU64::new(0)).collect(),
-            sum: AtomicU64::new(0),
-        }
-    }
-
-    /// Writes the series in the Prometheus text format. A value recorded concurrently may appear in
-    /// the count but not in the sum, or vice versa.
-    pub(super) fn write(&self, text: &mut String, name: &str, labels: &LabelSet) {
-        let bounds = self
-            .bounds
-            .iter()
-            .map(f64::to_string)
-            .chain(["+Inf".into()]);
-        let mut count = 0;
-        for (bound, bucket) in bounds.zip(self.counts.iter()) {
-            count += bucket.load(Ordering::Relaxed);
-            let le = Some(("le", bound));
-            write_metric_line(text, name, Some("bucket"), labels, le, count, None);
-        }
-        let sum = f64::from_bits(self.sum.load(Ordering::Relaxed));
-        write_metric_line::<&str, f64>(text, name, Some("sum"), labels, None, sum, None);
-        write_metric_line::<&str, u64>(text, name, Some("count"), labels, None, count, None);
-    }
-}
-
-impl HistogramFn for BucketHistogram {
-    fn record(&self, value: f64) {
-        let bucket = self.bounds.partition_point(|bound| *bound < value);
-        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        self.sum.increment(value);
-    }
+    Ok(builder)
 }
 
 #[cfg(test)]
@@ -116,8 +60,15 @@ mod tests {
 
     #[test]
     fn bounds_are_sorted_and_chosen_by_unit() {
-        let last = |name| {
-            let bounds = bounds(name);
+        let last = |name: &'static str| {
+            let recorder = recorder_builder().expect("valid buckets").build_recorder();
+            metrics::with_local_recorder(&recorder, || metrics::histogram!(name).record(1.0));
+            let text = recorder.handle().render();
+            let bounds: Vec<f64> = text
+                .split('"')
+                .filter_map(|label| label.parse::<f64>().ok())
+                .filter(|bound| bound.is_finite())
+                .collect();
             assert!(bounds.is_sorted(), "{name}");
             bounds.last().copied()
         };

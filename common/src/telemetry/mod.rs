@@ -5,8 +5,10 @@ use std::io::IsTerminal;
 use std::panic::{self, PanicHookInfo};
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use bytes::Bytes;
+use metrics_exporter_prometheus::{BuildError, PrometheusHandle};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
@@ -14,7 +16,6 @@ use tracing_subscriber::fmt::time::SystemTime;
 
 use self::log_escape::{EscapedFields, EscapedJson};
 use self::log_writer::LOG_WRITER;
-use self::recorder::MetricsRecorder;
 use self::render_cache::RenderCache;
 use crate::env::clock;
 use crate::text::escape;
@@ -26,7 +27,6 @@ pub mod exposition;
 mod log_escape;
 mod log_writer;
 mod peers;
-mod recorder;
 mod render_cache;
 
 pub use peers::peer_label;
@@ -49,9 +49,16 @@ pub enum Error {
     #[error("failed to initialize logging: {0}")]
     Logs(#[from] Box<dyn std::error::Error + Send + Sync>),
     /// A metrics recorder is already installed.
-    #[error("failed to initialize metrics: a recorder is already installed")]
-    Metrics,
+    #[error("failed to initialize metrics: {0}")]
+    Metrics(#[from] BuildError),
+    /// The thread that aggregates histograms could not be started.
+    #[error("failed to start the metrics thread: {0}")]
+    MetricsThread(std::io::Error),
 }
+
+/// Interval at which histogram samples are aggregated into buckets. The recorder keeps every sample
+/// until then, so this bounds its memory when there are no scrapes.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The default log filter.
 ///
@@ -130,7 +137,7 @@ fn panic_hook(panic: &PanicHookInfo<'_>) {
 /// A handle for rendering all metrics of the process. Cheap to clone.
 #[derive(Clone)]
 pub struct Metrics {
-    recorder: Arc<MetricsRecorder>,
+    recorder: PrometheusHandle,
     process: Arc<metrics_process::Collector>,
     clock: metrics::Gauge,
     render_cache: Arc<Mutex<RenderCache>>,
@@ -139,8 +146,17 @@ pub struct Metrics {
 impl Metrics {
     /// Installs the global recorder and publishes the build information, labeled with `role`.
     pub fn install(role: &'static str) -> Result<Self, Error> {
-        let recorder = Arc::new(MetricsRecorder::new());
-        metrics::set_global_recorder(recorder.clone()).map_err(|_| Error::Metrics)?;
+        let recorder = buckets::recorder_builder()?.install_recorder()?;
+        let upkeep = recorder.clone();
+        thread::Builder::new()
+            .name("metrics".to_owned())
+            .spawn(move || {
+                loop {
+                    thread::sleep(UPKEEP_INTERVAL);
+                    upkeep.run_upkeep();
+                }
+            })
+            .map_err(Error::MetricsThread)?;
         catalogue::describe(catalogue::COMMON_METRICS);
         catalogue::init_series();
         let commit = option_env!("HOLDFAST_COMMIT").unwrap_or("unknown");
@@ -168,7 +184,12 @@ impl Metrics {
         self.render_cache.lock().get_or_render(clock::now(), || {
             self.clock.set(clock::wall_ms() as f64 / 1_000.0);
             self.process.collect();
-            self.recorder.render()
+            // The `metrics` crate has only integer counters, and whole seconds are too coarse for
+            // short-term CPU usage. CPU time is therefore recorded as a gauge.
+            self.recorder.render().replace(
+                "# TYPE process_cpu_seconds_total gauge",
+                "# TYPE process_cpu_seconds_total counter",
+            )
         })
     }
 }
