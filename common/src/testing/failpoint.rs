@@ -40,7 +40,7 @@ crash_points! {
     DataWritten = "data-written",
     /// The data is synced, but no waiter has been notified.
     DataSynced = "data-synced",
-    /// An entry or a batch of entries is applied, but the proposer has no response yet.
+    /// An entry is applied, but the proposer has no response yet.
     EntryApplied = "entry-applied",
     /// The store has made way for the child of a split, but nothing of the split is written.
     SplitPrepared = "split-prepared",

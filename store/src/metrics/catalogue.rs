@@ -157,8 +157,8 @@ pub const METRICS: &[Metric] = &[
     Metric::histogram(
         "holdfast_raft_apply_seconds",
         &[],
-        "Time to apply one entry, or one batch of small entries on a follower, on any replica. \
-         Includes waiting for memory and for row reads. Last stage of a write.",
+        "Time to apply one entry on any replica. Includes waiting for memory and for row reads. \
+         Last stage of a write.",
     ),
     Metric::histogram(
         "holdfast_raft_replication_lag_entries",

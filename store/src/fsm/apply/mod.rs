@@ -26,7 +26,6 @@ pub use result::{
 };
 pub(crate) use split::outcomes_row as split_outcomes_row;
 pub use split::{INITIAL_LOG_INDEX, SplitChild};
-pub(crate) use writes::MAX_APPLY_BYTES;
 
 use super::command::{Command, CommitMerge};
 use super::state::RangeState;

@@ -33,7 +33,7 @@ const IDEMPOTENCY_FULL_RETRY_MS: u32 = 1_000;
 
 /// Size of an entry's rows at which its remaining writes are deferred to a later entry. The entry's
 /// own size is no bound, because a small delete can copy a large value into the history.
-pub(crate) const MAX_APPLY_BYTES: usize = 8 << 20;
+pub(super) const MAX_APPLY_BYTES: usize = 8 << 20;
 
 /// Maximum total size of the existing records of a transaction's keys in one range, in bytes. A
 /// transaction cannot be divided between entries.

@@ -1,28 +1,23 @@
 //! A range's Raft state machine (FSM) for openraft: a thin I/O shell around
 //! [`apply`].
 //!
-//! Each entry, or apply batch of entries, becomes one engine write batch that holds its rows and
-//! the range row with the applied index. The batch is visible when [`Engine::write`] returns. Then
-//! the [`SharedAppliedState`] is updated, and then the proposer gets its response.
-//!
-//! Write entries are grouped into [apply batches](apply_batch); all other entries are applied
-//! individually.
+//! Each entry becomes one engine write batch that holds its rows and the range row with the applied
+//! index. The batch is visible when [`Engine::write`] returns. Then the [`SharedAppliedState`] is
+//! updated, and then the proposer gets its response.
 //!
 //! Any error here is a local failure, never a rejected write. It stops the Raft group and the
 //! process.
 
-mod apply_batch;
 mod host;
 
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use holdfast_common::env::blocking;
 use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::kv::Mutation;
 use holdfast_common::raft::log::GroupLog;
 use holdfast_common::raft::types;
 use holdfast_common::raft::types::{
@@ -36,7 +31,6 @@ use holdfast_common::types::range::Descriptor;
 use openraft::RaftLogReader;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 
-use self::apply_batch::{ApplyBatch, PendingRows};
 pub use self::host::RangeHost;
 use super::applied_state::{AppliedState, SharedAppliedState};
 use super::apply::{ApplyEffect, CommandResult, INITIAL_LOG_INDEX, SplitChild, split_outcomes_row};
@@ -52,6 +46,9 @@ use crate::metrics;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, WriteBatch};
 use crate::storage::keys;
+
+/// Number of deletes in one entry above which its records are always prefetched.
+const BULK_DELETE_KEYS: usize = 32;
 
 /// Returns the log ID at which a new group starts, whether it is created by a split or is the
 /// cluster's first range. It is passed to `LogEngine::group` and is the replicas' initial applied
@@ -143,35 +140,14 @@ fn load_txn_table(view: &EngineSnapshot, row: &RangeRow) -> Result<TxnTable, Ope
     )?)
 }
 
-/// A decoded log entry.
-enum DecodedEntry {
-    /// A write command and its encoded size in bytes.
-    Writes(Command, usize),
-    Unbatched(UnbatchedEntry),
-}
-
-/// An entry that is never part of an apply batch.
-enum UnbatchedEntry {
-    Blank,
-    Membership(Membership),
-    Command(Command),
-}
-
-/// The result and duration of applying an entry or batch.
-#[derive(Default)]
-struct ApplyCompletion {
-    /// The result for the proposer of the last entry.
-    result: Option<CommandResult>,
-    elapsed: Duration,
-}
-
-impl ApplyCompletion {
-    fn record(started: Instant, result: Option<CommandResult>) -> Self {
-        failpoint::reached(CrashPoint::EntryApplied);
-        let elapsed = started.elapsed();
-        metrics::record_apply_duration(elapsed);
-        Self { result, elapsed }
-    }
+fn is_bulk_delete(command: &Command) -> bool {
+    let Command::Writes { writes, .. } = command else {
+        return false;
+    };
+    let deletes = writes
+        .iter()
+        .filter(|write| matches!(write.mutation, Mutation::Delete | Mutation::Expire));
+    deletes.count() > BULK_DELETE_KEYS
 }
 
 impl RangeStateMachine {
@@ -296,140 +272,84 @@ impl RangeStateMachine {
         &mut self,
         mut entries: impl Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin,
     ) -> io::Result<()> {
-        let mut batch = ApplyBatch::default();
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
-            let completion = match self.decode_entry(entry.payload)? {
-                DecodedEntry::Writes(command, bytes) => {
-                    if !batch.can_add(&command, bytes) {
-                        self.apply_batch(&mut batch, false).await?;
-                    }
-                    batch.push(entry.log_id, command, bytes);
-                    // Only a batch's last entry is reported to its proposer.
-                    if responder.is_none() {
-                        continue;
-                    }
-                    self.apply_batch(&mut batch, true).await?
-                }
-                DecodedEntry::Unbatched(unbatched) => {
-                    self.apply_batch(&mut batch, false).await?;
-                    // Boxed, so that this large future does not add to the size of the write path's
-                    // future.
-                    Box::pin(self.apply_unbatched(entry.log_id, unbatched)).await?
-                }
-            };
+            let started = clock::now();
+            self.engine.admit().await;
+            let result = self
+                .apply_entry(entry.log_id, entry.payload, responder.is_some())
+                .await?;
+            failpoint::reached(CrashPoint::EntryApplied);
+            let elapsed = started.elapsed();
+            metrics::record_apply_duration(elapsed);
             if let Some(responder) = responder {
-                let result = completion
-                    .result
-                    .map_or_else(ApplyResult::default, |result| result.into_apply_result());
-                responder.send(types::TimedApplyResult(result, completion.elapsed));
+                let result =
+                    result.map_or_else(ApplyResult::default, |result| result.into_apply_result());
+                responder.send(types::TimedApplyResult(result, elapsed));
             }
         }
-        self.apply_batch(&mut batch, false).await.map(drop)
+        Ok(())
     }
 
-    fn decode_entry(&self, payload: Payload) -> io::Result<DecodedEntry> {
-        Ok(match payload {
-            Payload::Blank => DecodedEntry::Unbatched(UnbatchedEntry::Blank),
-            Payload::Membership(membership) => {
-                DecodedEntry::Unbatched(UnbatchedEntry::Membership(membership))
-            }
+    /// Applies one entry, and returns its result if it holds a command.
+    async fn apply_entry(
+        &mut self,
+        log_id: LogId,
+        payload: Payload,
+        is_proposer: bool,
+    ) -> io::Result<Option<CommandResult>> {
+        match payload {
+            Payload::Blank => self.write_and_publish(log_id, WriteBatch::with_capacity(1))?,
+            Payload::Membership(membership) => self.apply_membership(log_id, membership)?,
             Payload::Normal(types::Command(encoded)) => {
                 self.shared.add_log_bytes(encoded.len());
-                match Command::decode(&encoded)? {
-                    writes @ Command::Writes { .. } => DecodedEntry::Writes(writes, encoded.len()),
-                    other => DecodedEntry::Unbatched(UnbatchedEntry::Command(other)),
-                }
+                let command = Command::decode(&encoded)?;
+                let result = if matches!(command, Command::Writes { .. }) {
+                    self.apply_writes(log_id, &command, is_proposer).await?
+                } else {
+                    // Boxed to keep the future of the write path small.
+                    Box::pin(self.apply_command(log_id, &command)).await?
+                };
+                return Ok(Some(result));
             }
-        })
+        }
+        Ok(None)
     }
 
-    /// Applies the batch, which may be empty, and clears it. `is_proposer` is true if this replica
-    /// proposed the last entry; only then does it publish the changes to watches.
-    async fn apply_batch(
+    /// Applies a write entry. Only the replica that proposed it publishes the changes to watches.
+    async fn apply_writes(
         &mut self,
-        batch: &mut ApplyBatch,
+        log_id: LogId,
+        command: &Command,
         is_proposer: bool,
-    ) -> io::Result<ApplyCompletion> {
-        if batch.entries().is_empty() {
-            return Ok(ApplyCompletion::default());
-        }
-        let started = clock::now();
-        self.engine.admit().await;
+    ) -> io::Result<CommandResult> {
         // Always prefetch for bulk deletes. Their records have rarely been read recently, so these
         // lookups may all hit the disk, however fast recent reads were.
-        if self.engine.is_slow() || batch.has_bulk_delete() {
-            let keys = batch
+        if self.engine.is_slow() || is_bulk_delete(command) {
+            let keys = command
                 .keys()
                 .map(|key| keys::record(key.as_bytes()))
                 .collect();
             self.engine.prefetch(keys).await;
         }
-        let mut entries = batch.entries();
-        let mut result = self.write_batch(&mut entries, is_proposer)?;
-        while !entries.is_empty() {
-            self.engine.admit().await;
-            result = self.write_batch(&mut entries, is_proposer)?;
-        }
-        batch.clear();
-        Ok(ApplyCompletion::record(started, result))
-    }
-
-    /// Removes and applies as many `entries` as fit in one engine write, and returns the result of
-    /// the last. Synchronous, so that nothing is awaited while the in-memory state is ahead of the
-    /// rows.
-    fn write_batch(
-        &mut self,
-        entries: &mut &[(LogId, Command)],
-        is_proposer: bool,
-    ) -> io::Result<Option<CommandResult>> {
+        // Nothing may be awaited below, while the in-memory state is ahead of the rows.
         let state = self
             .state
             .as_mut()
             .ok_or_else(|| uninitialized_error(self.identity))?;
-        let mut rows = PendingRows::new(&self.engine);
         let is_watched = is_proposer && self.host.is_watched(&state.descriptor.span);
-        let (mut last, mut changes) = (None, is_watched.then(Vec::new));
-        while rows.bytes() < apply::MAX_APPLY_BYTES
-            && let Some((log_id, command)) = entries.split_off_first()
-        {
-            let applied =
-                apply::apply_with_changes(state, *log_id, command, &rows, changes.as_mut())
-                    .map_err(io::Error::other)?;
-            last = Some((*log_id, applied.result));
-            rows.add(applied.rows);
-        }
-        let Some((last, result)) = last else {
-            return Ok(None);
-        };
+        let mut changes = is_watched.then(Vec::new);
+        let applied =
+            apply::apply_with_changes(state, log_id, command, &self.engine, changes.as_mut())
+                .map_err(io::Error::other)?;
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.
         match changes {
             Some(changes) => self.host.publish_changes(&changes),
             None => self.shared.record_unpublished(state.last_revision),
         }
-        self.write_and_publish(last, rows.into_batch())?;
-        Ok(Some(result))
-    }
-
-    async fn apply_unbatched(
-        &mut self,
-        log_id: LogId,
-        entry: UnbatchedEntry,
-    ) -> io::Result<ApplyCompletion> {
-        let started = clock::now();
-        self.engine.admit().await;
-        let mut result = None;
-        match entry {
-            UnbatchedEntry::Blank => {
-                self.write_and_publish(log_id, WriteBatch::with_capacity(1))?
-            }
-            UnbatchedEntry::Membership(membership) => self.apply_membership(log_id, membership)?,
-            UnbatchedEntry::Command(command) => {
-                result = Some(self.apply_command(log_id, &command).await?)
-            }
-        }
-        Ok(ApplyCompletion::record(started, result))
+        self.write_and_publish(log_id, applied.rows)?;
+        Ok(applied.result)
     }
 
     /// Applies an admin command: a split, a merge command or a consistency check.

@@ -30,10 +30,6 @@ pub struct Row {
 /// Approximate memory overhead of a pending row: its slots in the queue and the overlay.
 const ROW_OVERHEAD_BYTES: usize = 160;
 
-/// Number of trailing rows searched for a put that a delete cancels. The data thread finds the rest
-/// when it coalesces.
-const CANCEL_WINDOW_ROWS: usize = 16;
-
 impl Row {
     fn bytes(&self) -> usize {
         ROW_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
@@ -87,31 +83,6 @@ impl WriteBatch {
         self.rows.append(&mut other.rows);
     }
 
-    /// Like [`Self::append`], but omits both a [new](Row::is_new) row and a delete of it that
-    /// follows closely.
-    pub(crate) fn append_coalescing(&mut self, later: Self) {
-        if self.is_empty() {
-            *self = later;
-            return;
-        }
-        for row in later.rows {
-            match self.cancelled_by(&row) {
-                Some(index) => self.bytes -= self.rows.remove(index).bytes(),
-                None => self.push(row),
-            }
-        }
-    }
-
-    /// Returns the index of the new row that the delete `next` cancels, if any.
-    fn cancelled_by(&self, next: &Row) -> Option<usize> {
-        if next.value.is_some() {
-            return None;
-        }
-        let mut recent = self.rows.iter().enumerate().rev().take(CANCEL_WINDOW_ROWS);
-        let (index, row) = recent.find(|(_, row)| *row.key == *next.key)?;
-        row.is_new.then_some(index)
-    }
-
     /// Returns the rows in order.
     pub fn rows(&self) -> &[Row] {
         &self.rows
@@ -129,43 +100,5 @@ impl WriteBatch {
     /// Returns the approximate memory that the batch uses while pending, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Builds rows for one key: `f` is a put of a new row, `p` any other put, `d` a delete.
-    fn batch(rows: &str) -> WriteBatch {
-        let mut batch = WriteBatch::default();
-        for row in rows.chars() {
-            match row {
-                'f' => batch.put_new(*b"key", "first".into()),
-                'p' => batch.put(*b"key", "other".into()),
-                _ => batch.delete(*b"key"),
-            }
-        }
-        batch
-    }
-
-    #[test]
-    fn delete_cancels_only_a_directly_preceding_new_row() {
-        for (earlier, later, expected) in [
-            ("f", "d", ""),
-            ("f", "df", "f"),
-            ("df", "d", "d"),
-            ("p", "d", "pd"),
-            ("fp", "d", "fpd"),
-            ("f", "p", "fp"),
-        ] {
-            let mut combined = batch(earlier);
-            combined.append_coalescing(batch(later));
-            assert_eq!(
-                format!("{combined:?}"),
-                format!("{:?}", batch(expected)),
-                "{earlier} {later}"
-            );
-        }
     }
 }

@@ -1,6 +1,7 @@
 use holdfast_common::proto::kv::{Action, ActionKind, CommittedTxn, IdempotencyKey, Txn};
 
 use super::*;
+use crate::fsm::apply::writes::MAX_APPLY_BYTES;
 
 pub(super) fn key(name: &str) -> Key {
     Key::new(name.to_owned()).unwrap()

@@ -602,5 +602,4 @@ async fn split_key_halves_the_bytes() {
     );
 }
 
-mod apply_batch;
 mod snapshots;

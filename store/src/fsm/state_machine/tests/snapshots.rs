@@ -246,7 +246,7 @@ async fn snapshot_install_survives_a_crash() {
 
 /// Returns an entry that locks a key for one transaction, and commits another that has a remaining
 /// write in another range.
-pub(super) fn lock_and_commit_entry(index: u64) -> Entry {
+fn lock_and_commit_entry(index: u64) -> Entry {
     let key = |name: &str| Key::new(name.to_owned()).unwrap();
     let id = |router| TxnId {
         started_at: TxnTimestamp(1),
