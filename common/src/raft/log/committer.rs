@@ -23,7 +23,6 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::compaction_filter::PurgeFilterUpdate;
-use super::completions::CompletionNotifier;
 use super::database::{KEYSPACES, LogDatabase, LogKeyspace, LogRow};
 use super::error::Error;
 use super::health::LogHealth;
@@ -56,8 +55,7 @@ pub(super) struct LogCommitter {
     pub(super) health: Arc<LogHealth>,
     pub(super) ack_file: AckFile,
     pub(super) metrics: LogMetrics,
-    /// The runtime on which waiters are notified. Without one, the committer notifies them
-    /// directly.
+    /// The runtime that the committer enters to run callbacks.
     pub(super) runtime: Option<Handle>,
     /// Purge index of each group that was purged since the last sync. These entries must be kept,
     /// because a power failure may undo the purge.
@@ -75,8 +73,7 @@ impl LogCommitter {
             queue: Arc::clone(&self.queue),
             health: Arc::clone(&self.health),
         };
-        let notifier = CompletionNotifier::new(self.runtime.as_ref());
-        // Failure callbacks run on this thread, so it must enter the runtime.
+        // Callbacks run on this thread, so it must enter the runtime.
         let runtime = self.runtime.clone();
         let _entered = runtime.as_ref().map(Handle::enter);
         let mut writes = Vec::new();
@@ -90,7 +87,7 @@ impl LogCommitter {
             if let Err(error) = result {
                 return self.fail_all(error, writes);
             }
-            self.complete_writes(&mut writes, &notifier);
+            self.complete_writes(&mut writes);
         }
         if let Err(error) = self.database.sync() {
             self.fail_all(error, writes);
@@ -100,7 +97,6 @@ impl LogCommitter {
     /// Like [`run`](Self::run), but as a task on a simulated machine, with simulated fsync latency.
     #[cfg(feature = "simulation")]
     async fn run_simulated(mut self) {
-        let notifier = CompletionNotifier::new(self.runtime.as_ref());
         let mut writes = Vec::new();
         let mut rows = Vec::new();
         loop {
@@ -124,7 +120,7 @@ impl LogCommitter {
             if let Err(error) = result {
                 return self.fail_all(error, writes);
             }
-            self.complete_writes(&mut writes, &notifier);
+            self.complete_writes(&mut writes);
         }
         if let Err(error) = self.database.sync() {
             self.fail_all(error, writes);
@@ -228,12 +224,11 @@ impl LogCommitter {
     }
 
     /// Completes the writes successfully and notifies their waiters.
-    fn complete_writes(&self, writes: &mut Vec<LogWrite>, notifier: &CompletionNotifier) {
+    fn complete_writes(&self, writes: &mut Vec<LogWrite>) {
         let now = clock::now();
-        let mut waiters = Vec::with_capacity(writes.len());
-        let completion = writes.drain(..).map(|write| write.completion);
-        waiters.extend(completion.filter_map(|completion| completion.succeed(now, &self.metrics)));
-        notifier.notify(waiters);
+        for write in writes.drain(..) {
+            write.completion.succeed(now, &self.metrics);
+        }
     }
 
     fn fail_all(&self, error: Error, writes: Vec<LogWrite>) {

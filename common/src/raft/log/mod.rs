@@ -22,7 +22,6 @@
 mod cache;
 mod committer;
 mod compaction_filter;
-mod completions;
 mod database;
 mod disk_usage;
 mod error;

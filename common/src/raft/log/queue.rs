@@ -17,7 +17,6 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::compaction_filter::PurgeFilterUpdate;
-use super::completions::WriteWaiter;
 use super::database::LogRow;
 use super::error::Error;
 use super::group::GroupInner;
@@ -86,10 +85,11 @@ impl WriteCompletion {
         }
     }
 
-    /// Records the success in the group's state and returns the waiter to notify.
-    pub(super) fn succeed(self, now: Instant, metrics: &LogMetrics) -> Option<WriteWaiter> {
+    /// Records the success in the group's state and notifies the waiter, which may have stopped
+    /// waiting. The group is released first, so that the waiter can reload it.
+    pub(super) fn succeed(self, now: Instant, metrics: &LogMetrics) {
         match self {
-            Self::Detached { .. } => None,
+            Self::Detached { .. } => {}
             Self::Append {
                 group,
                 watermark,
@@ -97,8 +97,9 @@ impl WriteCompletion {
                 submitted_at,
             } => {
                 group.on_entries_stored(watermark);
+                drop(group);
                 metrics.observe_append(now.saturating_duration_since(submitted_at));
-                Some(WriteWaiter::Append(callback))
+                callback.io_completed(Ok(()));
             }
             Self::Vote {
                 group,
@@ -106,19 +107,19 @@ impl WriteCompletion {
                 waiter,
             } => {
                 group.on_vote_stored(vote);
-                Some(WriteWaiter::Caller(waiter))
+                drop(group);
+                drop(waiter.send(Ok(())));
             }
-            Self::Waiter(waiter) => Some(WriteWaiter::Caller(waiter)),
+            Self::Waiter(waiter) => drop(waiter.send(Ok(()))),
         }
     }
 
     pub(super) fn fail(self, error: Error) {
-        let waiter = match self {
-            Self::Detached { .. } => return,
-            Self::Append { callback, .. } => WriteWaiter::Append(callback),
-            Self::Vote { waiter, .. } | Self::Waiter(waiter) => WriteWaiter::Caller(waiter),
-        };
-        waiter.notify(Err(error));
+        match self {
+            Self::Detached { .. } => {}
+            Self::Append { callback, .. } => callback.io_completed(Err(error.into())),
+            Self::Vote { waiter, .. } | Self::Waiter(waiter) => drop(waiter.send(Err(error))),
+        }
     }
 }
 
