@@ -2,18 +2,14 @@
 //!
 //! The committer is a plain thread, so the queue is a vector behind a mutex and a condition
 //! variable, and it is swapped out as a whole. Writes that arrive during an fsync form the next
-//! batch. An idle committer is not woken by the first write, but only after the runtime's ready
-//! tasks have run. With few CPU cores it would otherwise sync that one write and make the others
-//! wait for a second fsync.
+//! batch.
 
 use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use openraft::storage::IOFlushed;
 use parking_lot::{Condvar, Mutex};
 use smallvec::SmallVec;
-use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::compaction_filter::PurgeFilterUpdate;
@@ -148,51 +144,16 @@ pub(super) struct LogWriteQueue {
     pending: Mutex<LogQueueState>,
     not_empty: Condvar,
     drained: Notify,
-    /// Signals the waker task, if there is one, that the queue is no longer empty.
+    /// Replaces `not_empty` for a simulated committer, which is a task.
     first_write: Notify,
-    has_waker: AtomicBool,
-}
-
-/// State of the task started by [`LogWriteQueue::spawn_waker`]. Dropping it, as on runtime
-/// shutdown, reverts to waking the committer directly.
-struct CommitterWaker(Arc<LogWriteQueue>);
-
-impl Drop for CommitterWaker {
-    fn drop(&mut self) {
-        self.0.has_waker.store(false, Ordering::SeqCst);
-        self.0.not_empty.notify_one();
-    }
 }
 
 impl LogWriteQueue {
-    /// Spawns a task that wakes the committer after the runtime's ready tasks have run. Concurrent
-    /// writes of several groups then share one batch and one fsync, instead of the first write
-    /// being synced alone.
-    pub(super) fn spawn_waker(self: &Arc<Self>, runtime: &Handle) {
-        self.has_waker.store(true, Ordering::SeqCst);
-        #[cfg(feature = "simulation")]
-        if crate::testing::simulation::is_active() {
-            return; // The committer is itself a task and waits in `wait_for_writes`.
-        }
-        let waker = CommitterWaker(Arc::clone(self));
-        runtime.spawn(async move {
-            while !waker.0.is_closed() {
-                waker.0.first_write.notified().await;
-                tokio::task::yield_now().await;
-                waker.0.not_empty.notify_one();
-            }
-        });
-    }
-
     /// Waits until the committer may have work. An async alternative to blocking in
     /// [`take`](Self::take).
     #[cfg(feature = "simulation")]
     pub(super) async fn wait_for_writes(&self) {
         self.first_write.notified().await;
-    }
-
-    fn is_closed(&self) -> bool {
-        self.pending.lock().closed.is_some()
     }
 
     /// Waits until the queue has capacity (backpressure). Fails if the queue is closed.
@@ -225,11 +186,8 @@ impl LogWriteQueue {
         pending.writes.push(write);
         drop(pending);
         if was_empty {
-            if self.has_waker.load(Ordering::SeqCst) {
-                self.first_write.notify_one();
-            } else {
-                self.not_empty.notify_one();
-            }
+            self.not_empty.notify_one();
+            self.first_write.notify_one();
         }
         Ok(())
     }
@@ -363,48 +321,6 @@ mod tests {
         assert_eq!(take_batch(&queue), [3 * MIB]);
         assert_eq!(take_batch(&queue), [9 * MIB]);
         assert_eq!(take_batch(&queue), [1]);
-    }
-
-    #[test]
-    fn committer_is_woken_with_and_without_runtime() {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .build()
-            .expect("build a runtime");
-        let queue = Arc::new(LogWriteQueue::default());
-        queue.spawn_waker(runtime.handle());
-        let (batches, batch_sizes) = std::sync::mpsc::channel();
-        let consumer = Arc::clone(&queue);
-        let committer = std::thread::spawn(move || {
-            let mut writes = Vec::new();
-            while consumer.take(&mut writes, true) == TakeResult::Writes {
-                batches
-                    .send(writes.drain(..).count())
-                    .expect("send the batch size");
-            }
-        });
-        queue.push(write_of_size(1).0).expect("queue is open");
-        // The waker task runs only while the runtime is being driven.
-        while batch_sizes.try_recv().is_err() {
-            runtime.block_on(tokio::task::yield_now());
-        }
-        drop(runtime);
-        queue.push(write_of_size(2).0).expect("queue is open");
-        assert_eq!(batch_sizes.recv(), Ok(1));
-        queue.close(Error::Closed);
-        committer.join().expect("join the committer");
-    }
-
-    #[tokio::test]
-    async fn waker_task_exits_when_queue_closes() {
-        let queue = Arc::new(LogWriteQueue::default());
-        queue.spawn_waker(&Handle::current());
-        tokio::task::yield_now().await;
-        assert_eq!(Arc::strong_count(&queue), 2);
-        queue.close(Error::Closed);
-        for _ in 0..4 {
-            tokio::task::yield_now().await;
-        }
-        assert_eq!(Arc::strong_count(&queue), 1);
     }
 
     #[tokio::test]

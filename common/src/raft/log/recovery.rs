@@ -44,9 +44,6 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
     let ack_file = AckFile::open(dir, last_batch)?;
     let queue = Arc::new(LogWriteQueue::default());
     let runtime = Handle::try_current().ok();
-    if let Some(runtime) = &runtime {
-        queue.spawn_waker(runtime);
-    }
     let health = Arc::new(LogHealth::new());
     let commits = Arc::new(AtomicU64::new(last_batch));
     let last_durable = watch::Sender::new(last_batch);
