@@ -14,7 +14,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::security::budget::{Budget, Reservation};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-use super::incoming_body::{ChunkResult, IncomingBody};
+use super::incoming_body::IncomingBody;
 use crate::auth::quota::QuotaGuard;
 use crate::http::problem::{Problem, ProblemCode};
 
@@ -109,46 +109,18 @@ async fn next_data(
     idle: Duration,
     deadline: Instant,
 ) -> Result<Option<Bytes>, Problem> {
-    let chunk_result = match poll_fn(|context| Poll::Ready(body.poll_next(context))).await {
-        Poll::Ready(chunk_result) => chunk_result,
-        Poll::Pending => wait_for_data(body, idle, deadline).await?,
-    };
+    let deadline = deadline.min(clock::now() + idle);
+    let result = clock::timeout_at(deadline, poll_fn(|context| body.poll_next(context))).await;
+    let chunk_result = result.map_err(|_| {
+        Problem::new(
+            ProblemCode::RequestTimeout,
+            "timed out reading the request body",
+        )
+    })?;
     chunk_result.map_err(|error| {
         Problem::new(
             ProblemCode::InvalidBody,
             format!("cannot read request body: {error}"),
-        )
-    })
-}
-
-/// Yields once and wakes itself. Unlike tokio's `yield_now`, it does not go through the I/O driver.
-async fn yield_once() {
-    let mut yielded = false;
-    poll_fn(|context| {
-        if yielded {
-            return Poll::Ready(());
-        }
-        yielded = true;
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
-}
-
-async fn wait_for_data(
-    body: &mut IncomingBody,
-    idle: Duration,
-    deadline: Instant,
-) -> Result<ChunkResult, Problem> {
-    // Once polled, the connection hands over what it has already read, which is usually the whole
-    // body. Yielding first avoids a timer in that case.
-    yield_once().await;
-    let deadline = deadline.min(clock::now() + idle);
-    let result = clock::timeout_at(deadline, poll_fn(|context| body.poll_next(context))).await;
-    result.map_err(|_| {
-        Problem::new(
-            ProblemCode::RequestTimeout,
-            "timed out reading the request body",
         )
     })
 }
