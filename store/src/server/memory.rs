@@ -84,8 +84,8 @@ impl MemoryBudget {
     }
 }
 
-/// Disables transparent huge pages for the process if a budget of `total` bytes cannot afford them
-/// (`docs/adr/0025-huge-pages.md`).
+/// Disables transparent huge pages for the process if a budget of `total` bytes cannot afford them.
+/// mimalloc requests them by default.
 pub(crate) fn configure_huge_pages(total: u64) {
     if total < HUGE_PAGES_MIN_BYTES {
         #[cfg(target_os = "linux")]
