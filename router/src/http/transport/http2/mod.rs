@@ -2,10 +2,8 @@
 //!
 //! It uses `h2` directly, because hyper spawns a task per request and cannot report when a response
 //! has been written ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)). Requests that
-//! arrive together are served together, and the responses that are ready are [coalesced into one
-//! write](coalescing).
+//! arrive together are served together.
 
-mod coalescing;
 mod date;
 mod response;
 
@@ -25,7 +23,6 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use http::Request;
 
-use self::coalescing::CoalescingSocket;
 use super::incoming_body::IncomingBody;
 use super::timeout_io::{ConnState, TimeoutSocket};
 use crate::http::codec::request_id::X_REQUEST_ID;
@@ -64,14 +61,6 @@ impl Http2Connection<'_> {
     /// # Errors
     /// The socket failed, or the client violated the protocol.
     pub(crate) async fn serve(&self, socket: TimeoutSocket) -> Result<(), ConnError> {
-        let socket = CoalescingSocket::new(socket);
-        socket.drive(self.serve_streams(&socket)).await?
-    }
-
-    async fn serve_streams(
-        &self,
-        socket: &CoalescingSocket<TimeoutSocket>,
-    ) -> Result<(), ConnError> {
         let mut connection = Builder::new()
             .max_concurrent_streams(MAX_STREAMS)
             // A gRPC client cancels many calls at once when their common deadline expires.
@@ -111,8 +100,6 @@ impl Http2Connection<'_> {
             if requests.len() == MAX_PENDING_REQUESTS {
                 context.waker().wake_by_ref();
             }
-            // Flush now, so that the client can process these responses while more are produced.
-            socket.flush_buffer(context)?;
             while let Poll::Ready(Some(())) = requests.poll_next_unpin(context) {}
             Poll::Pending
         })
