@@ -8,7 +8,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use holdfast_common::raft::log;
-use holdfast_common::types::ids::StoreId;
 
 use crate::storage::engine;
 
@@ -65,22 +64,6 @@ impl MemoryBudget {
             pending_write_bytes: size(8),
             feed_bytes: size(2),
         }
-    }
-
-    /// Shrinks the memtables by up to a quarter, depending on the store ID. Replicas of the same
-    /// ranges fill their memtables at the same rate, and would otherwise flush, compact and delete
-    /// files at the same time. Staggering keeps a quorum at full speed most of the time.
-    pub(crate) fn stagger_memtables(mut self, store: StoreId) -> Self {
-        // Fibonacci hashing: any number of multiples of the golden ratio are spread evenly (Knuth,
-        // TAOCP 3, 6.4).
-        let offset = store.0.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 48;
-        for bytes in [
-            &mut self.engine.memtable_bytes,
-            &mut self.log.memtable_bytes,
-        ] {
-            *bytes -= (*bytes >> 18) * offset;
-        }
-        self
     }
 }
 
@@ -171,29 +154,6 @@ mod tests {
             assert_eq!(log.memtable_bytes, (total / 32).min(32 * MIB));
             let sum = sum + 4 * (total / 32 - log.memtable_bytes);
             assert!(sum <= total && sum > total / 10 * 9, "{sum} of {total}");
-        }
-    }
-
-    #[test]
-    fn memtable_sizes_are_staggered_across_stores() {
-        let sizes = |store| {
-            let shares = MemoryBudget::new(DEFAULT_BYTES).stagger_memtables(StoreId(store));
-            [shares.engine.memtable_bytes, 2 * shares.log.memtable_bytes]
-        };
-        let max = MemoryBudget::new(DEFAULT_BYTES).engine.memtable_bytes;
-        for stores in [3, 5, 8, 13] {
-            for one in 1..=stores {
-                for size in sizes(one) {
-                    assert!(size <= max && size >= max / 4 * 3, "{size} of {max}");
-                }
-                for other in 1..one {
-                    let distance = sizes(one)[0].abs_diff(sizes(other)[0]);
-                    assert!(
-                        distance > max / 4 / (3 * stores),
-                        "{one} and {other} of {stores}: {distance} of {max}"
-                    );
-                }
-            }
         }
     }
 

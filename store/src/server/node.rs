@@ -165,7 +165,7 @@ impl Store {
             log,
             pending_write_bytes: pending_writes,
             feed_bytes,
-        } = config.memory_budget().stagger_memtables(store);
+        } = config.memory_budget();
         let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
         let addresses = Arc::new(StoreAddresses::load(&log)?);
         let detector_config = DetectorConfig {
