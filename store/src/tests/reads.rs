@@ -235,6 +235,19 @@ async fn slow_disk_reads_use_read_pool() {
         let fetched = || async { (engine.mean_lookup_ns() < *before).then_some(()) };
         eventually(&format!("read pool reads on store {id}"), fetched).await;
     }
+    let (address, target) = cluster.target(&key("cold")).unwrap();
+    let revision = replica.shared.read().last_revision;
+    for consistency in [Consistency::Snapshot(revision), Consistency::Stale] {
+        let before = replica.ctx.engine.mean_lookup_ns();
+        eventually("a read through the read pool", || async {
+            cluster
+                .try_read(&address, target, "cold", consistency)
+                .await
+                .ok()?;
+            (replica.ctx.engine.mean_lookup_ns() != before).then_some(())
+        })
+        .await;
+    }
     drop(before);
     cluster.stop_all().await;
 }

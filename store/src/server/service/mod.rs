@@ -20,8 +20,8 @@ use holdfast_common::proto::hibernation::{
 };
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    Consistency, CountRequest, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest,
-    ScanRequest, TargetRange, WriteRequest,
+    CountRequest, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest, ScanRequest,
+    TargetRange, WriteRequest,
 };
 use holdfast_common::proto::merge::CommitMergeRequest;
 use holdfast_common::proto::placement::{Step, StepError};
@@ -33,7 +33,7 @@ use holdfast_common::types::ids::{IdHash, StoreId};
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
-use self::reads::{PendingGet, serve_linearizable, serve_scan};
+use self::reads::{PendingGet, serve_gets, serve_scan};
 use crate::context::peer_status::PeerStatus;
 use crate::feed;
 use crate::fsm::command::Write;
@@ -102,9 +102,6 @@ impl StoreService {
             && let Some((replica, reply)) =
                 self.find_reader(Op::Get, get.target, get.key.as_ref(), reply)
         {
-            if get.consistency != Consistency::Linearizable {
-                return point::spawn(replica, get, reply);
-            }
             let mut batch = self.batches.entry(request.conn).or_default();
             batch.reads.push((replica, get, reply));
         }
@@ -408,7 +405,7 @@ impl Service for StoreService {
             replica.propose();
         }
         if !reads.is_empty() {
-            serve_linearizable(reads);
+            serve_gets(reads);
         }
     }
 

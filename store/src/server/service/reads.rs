@@ -12,12 +12,12 @@ use crate::replica::read::lease::LeaseState;
 use crate::replica::read::{self, point, scan};
 use crate::storage::keys;
 
-/// A linearizable point read that is held until all requests from the same socket read are decoded,
+/// A point read that is held until all requests from the same socket read are decoded,
 /// so that they can share a lease check.
 pub(super) type PendingGet = (Arc<Replica>, GetRequest, Reply);
 
-/// Serves a batch of linearizable reads. Reads that need no disk access are served immediately.
-pub(super) fn serve_linearizable(reads: Vec<PendingGet>) {
+/// Serves a batch of point reads. Reads that need no disk access are served immediately.
+pub(super) fn serve_gets(reads: Vec<PendingGet>) {
     let arrived = clock::now();
     let engine = reads.first().map(|(replica, ..)| &replica.ctx.engine);
     let Some(engine) = engine.filter(|engine| engine.is_slow()).cloned() else {
@@ -40,11 +40,15 @@ pub(super) fn serve_linearizable(reads: Vec<PendingGet>) {
     }
 }
 
-/// Serves a batch of linearizable reads, with one lease check per range.
+/// Serves a batch of point reads. The linearizable reads of a range share one lease check.
 fn serve_batch(reads: Vec<PendingGet>, arrived: Instant) {
     let mut last_check: Option<(Arc<Replica>, LeaseState)> = None;
     let mut any_lease_read = false;
     for (replica, get, reply) in reads {
+        if get.consistency != Consistency::Linearizable {
+            point::spawn(replica, get, reply);
+            continue;
+        }
         let lease = match &last_check {
             Some((checked, lease)) if Arc::ptr_eq(checked, &replica) => *lease,
             _ => replica.lease(),
