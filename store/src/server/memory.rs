@@ -80,8 +80,8 @@ pub(crate) fn configure_huge_pages(total: u64) {
 }
 
 /// Returns the budget of a store that has none configured: the default, capped by the memory
-/// available. The caps are two thirds of the cgroup limit, since the store also uses memory outside
-/// the budget, and a quarter of the machine, which other processes share.
+/// available. The caps are half of the cgroup limit, which must also cover the page cache and
+/// memory outside the budget, and a quarter of the machine, which other processes share.
 pub(crate) fn default_budget() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo")
         .ok()
@@ -95,7 +95,7 @@ pub(crate) fn default_budget() -> u64 {
 }
 
 fn clamp_budget(cgroup_limit: Option<u64>, machine: Option<u64>) -> u64 {
-    let cgroup_limit = cgroup_limit.map_or(DEFAULT_BYTES, |bytes: u64| bytes / 3 * 2);
+    let cgroup_limit = cgroup_limit.map_or(DEFAULT_BYTES, |bytes: u64| bytes / 2);
     let machine = machine.map_or(DEFAULT_BYTES, |bytes| bytes / 4);
     DEFAULT_BYTES.min(cgroup_limit).min(machine).max(MIN_BYTES)
 }
@@ -165,7 +165,7 @@ mod tests {
             DEFAULT_BYTES
         );
         assert_eq!(
-            clamp_budget(Some(384 * MIB), Some(64 * DEFAULT_BYTES)),
+            clamp_budget(Some(512 * MIB), Some(64 * DEFAULT_BYTES)),
             256 * MIB
         );
         assert_eq!(clamp_budget(None, Some(2048 * MIB)), 512 * MIB);

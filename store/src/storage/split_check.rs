@@ -142,7 +142,8 @@ impl SplitKeySampler {
             return;
         }
         self.candidates.push(SplitKeySample {
-            at: key.clone(),
+            // The key is a slice of an SST block, which would otherwise stay in memory.
+            at: key.copied(),
             left_size,
             left_keys,
         });

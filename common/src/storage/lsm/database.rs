@@ -20,7 +20,7 @@ use std::time::Duration;
 use std::{io, mem};
 
 use bytes::Bytes;
-use fjall::config::CompressionPolicy;
+use fjall::config::{CompressionPolicy, PartitioningPolicy};
 use fjall::{
     CompressionType, Error, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Result, SeqNo,
 };
@@ -96,7 +96,12 @@ impl FjallDatabase {
             .manual_journal_persist(true)
             .max_journaling_size(u64::MAX)
             .with_compaction_filter_factories(compaction::filters(&control, options));
+        // With an unpartitioned index, a compaction keeps all uncompressed input of an SST in
+        // memory. An unpartitioned filter is read as a whole on every cache miss.
+        let below_l0 = PartitioningPolicy::new([false, true]);
         let mut create = KeyspaceCreateOptions::default()
+            .index_block_partitioning_policy(below_l0.clone())
+            .filter_block_partitioning_policy(below_l0)
             .max_memtable_size(u64::MAX)
             .compaction_strategy(compaction::disabled());
         if !options.compression {

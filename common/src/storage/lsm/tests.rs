@@ -507,3 +507,16 @@ fn a_cancelled_full_compaction_stops_and_loses_nothing() {
     assert_version(&*db.snapshot(0), 5);
     wait_until("the cleanup", || has_only_live_files(&db));
 }
+
+#[test]
+fn compactions_partition_the_index_and_the_filter() {
+    let (_dir, db, gate) = compacting();
+    let tree = &db.shared.keyspaces[0].inner.tree;
+    gate.set_closed(false);
+    wait_until("a partitioned SST", || {
+        tree.current_version()
+            .iter_tables()
+            .any(|sst| sst.regions.index.is_some() && sst.regions.filter_tli.is_some())
+    });
+    assert_version(&*db.snapshot(0), 5);
+}

@@ -45,11 +45,12 @@ impl ScanPage {
             return Ok(false);
         }
         let mut record = record::decode(stored)?;
-        if self.keys_only {
-            record.value = Bytes::new();
-        }
-        let key =
+        let mut key =
             Key::new(key).map_err(|error| Corruption::new("record key", error.to_string()))?;
+        if self.keys_only {
+            // A slice of an SST block would keep the value in memory, outside the page's limit.
+            (key, record.value) = (key.copied(), Bytes::new());
+        }
         self.bytes += key.as_bytes().len() + record.value.len();
         self.rows.push(Row { key, record });
         Ok(true)
