@@ -99,7 +99,7 @@ pub(crate) struct HttpService {
     request_ids: RequestIdGenerator,
     read_limits: BodyReadLimits,
     /// Memory for request and response bodies. The router rejects a request that does not fit
-    /// instead of queueing it. Only watches and other gRPC response streams wait for memory.
+    /// instead of queuing it. Only watches and other gRPC response streams wait for memory.
     budget: Budget,
     operations: Budget,
     txns: Budget,
