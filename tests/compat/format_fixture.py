@@ -65,7 +65,7 @@ def write_placement_state(cluster, placement):
     # The placement driver writes its first snapshot after 10,000 log entries.
     for _ in range(10_000):
         placement("PATCH", "/v1/config", {})
-    wait_for("a snapshot", (cluster.sandbox.directory / "placement-1/SNAPSHOT").exists)
+    wait_for("a snapshot", (cluster.sandbox.directory / "placement-1/state/SNAPSHOT").exists)
     # This change is only in the log.
     placement("PATCH", "/v1/config", {"max_operators": 48})
 
