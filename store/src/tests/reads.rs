@@ -248,6 +248,13 @@ async fn slow_disk_reads_use_read_pool() {
         })
         .await;
     }
+    cluster.write("a", "3").await;
+    let overwritten = eventually("a read of the history", || async {
+        let read = cluster.try_read(&address, target, "a", Consistency::Snapshot(revision));
+        read.await.ok()
+    });
+    assert_eq!(overwritten.await.record.unwrap().value, "2");
+    assert!(replica.ctx.engine.is_slow());
     drop(before);
     cluster.stop_all().await;
 }

@@ -28,21 +28,27 @@ pub(crate) async fn get_at(
     key: &Key,
     revision: Revision,
 ) -> Result<Option<Record>, Error> {
-    let (engine, key) = (&replica.ctx.engine, key.as_bytes());
+    let engine = &replica.ctx.engine;
     if revision.next() < engine.gc_revision() {
         return Err(Error::Compacted(engine.gc_revision()));
     }
     // An unchanged record needs no engine snapshot, which would force a commit.
-    let newest = engine.get(RecordKey::new(key).as_ref());
+    let newest = engine.get(RecordKey::new(key.as_bytes()).as_ref());
     if let Some(stored) = newest.map_err(|error| replica.engine_failed(error))? {
         let record = record::decode(&stored).map_err(|error| replica.engine_failed(error))?;
         if record.revision <= revision {
             return Ok(Some(record));
         }
     }
+    let (span, key) = (Span::single(key), key.clone());
+    let read = move |view: &EngineSnapshot| history::record_at(view, key.as_bytes(), revision);
+    // History rows are not prefetched, and a disk read on this thread would stall other ranges.
+    if engine.is_slow() {
+        return read_blocking(replica, &span, read).await;
+    }
     let view = open_view(replica).await?;
-    range_row(replica, &view, |owned| owned.contains(key))?;
-    history::record_at(&view, key, revision).map_err(|error| read_failed(replica, error))
+    range_row(replica, &view, |owned| owned.covers(&span))?;
+    read(&view).map_err(|error| read_failed(replica, error))
 }
 
 /// Returns one page of [`history::changes`], under the same conditions as [`get_at`].
