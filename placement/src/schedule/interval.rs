@@ -8,7 +8,11 @@ use std::time::Duration;
 /// Minimum interval between two passes.
 pub const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The interval is at least this multiple of a pass's duration.
+/// Maximum interval between two passes. A pass's measured duration includes any pause of the
+/// process, which must not suspend repairs and health checks for many times as long.
+const MAX_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Up to [`MAX_INTERVAL`], the interval is at least this multiple of a pass's duration.
 const BUSY_FACTOR: u32 = 20;
 
 /// The corresponding multiple for an idle cluster.
@@ -24,7 +28,7 @@ pub fn next_interval(pass_duration: Duration, is_idle: bool) -> Duration {
         true => (pass_duration * IDLE_FACTOR).clamp(MIN_INTERVAL, MAX_IDLE_INTERVAL),
         false => MIN_INTERVAL,
     };
-    floor.max(pass_duration * BUSY_FACTOR)
+    (pass_duration * BUSY_FACTOR).clamp(floor, MAX_INTERVAL)
 }
 
 #[cfg(test)]
@@ -32,12 +36,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idleness_extends_interval_up_to_one_second() {
+    fn interval_grows_with_duration_and_idleness_up_to_a_limit() {
         for (pass_us, busy_ms, idle_ms) in [
             (100, 200, 200),
             (1_000, 200, 500),
             (20_000, 400, 1_000),
             (100_000, 2_000, 2_000),
+            (10_000_000, 30_000, 30_000),
         ] {
             let interval_ms =
                 |is_idle| next_interval(Duration::from_micros(pass_us), is_idle).as_millis();
