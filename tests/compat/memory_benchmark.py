@@ -11,13 +11,13 @@ from pathlib import Path
 import cgroup
 from harness import Holdfast, assert_equal, bench_key, describe_report, http_get, log, wait_for
 
-VALUE_BYTES = 4096
 # Bound on a wait that grows with the data, in seconds.
 LONG_TIMEOUT = 1200
 
 
 def add_arguments(parser):
     parser.add_argument("--data-gib", type=float, default=4, help="data per store")
+    parser.add_argument("--value-bytes", type=int, default=4096, help="size of each value")
     parser.add_argument("--limit-mib", type=int, default=512, help="memory limit per store")
     parser.add_argument("--workload-seconds", type=int, default=20, help="length of a workload")
     parser.add_argument("--cgroup", type=Path, default=cgroup.current(), help="the parent cgroup")
@@ -64,16 +64,16 @@ class LimitedCluster(Holdfast):
         log(f"{name} took {time.monotonic() - started:.1f} s; peak RSS in MiB: {peaks}")
 
 
-def value(index):
-    return random.Random(index).randbytes(VALUE_BYTES)
+def value(index, size):
+    return random.Random(index).randbytes(size)
 
 
-def rows(cluster, count):
+def rows(cluster, count, size):
     for index in range(count):
-        if index and index % 2**17 == 0:
+        if index and index % (2**29 // size) == 0:
             cluster.check_processes()
-            log(f"loaded {index * VALUE_BYTES >> 20} MiB")
-        yield bench_key(index, count), value(index)
+            log(f"loaded {index * size >> 20} MiB")
+        yield bench_key(index, count), value(index, size)
 
 
 def restart(cluster):
@@ -112,7 +112,7 @@ def rebuild(cluster):
         cluster.wait_for("the store to catch up", lambda: cluster.has_caught_up(store))
 
 
-def verify(cluster, count, loaded_revision, acknowledged_puts):
+def verify(cluster, count, size, loaded_revision, acknowledged_puts):
     """Checks every row. Of the load generator's values, only the size and number are known."""
     index = puts = 0
     while index < count:
@@ -123,9 +123,9 @@ def verify(cluster, count, loaded_revision, acknowledged_puts):
             assert_equal(item["key"], bench_key(index, count))
             actual = base64.b64decode(item["value_base64"])
             if int(item["revision"]) <= loaded_revision:
-                assert actual == value(index), f"{item['key']} has a wrong value"
+                assert actual == value(index, size), f"{item['key']} has a wrong value"
             else:
-                assert_equal(len(actual), VALUE_BYTES)
+                assert_equal(len(actual), size)
                 puts += item["version"] - 1
             index += 1
     assert_equal(index, count)
@@ -134,15 +134,16 @@ def verify(cluster, count, loaded_revision, acknowledged_puts):
 
 def run(sandbox, options):
     cluster = LimitedCluster(sandbox, options)
-    count = int(options.data_gib * 2**30) // VALUE_BYTES
+    size = options.value_bytes
+    count = int(options.data_gib * 2**30) // size
     with cluster.phase(f"load of {count} rows in key order"):
-        cluster.import_rows(rows(cluster, count))
+        cluster.import_rows(rows(cluster, count, size))
     cluster.wait_for("the splits", cluster.has_no_operators)
     loaded_revision = int(cluster.cli("kv", "revision"))
     log(f"{len(cluster.cli_json('range', 'ls'))} ranges")
 
     def bench(workload, clients):
-        flags = [f"--keys={count}", f"--value-size={VALUE_BYTES}", f"--clients={clients}"]
+        flags = [f"--keys={count}", f"--value-size={size}", f"--clients={clients}"]
         # With the same seed, a run would find the keys of the previous one in the caches.
         flags += [f"--seconds={options.workload_seconds}", f"--seed={random.getrandbits(32)}"]
         with cluster.phase(workload):
@@ -160,7 +161,7 @@ def run(sandbox, options):
     restart(cluster)
     rebuild(cluster)
     with cluster.phase("verification of all rows"):
-        verify(cluster, count, loaded_revision, puts)
+        verify(cluster, count, size, loaded_revision, puts)
     with cluster.phase("comparison of all replicas"):
         check = cluster.spawn_cli("check", "range", "check", "--all")
         assert check.child.wait(LONG_TIMEOUT) == 0, check.output()

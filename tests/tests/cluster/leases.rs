@@ -38,7 +38,8 @@ async fn keys_live_as_long_as_their_lease() -> Result<()> {
         200,
     )
     .await?;
-    ensure!(advanced["revision"].as_str() > Some("5000000000"));
+    let revision: u64 = advanced["revision"].as_str().unwrap_or_default().parse()?;
+    ensure!(revision > 5_000_000_000);
     revocation_deletes_the_attached_keys(&http).await?;
     expiry_survives_a_failover(&cluster).await?;
     cluster.assert_no_errors()
