@@ -51,7 +51,7 @@ impl Client {
     /// All reads of an attempt see one snapshot, taken at the first read. If `body` returns an
     /// error or buffers no write, nothing is committed and it cannot conflict. It must have no side
     /// effects that are unsafe to repeat. If a read finds the snapshot compacted, the result of
-    /// `body` is discarded and it is rerun as after a conflict.
+    /// `body` is discarded and it is rerun as after a conflict, within the client's timeout.
     ///
     /// A transaction that writes is limited to 256 reads and writes, and the other limits of a
     /// [`Txn`] apply. A transaction is cheapest if all its keys are in one range.

@@ -1,8 +1,7 @@
 //! HTTP/2 connection that serves all its streams concurrently within its own task.
 //!
-//! It uses `h2` directly, because hyper spawns a task per request and cannot report when a response
-//! has been written ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)). Requests that
-//! arrive together are served together.
+//! It uses `h2` directly, because hyper cannot report when a response has been written or reset a
+//! stalled stream ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)).
 
 mod date;
 mod response;
