@@ -271,6 +271,11 @@ impl Launcher {
         for member in &placements {
             writeln!(out, "  console  {}", member.http)?;
         }
+        writeln!(
+            out,
+            "  cli      export HOLDFAST_ROUTER={} HOLDFAST_PLACEMENT={}",
+            routers[0].http, placements[0].http
+        )?;
         let dir = self.members.dir().display().to_string();
         writeln!(out, "  data     {}", escape::single_line(dir))?;
         writeln!(
