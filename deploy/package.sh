@@ -16,11 +16,14 @@ mkdir -p "$out" "$work/$name/completions" "$work/unpacked"
 
 cd "$work/$name"
 install -m 0755 "$holdfast" holdfast
-install -m 0644 "$repository"/{CHANGELOG.md,LICENSE,README.md} .
+# Only tracked files are packaged, because these directories may also hold certificates or data.
+git -C "$repository" ls-files -z ':(glob)*.md' LICENSE data deploy docs grafana \
+    | tar --create --directory="$repository" --null --files-from=- | tar --extract --no-same-owner
 ./holdfast completions bash >completions/holdfast.bash
 ./holdfast completions fish >completions/holdfast.fish
 ./holdfast completions zsh >completions/_holdfast
-sha256sum holdfast CHANGELOG.md LICENSE README.md completions/* >SHA256SUMS
+find . -type f -printf '%P\0' | sort -z | xargs -0 sha256sum >"$work/SHA256SUMS"
+mv "$work/SHA256SUMS" .
 
 cd "$out"
 tar --create --gzip --file="$name.tar.gz" --sort=name --owner=0 --group=0 --numeric-owner \
