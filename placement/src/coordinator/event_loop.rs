@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::leader_state::{LeaderState, is_long_pause};
 use super::member::Member;
+use super::pacing::ScanPacer;
 use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
 use crate::cluster::lag::LagTracker;
@@ -33,7 +34,7 @@ use crate::fsm::state::StoreIntent;
 use crate::metrics;
 use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::{Operator, OperatorStatus, bootstrap};
-use crate::schedule::controller::ReviewedProposal;
+use crate::schedule::controller::{ReviewedProposal, SchedulerPass};
 use crate::schedule::{decision, interval, store_load};
 
 /// Interval between passes when nothing wakes the loop.
@@ -41,12 +42,6 @@ const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Minimum interval between updates of the metrics and the heatmap.
 const STATS_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Duration of a scan over all ranges after which the coordinator pauses.
-const LONG_SCAN: Duration = Duration::from_millis(100);
-
-/// Length of that pause. It exceeds the time for which Raft heartbeats wait to be batched.
-const SCAN_PAUSE: Duration = Duration::from_millis(25);
 
 /// Delay before a new leader retries its initial ReadIndex.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -186,35 +181,31 @@ async fn coordinate(member: &Arc<Member>) {
         let previous = last_stats_update;
         if is_due(&mut last_stats_update, stats_interval) {
             let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
-            let started = clock::now();
-            update_stats(member, &leader, elapsed).await;
-            metrics::work_done("stats", started.elapsed());
-            stats_interval = interval::next_interval(started.elapsed(), false).max(STATS_INTERVAL);
+            let busy = update_stats(member, &leader, elapsed).await;
+            metrics::work_done("stats", busy);
+            stats_interval = interval::next_interval(busy, false).max(STATS_INTERVAL);
         }
         reconcile::reconcile(member, &conf_change);
     }
 }
 
 /// Updates the metrics, the load sampling threshold and the heatmap, requeues reports that the map
-/// has missed, and drops the data of removed ranges, stores and routers.
-async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) {
-    let lag = scan(|| member.with_view(leader, LagTracker::observe)).await;
+/// has missed, and drops the data of removed ranges, stores and routers. Returns the time spent.
+async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) -> Duration {
+    let mut scans = ScanPacer::default();
+    let lag = scans
+        .run(|| member.with_view(leader, LagTracker::observe))
+        .await;
     leader.reports().lag = lag;
-    scan(|| metrics::observe_health(&member.health(leader))).await;
-    scan(|| member.with_view(leader, metrics::observe)).await;
-    scan(|| update_loads(member, leader, elapsed)).await;
-    scan(|| reconcile_reports(member, leader)).await;
-}
-
-/// Runs a scan over all ranges, and pauses if it took long. Raft may share the thread, and
-/// consecutive scans could otherwise delay its heartbeats beyond the election timeout.
-async fn scan<T>(work: impl FnOnce() -> T) -> T {
-    let started = clock::now();
-    let result = work();
-    if started.elapsed() >= LONG_SCAN {
-        clock::sleep(SCAN_PAUSE).await;
-    }
-    result
+    scans
+        .run(|| metrics::observe_health(&member.health(leader)))
+        .await;
+    scans
+        .run(|| member.with_view(leader, metrics::observe))
+        .await;
+    scans.run(|| update_loads(member, leader, elapsed)).await;
+    scans.run(|| reconcile_reports(member, leader)).await;
+    scans.busy
 }
 
 fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
@@ -262,24 +253,28 @@ fn is_due(last: &mut Option<Instant>, interval: Duration) -> bool {
 /// Proposes the reported descriptors that are newer than the range map.
 async fn update_range_map(member: &Member, leader: &LeaderState) -> Result<(), Error> {
     let dirty = leader.take_dirty_replicas();
-    let descriptors: Vec<Descriptor> = member.with_view(leader, |view| {
-        let reports = dirty
-            .iter()
-            .filter_map(|(store, replica)| view.reports.replica(*store, *replica));
-        let newer = reports.filter(|report| view.state.map.would_update(&report.descriptor));
-        newer.map(|report| report.descriptor.clone()).collect()
-    });
-    for chunk in descriptors.chunks(MAX_DESCRIPTORS_PER_COMMAND) {
-        if let Err(error) = member
-            .group
-            .propose(&Command::UpdateRanges(chunk.to_vec()))
-            .await
-        {
+    let mut remaining = dirty.iter();
+    let mut scans = ScanPacer::default();
+    loop {
+        // Filtering each batch against the updated map skips the other replicas of its ranges.
+        let next_batch = |view: &ClusterView<'_>| -> Vec<Descriptor> {
+            remaining
+                .by_ref()
+                .filter_map(|(store, replica)| view.reports.replica(*store, *replica))
+                .filter(|report| view.state.map.would_update(&report.descriptor))
+                .map(|report| report.descriptor.clone())
+                .take(MAX_DESCRIPTORS_PER_COMMAND)
+                .collect()
+        };
+        let batch = scans.run(|| member.with_view(leader, next_batch)).await;
+        if batch.is_empty() {
+            return Ok(());
+        }
+        if let Err(error) = member.group.propose(&Command::UpdateRanges(batch)).await {
             leader.mark_dirty(dirty);
             return Err(error);
         }
     }
-    Ok(())
 }
 
 /// Advances operators as far as the store reports allow.
@@ -421,16 +416,19 @@ async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result
 /// delay until the next run.
 async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Error> {
     reassign_initial_range(member, leader).await?;
-    let started = clock::now();
+    let mut scans = ScanPacer::default();
     let check = |view: &ClusterView<'_>| {
         let mut scheduling = leader.scheduling();
         scheduling.replica_checker.check(view);
         scheduling.drain_progress.observe(view);
     };
-    scan(|| member.with_view(leader, check)).await;
-    let propose = |view: &ClusterView<'_>| leader.scheduling().controller.run_schedulers(view);
-    let proposals = scan(|| member.with_view(leader, propose)).await;
-    metrics::work_done("schedule", started.elapsed());
+    scans.run(|| member.with_view(leader, check)).await;
+    let mut pass = SchedulerPass::default();
+    let mut run_next =
+        |view: &ClusterView<'_>| leader.scheduling().controller.run_next(&mut pass, view);
+    while scans.run(|| member.with_view(leader, &mut run_next)).await {}
+    let proposals = pass.reviewed;
+    metrics::work_done("schedule", scans.busy);
     let is_idle = member
         .group
         .shared()
@@ -439,10 +437,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         .running()
         .next()
         .is_none();
-    let schedule_interval = interval::next_interval(
-        clock::now().duration_since(started),
-        is_idle && proposals.is_empty(),
-    );
+    let schedule_interval = interval::next_interval(scans.busy, is_idle && proposals.is_empty());
     for store in member.with_view(leader, removable_stores) {
         let command = Command::SetStoreIntent {
             store,

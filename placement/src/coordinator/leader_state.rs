@@ -16,6 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
+use super::pacing::WorkQueue;
 use super::replica_checker;
 use super::replica_checker::ReplicaChecker;
 use crate::api::LiveStateCache;
@@ -56,9 +57,8 @@ pub struct LeaderState {
     sample_above: AtomicU64,
     /// Presplit jobs.
     presplits: Mutex<PresplitJobs>,
-    /// Held while a watcher lists all ranges. After a failover every watcher does so, and Raft must
-    /// be able to run in between.
-    pub(crate) full_map_lock: tokio::sync::Mutex<()>,
+    /// Large heartbeats and range map pages. After a failover, every store and router adds some.
+    pub(crate) bulk_work: WorkQueue,
     wake: Notify,
     /// Number of clients subscribed to the live event stream.
     pub watchers: AtomicUsize,
@@ -101,7 +101,7 @@ impl LeaderState {
             sample_above: AtomicU64::new(u64::MAX),
             // Job IDs must not collide with those of the previous leader.
             presplits: Mutex::new(PresplitJobs::starting_after(clock::wall_ms())),
-            full_map_lock: tokio::sync::Mutex::new(()),
+            bulk_work: WorkQueue::default(),
             wake: Notify::new(),
             watchers: AtomicUsize::new(0),
             state_cache: LiveStateCache::default(),

@@ -4,5 +4,6 @@
 pub mod event_loop;
 pub mod leader_state;
 pub mod member;
+mod pacing;
 pub mod reconcile;
 pub mod replica_checker;

@@ -24,14 +24,14 @@
 //! [`Epoch::bounds`]: holdfast_common::types::range::Epoch::bounds
 //! [`Epoch::membership`]: holdfast_common::types::range::Epoch::membership
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 
 use bytes::Bytes;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The latest known descriptor of every range.
 ///
@@ -41,7 +41,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "StoredMap")]
 pub struct RangeMap {
-    ranges: BTreeMap<RangeId, Descriptor>,
+    #[serde(serialize_with = "serialize_sorted")]
+    ranges: HashMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,
     system: Option<Descriptor>,
     /// Start keys of the few ranges that overlap the next range. Only these can contain a key
@@ -50,10 +51,18 @@ pub struct RangeMap {
     overlapping: BTreeSet<Bytes>,
 }
 
+/// Serializes the ranges in ID order, so that equal maps have equal encodings.
+fn serialize_sorted<S: Serializer>(
+    ranges: &HashMap<RangeId, Descriptor>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    BTreeMap::from_iter(ranges).serialize(serializer)
+}
+
 /// The serialized fields of a [`RangeMap`].
 #[derive(Deserialize)]
 struct StoredMap {
-    ranges: BTreeMap<RangeId, Descriptor>,
+    ranges: HashMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,
     system: Option<Descriptor>,
 }

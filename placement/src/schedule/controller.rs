@@ -54,48 +54,50 @@ impl OperatorController {
     /// Runs all enabled schedulers and checks each proposal against the limits. Returns nothing
     /// until every live store has sent a complete report.
     pub fn run_schedulers(&mut self, view: &ClusterView<'_>) -> Vec<ReviewedProposal> {
+        let mut pass = SchedulerPass::default();
+        while self.run_next(&mut pass, view) {}
+        pass.reviewed
+    }
+
+    /// Runs the next scheduler of a pass, if it is enabled. Returns false if the pass has ended.
+    /// The cluster may change between two calls.
+    pub fn run_next(&mut self, pass: &mut SchedulerPass, view: &ClusterView<'_>) -> bool {
         self.backoff_until.retain(|_, until| *until > view.now);
         self.penalized_until.retain(|_, until| *until > view.now);
-        if !view.has_all_reports() {
-            return Vec::new();
+        let next = self.schedulers.get(pass.next_scheduler);
+        let Some(scheduler) = next.filter(|_| view.has_all_reports()) else {
+            return false;
+        };
+        pass.next_scheduler += 1;
+        if !scheduler.is_enabled(&view.state.settings) {
+            return true;
         }
-        let penalized: HashSet<StoreId> = self.penalized_until.keys().copied().collect();
-        let penalized_view = (!penalized.is_empty()).then(|| view.with_penalized(penalized));
-        let view = penalized_view.as_ref().unwrap_or(view);
-        let mut budget = OperatorBudget::new(view);
-        let mut reviewed = Vec::new();
-        for scheduler in self
-            .schedulers
-            .iter()
-            .filter(|scheduler| scheduler.is_enabled(&view.state.settings))
-        {
-            let backed_off = self.backed_off_ranges(scheduler.name());
-            let backoff_view = (!backed_off.is_empty()).then(|| view.with_backoff(backed_off));
-            let scheduler_view = backoff_view.as_ref().unwrap_or(view);
-            for proposal in scheduler.propose(scheduler_view) {
-                let result = match &proposal.change {
-                    None => Err("no change is possible".to_owned()),
-                    Some(_) if scheduler_view.is_backed_off(proposal.range) => {
-                        Err("backing off after a failed attempt".to_owned())
-                    }
-                    Some(kind) => {
-                        let intent = OperatorIntent {
-                            range: proposal.range,
-                            kind: kind.clone(),
-                            source: scheduler.name().to_owned(),
-                            reason: proposal.reason.clone(),
-                        };
-                        budget.admit(&intent, view).map(|()| intent)
-                    }
-                };
-                reviewed.push(ReviewedProposal {
-                    scheduler: scheduler.name(),
-                    proposal,
-                    result,
-                });
-            }
+        let view = &view
+            .with_penalized(self.penalized_until.keys().copied().collect())
+            .with_backoff(self.backed_off_ranges(scheduler.name()));
+        for proposal in scheduler.propose(view) {
+            let result = match &proposal.change {
+                None => Err("no change is possible".to_owned()),
+                Some(_) if view.is_backed_off(proposal.range) => {
+                    Err("backing off after a failed attempt".to_owned())
+                }
+                Some(kind) => {
+                    let intent = OperatorIntent {
+                        range: proposal.range,
+                        kind: kind.clone(),
+                        source: scheduler.name().to_owned(),
+                        reason: proposal.reason.clone(),
+                    };
+                    pass.admit(&intent, view).map(|()| intent)
+                }
+            };
+            pass.reviewed.push(ReviewedProposal {
+                scheduler: scheduler.name(),
+                proposal,
+                result,
+            });
         }
-        reviewed
+        true
     }
 
     /// Returns the ranges that a scheduler is backing off from.
@@ -134,29 +136,23 @@ impl OperatorController {
     }
 }
 
-/// What remains of the operator limits during one pass.
-struct OperatorBudget {
-    remaining: usize,
+/// One run of all schedulers, and the share of the operator limits that it has used.
+#[derive(Default)]
+pub struct SchedulerPass {
+    /// The proposals so far, in priority order.
+    pub reviewed: Vec<ReviewedProposal>,
+    next_scheduler: usize,
+    admitted: usize,
     claimed_ranges: HashSet<RangeId>,
     move_counts: BTreeMap<StoreId, usize>,
 }
 
-impl OperatorBudget {
-    fn new(view: &ClusterView<'_>) -> Self {
-        let limit = view.state.settings.max_operators as usize;
-        let remaining = limit.saturating_sub(view.state.operators.len_for_limit());
-        Self {
-            remaining,
-            claimed_ranges: HashSet::new(),
-            move_counts: BTreeMap::new(),
-        }
-    }
-
+impl SchedulerPass {
     fn admit(&mut self, intent: &OperatorIntent, view: &ClusterView<'_>) -> Result<(), String> {
-        if self.remaining == 0 {
+        let running = view.state.operators.len_for_limit();
+        if running + self.admitted >= view.state.settings.max_operators as usize {
             return Err(format!(
-                "max_operators reached: {} operators are running",
-                view.state.operators.len_for_limit()
+                "max_operators reached: {running} operators are running"
             ));
         }
         for range in intent.ranges() {
@@ -183,7 +179,7 @@ impl OperatorBudget {
         for store in stores {
             *self.move_counts.entry(store).or_default() += 1;
         }
-        self.remaining -= 1;
+        self.admitted += 1;
         self.claimed_ranges.extend(intent.ranges());
         Ok(())
     }
@@ -286,6 +282,27 @@ mod tests {
             admitted_count(&mut OperatorController::default(), &cluster),
             2
         );
+    }
+
+    #[test]
+    fn operator_started_during_a_pass_counts_toward_the_limit() {
+        let mut cluster = four_range_cluster();
+        cluster.state.settings.schedulers.repair = false;
+        cluster.state.settings.max_operators = 1;
+        let [large, other] = [b"h", b"u"].map(|key| cluster.state.map.find(key).unwrap().id);
+        cluster.stores.range_mut(large).size_bytes = 200 << 20;
+        cluster.heartbeats();
+        let mut controller = OperatorController::default();
+        assert_eq!(admitted_count(&mut controller, &cluster), 1);
+
+        let mut pass = SchedulerPass::default();
+        assert!(controller.run_next(&mut pass, &cluster.view()));
+        cluster
+            .start(other.0, OperatorKind::Split { at: None })
+            .unwrap();
+        while controller.run_next(&mut pass, &cluster.view()) {}
+        let reason = pass.reviewed[0].result.as_ref().unwrap_err();
+        assert!(reason.starts_with("max_operators reached"), "{reason}");
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! RPC service of the placement driver: store registration, heartbeats, ID allocation, the range
 //! map and access streams, and the group's own Raft messages.
 //!
-//! Requests arrive on the connection's reader task, where heartbeats are handled inline. A request
-//! that waits for Raft runs in its own task, up to [`MAX_TASKS`].
+//! Requests arrive on the connection's reader task, where small heartbeats are handled inline. A
+//! large heartbeat or a request that waits for Raft runs in its own task, up to [`MAX_TASKS`].
 
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::access::{AccessUpdate, WatchAccessRequest};
@@ -37,8 +38,15 @@ use crate::membership::bootstrap::SharedStatus;
 use crate::metrics;
 use crate::recovery::{rollback, store_failure};
 
-/// Maximum number of concurrent requests waiting for Raft.
+/// Maximum number of concurrent requests that run in their own tasks.
 const MAX_TASKS: usize = 1_024;
+
+/// Size in bytes above which a heartbeat is queued. That is a few hundred replica reports.
+const MAX_INLINE_HEARTBEAT: usize = 16 << 10;
+
+/// A queued heartbeat is rejected if its deadline is closer than this. A store that misses the
+/// response sends its report again, so the work would be wasted.
+const HEARTBEAT_RESPONSE_TIME: Duration = Duration::from_millis(250);
 
 /// Maximum number of concurrent watch streams.
 const MAX_WATCHERS: usize = 4_096;
@@ -51,7 +59,7 @@ pub struct PlacementService {
     status: SharedStatus,
     inbound: Inbound<PlacementStateMachine>,
     member: Arc<OnceLock<Arc<Member>>>,
-    tasks: Arc<Semaphore>,
+    tasks: RequestTasks,
     watchers: Arc<Semaphore>,
     /// True if admin requests need a credential even if the access rules do not require one.
     require_auth: bool,
@@ -66,7 +74,7 @@ impl PlacementService {
         require_auth: bool,
     ) -> Self {
         let (tasks, watchers) = (
-            Arc::new(Semaphore::new(MAX_TASKS)),
+            RequestTasks(Arc::new(Semaphore::new(MAX_TASKS))),
             Arc::new(Semaphore::new(MAX_WATCHERS)),
         );
         Self {
@@ -76,45 +84,6 @@ impl PlacementService {
             tasks,
             watchers,
             require_auth,
-        }
-    }
-
-    fn handle_heartbeat(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        let Some((heartbeat, reply)) = decode_request::<StoreHeartbeat>(request, reply) else {
-            return;
-        };
-        let leader = match member.leader_state() {
-            Ok(leader) => leader,
-            Err(error) => return respond::<StoreHeartbeatResponse>(reply, &Err(error)),
-        };
-        let is_own = is_peer_store(
-            &request.peer,
-            heartbeat.store,
-            &member.group.shared().state(),
-        );
-        match is_own {
-            Some(true) if request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
-                respond(reply, &leader.handle_heartbeat_chunk(heartbeat));
-            }
-            Some(true) => {
-                let checked = rollback::check_heartbeat(&member, &heartbeat);
-                respond(
-                    reply,
-                    &checked.map(|()| leader.handle_heartbeat(&member, heartbeat)),
-                );
-            }
-            Some(false) => reply.fail(
-                ErrorCode::Forbidden,
-                "heartbeat is for a different store than the sender",
-            ),
-            None => {
-                let name = request.peer.name.clone();
-                self.spawn_request(reply, |reply| async move {
-                    let reason =
-                        unknown_store_error(&member, &leader, heartbeat.store, &name).await;
-                    respond::<StoreHeartbeatResponse>(reply, &Err(reason));
-                });
-            }
         }
     }
 
@@ -170,27 +139,10 @@ impl PlacementService {
         });
     }
 
-    /// Handles a request in a new task, or rejects it as overloaded.
-    fn spawn_request<F: Future<Output = ()> + Send + 'static>(
-        &self,
-        reply: Reply,
-        body: impl FnOnce(Reply) -> F,
-    ) {
-        let Ok(permit) = self.tasks.clone().try_acquire_owned() else {
-            return reply.fail(
-                ErrorCode::Overloaded,
-                "too many requests waiting for the placement group",
-            );
-        };
-        tokio::spawn(with_permit(permit, body(reply)));
-    }
-
     fn dispatch(&self, member: Arc<Member>, request: &Request, reply: Reply) {
         match request.method {
             method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_CHUNK => {
-                let started = clock::now();
-                self.handle_heartbeat(member, request, reply);
-                metrics::work_done("heartbeat", started.elapsed());
+                admit_heartbeat(&self.tasks, member, request.clone(), reply)
             }
             method::PLACEMENT_WATCH_MAP => self.watch_map(member, request, reply),
             method::PLACEMENT_WATCH_ACCESS => self.watch_access(member, request, reply),
@@ -227,7 +179,7 @@ impl PlacementService {
                 else {
                     return;
                 };
-                self.spawn_request(reply, |reply| async move {
+                self.tasks.spawn(reply, |reply| async move {
                     respond(reply, &register_store(&member, register).await)
                 });
             }
@@ -236,7 +188,7 @@ impl PlacementService {
                 else {
                     return;
                 };
-                self.spawn_request(reply, |reply| async move {
+                self.tasks.spawn(reply, |reply| async move {
                     respond(reply, &allocate_ids(&member, allocate).await)
                 });
             }
@@ -244,7 +196,7 @@ impl PlacementService {
                 let Some((lost, reply)) = decode_request::<CorruptionReport>(request, reply) else {
                     return;
                 };
-                self.spawn_request(reply, |reply| async move {
+                self.tasks.spawn(reply, |reply| async move {
                     respond(
                         reply,
                         &store_failure::handle_store_lost(&member, &lost).await,
@@ -256,14 +208,14 @@ impl PlacementService {
                 if let Some((restore, reply)) =
                     decode_store_report(&member, request, reply, store_of)
                 {
-                    self.spawn_request(reply, |reply| async move {
+                    self.tasks.spawn(reply, |reply| async move {
                         respond(reply, &rollback::restore_state(&member, restore).await)
                     });
                 }
             }
             method::PLACEMENT_RETIRE_MEMBER => {
                 if let Some((id, reply)) = decode_request(request, reply) {
-                    self.spawn_request(reply, |reply| async move {
+                    self.tasks.spawn(reply, |reply| async move {
                         respond(reply, &rollback::retire_member(&member, id).await)
                     });
                 }
@@ -275,7 +227,7 @@ impl PlacementService {
                 let Some((join, reply)) = decode_request::<JoinRequest>(request, reply) else {
                     return;
                 };
-                self.spawn_request(reply, |reply| async move {
+                self.tasks.spawn(reply, |reply| async move {
                     respond(reply, &join_member(&member, join).await)
                 });
             }
@@ -289,14 +241,14 @@ impl PlacementService {
             method::PLACEMENT_ROUTER_HEARTBEAT => {
                 if let Some((heartbeat, reply)) = decode_request(request, reply) {
                     let source = request.peer.addr;
-                    self.spawn_request(reply, |reply| async move {
+                    self.tasks.spawn(reply, |reply| async move {
                         respond(reply, &routers::heartbeat(&member, heartbeat, source).await)
                     });
                 }
             }
             method::PLACEMENT_ROUTER_STOPPING => {
                 if let Some((incarnation, reply)) = decode_request(request, reply) {
-                    self.spawn_request(reply, |reply| async move {
+                    self.tasks.spawn(reply, |reply| async move {
                         respond(reply, &routers::deregister(&member, incarnation).await)
                     });
                 }
@@ -306,7 +258,7 @@ impl PlacementService {
             method::PLACEMENT_LEAVE => {
                 if let Some((leave, reply)) = decode_request(request, reply) {
                     let require_auth = self.require_auth;
-                    self.spawn_request(reply, |reply| async move {
+                    self.tasks.spawn(reply, |reply| async move {
                         respond(reply, &routers::leave(&member, leave, require_auth).await)
                     });
                 }
@@ -347,6 +299,86 @@ impl Service for PlacementService {
             (_, None) => respond::<()>(reply, &Err(Error::NotBootstrapped)),
         }
     }
+}
+
+/// Limits the number of requests that run in their own tasks.
+#[derive(Clone)]
+struct RequestTasks(Arc<Semaphore>);
+
+impl RequestTasks {
+    /// Handles a request in a new task, or rejects it as overloaded.
+    fn spawn<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        reply: Reply,
+        body: impl FnOnce(Reply) -> F,
+    ) {
+        let Ok(permit) = self.0.clone().try_acquire_owned() else {
+            return reply.fail(
+                ErrorCode::Overloaded,
+                "too many requests waiting for the placement group",
+            );
+        };
+        tokio::spawn(with_permit(permit, body(reply)));
+    }
+}
+
+/// Handles a small heartbeat immediately, and queues a large one.
+fn admit_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: Request, reply: Reply) {
+    let leader = match member.leader_state() {
+        Ok(leader) if request.body.len() > MAX_INLINE_HEARTBEAT => leader,
+        _ => return handle_heartbeat(tasks, member, &request, reply),
+    };
+    let owned_tasks = tasks.clone();
+    tasks.spawn(reply, |reply| async move {
+        let handle = || match request.deadline {
+            Some(deadline) if deadline < clock::now() + HEARTBEAT_RESPONSE_TIME => reply.fail(
+                ErrorCode::Overloaded,
+                "too many heartbeats are queued; retry",
+            ),
+            _ => handle_heartbeat(&owned_tasks, member, &request, reply),
+        };
+        leader.bulk_work.run(handle).await;
+    });
+}
+
+fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request, reply: Reply) {
+    let started = clock::now();
+    let leader = match member.leader_state() {
+        Ok(leader) => leader,
+        Err(error) => return respond::<StoreHeartbeatResponse>(reply, &Err(error)),
+    };
+    let Some((heartbeat, reply)) = decode_request::<StoreHeartbeat>(request, reply) else {
+        return;
+    };
+    let is_own = is_peer_store(
+        &request.peer,
+        heartbeat.store,
+        &member.group.shared().state(),
+    );
+    match is_own {
+        Some(true) if request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
+            respond(reply, &leader.handle_heartbeat_chunk(heartbeat));
+        }
+        Some(true) => {
+            let checked = rollback::check_heartbeat(&member, &heartbeat);
+            respond(
+                reply,
+                &checked.map(|()| leader.handle_heartbeat(&member, heartbeat)),
+            );
+        }
+        Some(false) => reply.fail(
+            ErrorCode::Forbidden,
+            "heartbeat is for a different store than the sender",
+        ),
+        None => {
+            let name = request.peer.name.clone();
+            tasks.spawn(reply, |reply| async move {
+                let reason = unknown_store_error(&member, &leader, heartbeat.store, &name).await;
+                respond::<StoreHeartbeatResponse>(reply, &Err(reason));
+            });
+        }
+    }
+    metrics::work_done("heartbeat", started.elapsed());
 }
 
 async fn with_permit(permit: OwnedSemaphorePermit, body: impl Future<Output = ()>) {
@@ -596,16 +628,17 @@ async fn stream_map_changes(
             // If the initial position is too old, send the whole map. A watcher that falls behind
             // in mid-stream must reconnect.
             (None | Some(Err(_)), true) => {
-                let _guard = leader.full_map_lock.lock().await;
-                tokio::task::yield_now().await;
-                shared.hub().full_map(&shared.state())
+                let list_ranges = || shared.hub().full_map(&shared.state());
+                leader.bulk_work.run(list_ranges).await
             }
             (_, false) => {
                 return Some(Error::Unavailable("watcher fell too far behind".to_owned()));
             }
         };
         for page in pages {
-            let event = member.with_view(leader, |view| page.into_event(view.state, view.reports));
+            let build =
+                || member.with_view(leader, |view| page.into_event(view.state, view.reports));
+            let event = leader.bulk_work.run(build).await;
             let version = event.version;
             tokio::select! {
                 sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => {
@@ -616,8 +649,6 @@ async fn stream_map_changes(
                 () = leader.ended() => return Some(member.group.not_leader()),
             }
             sent_version = Some(version);
-            // A send that is within the stream's window does not yield.
-            tokio::task::yield_now().await;
         }
         tokio::select! {
             changed = position.changed() => if changed.is_err() { return None },

@@ -102,12 +102,15 @@ async fn full_heartbeat_can_be_chunked() {
         sequence,
         full: sequence == 1,
         capacity: Capacity::default(),
-        replicas: vec![ReplicaReport {
-            replica: ReplicaId(900 + sequence),
-            descriptor: Descriptor::unknown(RangeId(900 + sequence)),
-            term: 0,
-            leader_stats: None,
-        }],
+        // Enough reports for the leader to queue the chunk.
+        replicas: (3_000 * sequence..3_000 * (sequence + 1))
+            .map(|id| ReplicaReport {
+                replica: ReplicaId(id),
+                descriptor: Descriptor::unknown(RangeId(id)),
+                term: 0,
+                leader_stats: None,
+            })
+            .collect(),
         removed_replicas: Vec::new(),
         seen: Default::default(),
     };

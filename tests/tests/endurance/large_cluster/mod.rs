@@ -33,7 +33,7 @@ impl ClusterSize {
         Ok(Self {
             stores: read("HOLDFAST_LARGE_STORES", 200)?,
             routers: read("HOLDFAST_LARGE_ROUTERS", 50)?,
-            ranges: read("HOLDFAST_LARGE_RANGES", 50_000)?,
+            ranges: read("HOLDFAST_LARGE_RANGES", 200_000)?,
             active_percent: read("HOLDFAST_LARGE_ACTIVE_PERCENT", 10)?,
         })
     }
