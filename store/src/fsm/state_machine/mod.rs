@@ -331,6 +331,8 @@ impl RangeStateMachine {
                 .map(|key| keys::record(key.as_bytes()))
                 .collect();
             self.engine.prefetch(keys).await;
+            // Other ranges may have filled the overlay during the prefetch.
+            self.engine.admit().await;
         }
         // Nothing may be awaited below, while the in-memory state is ahead of the rows.
         let state = self
