@@ -210,4 +210,13 @@ mod tests {
             assert!(separator.as_bytes()[..] > *before.as_bytes());
         }
     }
+
+    #[test]
+    fn samples_do_not_pin_their_block() {
+        let block = Bytes::from(vec![b'k'; 4096]);
+        let mut samples = SplitKeySampler::default();
+        samples.offer(&Key::new(block.slice(..1)).unwrap(), 1, 1);
+        assert!(block.is_unique());
+        assert_eq!(samples.candidates[0].at, Key::new("k").unwrap());
+    }
 }

@@ -220,4 +220,16 @@ mod tests {
             .unwrap();
         assert!(page.finish().0[0].record.value.is_empty());
     }
+
+    #[test]
+    fn keys_only_rows_do_not_pin_their_block() {
+        let mut page = ScanPage::new(&ScanRequest {
+            keys_only: true,
+            ..request(10, 100, false)
+        });
+        let block = Bytes::from([&b"a"[..], &stored("value", 0)[..]].concat());
+        assert!(page.offer(block.slice(..1), &block.slice(1..)).unwrap());
+        assert!(block.is_unique());
+        assert_eq!(page.finish().0[0].key, Key::new("a").unwrap());
+    }
 }
