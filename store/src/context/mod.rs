@@ -44,6 +44,9 @@ use crate::storage::engine::Engine;
 /// Maximum number of blocking threads that read history at the same time.
 pub(crate) const MAX_HISTORY_READS: usize = 4;
 
+/// Maximum number of open scan cursors for each worker thread of the runtime.
+pub(crate) const SCAN_CURSORS_PER_WORKER: usize = 4;
+
 /// Store-wide state and services that every replica can access.
 pub(crate) struct StoreContext {
     /// ID of this store.
@@ -92,6 +95,9 @@ pub(crate) struct StoreContext {
     pub flow: FlowControl,
     /// Held by the scan that may skip a long run of absent keys.
     pub long_scan_turn: Mutex<()>,
+    /// Permits for open scan cursors, each of which pins a block of every SST run. A holder must
+    /// not wait for `long_scan_turn`, a transaction's lock or the network.
+    pub scan_cursors: Semaphore,
     /// Locks that keep records from expiring. The next router that probes this store takes them,
     /// because only routers can resolve abandoned transactions.
     pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,

@@ -43,7 +43,9 @@ use crate::context::lease_config::LeaseConfig;
 use crate::context::peer_status::{PeerStatus, SlowDisks};
 use crate::context::range_index::RangeIndex;
 use crate::context::write_limits::{MemoryQuota, QueueLimits};
-use crate::context::{FatalSignal, MAX_HISTORY_READS, StoreContext, disk_guard};
+use crate::context::{
+    FatalSignal, MAX_HISTORY_READS, SCAN_CURSORS_PER_WORKER, StoreContext, disk_guard,
+};
 use crate::fsm::change_feed::Subscriptions;
 use crate::host::{Host, vote_embargo};
 use crate::lifecycle::local_state::LocalState;
@@ -189,6 +191,8 @@ impl Store {
             .map_err(io_error(|| display(&staging)))?;
 
         let sequencer = Sequencer::new();
+        // Not the number of CPUs, which would make a simulation depend on its host.
+        let workers = tokio::runtime::Handle::current().metrics().num_workers();
         let ctx = Arc::new(StoreContext {
             store,
             engine: engine.clone(),
@@ -218,6 +222,7 @@ impl Store {
             count_reads: tokio::sync::Semaphore::new(MAX_HISTORY_READS / 2),
             locks_blocking_expiry: Default::default(),
             long_scan_turn: Default::default(),
+            scan_cursors: tokio::sync::Semaphore::new(SCAN_CURSORS_PER_WORKER * workers),
             manual_compaction: Default::default(),
             hibernation: hibernate_context(config, &timings, log.stall_monitor()),
             consistency_checks: ConsistencyChecker::new(config.consistency_check_config()),

@@ -22,6 +22,7 @@ mod process;
 mod reads;
 mod restart;
 mod rollback;
+mod scan_cursors;
 mod sequencer;
 mod slow_disk;
 mod split;

@@ -156,6 +156,8 @@ async fn read_page(
 ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
     let mut turn = None;
     loop {
+        // Acquire before opening the view, so that a waiting scan pins no memtables.
+        let permit = replica.ctx.scan_cursors.acquire().await;
         let view = open_view(replica).await?;
         // Check after opening the view, to catch any earlier change of bounds. A follower may also
         // be installing a Raft snapshot whose bounds it has not published yet.
@@ -175,6 +177,8 @@ async fn read_page(
         {
             return Ok(page.finish());
         }
+        // The scan that has the turn may be waiting for this permit.
+        drop(permit);
         turn = Some(replica.ctx.long_scan_turn.lock().await);
     }
 }

@@ -1,0 +1,75 @@
+//! The limit on a store's open scan cursors.
+
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use holdfast_common::proto::kv::ScanRequest;
+use holdfast_common::types::key::Span;
+
+use super::*;
+use crate::context::SCAN_CURSORS_PER_WORKER;
+use crate::replica::read::scan;
+use crate::storage::engine::WriteBatch;
+use crate::storage::keys;
+
+/// Polls a new scan `polls` times and asserts that it does not finish. The returned future
+/// continues the scan and returns its number of rows.
+async fn unfinished_scan(cluster: &Cluster, polls: usize) -> LocalBoxFuture<'static, usize> {
+    let host = &cluster.store(1).host;
+    let replica = host.replica(FIRST).unwrap();
+    let request = ScanRequest {
+        target: cluster.target(&key("a")).unwrap().1,
+        consistency: Consistency::Stale,
+        span: Span::everything(),
+        reverse: false,
+        keys_only: true,
+        limit: 10,
+        max_bytes: 1_000,
+    };
+    let rows = async move { scan::scan(&replica, &request, 0).await.unwrap().rows.len() };
+    let mut rows = tokio::task::unconstrained(rows).boxed_local();
+    for _ in 0..polls {
+        assert_eq!(rows.as_mut().now_or_never(), None);
+        // The engine serves requests in order, so this also waits for the scan's snapshot.
+        host.ctx.engine.snapshot().await.unwrap();
+    }
+    rows
+}
+
+#[tokio::test]
+async fn scan_waits_while_all_cursors_are_open() {
+    let cluster = Cluster::with_first_range(1).await;
+    // A scan yields once for each of these values.
+    for name in ["a", "b", "c"] {
+        cluster.write(name, &"v".repeat(512 << 10)).await;
+    }
+    let mut open = Vec::new();
+    for _ in 0..SCAN_CURSORS_PER_WORKER {
+        open.push(unfinished_scan(&cluster, 2).await);
+    }
+    let waiting = unfinished_scan(&cluster, 20).await;
+    assert_eq!(open.remove(0).await, 3);
+    assert_eq!(clock::timeout(TIMEOUT, waiting).await.ok(), Some(3));
+    drop(open);
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn scan_holds_no_permit_while_it_waits_for_its_turn() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "1").await;
+    let mut batch = WriteBatch::default();
+    for job in 0..5_000 {
+        batch.delete(keys::record(format!("q{job:04}").as_bytes()));
+    }
+    let ctx = &cluster.store(1).host.ctx;
+    ctx.engine.write(batch);
+    let turn = ctx.long_scan_turn.lock().await;
+    let waiting = unfinished_scan(&cluster, 20).await;
+    assert_eq!(
+        ctx.scan_cursors.available_permits(),
+        SCAN_CURSORS_PER_WORKER
+    );
+    drop(turn);
+    assert_eq!(waiting.await, 1);
+    cluster.stop_all().await;
+}
