@@ -1,7 +1,7 @@
 //! The interval between scheduling passes. Performs no I/O.
 //!
-//! A pass visits every range and blocks command application meanwhile. The interval therefore grows
-//! with the number of ranges, and grows further while there is nothing to schedule.
+//! Each scheduler visits every range and blocks command application meanwhile. The interval
+//! therefore grows with the number of ranges, and grows further while there is nothing to schedule.
 
 use std::time::Duration;
 

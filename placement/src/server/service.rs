@@ -2,7 +2,7 @@
 //! map and access streams, and the group's own Raft messages.
 //!
 //! Requests arrive on the connection's reader task, where small heartbeats are handled inline. A
-//! large heartbeat or a request that waits for Raft runs in its own task, up to [`MAX_TASKS`].
+//! large heartbeat or a request that waits for Raft runs in its own task.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -38,11 +38,14 @@ use crate::membership::bootstrap::SharedStatus;
 use crate::metrics;
 use crate::recovery::{rollback, store_failure};
 
-/// Maximum number of concurrent requests that run in their own tasks.
+/// Maximum number of concurrent requests waiting for Raft.
 const MAX_TASKS: usize = 1_024;
 
 /// Size in bytes above which a heartbeat is queued. That is a few hundred replica reports.
 const MAX_INLINE_HEARTBEAT: usize = 16 << 10;
+
+/// Maximum total size of the queued heartbeats.
+const MAX_QUEUED_HEARTBEAT_BYTES: usize = 64 << 20;
 
 /// A queued heartbeat is rejected if its deadline is closer than this. A store that misses the
 /// response sends its report again, so the work would be wasted.
@@ -73,10 +76,11 @@ impl PlacementService {
         member: Arc<OnceLock<Arc<Member>>>,
         require_auth: bool,
     ) -> Self {
-        let (tasks, watchers) = (
-            RequestTasks(Arc::new(Semaphore::new(MAX_TASKS))),
-            Arc::new(Semaphore::new(MAX_WATCHERS)),
-        );
+        let tasks = RequestTasks {
+            waiting_for_raft: Arc::new(Semaphore::new(MAX_TASKS)),
+            heartbeat_bytes: Arc::new(Semaphore::new(MAX_QUEUED_HEARTBEAT_BYTES)),
+        };
+        let watchers = Arc::new(Semaphore::new(MAX_WATCHERS));
         Self {
             status,
             inbound,
@@ -301,18 +305,21 @@ impl Service for PlacementService {
     }
 }
 
-/// Limits the number of requests that run in their own tasks.
+/// Limits the requests that run in their own tasks.
 #[derive(Clone)]
-struct RequestTasks(Arc<Semaphore>);
+struct RequestTasks {
+    waiting_for_raft: Arc<Semaphore>,
+    heartbeat_bytes: Arc<Semaphore>,
+}
 
 impl RequestTasks {
-    /// Handles a request in a new task, or rejects it as overloaded.
+    /// Handles a request that waits for Raft in a new task, or rejects it as overloaded.
     fn spawn<F: Future<Output = ()> + Send + 'static>(
         &self,
         reply: Reply,
         body: impl FnOnce(Reply) -> F,
     ) {
-        let Ok(permit) = self.0.clone().try_acquire_owned() else {
+        let Ok(permit) = self.waiting_for_raft.clone().try_acquire_owned() else {
             return reply.fail(
                 ErrorCode::Overloaded,
                 "too many requests waiting for the placement group",
@@ -328,17 +335,19 @@ fn admit_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: Request, 
         Ok(leader) if request.body.len() > MAX_INLINE_HEARTBEAT => leader,
         _ => return handle_heartbeat(tasks, member, &request, reply),
     };
-    let owned_tasks = tasks.clone();
-    tasks.spawn(reply, |reply| async move {
-        let handle = || match request.deadline {
-            Some(deadline) if deadline < clock::now() + HEARTBEAT_RESPONSE_TIME => reply.fail(
-                ErrorCode::Overloaded,
-                "too many heartbeats are queued; retry",
-            ),
-            _ => handle_heartbeat(&owned_tasks, member, &request, reply),
-        };
-        leader.bulk_work.run(handle).await;
-    });
+    let reject = |reply: Reply| reply.fail(ErrorCode::Overloaded, "too many queued heartbeats");
+    let bytes = u32::try_from(request.body.len()).unwrap_or(u32::MAX);
+    let Ok(permit) = tasks.heartbeat_bytes.clone().try_acquire_many_owned(bytes) else {
+        return reject(reply);
+    };
+    let tasks = tasks.clone();
+    let handle = move || match request.deadline {
+        Some(deadline) if deadline < clock::now() + HEARTBEAT_RESPONSE_TIME => reject(reply),
+        _ => handle_heartbeat(&tasks, member, &request, reply),
+    };
+    tokio::spawn(with_permit(permit, async move {
+        leader.bulk_work.run(handle).await
+    }));
 }
 
 fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request, reply: Reply) {
@@ -635,10 +644,16 @@ async fn stream_map_changes(
                 return Some(Error::Unavailable("watcher fell too far behind".to_owned()));
             }
         };
+        // An ordinary update has one page, and must not wait behind other watchers' full maps.
+        let is_bulk = pages.len() > 1;
         for page in pages {
             let build =
                 || member.with_view(leader, |view| page.into_event(view.state, view.reports));
-            let event = leader.bulk_work.run(build).await;
+            let event = if is_bulk {
+                leader.bulk_work.run(build).await
+            } else {
+                build()
+            };
             let version = event.version;
             tokio::select! {
                 sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => {
@@ -649,6 +664,8 @@ async fn stream_map_changes(
                 () = leader.ended() => return Some(member.group.not_leader()),
             }
             sent_version = Some(version);
+            // A send that is within the stream's window does not yield.
+            tokio::task::yield_now().await;
         }
         tokio::select! {
             changed = position.changed() => if changed.is_err() { return None },
