@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packages a binary that runs on this machine as DIRECTORY/holdfast-VERSION-linux-ARCH.tar.gz, with
-# a .sha256 file next to it. Then unpacks the archive and verifies it.
+# a .sha256 file next to it. Then unpacks the archive and verifies it. Needs a Git checkout.
 set -euo pipefail
 usage='usage: package.sh PATH-TO-HOLDFAST DIRECTORY'
 holdfast=$(realpath "${1:?$usage}")
@@ -17,7 +17,7 @@ mkdir -p "$out" "$work/$name/completions" "$work/unpacked"
 cd "$work/$name"
 install -m 0755 "$holdfast" holdfast
 # Only tracked files are packaged, because these directories may also hold certificates or data.
-git -C "$repository" ls-files -z ':(glob)*.md' LICENSE data deploy docs grafana \
+git -C "$repository" ls-files -z --error-unmatch ':(glob)*.md' LICENSE data deploy docs grafana \
     | tar --create --directory="$repository" --null --files-from=- | tar --extract --no-same-owner
 ./holdfast completions bash >completions/holdfast.bash
 ./holdfast completions fish >completions/holdfast.fish
@@ -27,7 +27,7 @@ mv "$work/SHA256SUMS" .
 
 cd "$out"
 tar --create --gzip --file="$name.tar.gz" --sort=name --owner=0 --group=0 --numeric-owner \
-    --directory="$work" "$name"
+    --mode=u+rw,go=rX --directory="$work" "$name"
 sha256sum "$name.tar.gz" >"$name.tar.gz.sha256"
 
 tar --extract --file="$name.tar.gz" --directory="$work/unpacked"
