@@ -158,6 +158,8 @@ def run(sandbox, options):
     bench("get", 64)
     bench("scan:100", 8)
     puts = bench("put", 64)
+    # The writes have added SST runs, and a scan holds a block of each.
+    bench("scan:10", 64)
     restart(cluster)
     rebuild(cluster)
     with cluster.phase("verification of all rows"):

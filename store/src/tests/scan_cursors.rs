@@ -2,7 +2,7 @@
 
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
-use holdfast_common::proto::kv::ScanRequest;
+use holdfast_common::proto::kv::{Error, ScanRequest};
 use holdfast_common::types::key::Span;
 
 use super::*;
@@ -13,7 +13,10 @@ use crate::storage::keys;
 
 /// Polls a new scan `polls` times and asserts that it does not finish. The returned future
 /// continues the scan and returns its number of rows.
-async fn unfinished_scan(cluster: &Cluster, polls: usize) -> LocalBoxFuture<'static, usize> {
+async fn unfinished_scan(
+    cluster: &Cluster,
+    polls: usize,
+) -> LocalBoxFuture<'static, Result<usize, Error>> {
     let host = &cluster.store(1).host;
     let replica = host.replica(FIRST).unwrap();
     let request = ScanRequest {
@@ -25,7 +28,7 @@ async fn unfinished_scan(cluster: &Cluster, polls: usize) -> LocalBoxFuture<'sta
         limit: 10,
         max_bytes: 1_000,
     };
-    let rows = async move { scan::scan(&replica, &request, 0).await.unwrap().rows.len() };
+    let rows = async move { Ok(scan::scan(&replica, &request, 0).await?.rows.len()) };
     let mut rows = tokio::task::unconstrained(rows).boxed_local();
     for _ in 0..polls {
         assert_eq!(rows.as_mut().now_or_never(), None);
@@ -36,7 +39,7 @@ async fn unfinished_scan(cluster: &Cluster, polls: usize) -> LocalBoxFuture<'sta
 }
 
 #[tokio::test]
-async fn scan_waits_while_all_cursors_are_open() {
+async fn scan_is_rejected_while_all_cursors_are_open() {
     let cluster = Cluster::with_first_range(1).await;
     // A scan yields once for each of these values.
     for name in ["a", "b", "c"] {
@@ -46,9 +49,10 @@ async fn scan_waits_while_all_cursors_are_open() {
     for _ in 0..SCAN_CURSORS_PER_WORKER {
         open.push(unfinished_scan(&cluster, 2).await);
     }
-    let waiting = unfinished_scan(&cluster, 20).await;
-    assert_eq!(open.remove(0).await, 3);
-    assert_eq!(clock::timeout(TIMEOUT, waiting).await.ok(), Some(3));
+    let rejected = unfinished_scan(&cluster, 0).await.await;
+    assert!(matches!(rejected, Err(Error::NotReady(_))), "{rejected:?}");
+    assert_eq!(open.remove(0).await, Ok(3));
+    assert_eq!(unfinished_scan(&cluster, 0).await.await, Ok(3));
     drop(open);
     cluster.stop_all().await;
 }
@@ -70,6 +74,6 @@ async fn scan_holds_no_permit_while_it_waits_for_its_turn() {
         SCAN_CURSORS_PER_WORKER
     );
     drop(turn);
-    assert_eq!(waiting.await, 1);
+    assert_eq!(waiting.await, Ok(1));
     cluster.stop_all().await;
 }

@@ -13,6 +13,7 @@
 //! unknown staleness.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
@@ -39,6 +40,9 @@ const SHORT_RUN_COST: usize = 4096;
 
 /// Cost at which a page ends, even if it is empty.
 const MAX_PAGE_COST: usize = 200_000;
+
+/// Maximum wait for a cursor. It keeps the queue from filling with scans that have timed out.
+const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts serving a scan. `staleness_ms` is how far the replica is behind, for a stale scan.
 pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: u64, reply: Reply) {
@@ -157,7 +161,9 @@ async fn read_page(
     let mut turn = None;
     loop {
         // Acquire before opening the view, so that a waiting scan pins no memtables.
-        let permit = replica.ctx.scan_cursors.acquire().await;
+        let permit = clock::timeout(CURSOR_TIMEOUT, replica.ctx.scan_cursors.acquire())
+            .await
+            .map_err(|_| Error::NotReady("too many scans are running".to_owned()))?;
         let view = open_view(replica).await?;
         // Check after opening the view, to catch any earlier change of bounds. A follower may also
         // be installing a Raft snapshot whose bounds it has not published yet.
