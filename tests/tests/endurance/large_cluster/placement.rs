@@ -27,6 +27,12 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const WORK_METRIC: &str = "holdfast_placement_work_duration_seconds";
 const WORK_KINDS: [&str; 3] = ["heartbeat", "schedule", "stats"];
 
+/// The settings that `docs/operations/sizing.md` requires above 50,000 ranges.
+const LONG_ELECTION_TIMEOUT: [(&str, &str); 2] = [
+    ("HOLDFAST_PLACEMENT_RAFT_ELECTION_MIN_MS", "3000"),
+    ("HOLDFAST_PLACEMENT_RAFT_ELECTION_MAX_MS", "4000"),
+];
+
 /// Cumulative usage of all placement members, which stays valid across a leader change.
 #[derive(Default)]
 struct Usage {
@@ -165,6 +171,11 @@ async fn placement_driver_serves_all_stores_and_fails_over() -> anyhow::Result<(
     let cluster = start_cluster_with(ClusterOptions {
         stores: 1,
         placements: 3,
+        environment: if size.ranges > 50_000 {
+            &LONG_ELECTION_TIMEOUT
+        } else {
+            &[]
+        },
         ..ClusterOptions::default()
     })
     .await?;
