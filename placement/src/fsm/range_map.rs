@@ -62,7 +62,8 @@ fn serialize_sorted<S: Serializer>(
 /// The serialized fields of a [`RangeMap`].
 #[derive(Deserialize)]
 struct StoredMap {
-    ranges: HashMap<RangeId, Descriptor>,
+    /// Not a `HashMap`, which serde would preallocate from the unverified length prefix.
+    ranges: BTreeMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,
     system: Option<Descriptor>,
 }
@@ -70,7 +71,7 @@ struct StoredMap {
 impl From<StoredMap> for RangeMap {
     fn from(stored: StoredMap) -> Self {
         let mut map = Self {
-            ranges: stored.ranges,
+            ranges: stored.ranges.into_iter().collect(),
             by_start: stored.by_start,
             system: stored.system,
             overlapping: BTreeSet::new(),
