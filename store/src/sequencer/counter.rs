@@ -77,11 +77,17 @@ impl Counter {
     }
 
     /// Allocates `count` revisions, or returns the operation that must be committed first.
+    /// `wall_ms` is the present time.
     pub(super) fn allocate(
         &mut self,
         state: &SequencerState,
         count: u32,
+        wall_ms: u64,
     ) -> Result<RevisionBounds, SequencerOp> {
+        // A time before the first sample counts as compacted, so no write may precede that sample.
+        if state.index.last().is_none() {
+            return Err(SequencerOp::Tick(self.sample(wall_ms)));
+        }
         let last = self.ahead(count.into());
         if last > state.ceiling {
             return Err(SequencerOp::Reserve(
@@ -200,16 +206,21 @@ mod tests {
         }
 
         fn allocate(&mut self, count: u32) -> Revision {
-            while let Err(op) = self.counter.allocate(&self.state, count) {
+            let wall_ms = self.counter.clock_ms;
+            while let Err(op) = self.counter.allocate(&self.state, count, wall_ms) {
                 self.commit(op);
             }
             self.counter.current
         }
 
+        fn advance(&mut self, duration: Duration) {
+            self.now += duration;
+            self.counter.refresh(&self.state, self.now);
+        }
+
         fn idle(&mut self, seconds: u64) {
             for _ in 0..seconds {
-                self.now += Duration::from_secs(1);
-                self.counter.refresh(&self.state, self.now);
+                self.advance(Duration::from_secs(1));
                 if let Some(op) = self.counter.due(&self.state, self.counter.clock_ms) {
                     self.commit(op);
                 }
@@ -225,7 +236,7 @@ mod tests {
         leader.idle(1);
         let last = leader
             .counter
-            .allocate(&leader.state, 900_000)
+            .allocate(&leader.state, 900_000, 1_000)
             .unwrap()
             .current;
         assert!(Leader::start(leader.state).counter.current >= last);
@@ -252,6 +263,22 @@ mod tests {
         );
         leader.idle(11);
         assert_eq!(leader.state.compact, new);
+    }
+
+    #[test]
+    fn time_before_the_first_periodic_sample_is_readable() {
+        let mut leader = Leader::start(SequencerState::new(0));
+        for case in ["new cluster", "invalidated history"] {
+            leader.advance(Duration::from_millis(10));
+            let (written, time_ms) = (leader.allocate(1), leader.counter.clock_ms);
+            leader.advance(Duration::from_millis(10));
+            leader.allocate(1);
+            leader.idle(1);
+            let Leader { counter, state, .. } = &leader;
+            let found = counter.bounds_at(state, time_ms, counter.clock_ms);
+            assert!(found.expect(case).current <= written, "{case}");
+            leader.commit(SequencerOp::InvalidateHistory);
+        }
     }
 
     #[test]

@@ -135,9 +135,12 @@ impl Sequencer {
         let op = match request {
             Request::Current => return leader.bounds(),
             Request::Allocate(count) => loop {
-                match leader.with_counter(|counter, state| counter.allocate(state, count))? {
+                let wall_ms = clock::wall_ms();
+                match leader
+                    .with_counter(|counter, state| counter.allocate(state, count, wall_ms))?
+                {
                     Ok(bounds) => return Ok(bounds),
-                    Err(reserve) => leader.commit(reserve).await?,
+                    Err(op) => leader.commit(op).await?,
                 }
             },
             Request::RevisionAt(unix_ms) => {
