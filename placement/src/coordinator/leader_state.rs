@@ -57,7 +57,7 @@ pub struct LeaderState {
     sample_above: AtomicU64,
     /// Presplit jobs.
     presplits: Mutex<PresplitJobs>,
-    /// Large heartbeats and range map pages. After a failover, every store and router adds some.
+    /// Queue for large heartbeats and range map pages, which arrive in a burst after a failover.
     pub(crate) bulk_work: WorkQueue,
     wake: Notify,
     /// Number of clients subscribed to the live event stream.

@@ -41,6 +41,7 @@ use serde::{Deserialize, Serialize, Serializer};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "StoredMap")]
 pub struct RangeMap {
+    /// A hash map, because iterating in key order looks up every range by ID.
     #[serde(serialize_with = "serialize_sorted")]
     ranges: HashMap<RangeId, Descriptor>,
     by_start: BTreeMap<Bytes, RangeId>,

@@ -49,7 +49,7 @@ const MAX_QUEUED_HEARTBEAT_BYTES: usize = 64 << 20;
 
 /// A queued heartbeat is rejected if its deadline is closer than this. A store that misses the
 /// response sends its report again, so the work would be wasted.
-const HEARTBEAT_RESPONSE_TIME: Duration = Duration::from_millis(250);
+const HEARTBEAT_DEADLINE_MARGIN: Duration = Duration::from_millis(250);
 
 /// Maximum number of concurrent watch streams.
 const MAX_WATCHERS: usize = 4_096;
@@ -342,7 +342,7 @@ fn admit_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: Request, 
     };
     let tasks = tasks.clone();
     let handle = move || match request.deadline {
-        Some(deadline) if deadline < clock::now() + HEARTBEAT_RESPONSE_TIME => reject(reply),
+        Some(deadline) if deadline < clock::now() + HEARTBEAT_DEADLINE_MARGIN => reject(reply),
         _ => handle_heartbeat(&tasks, member, &request, reply),
     };
     tokio::spawn(with_permit(permit, async move {

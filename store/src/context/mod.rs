@@ -94,9 +94,9 @@ pub(crate) struct StoreContext {
     /// Rate-limits writes while flushes or compactions fall behind.
     pub flow: FlowControl,
     /// Held by the scan that may skip a long run of absent keys.
-    pub long_scan_turn: Mutex<()>,
+    pub long_scan_mutex: Mutex<()>,
     /// Permits for open scan cursors, each of which pins a block of every SST run. A holder must
-    /// not wait for `long_scan_turn`, a transaction's lock or the network.
+    /// not wait for `long_scan_mutex`, a transaction's lock or the network.
     pub scan_cursors: Semaphore,
     /// Locks that keep records from expiring. The next router that probes this store takes them,
     /// because only routers can resolve abandoned transactions.

@@ -58,7 +58,7 @@ async fn scan_is_rejected_while_all_cursors_are_open() {
 }
 
 #[tokio::test]
-async fn scan_holds_no_permit_while_it_waits_for_its_turn() {
+async fn scan_holds_no_permit_while_it_waits_for_the_long_scan_mutex() {
     let cluster = Cluster::with_first_range(1).await;
     cluster.write("a", "1").await;
     let mut batch = WriteBatch::default();
@@ -67,13 +67,13 @@ async fn scan_holds_no_permit_while_it_waits_for_its_turn() {
     }
     let ctx = &cluster.store(1).host.ctx;
     ctx.engine.write(batch);
-    let turn = ctx.long_scan_turn.lock().await;
+    let long_scan_guard = ctx.long_scan_mutex.lock().await;
     let waiting = unfinished_scan(&cluster, 20).await;
     assert_eq!(
         ctx.scan_cursors.available_permits(),
         SCAN_CURSORS_PER_WORKER
     );
-    drop(turn);
+    drop(long_scan_guard);
     assert_eq!(waiting.await, Ok(1));
     cluster.stop_all().await;
 }

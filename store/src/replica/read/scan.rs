@@ -35,7 +35,7 @@ use crate::storage::history::{DeletedKeys, ReadError, RevisionCursor};
 /// Cost between two yields.
 const COST_PER_YIELD: usize = 512;
 
-/// Cost of consecutive absent keys that a scan may skip without waiting for its turn.
+/// Cost of consecutive absent keys that a scan may skip without holding `long_scan_mutex`.
 const SHORT_RUN_COST: usize = 4096;
 
 /// Cost at which a page ends, even if it is empty.
@@ -158,7 +158,7 @@ async fn read_page(
     span: &Span,
     revision: Revision,
 ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
-    let mut turn = None;
+    let mut long_scan_guard = None;
     loop {
         // Acquire before opening the view, so that a waiting scan pins no memtables.
         let permit = clock::timeout(CURSOR_TIMEOUT, replica.ctx.scan_cursors.acquire())
@@ -177,15 +177,15 @@ async fn read_page(
             RevisionCursor::new(&view, span, request.reverse, revision, deleted).map_err(failed)?;
         drop(view);
         let mut page = ScanPage::new(request);
-        if fill(&mut page, records, turn.is_some())
+        if fill(&mut page, records, long_scan_guard.is_some())
             .await
             .map_err(failed)?
         {
             return Ok(page.finish());
         }
-        // The scan that has the turn may be waiting for this permit.
+        // The scan that holds the mutex may be waiting for this permit.
         drop(permit);
-        turn = Some(replica.ctx.long_scan_turn.lock().await);
+        long_scan_guard = Some(replica.ctx.long_scan_mutex.lock().await);
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) fn deleted_keys(
 async fn fill(
     page: &mut ScanPage,
     records: RevisionCursor,
-    has_turn: bool,
+    holds_long_scan_mutex: bool,
 ) -> Result<bool, ReadError> {
     let (mut budget, mut run_cost) = (PageBudget::default(), 0);
     for record in records {
@@ -219,7 +219,7 @@ async fn fill(
             break;
         }
         run_cost = if value.is_some() { 0 } else { run_cost + cost };
-        if run_cost > SHORT_RUN_COST && !has_turn {
+        if run_cost > SHORT_RUN_COST && !holds_long_scan_mutex {
             return Ok(false);
         }
         if let Some(stored) = value
