@@ -16,7 +16,7 @@ optimized := "--config profile.dev.package.holdfast-store.opt-level=1" + \
 
 # These recipes share one build, so one can run while another uses its executables.
 long_test := "cargo test " + optimized + \
-    " --workspace --features holdfast-tests/faults,holdfast-bench/etcd"
+    " --workspace --features holdfast-bench/etcd"
 
 [private]
 default:
@@ -103,7 +103,7 @@ workflows:
 # Run Clippy on all targets, with warnings as errors
 lint:
     cargo clippy --workspace --all-targets \
-        --features holdfast-tests/endurance,holdfast-tests/faults,holdfast-bench/etcd -- -D warnings
+        --test endurance --test faults --features holdfast-bench/etcd -- -D warnings
 
 # Build the Rust API documentation, with warnings as errors
 docs:
@@ -132,7 +132,7 @@ test *args:
 [doc("Run the long load tests, or one of them: `just endurance scale_out`")]
 endurance *args:
     cargo test {{optimized}} --config profile.dev.package.holdfast-tests.opt-level=2 \
-        --workspace --features holdfast-tests/endurance --test endurance \
+        --workspace --test endurance \
         -- --test-threads 1 --nocapture {{args}}
 
 # Injects kills, pauses, partitions, packet loss, clock jumps and disk faults into clusters in

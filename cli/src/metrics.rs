@@ -3,7 +3,6 @@
 
 use std::fmt::Write as _;
 
-use holdfast_common::raft;
 use holdfast_common::sequencer_client;
 use holdfast_common::telemetry::catalogue::{
     COMMON_METRICS, Label, LabelValues, Metric, PROCESS_METRICS,
@@ -19,7 +18,7 @@ const SECTIONS: [Section; 7] = [
     ("Store", holdfast_store::metrics::METRICS),
     (
         "Raft log and network (stores and placement members)",
-        raft::metrics::METRICS,
+        holdfast_raft::metrics::METRICS,
     ),
     (
         "Sequencer client (stores and routers)",
@@ -66,12 +65,12 @@ pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
         "store" => vec![
             holdfast_store::metrics::METRICS,
             sequencer_client::METRICS,
-            raft::metrics::METRICS,
+            holdfast_raft::metrics::METRICS,
             disk::METRICS,
         ],
         "placement" => vec![
             holdfast_placement::metrics::METRICS,
-            raft::metrics::METRICS,
+            holdfast_raft::metrics::METRICS,
             disk::METRICS,
         ],
         other => panic!("unknown role {other}"),

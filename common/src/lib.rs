@@ -11,10 +11,7 @@
 //! * [`text`] parses sizes and durations, and escapes data for terminals.
 //! * [`testing`] provides failpoints and deterministic simulation.
 //!
-//! The `raft` feature adds two modules. Placement members and stores need it; routers must not
-//! depend on it.
-//! * `raft` holds the openraft types, the on-disk Raft log and the Raft network.
-//! * `storage` wraps the LSM engine and verifies its WAL.
+//! Raft and storage support is in `holdfast-raft`, on which routers must not depend.
 #![forbid(unsafe_code)]
 
 pub mod env;
@@ -23,12 +20,7 @@ pub mod proto;
 pub mod rpc;
 pub mod security;
 pub mod sequencer_client;
-#[cfg(feature = "raft")]
-pub mod storage;
 pub mod telemetry;
 pub mod testing;
 pub mod text;
 pub mod types;
-
-#[cfg(feature = "raft")]
-pub mod raft;

@@ -1,7 +1,7 @@
 //! Fuzzes the on-disk records of the Raft log.
 
 use bytes::Bytes;
-use holdfast_common::raft::log::records;
+use holdfast_raft::log::records;
 
 use crate::input::Input;
 

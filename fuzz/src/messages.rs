@@ -8,7 +8,7 @@ use holdfast_common::proto::{
     self, access, compaction, feed, hibernation, history, merge, recovery, rollback, router,
     sequencer,
 };
-use holdfast_common::raft::network::fuzzing;
+use holdfast_raft::network::fuzzing;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

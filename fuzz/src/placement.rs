@@ -4,11 +4,11 @@ use std::fs;
 
 use holdfast_common::proto;
 use holdfast_common::proto::placement::StoreHeartbeat;
-use holdfast_common::raft::types::SnapshotMeta;
 use holdfast_placement::cluster::reports::StoreReports;
 use holdfast_placement::fsm::command::{Command, StateChanges};
 use holdfast_placement::fsm::snapshot::StateSnapshot;
 use holdfast_placement::fsm::state::ClusterState;
+use holdfast_raft::types::SnapshotMeta;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::input::{Input, with_temp_dir};

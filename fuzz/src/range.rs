@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
-use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_raft::types::{LogId, StoredMembership};
 use holdfast_store::fsm::apply::{ApplyEffect, ApplyOutput, RowReader};
 use holdfast_store::fsm::command::Command;
 use holdfast_store::fsm::idempotency::IdempotencyTable;

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use holdfast_common::storage::wal;
-use holdfast_common::storage::wal::{MARKER_KEY, SequenceMarker, WalCheckResult};
+use holdfast_raft::storage::wal;
+use holdfast_raft::storage::wal::{MARKER_KEY, SequenceMarker, WalCheckResult};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::input::{Input, with_temp_dir};

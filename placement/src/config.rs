@@ -5,9 +5,9 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_common::raft::network::RaftTimings;
 use holdfast_common::security::tls::TlsFiles;
 use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_raft::network::RaftTimings;
 use serde::{Deserialize, Serialize};
 
 use crate::fsm::member_slot::MemberSlot;

@@ -1,5 +1,5 @@
 //! Metrics of the placement driver, with one recording function per event. For the Raft log and
-//! network metrics, see [`holdfast_common::raft::metrics`].
+//! network metrics, see [`holdfast_raft::metrics`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::raft;
 use holdfast_common::telemetry::catalogue;
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 use holdfast_common::types::ids::StoreId;
@@ -162,7 +161,7 @@ pub const METRICS: &[Metric] = &[
 /// Describes every metric and initializes its series.
 pub fn describe() {
     catalogue::describe(METRICS);
-    raft::metrics::init();
+    holdfast_raft::metrics::init();
     set_leader(false);
     reset_leader_gauges();
     for kind in WORK_KINDS {

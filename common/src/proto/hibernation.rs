@@ -49,7 +49,7 @@ pub struct WakeRequest {
 }
 
 /// Asks a store to promise that its replicas will not vote against the sender's hibernated leaders.
-/// See [leader fortification](crate::raft::fortification).
+/// See `holdfast_raft::fortification`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SupportRequest {
     /// The requesting store.

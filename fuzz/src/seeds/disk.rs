@@ -5,10 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
-use holdfast_common::raft::log::records;
-use holdfast_common::raft::types::{
-    self, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership, Vote,
-};
 use holdfast_common::types::ids::{
     ClusterId, LeaseId, MemberId, RangeId, ReplicaId, SessionId, StoreId,
 };
@@ -19,6 +15,10 @@ use holdfast_placement::fsm::settings::Settings;
 use holdfast_placement::fsm::snapshot::StateSnapshot;
 use holdfast_placement::fsm::state::{ClusterState, MemberRecord, StoreIntent};
 use holdfast_placement::operator::{OperatorIntent, OperatorKind};
+use holdfast_raft::log::records;
+use holdfast_raft::types::{
+    self, Entry, LogId, Membership, Node, Payload, SnapshotMeta, StoredMembership, Vote,
+};
 use holdfast_store::fsm::command::{BatchHeader, Command, CommitMerge, Split, Write};
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::fsm::sessions::{SessionMeta, SessionTable, WriteId};

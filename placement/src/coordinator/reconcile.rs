@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use holdfast_common::raft::types::Node;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
+use holdfast_raft::types::Node;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::proto;
 use holdfast_common::proto::raft as wire;
-use holdfast_common::raft::types::{
+use holdfast_raft::types::{
     LogId, Membership, Node, SnapshotMeta, Spool, StoredMembership, checked_membership,
 };
 use parking_lot::Mutex;

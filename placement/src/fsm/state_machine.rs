@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use holdfast_common::proto;
-use holdfast_common::raft::types::{
+use holdfast_common::testing::failpoint;
+use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_raft::types::{
     ApplyResult, Command as Encoded, LogId, Payload, Snapshot, SnapshotData, SnapshotMeta,
     StoredMembership, TimedApplyResult, TypeConfig,
 };
-use holdfast_common::testing::failpoint;
-use holdfast_common::testing::failpoint::CrashPoint;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::{RwLock, RwLockReadGuard};
 
@@ -282,8 +282,8 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::Path;
 
-    use holdfast_common::raft::types::{Membership, Node, Spool};
     use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
+    use holdfast_raft::types::{Membership, Node, Spool};
 
     use super::*;
     use crate::fsm::state::MemberRecord;

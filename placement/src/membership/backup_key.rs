@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use holdfast_common::proto;
 use holdfast_common::proto::rollback::{ConfigBackup, ConfigVersion};
-use holdfast_common::raft::log::{self, LocalWrite, LogEngine};
+use holdfast_raft::log::{self, LocalWrite, LogEngine};
 use ring::hmac;
 
 use crate::fsm::rollback::ClusterConfig;

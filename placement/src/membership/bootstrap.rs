@@ -17,7 +17,7 @@
 //! **Restart.** A member announces itself at every start. This updates its addresses, and lets a
 //! member that was removed in the meantime find out.
 //!
-//! **Rollback.** A member whose disk was [rolled back](holdfast_common::raft::rollback) has lost
+//! **Rollback.** A member whose disk was [rolled back](holdfast_raft::rollback) has lost
 //! votes too. It asks the leader to remove it, moves its data aside and joins as a new member.
 
 use std::collections::BTreeMap;

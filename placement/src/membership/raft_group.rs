@@ -11,14 +11,14 @@ use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::placement::{Error, MemberStatus};
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::proto::{self};
-use holdfast_common::raft::log::LogEngine;
-use holdfast_common::raft::network::{AddressResolver, MessageLeader, RaftGroups};
-use holdfast_common::raft::rollback::RollbackDetector;
-use holdfast_common::raft::types::{
-    Callback, Command as Encoded, CommittedLeaderId, Payload, Raft, TypeConfig,
-};
 use holdfast_common::rpc::Client;
 use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
+use holdfast_raft::log::LogEngine;
+use holdfast_raft::network::{AddressResolver, MessageLeader, RaftGroups};
+use holdfast_raft::rollback::RollbackDetector;
+use holdfast_raft::types::{
+    Callback, Command as Encoded, CommittedLeaderId, Payload, Raft, TypeConfig,
+};
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError};

@@ -10,16 +10,16 @@ use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::MemberStatus;
-use holdfast_common::raft::log::{LogEngine, LogOptions, OpenError};
-use holdfast_common::raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
-use holdfast_common::raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
-use holdfast_common::raft::types::{Node, Raft};
 use holdfast_common::rpc::{
     Client, ClientConfig, ClusterIdCell, PeerInfo, Role, Server, ServerConfig,
 };
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
+use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
+use holdfast_raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
+use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
+use holdfast_raft::types::{Node, Raft};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 

@@ -19,10 +19,10 @@ use holdfast_common::proto::placement::{
 use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
-use holdfast_common::raft::network::{Inbound, is_raft};
 use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{MemberId, StoreId};
+use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

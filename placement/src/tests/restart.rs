@@ -1,9 +1,9 @@
 //! Tests of a member's on-disk state after a crash.
 
 use futures::stream;
-use holdfast_common::raft::log::{LogEngine, LogOptions};
-use holdfast_common::raft::types::{Entry, LogId, Payload};
 use holdfast_common::types::ids::MemberId;
+use holdfast_raft::log::{LogEngine, LogOptions};
+use holdfast_raft::types::{Entry, LogId, Payload};
 use openraft::storage::{
     RaftLogReader, RaftLogStorage, RaftLogStorageExt, RaftSnapshotBuilder, RaftStateMachine,
 };

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_common::proto::placement::{StepError, VoterChange};
-use holdfast_common::raft::types::{Membership, Node, StoredMembership};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::ReplicaId;
 use holdfast_common::types::range::Replica as Member;
+use holdfast_raft::types::{Membership, Node, StoredMembership};
 use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 

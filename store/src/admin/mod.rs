@@ -19,9 +19,9 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::raft::types::TypeConfig;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
+use holdfast_raft::types::TypeConfig;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 pub(crate) use split::SplitOrder;
 

@@ -13,9 +13,9 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::merge::CommitMergeRequest as MergeRequest;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
-use holdfast_common::raft::types::LogId;
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
+use holdfast_raft::types::LogId;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::commit_merge::store_ids;

@@ -3,7 +3,7 @@
 use holdfast_common::env::clock;
 use holdfast_common::proto;
 use holdfast_common::proto::placement::StepError;
-use holdfast_common::raft::types::{Callback, Command as EncodedCommand, LeaderId, TypeConfig};
+use holdfast_raft::types::{Callback, Command as EncodedCommand, LeaderId, TypeConfig};
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResult;
 use openraft::raft::linearizable_read::LinearizerOption;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::StepError;
-use holdfast_common::raft::types::TypeConfig;
 use holdfast_common::types::ids::ReplicaId;
+use holdfast_raft::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 

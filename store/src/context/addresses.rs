@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::proto::placement::StoreRoute;
-use holdfast_common::raft::log::{self, LocalWrite, LogEngine};
-use holdfast_common::raft::network::AddressResolver;
 use holdfast_common::types::ids::StoreId;
+use holdfast_raft::log::{self, LocalWrite, LogEngine};
+use holdfast_raft::network::AddressResolver;
 use parking_lot::RwLock;
 
 /// Key prefix in the Raft log database: store ID (8 bytes, big endian) → address.
@@ -84,7 +84,7 @@ impl AddressResolver for StoreAddresses {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::raft::log::LogOptions;
+    use holdfast_raft::log::LogOptions;
 
     use super::*;
 

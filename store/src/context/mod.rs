@@ -21,10 +21,10 @@ use std::time::Duration;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::compaction::CompactionState;
 use holdfast_common::proto::txn::LockInfo;
-use holdfast_common::raft::network::SnapshotStaging;
 use holdfast_common::rpc::{Client, PeerLeases};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::StoreId;
+use holdfast_raft::network::SnapshotStaging;
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::raft::types::LogId;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::LogId;
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::sequencer::SequencerState;

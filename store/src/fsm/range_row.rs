@@ -24,11 +24,11 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto;
 use holdfast_common::proto::txn::TxnTimestamp;
-use holdfast_common::raft::types::{LogId, Membership, Node, StoredMembership, checked_membership};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::{LogId, Membership, Node, StoredMembership, checked_membership};
 
 use super::idempotency::IdempotencyTable;
 use super::sequencer::SequencerState;

@@ -16,10 +16,10 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::PingRequest;
 use holdfast_common::proto::method;
-use holdfast_common::raft::log::LogEngine;
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::{proto, rpc};
+use holdfast_raft::log::LogEngine;
 
 use super::stall_guard::StallGuard;
 use super::{store_support, wake_queue};

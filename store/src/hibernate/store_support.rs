@@ -1,5 +1,5 @@
 //! Store-level support for the leases of hibernated leaders. See [leader
-//! fortification](holdfast_common::raft::fortification) for the safety argument.
+//! fortification](holdfast_raft::fortification) for the safety argument.
 //!
 //! A hibernated leader sends no heartbeats, so its lease expires. The next read uses ReadIndex and
 //! marks the range as being read. From the next heartbeat interval on, the followers' stores

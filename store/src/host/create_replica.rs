@@ -6,11 +6,11 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::proto::txn::TxnTimestamp;
-use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica as Member, Role};
+use holdfast_raft::types::{LogId, StoredMembership};
 
 use super::{Error, Host, RangeGuard};
 use crate::fsm::apply::INITIAL_LOG_INDEX;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::raft::SnapshotHeader;
-use holdfast_common::raft::network::{MessageLeader, RaftGroups};
-use holdfast_common::raft::rollback::RollbackDetector;
-use holdfast_common::raft::types::Raft;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_raft::network::{MessageLeader, RaftGroups};
+use holdfast_raft::rollback::RollbackDetector;
+use holdfast_raft::types::Raft;
 use tokio::sync::Notify;
 
 use super::Host;

@@ -29,11 +29,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::StepError;
-use holdfast_common::raft::log::LogEngine;
-use holdfast_common::raft::network::{CanDelayCommit, Outbound, RaftTimings};
-use holdfast_common::raft::rollback::RollbackDetector;
-use holdfast_common::raft::types::{Raft, TypeConfig};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_raft::log::LogEngine;
+use holdfast_raft::network::{CanDelayCommit, Outbound, RaftTimings};
+use holdfast_raft::rollback::RollbackDetector;
+use holdfast_raft::types::{Raft, TypeConfig};
 use openraft::errors::RaftError;
 use openraft::{Config, ConfigError};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
@@ -64,7 +64,7 @@ pub enum Error {
     Machine(#[from] OpenError),
     /// The Raft log engine failed.
     #[error(transparent)]
-    Log(#[from] holdfast_common::raft::log::Error),
+    Log(#[from] holdfast_raft::log::Error),
     /// The data engine failed.
     #[error(transparent)]
     Engine(#[from] crate::storage::engine::Error),
@@ -397,7 +397,7 @@ impl Host {
         self.ctx.dirty_ranges.mark_all();
     }
 
-    fn log_failed(&self, error: &holdfast_common::raft::log::Error) -> StepError {
+    fn log_failed(&self, error: &holdfast_raft::log::Error) -> StepError {
         self.ctx
             .fatal
             .raise(format!("Raft log engine failed: {error}"));

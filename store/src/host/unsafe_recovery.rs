@@ -11,10 +11,10 @@ use holdfast_common::proto::recovery::{
     LogEnd, MAX_STATUS_RANGES, RecoverRequest, SurvivingReplica,
 };
 use holdfast_common::proto::sequencer::MAX_GENERATION;
-use holdfast_common::raft::log;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::log;
 use openraft::LinearizerOption;
 use tokio_util::task::TaskTracker;
 

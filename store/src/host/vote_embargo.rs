@@ -13,9 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::raft::log;
-use holdfast_common::raft::log::{LocalWrite, LogEngine};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_raft::log;
+use holdfast_raft::log::{LocalWrite, LogEngine};
 
 use super::Host;
 use crate::context::lease_config::LeaseConfig;

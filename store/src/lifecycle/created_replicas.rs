@@ -1,9 +1,9 @@
 //! Durable record of the replicas that were created uninitialized.
 
 use bytes::Bytes;
-use holdfast_common::raft::log;
-use holdfast_common::raft::log::{LocalWrite, LogEngine};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_raft::log;
+use holdfast_raft::log::{LocalWrite, LogEngine};
 
 /// Key prefix of the [`CreatedReplicas`] records.
 const CREATED: &[u8] = b"created/";

@@ -16,11 +16,11 @@ use std::io;
 
 use bytes::Bytes;
 use holdfast_common::env::blocking;
-use holdfast_common::raft::log::LogEngine;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
+use holdfast_raft::log::LogEngine;
 
 use super::local_state;
 use super::local_state::LocalState;
@@ -46,7 +46,7 @@ pub enum Error {
     Engine(#[from] engine::Error),
     /// The Raft log engine failed.
     #[error(transparent)]
-    Log(#[from] holdfast_common::raft::log::Error),
+    Log(#[from] holdfast_raft::log::Error),
     /// The store's local state could not be read or written.
     #[error(transparent)]
     LocalState(#[from] local_state::Error),

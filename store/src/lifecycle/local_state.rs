@@ -14,10 +14,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use holdfast_common::raft::log::{self, LocalWrite, LogEngine};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Epoch;
+use holdfast_raft::log::{self, LocalWrite, LogEngine};
 use parking_lot::RwLock;
 
 use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};

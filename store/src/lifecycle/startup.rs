@@ -5,10 +5,10 @@
 //! is then replayed. Two conditions are fatal: data that is older than the start of the retained
 //! log ([`Error::DataBehindLog`]), and two ranges that overlap.
 
-use holdfast_common::raft::log::{LogBounds, LogEngine};
-use holdfast_common::raft::types::LogId;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
+use holdfast_raft::log::{LogBounds, LogEngine};
+use holdfast_raft::types::LogId;
 
 use super::local_state::LocalState;
 use super::{destroy, local_state, subsume};
@@ -52,7 +52,7 @@ pub enum Error {
     Engine(#[from] engine::Error),
     /// The Raft log engine failed.
     #[error(transparent)]
-    Log(#[from] holdfast_common::raft::log::Error),
+    Log(#[from] holdfast_raft::log::Error),
     /// The store's local state could not be read or written.
     #[error(transparent)]
     LocalState(#[from] local_state::Error),
@@ -221,11 +221,11 @@ fn check_no_overlap(stored: &[StoredReplica]) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use holdfast_common::raft::log::LogOptions;
-    use holdfast_common::raft::types::{StoredMembership, Vote};
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Key;
     use holdfast_common::types::range::{Descriptor, Epoch};
+    use holdfast_raft::log::LogOptions;
+    use holdfast_raft::types::{StoredMembership, Vote};
     use openraft::storage::RaftLogStorage;
     use tempfile::TempDir;
 

@@ -15,11 +15,11 @@
 use std::io;
 use std::sync::Arc;
 
-use holdfast_common::raft::log::LogEngine;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
+use holdfast_raft::log::LogEngine;
 
 use super::destroy;
 use super::local_state::LocalState;

@@ -22,11 +22,11 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, stream};
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::txn::TxnTimestamp;
-use holdfast_common::raft::log::LogEngine;
-use holdfast_common::raft::types::{LogId, StoredMembership};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Epoch, Replica, Role};
+use holdfast_raft::log::LogEngine;
+use holdfast_raft::types::{LogId, StoredMembership};
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 
@@ -55,7 +55,7 @@ pub enum Error {
     Engine(#[from] engine::Error),
     /// The Raft log engine failed.
     #[error(transparent)]
-    Log(#[from] holdfast_common::raft::log::Error),
+    Log(#[from] holdfast_raft::log::Error),
     /// The store's local state could not be read or written.
     #[error(transparent)]
     LocalState(#[from] local_state::Error),

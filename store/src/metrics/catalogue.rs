@@ -1,5 +1,5 @@
 //! Names, labels and help text of the store's metrics. For the Raft log and transport, see
-//! [`holdfast_common::raft::metrics`].
+//! [`holdfast_raft::metrics`].
 
 use holdfast_common::telemetry::catalogue::{Label, Metric};
 

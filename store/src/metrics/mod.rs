@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use holdfast_common::proto::consistency_check::CheckOutcome;
 use holdfast_common::proto::placement::Capacity;
-use holdfast_common::raft;
 use holdfast_common::telemetry::catalogue::describe;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
@@ -310,7 +309,7 @@ static HANDLES: LazyLock<Handles> = LazyLock::new(|| Handles {
 /// Describes all metrics and initializes every series to zero.
 pub(crate) fn init() {
     describe(METRICS);
-    raft::metrics::init();
+    holdfast_raft::metrics::init();
     sequencer::set_leader_state(None);
     leases::set_totals(0, 0, 0);
     LazyLock::force(&HANDLES);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use holdfast_common::raft::types::TypeConfig;
+use holdfast_raft::types::TypeConfig;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;

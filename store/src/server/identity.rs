@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::LOCK_FILE;
 use holdfast_common::env::{clock, data_dir};
-use holdfast_common::raft::rollback::DiskRollback;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_raft::rollback::DiskRollback;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 

@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use holdfast_common::raft::log;
+use holdfast_raft::log;
 
 use crate::storage::engine;
 

@@ -14,8 +14,8 @@ pub(crate) mod service;
 pub mod verify;
 
 use holdfast_common::placement_client;
-use holdfast_common::raft::rollback::DiskRollback;
 use holdfast_common::security::tls;
+use holdfast_raft::rollback::DiskRollback;
 
 /// Error that prevents a store from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]

@@ -9,17 +9,15 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
-use holdfast_common::raft::log;
-use holdfast_common::raft::log::LogEngine;
-use holdfast_common::raft::network::{
-    Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging,
-};
-use holdfast_common::raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::sequencer_client::SequencerClient;
-use holdfast_common::storage::wal;
 use holdfast_common::types::ids::StoreId;
+use holdfast_raft::log;
+use holdfast_raft::log::LogEngine;
+use holdfast_raft::network::{Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging};
+use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
+use holdfast_raft::storage::wal;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -7,7 +7,7 @@
 //! contents of the directory move to `quarantine-<time>`, and the process starts as a **new** store
 //! whose replicas are rebuilt from the other stores.
 //!
-//! A directory that was [rolled back](holdfast_common::raft::rollback) is quarantined in the same
+//! A directory that was [rolled back](holdfast_raft::rollback) is quarantined in the same
 //! way. Its disk is not faulty, so it is rebuilt even without `rebuild_corrupt`.
 //!
 //! A failure with an unknown cause leaves a [verification request](request_verification), the
@@ -19,8 +19,8 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use holdfast_common::env::{clock, data_dir};
-use holdfast_common::storage::wal;
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_raft::storage::wal;
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
 

@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use holdfast_common::env::blocking;
-use holdfast_common::raft::log::{self, LogEngine};
-use holdfast_common::raft::types::{Entry, Payload};
-use holdfast_common::storage::wal;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
+use holdfast_raft::log::{self, LogEngine};
+use holdfast_raft::storage::wal;
+use holdfast_raft::types::{Entry, Payload};
 use serde::Serialize;
 use tokio::runtime::Handle;
 

@@ -2,10 +2,10 @@
 
 use holdfast_common::proto::kv::{IdempotencyKey, IdempotentWriteRequest};
 use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
-use holdfast_common::raft::types::Command;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::Command;
 
 use super::split::{RIGHT, split};
 use super::*;

@@ -7,11 +7,11 @@ use std::sync::atomic::Ordering;
 
 use holdfast_common::proto::kv::{Consistency, Error, TargetRange, WriteOutcome};
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::raft::network::RaftGroups;
-use holdfast_common::raft::types::{ApplyResult, SnapshotData};
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Replica as Member, Role};
+use holdfast_raft::network::RaftGroups;
+use holdfast_raft::types::{ApplyResult, SnapshotData};
 use tempfile::TempDir;
 
 use super::split::RIGHT;
@@ -297,7 +297,7 @@ async fn write_logged_after_freeze_is_not_applied() {
             .into()]
         .iter(),
     );
-    let command = holdfast_common::raft::types::Command(write);
+    let command = holdfast_raft::types::Command(write);
     let response = replica.raft.client_write(command).await.unwrap();
     let responses = response.data.0;
     assert!(

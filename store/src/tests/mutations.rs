@@ -8,10 +8,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use holdfast_common::raft::log::{self, LocalWrite, LogBounds, LogEngine};
-use holdfast_common::raft::types::{Command, Entry, LogId, Payload, Vote};
-use holdfast_common::storage::wal;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_raft::log::{self, LocalWrite, LogBounds, LogEngine};
+use holdfast_raft::storage::wal;
+use holdfast_raft::types::{Command, Entry, LogId, Payload, Vote};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use tempfile::TempDir;
 

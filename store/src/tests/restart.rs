@@ -1,7 +1,7 @@
 //! Tests of restarts: acknowledged writes, lease promises and created replicas all survive.
 
 use holdfast_common::proto::placement::Step;
-use holdfast_common::raft::network::RaftGroups;
+use holdfast_raft::network::RaftGroups;
 
 use super::{Cluster, FIRST, Timers, eventually, replica};
 use crate::server::{graceful_shutdown, quarantine};

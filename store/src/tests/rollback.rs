@@ -2,8 +2,8 @@
 //! driver's ID allocator.
 
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::raft::log::{LogEngine, LogOptions};
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_raft::log::{LogEngine, LogOptions};
 
 use super::split::{RIGHT, split};
 use super::{Cluster, FIRST, Timers, await_dir_released, eventually, key, replica};

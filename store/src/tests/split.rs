@@ -3,10 +3,10 @@
 use futures::FutureExt as _;
 use holdfast_common::proto::kv::{Consistency, Error};
 use holdfast_common::proto::placement::{Step, StepError};
-use holdfast_common::raft::types::Vote;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Replica, Role};
+use holdfast_raft::types::Vote;
 use openraft::storage::RaftLogStorage;
 
 use super::{Cluster, FIRST, Timers, eventually, key, replica};

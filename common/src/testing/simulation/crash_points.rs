@@ -83,7 +83,7 @@ impl SimWorld {
 }
 
 /// Returns true if the current process has crashed, in which case its writes are not visible.
-pub(crate) fn has_crashed() -> bool {
+pub fn has_crashed() -> bool {
     super::current_machine().is_some_and(|context| {
         context
             .world

@@ -118,6 +118,11 @@ pub(crate) fn current_machine() -> Option<MachineContext> {
     CURRENT_MACHINE.with_borrow(Clone::clone)
 }
 
+/// Returns the simulation that the currently running machine belongs to, if any.
+pub fn current_world() -> Option<Arc<SimWorld>> {
+    current_machine().map(|current| current.world)
+}
+
 /// Delays a revision allocation response until the current machine has a
 /// [permit](SimWorld::allocation_permits). Returns at once outside a simulation.
 pub async fn delay_allocation() {

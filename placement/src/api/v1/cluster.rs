@@ -8,8 +8,8 @@ use axum::extract::RawQuery;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use futures::future::join_all;
-use holdfast_common::raft::types::Membership;
 use holdfast_common::types::ids::{MemberId, ReplicaId};
+use holdfast_raft::types::Membership;
 use openraft::async_runtime::watch::WatchReceiver;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -300,7 +300,7 @@ fn find_member(ctx: &LeaderContext, name: &str) -> Result<MemberId, Problem> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::raft::types::Node;
+    use holdfast_raft::types::Node;
 
     use super::*;
 

@@ -12,9 +12,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::PingResponse;
-use holdfast_common::raft::log::DiskStallMonitor;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::{proto, rpc};
+use holdfast_raft::log::DiskStallMonitor;
 
 use self::liveness::StoreLiveness;
 use self::overload::ActiveReplicas;

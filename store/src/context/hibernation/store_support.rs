@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::MAX_REPLICAS;
-use holdfast_common::raft::fortification::Support;
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_raft::fortification::Support;
 use parking_lot::Mutex;
 
 /// Time for which a store's support is still renewed after a read last relied on it.

@@ -167,11 +167,11 @@ mod tests {
 
     use bytes::Bytes;
     use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
-    use holdfast_common::raft::types::LogId;
     use holdfast_common::types::ids::{RangeId, ReplicaId, SessionId, StoreId};
     use holdfast_common::types::key::{Key, Span};
     use holdfast_common::types::range::{Epoch, Replica, Role};
     use holdfast_common::types::revision::Revision;
+    use holdfast_raft::types::LogId;
 
     use super::*;
     use crate::fsm::apply::{RowReader, apply};

@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_common::proto::history::Change;
-use holdfast_common::raft::types::LogId;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::LogId;
 pub use result::{
     CommandResult, MergeRejection, MergeResult, SplitRejection, SplitResult, WriteResults,
 };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use holdfast_common::proto::{self, kv, sequencer};
-use holdfast_common::raft::types::ApplyResult;
+use holdfast_raft::types::ApplyResult;
 use serde::{Deserialize, Serialize};
 
 /// The result of [`Command::Writes`](crate::fsm::command::Command::Writes): one item per write, in

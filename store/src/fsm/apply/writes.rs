@@ -8,11 +8,11 @@ use holdfast_common::proto::kv::{
     self, CommittedTxn, Condition, IdempotencyKey, Mutation, WriteOutcome,
 };
 use holdfast_common::proto::txn::TxnStep;
-use holdfast_common::raft::types::LogId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::LogId;
 
 use super::record_buffer::{ChangeOrder, RecordBuffer, StoredRecord};
 use super::txn_steps::decide;

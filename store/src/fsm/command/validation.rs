@@ -264,11 +264,11 @@ mod tests {
     use bytes::Bytes;
     use holdfast_common::proto::kv::{IdempotencyKey, Relation};
     use holdfast_common::proto::txn::{PreparedTxn, TxnId, TxnTimestamp};
-    use holdfast_common::raft::types::LogId;
     use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, StoreId};
     use holdfast_common::types::limits::MAX_KEY_BYTES;
     use holdfast_common::types::range::Descriptor;
     use holdfast_common::types::revision::Revision;
+    use holdfast_raft::types::LogId;
     use proptest::prelude::*;
     use proptest::sample::select;
 

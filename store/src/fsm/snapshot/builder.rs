@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::raft::types::{Snapshot, SnapshotData, SnapshotMeta, Spool, TypeConfig};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
+use holdfast_raft::types::{Snapshot, SnapshotData, SnapshotMeta, Spool, TypeConfig};
 use openraft::storage::RaftSnapshotBuilder;
 
 use super::format::{Error, SnapshotWriter};

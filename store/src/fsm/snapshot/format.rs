@@ -329,9 +329,9 @@ fn read_exact(file: &mut impl Read, buffer: &mut [u8]) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::raft::types::{LogId, StoredMembership};
     use holdfast_common::types::ids::ReplicaId;
     use holdfast_common::types::key::Span;
+    use holdfast_raft::types::{LogId, StoredMembership};
     use tempfile::TempDir;
 
     use super::*;

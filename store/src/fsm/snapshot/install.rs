@@ -15,11 +15,11 @@ use std::path::Path;
 use std::{io, iter};
 
 use bytes::Bytes;
-use holdfast_common::raft::types::SnapshotMeta;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
+use holdfast_raft::types::SnapshotMeta;
 
 use super::format::{self, SnapshotHeader, SnapshotReader};
 use crate::fsm::range_row::RangeRow;

@@ -18,16 +18,16 @@ use futures::{Stream, StreamExt, stream};
 use holdfast_common::env::blocking;
 use holdfast_common::env::clock;
 use holdfast_common::proto::kv::Mutation;
-use holdfast_common::raft::log::GroupLog;
-use holdfast_common::raft::types;
-use holdfast_common::raft::types::{
-    ApplyResult, LogId, Membership, Payload, Snapshot, SnapshotData, SnapshotMeta,
-    StoredMembership, TypeConfig,
-};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
+use holdfast_raft::log::GroupLog;
+use holdfast_raft::types;
+use holdfast_raft::types::{
+    ApplyResult, LogId, Membership, Payload, Snapshot, SnapshotData, SnapshotMeta,
+    StoredMembership, TypeConfig,
+};
 use openraft::RaftLogReader;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 

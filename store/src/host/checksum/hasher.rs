@@ -147,9 +147,9 @@ fn interval_after(key: &Bytes, interval: Interval) -> Interval {
 #[cfg(test)]
 mod tests {
     use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
-    use holdfast_common::raft::types::{LogId as RaftLogId, Membership, Node, StoredMembership};
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Span;
+    use holdfast_raft::types::{LogId as RaftLogId, Membership, Node, StoredMembership};
 
     use super::*;
     use crate::fsm::state::MergeState;

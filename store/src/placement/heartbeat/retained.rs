@@ -5,8 +5,8 @@ use holdfast_common::proto::placement::{RegisterRequest, ReplicaReport};
 use holdfast_common::proto::rollback::{
     ConfigBackup, IdWatermarks, RestoreStateRequest, SeenState, registration_hash,
 };
-use holdfast_common::raft::log::LogEngine;
 use holdfast_common::types::ids::StoreId;
+use holdfast_raft::log::LogEngine;
 
 /// Keys of the local records in the Raft log engine.
 const IDS_KEY: &[u8] = b"placement/ids";

@@ -1,7 +1,7 @@
 //! Leader fortification for one replica: a hibernated leader holds its lease while a quorum has
 //! fortified it and their stores renew their support.
 //!
-//! See [fortification](holdfast_common::raft::fortification) for the safety argument and [store
+//! See [fortification](holdfast_raft::fortification) for the safety argument and [store
 //! support](crate::context::hibernation::store_support) for the messages between stores.
 
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::ExpectedLeader;
 use holdfast_common::proto::raft::Route;
-use holdfast_common::raft::fortification::Support;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
+use holdfast_raft::fortification::Support;
 use parking_lot::Mutex;
 
 use super::policy::HibernateState;

@@ -11,9 +11,9 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{CountRequest, CountResponse, Error};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
-use holdfast_common::storage::lsm::ScannedKey;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::storage::lsm::ScannedKey;
 
 use super::history::read_blocking;
 use super::scan::deleted_keys;

@@ -20,9 +20,9 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::kv::{Consistency, Error, Row, ScanRequest, ScanResponse};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
-use holdfast_common::storage::lsm::ScannedKey;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::storage::lsm::ScannedKey;
 
 use super::history::{open_view, range_row, read_failed};
 use super::page::{ScanPage, span_before};

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::raft::types::{LogId, Vote};
+use holdfast_raft::types::{LogId, Vote};
 use openraft::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use parking_lot::Mutex;

@@ -27,9 +27,9 @@ use holdfast_common::proto::merge::CommitMergeRequest;
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
-use holdfast_common::raft::network::{Inbound, is_raft};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::types::ids::{IdHash, StoreId};
+use holdfast_raft::network::{Inbound, is_raft};
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 

@@ -13,12 +13,12 @@ use std::{io, mem, thread};
 use bytes::Bytes;
 use fjall::PersistMode;
 use holdfast_common::env::clock;
-use holdfast_common::storage::lsm::{Database, KeyspaceWrite};
-use holdfast_common::storage::stats::SstStatsTracker;
-use holdfast_common::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_common::telemetry::disk;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_raft::storage::lsm::{Database, KeyspaceWrite};
+use holdfast_raft::storage::stats::SstStatsTracker;
+use holdfast_raft::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 

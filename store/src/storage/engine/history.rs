@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use holdfast_common::storage::lsm::{GarbageFilter, KeyspaceWrite};
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::storage::lsm::{GarbageFilter, KeyspaceWrite};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{DATA, Engine, Error, Row, WriteBatch};

@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use holdfast_common::storage::lsm::Database;
-use holdfast_common::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
-use holdfast_common::storage::{lsm, wal};
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::storage::lsm::Database;
+use holdfast_raft::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
+use holdfast_raft::storage::{lsm, wal};
 
 use super::error::OpenError;
 use super::history::HistoryState;

@@ -5,9 +5,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::storage::lsm;
-use holdfast_common::storage::lsm::Snapshot;
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::storage::lsm;
+use holdfast_raft::storage::lsm::Snapshot;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

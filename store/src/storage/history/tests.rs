@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use holdfast_common::proto::feed::{FeedChange, Projection};
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
 use holdfast_common::proto::kv::{Record, TargetRange};
-use holdfast_common::storage::lsm::SEEK_COST;
 use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Span;
+use holdfast_raft::storage::lsm::SEEK_COST;
 use rand::prelude::*;
 use tempfile::TempDir;
 

@@ -4,11 +4,11 @@ use std::path::Path;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use holdfast_common::proto::kv::{Condition, Mutation};
-use holdfast_common::raft::types::{self, Entry, Membership, Node, Payload};
 use holdfast_common::types::ids::{LeaseId, SessionId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_raft::types::{self, Entry, Membership, Node, Payload};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 

@@ -1,0 +1,316 @@
+//! Group commit: a single writer thread that commits the writes of many Raft groups with one batch
+//! and one fsync.
+//!
+//! fjall has no group commit, so callers that sync individually would queue up behind each other's
+//! fsyncs. Instead, all writes to the log database (appends, truncations, votes and purges of all
+//! groups, and local records) go through one queue. This thread commits them in arrival order,
+//! batching those that arrived during the previous fsync. Raft requires votes and appends to be
+//! persisted in order. The WAL is also replayed in order, so a crash always preserves a prefix of
+//! the submitted writes.
+//!
+//! Any error is fatal. After a failed write or fsync the state on disk is unknown, and a second
+//! fsync would report success for pages that the kernel has already dropped. All pending writes and
+//! all later calls fail.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::{self, JoinHandle};
+
+use bytes::Bytes;
+use holdfast_common::env::clock;
+use holdfast_common::testing::failpoint;
+use holdfast_common::testing::failpoint::CrashPoint;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+
+use super::compaction_filter::PurgeFilterUpdate;
+use super::database::{KEYSPACES, LogDatabase, LogKeyspace, LogRow};
+use super::error::Error;
+use super::health::LogHealth;
+use super::keys::{self, GroupId};
+use super::metrics::LogMetrics;
+use super::queue::{LogWrite, LogWriteQueue, TakeResult};
+use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
+
+/// Minimum fsync latency of a simulated disk. The maximum is twice as long.
+#[cfg(feature = "simulation")]
+const SIMULATED_SYNC_LATENCY: std::time::Duration = std::time::Duration::from_millis(1);
+
+/// A batch that has been written but is not durable yet.
+struct WrittenBatch {
+    batch_number: u64,
+    /// Number of log entries in the batch.
+    entries: usize,
+    bytes: usize,
+    /// True if any write in the batch requires an fsync.
+    needs_sync: bool,
+}
+
+/// State owned by the committer thread.
+pub(super) struct LogCommitter {
+    pub(super) database: Arc<LogDatabase>,
+    pub(super) queue: Arc<LogWriteQueue>,
+    pub(super) health: Arc<LogHealth>,
+    pub(super) ack_file: AckFile,
+    pub(super) metrics: LogMetrics,
+    /// The runtime that the committer enters to run callbacks.
+    pub(super) runtime: Option<Handle>,
+    /// Purge index of each group that was purged since the last sync. These entries must be kept,
+    /// because a power failure may undo the purge.
+    pub(super) unsynced_purges: HashMap<GroupId, u64>,
+    /// Number of the last committed batch, shared with the engine.
+    pub(super) commits: Arc<AtomicU64>,
+    /// Number of the last durable batch.
+    pub(super) last_durable: watch::Sender<u64>,
+}
+
+impl LogCommitter {
+    /// Commits batches until the queue is closed and empty, or an error occurs.
+    fn run(mut self) {
+        let _panic_guard = PanicGuard {
+            queue: Arc::clone(&self.queue),
+            health: Arc::clone(&self.health),
+        };
+        // Callbacks run on this thread, so it must enter the runtime.
+        let runtime = self.runtime.clone();
+        let _entered = runtime.as_ref().map(Handle::enter);
+        let mut writes = Vec::new();
+        let mut rows = Vec::new();
+        while self.queue.take(&mut writes, true) != TakeResult::Closed {
+            self.mark_batch_start(&writes);
+            let result = self
+                .commit(&mut writes, &mut rows)
+                .and_then(|batch| self.persist(&batch));
+            self.health.stall_monitor.end();
+            if let Err(error) = result {
+                return self.fail_all(error, writes);
+            }
+            self.complete_writes(&mut writes);
+        }
+        if let Err(error) = self.database.sync() {
+            self.fail_all(error, writes);
+        }
+    }
+
+    /// Like [`run`](Self::run), but as a task on a simulated machine, with simulated fsync latency.
+    #[cfg(feature = "simulation")]
+    async fn run_simulated(mut self) {
+        let mut writes = Vec::new();
+        let mut rows = Vec::new();
+        loop {
+            match self.queue.take(&mut writes, false) {
+                TakeResult::Closed => break,
+                TakeResult::Empty => {
+                    self.queue.wait_for_writes().await;
+                    continue;
+                }
+                TakeResult::Writes => {}
+            }
+            self.mark_batch_start(&writes);
+            let result = match self.commit(&mut writes, &mut rows) {
+                Ok(batch) => {
+                    clock::sleep(clock::jittered(SIMULATED_SYNC_LATENCY)).await;
+                    self.persist(&batch)
+                }
+                Err(error) => Err(error),
+            };
+            self.health.stall_monitor.end();
+            if let Err(error) = result {
+                return self.fail_all(error, writes);
+            }
+            self.complete_writes(&mut writes);
+        }
+        if let Err(error) = self.database.sync() {
+            self.fail_all(error, writes);
+        }
+    }
+
+    /// Reports the start of a batch, and the submission time of its oldest append, to the stall
+    /// monitor.
+    fn mark_batch_start(&self, writes: &[LogWrite]) {
+        let now = clock::now();
+        let submitted_at = writes
+            .iter()
+            .find_map(|write| write.completion.submitted_at());
+        self.health
+            .stall_monitor
+            .begin(submitted_at.unwrap_or(now), now);
+    }
+
+    /// Writes `writes` to the database as one batch.
+    fn commit(
+        &mut self,
+        writes: &mut [LogWrite],
+        rows: &mut Vec<LogRow>,
+    ) -> Result<WrittenBatch, Error> {
+        let entries = writes.iter().map(|write| write.entries).sum();
+        let needs_sync = writes.iter().any(|write| write.durable);
+        for write in &mut *writes {
+            rows.extend(write.rows.drain(..));
+            match write.filter_update.take() {
+                Some(PurgeFilterUpdate::Purged(group, last)) => {
+                    self.unsynced_purges.insert(group, last);
+                }
+                Some(PurgeFilterUpdate::Cancel(group)) => {
+                    self.unsynced_purges.remove(&group);
+                    self.database.clear_purged(group);
+                }
+                None => {}
+            }
+        }
+        let batch_number = self.commits.load(Ordering::Relaxed) + 1;
+        rows.extend(self.metadata_rows(batch_number));
+        dedup_keeping_last(rows);
+        let bytes = rows.iter().map(LogRow::bytes).sum();
+        self.database.commit(rows.drain(..))?;
+        failpoint::reached(CrashPoint::LogWritten);
+        self.metrics.observe_batch(bytes);
+        self.commits.store(batch_number, Ordering::Relaxed);
+        Ok(WrittenBatch {
+            batch_number,
+            entries,
+            bytes,
+            needs_sync,
+        })
+    }
+
+    /// Fsyncs the batch if any write requires it. Otherwise only flushes the WAL buffer to the OS.
+    fn persist(&mut self, batch: &WrittenBatch) -> Result<(), Error> {
+        if !batch.needs_sync {
+            return self.database.flush_wal();
+        }
+        let started = clock::now();
+        if !failpoint::fires("syncs-skipped") {
+            self.database.sync()?;
+        }
+        failpoint::reached(CrashPoint::LogSynced);
+        let elapsed = clock::now().saturating_duration_since(started);
+        self.metrics
+            .observe_commit(batch.entries, batch.bytes, elapsed);
+        self.last_durable.send_replace(batch.batch_number);
+        self.ack_file
+            .record(batch.batch_number)
+            .map_err(|error| Error::Failed(error.to_string()))?;
+        for (group, last) in self.unsynced_purges.drain() {
+            self.database.mark_purged(group, last);
+        }
+        Ok(())
+    }
+
+    /// Returns the metadata rows of a batch, one per keyspace: the sequence marker and the
+    /// sentinel.
+    ///
+    /// fjall uses the newest row in a keyspace's SSTs to decide which WAL files to delete and where
+    /// replay starts. Compactions [drop](super::compaction_filter) entries but keep the sentinel
+    /// row; without it a restart would bring the entries back, even those of a dropped group. The
+    /// row also sorts before all entries, so the SSTs of a single group overlap and get compacted.
+    fn metadata_rows(&self, batch_number: u64) -> [LogRow; KEYSPACES] {
+        let marker = SequenceMarker {
+            batch_number,
+            masked_durable: self.ack_file.mask(*self.last_durable.borrow()),
+            min_seqno: self.database.next_seqno(),
+        };
+        let sentinel = LogRow {
+            keyspace: LogKeyspace::Log,
+            key: Bytes::from_static(keys::SENTINEL),
+            value: Some(Bytes::copy_from_slice(&batch_number.to_be_bytes())),
+        };
+        [
+            LogRow::raft(MARKER_KEY, Some(marker.encode().to_vec())),
+            sentinel,
+        ]
+    }
+
+    /// Completes the writes successfully and notifies their waiters.
+    fn complete_writes(&self, writes: &mut Vec<LogWrite>) {
+        let now = clock::now();
+        for write in writes.drain(..) {
+            write.completion.succeed(now, &self.metrics);
+        }
+    }
+
+    fn fail_all(&self, error: Error, writes: Vec<LogWrite>) {
+        self.health.fail(error.clone());
+        writes
+            .into_iter()
+            .for_each(|write| write.completion.fail(error.clone()));
+        self.queue.abort(&error);
+    }
+}
+
+/// Keeps only the last row for each key. fjall gives all rows of a batch the same sequence number,
+/// so it could not order duplicates.
+fn dedup_keeping_last(rows: &mut Vec<LogRow>) {
+    rows.reverse();
+    rows.sort_by(|a, b| (a.keyspace, &a.key).cmp(&(b.keyspace, &b.key)));
+    rows.dedup_by(|later, first| (later.keyspace, &later.key) == (first.keyspace, &first.key));
+}
+
+/// Fails the log and all queued writes if the committer panics. Their waiters would otherwise hang
+/// forever.
+struct PanicGuard {
+    queue: Arc<LogWriteQueue>,
+    health: Arc<LogHealth>,
+}
+
+impl Drop for PanicGuard {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let error = Error::Failed("the committer panicked".to_owned());
+            self.health.fail(error.clone());
+            self.queue.abort(&error);
+        }
+    }
+}
+
+/// Join handle of the running committer.
+pub(super) enum CommitterThread {
+    /// A dedicated thread.
+    Thread(JoinHandle<()>),
+    /// A task on a simulated machine.
+    #[cfg(feature = "simulation")]
+    Task(tokio::task::JoinHandle<()>),
+}
+
+impl CommitterThread {
+    /// Starts the committer.
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub(super) fn start(committer: LogCommitter) -> io::Result<Self> {
+        #[cfg(feature = "simulation")]
+        if holdfast_common::testing::simulation::is_active() {
+            return Ok(Self::Task(tokio::spawn(committer.run_simulated())));
+        }
+        let thread = thread::Builder::new().name("raft-log".to_owned());
+        Ok(Self::Thread(thread.spawn(move || committer.run())?))
+    }
+
+    /// Waits for the committer to exit. The queue must already be closed. A panic is ignored here,
+    /// because it has been reported as a log failure.
+    pub(super) async fn join_async(self) {
+        match self {
+            Self::Thread(thread) => {
+                let _ = tokio::task::spawn_blocking(move || thread.join()).await;
+            }
+            #[cfg(feature = "simulation")]
+            Self::Task(task) => drop(task.await),
+        }
+    }
+
+    /// Blocking version of [`join_async`](Self::join_async).
+    pub(super) fn join(self) {
+        match self {
+            // A callback may drop the last handle on the committer thread, which cannot join
+            // itself.
+            Self::Thread(thread) if thread.thread().id() != thread::current().id() => {
+                let _ = thread.join();
+            }
+            Self::Thread(_) => {}
+            #[cfg(feature = "simulation")]
+            Self::Task(_) => {}
+        }
+    }
+}

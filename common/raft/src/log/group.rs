@@ -1,0 +1,350 @@
+//! openraft's log storage and log reader for one Raft group.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
+use std::sync::Arc;
+
+use futures::Stream;
+use holdfast_common::env::clock;
+use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogStorage};
+use openraft::{OptionalSend, RaftLogReader};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio_util::task::TaskTracker;
+
+use super::compaction_filter::PurgeFilterUpdate;
+use super::error::Error;
+use super::keys::GroupId;
+use super::queue::{LogWrite, WriteCompletion};
+use super::reader::EntryStream;
+use super::state::{GroupLogState, StoredWatermark};
+use super::{CommitterHandle, LogShared};
+use crate::fortification::Fortification;
+use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
+
+/// Size limit of one read for replication, in bytes. The entry that reaches the limit is still
+/// included.
+pub(super) const MAX_READ_BYTES: usize = 1024 * 1024;
+
+/// A replica's log entries, vote and bounds. Implements openraft's log storage and log reader.
+/// Clones share the same state.
+#[derive(Clone)]
+pub struct GroupLog {
+    pub(super) group: Arc<GroupInner>,
+    pub(super) _committer_handle: Arc<CommitterHandle>,
+}
+
+/// State shared by the clones of a [`GroupLog`].
+pub(super) struct GroupInner {
+    pub(super) id: GroupId,
+    pub(super) shared: Arc<LogShared>,
+    pub(super) state: Mutex<GroupLogState>,
+    pub(super) fortification: Arc<Fortification>,
+    pub(super) disk_reads: TaskTracker,
+    /// The error that prevented the group from loading, if any.
+    pub(super) load_error: Option<Error>,
+}
+
+impl GroupInner {
+    /// Returns an error if the group or the whole log is unusable.
+    pub(super) fn check(&self, state: &GroupLogState) -> Result<(), Error> {
+        if let Some(error) = &self.load_error {
+            return Err(error.clone());
+        }
+        if state.is_dropped {
+            return Err(Error::Dropped(self.id));
+        }
+        self.shared.health.check()
+    }
+
+    /// Records that an append has been committed to the database.
+    pub(super) fn on_entries_stored(&self, watermark: StoredWatermark) {
+        self.state.lock().on_entries_stored(watermark);
+    }
+
+    /// Records that a vote is durable.
+    pub(super) fn on_vote_stored(&self, vote: Vote) {
+        self.state.lock().vote = Some(vote);
+    }
+
+    /// Applies `change` to the state and enqueues the resulting write under the same lock, so that
+    /// writes are queued in the order of the changes.
+    fn write(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut GroupLogState) -> Result<Option<LogWrite>, Error>,
+    ) -> Result<(), Error> {
+        let mut state = self.state.lock();
+        self.check(&state)?;
+        match change(&mut state)? {
+            Some(write) => self.shared.queue.push(write),
+            None => Ok(()),
+        }
+    }
+}
+
+impl GroupLog {
+    /// Returns the replica's fortification. A vote that would violate it is not saved until it has
+    /// expired.
+    pub fn fortification(&self) -> Arc<Fortification> {
+        Arc::clone(&self.group.fortification)
+    }
+
+    /// Tracks replication reads that are waiting for the disk. Flow control uses it to distinguish
+    /// a stream that is reading entries from one that has nothing to send.
+    pub fn disk_reads(&self) -> TaskTracker {
+        self.group.disk_reads.clone()
+    }
+
+    /// Discards the log and restarts it after `applied` if its tail conflicts with the applied
+    /// state.
+    ///
+    /// A follower applies the entries that its leader reports as committed, possibly before its own
+    /// log has persisted them. After a crash in between, the disk may still hold an earlier
+    /// leader's entries at those indices. The applied entries were committed, so the conflicting
+    /// ones were not.
+    ///
+    /// # Errors
+    /// Fails if the log has failed or could not be loaded.
+    pub async fn reset_if_conflicting(&self, applied: LogId) -> Result<(), Error> {
+        self.group.shared.queue.admit().await?;
+        self.group.write(|state| {
+            let conflicts = |last: &LogId| *last < applied && last.index >= applied.index;
+            let Some(last) = state.last.filter(conflicts) else {
+                return Ok(None);
+            };
+            tracing::info!(range = %self.group.id.range, %last, %applied, "resetting the Raft log: \
+                its uncommitted tail conflicts with the applied state");
+            let mut rows = state.truncate_after(None);
+            rows.extend(state.purge(applied));
+            Ok(Some(LogWrite {
+                rows: rows.into(),
+                entries: 0,
+                durable: true,
+                filter_update: None,
+                completion: WriteCompletion::Detached {
+                    _group: Arc::clone(&self.group),
+                },
+            }))
+        })
+    }
+}
+
+impl Drop for GroupInner {
+    fn drop(&mut self) {
+        self.shared.evict_group(self.id);
+    }
+}
+
+impl RaftLogReader<TypeConfig> for GroupLog {
+    async fn leader_bounded_stream<RB>(
+        &mut self,
+        leader: LeaderId,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, LeaderBoundedStreamError<TypeConfig>>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        EntryStream::bounded_by(self.clone(), to_index_range(&range), leader)
+    }
+
+    async fn entries_stream<RB>(
+        &mut self,
+        range: RB,
+    ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        EntryStream::new(self.clone(), to_index_range(&range))
+    }
+
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        Ok(self.group.read(to_index_range(&range), usize::MAX)?)
+    }
+
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
+        Ok(self.group.read_for_follower(start..end).await?)
+    }
+
+    async fn get_key_log_ids(
+        &mut self,
+        range: RangeInclusive<LogId>,
+    ) -> Result<Vec<LogId>, io::Error> {
+        let (first, last) = range.into_inner();
+        let indexed = self
+            .group
+            .state
+            .lock()
+            .term_index
+            .last_of_each_term(first, last);
+        if let Some(indexed) = indexed {
+            return Ok(indexed);
+        }
+        let key_ids = UnindexedLog(self.clone())
+            .get_key_log_ids(first..=last)
+            .await?;
+        let mut state = self.group.state.lock();
+        if state.last == Some(last) {
+            state.term_index.rebuild(first, &key_ids);
+        }
+        Ok(key_ids)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        let state = self.group.state.lock();
+        self.group.check(&state)?;
+        Ok(state.vote)
+    }
+}
+
+/// A log reader that bypasses the [term index](super::term_index), so that openraft searches the
+/// entries instead.
+struct UnindexedLog(GroupLog);
+
+impl RaftLogReader<TypeConfig> for UnindexedLog {
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        self.0.try_get_log_entries(range).await
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        self.0.read_vote().await
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for GroupLog {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let state = self.group.state.lock();
+        self.group.check(&state)?;
+        Ok(LogState {
+            last_purged_log_id: state.purged,
+            last_log_id: state.last,
+        })
+    }
+
+    async fn get_log_reader(&mut self) -> Self::LogReader {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        self.group.fortification.wait_until_free_to_vote(vote).await;
+        self.group.shared.queue.admit().await?;
+        let (waiter, receiver) = oneshot::channel();
+        self.group.write(|state| {
+            let completion = WriteCompletion::Vote {
+                group: Arc::clone(&self.group),
+                vote: *vote,
+                waiter,
+            };
+            Ok(Some(LogWrite {
+                rows: state.save_vote(vote).into(),
+                entries: 0,
+                durable: true,
+                filter_update: None,
+                completion,
+            }))
+        })?;
+        Ok(receiver.await.map_err(|_| Error::Closed)??)
+    }
+
+    /// The entries are readable as soon as this returns. `callback` fires once they are durable.
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<TypeConfig>,
+    ) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        let submitted_at = clock::now();
+        let mut callback = Some(callback);
+        let result = match self.group.shared.queue.admit().await {
+            Err(error) => Err(error),
+            Ok(()) => self.group.write(|state| {
+                let appended = state.append(entries.into_iter().collect())?;
+                let group = Arc::clone(&self.group);
+                let callback = callback.take().unwrap_or_else(IOFlushed::noop);
+                let completion = WriteCompletion::Append {
+                    group,
+                    watermark: appended.watermark,
+                    callback,
+                    submitted_at,
+                };
+                Ok(Some(LogWrite {
+                    rows: appended.rows,
+                    entries: appended.entries,
+                    durable: true,
+                    filter_update: None,
+                    completion,
+                }))
+            }),
+        };
+        // If the append was rejected before it was queued, report the error through the callback
+        // too.
+        if let (Err(error), Some(callback)) = (&result, callback) {
+            callback.io_completed(Err(error.clone().into()));
+        }
+        Ok(result?)
+    }
+
+    /// Does not wait for the disk, because later appends are queued after the truncation.
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        self.group.shared.queue.admit().await?;
+        Ok(self.group.write(|state| {
+            let rows = state.truncate_after(last_log_id);
+            let completion = WriteCompletion::Detached {
+                _group: Arc::clone(&self.group),
+            };
+            Ok((!rows.is_empty()).then_some(LogWrite {
+                rows: rows.into(),
+                entries: 0,
+                durable: true,
+                filter_update: None,
+                completion,
+            }))
+        })?)
+    }
+
+    /// Does not wait for the disk.
+    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        self.group.shared.queue.admit().await?;
+        Ok(self.group.write(|state| {
+            Ok(state.purge(log_id).map(|row| LogWrite {
+                rows: [row].into(),
+                entries: 0,
+                durable: false,
+                filter_update: Some(PurgeFilterUpdate::Purged(self.group.id, log_id.index)),
+                completion: WriteCompletion::Detached {
+                    _group: Arc::clone(&self.group),
+                },
+            }))
+        })?)
+    }
+}
+
+/// Converts any range bounds to a half-open index range.
+fn to_index_range(range: &impl RangeBounds<u64>) -> Range<u64> {
+    let start = match range.start_bound() {
+        Bound::Included(&start) => start,
+        Bound::Excluded(&before) => before.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let end = match range.end_bound() {
+        Bound::Included(&last) => last.saturating_add(1),
+        Bound::Excluded(&end) => end,
+        Bound::Unbounded => u64::MAX,
+    };
+    start..end
+}

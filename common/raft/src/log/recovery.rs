@@ -1,0 +1,290 @@
+//! Recovery: opens the Raft log and loads its groups from disk.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, watch};
+
+use super::cache::CacheBudget;
+use super::committer::LogCommitter;
+use super::database::{KEYSPACES, LogDatabase};
+use super::disk_usage::LogDiskUsage;
+use super::error::Error;
+use super::health::LogHealth;
+use super::keys::{self, GroupId, GroupRow};
+use super::metrics::LogMetrics;
+use super::queue::LogWriteQueue;
+use super::reader::MAX_BLOCKING_READS;
+use super::records::{self, MalformedRecord};
+use super::state::GroupLogState;
+use super::term_index::TermIndex;
+use super::{CachedGroup, LogOptions, LogShared, OpenError, format};
+use crate::storage::stats::SstStatsTracker;
+use crate::storage::wal;
+use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
+use crate::types::{Entry, LogId};
+
+/// An open log whose committer has not been started yet.
+pub(super) struct OpenedLog {
+    pub(super) shared: LogShared,
+    pub(super) committer: LogCommitter,
+}
+
+/// Opens or creates the log in `dir`.
+pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenError> {
+    format::check_or_create(dir)?;
+    wal::check(dir, KEYSPACES)?.require_intact()?;
+    let database = Arc::new(LogDatabase::open(dir, &options)?);
+    let last_batch = last_batch_number(&database).map_err(|error| open_error(dir, error))?;
+    let ack_file = AckFile::open(dir, last_batch)?;
+    let queue = Arc::new(LogWriteQueue::default());
+    let runtime = Handle::try_current().ok();
+    let health = Arc::new(LogHealth::new());
+    let commits = Arc::new(AtomicU64::new(last_batch));
+    let last_durable = watch::Sender::new(last_batch);
+    let metrics = LogMetrics::new();
+    let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
+    let committer = LogCommitter {
+        database: Arc::clone(&database),
+        queue: Arc::clone(&queue),
+        health: Arc::clone(&health),
+        ack_file,
+        metrics: metrics.clone(),
+        runtime,
+        unsynced_purges: HashMap::new(),
+        commits: Arc::clone(&commits),
+        last_durable: last_durable.clone(),
+    };
+    let mut shared = LogShared {
+        database,
+        queue,
+        health,
+        cache_budget: Arc::new(CacheBudget::new(
+            options.total_cache_bytes,
+            options.group_cache_bytes,
+        )),
+        groups: Mutex::new(HashMap::new()),
+        commits,
+        last_durable,
+        disk_usage: LogDiskUsage::new(dir, metrics),
+        sst_stats: Mutex::new(sst_stats),
+        read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
+    };
+    let stored = shared.load_all().map_err(|error| open_error(dir, error))?;
+    *shared.groups.get_mut() = stored;
+    Ok(OpenedLog { shared, committer })
+}
+
+/// Classifies a failed read. Corruption quarantines the store, which an I/O error must not do.
+fn open_error(dir: &Path, error: Error) -> OpenError {
+    if !error.is_corruption() {
+        return OpenError::io(dir, error.into());
+    }
+    OpenError::Corrupt {
+        file: dir.to_owned(),
+        offset: 0,
+        reason: error.to_string(),
+    }
+}
+
+/// Returns all groups that have at least one row, in order.
+pub(super) fn list_groups(database: &LogDatabase) -> Result<Vec<GroupId>, Error> {
+    let mut groups = Vec::new();
+    for row in database.scan(keys::GROUP_PREFIX) {
+        let group = keys::parse_group(&row?.0)
+            .ok_or_else(|| Error::CorruptDatabase("group row has an invalid key".to_owned()))?;
+        if groups.last() != Some(&group) {
+            groups.push(group);
+        }
+    }
+    Ok(groups)
+}
+
+impl LogShared {
+    /// Loads a group's stored state, or returns `None` if there is none. No writes may be queued
+    /// for the group.
+    pub(super) fn load(&self, group: GroupId) -> Result<Option<GroupLogState>, Error> {
+        let database = &self.database;
+        if read_group_row(database, group, GroupRow::Dropping, |_| Ok(()))?.is_some() {
+            return Err(Error::Dropped(group));
+        }
+        let Some(purged) =
+            read_group_row(database, group, GroupRow::Purged, records::decode_purged)?
+        else {
+            return Ok(None);
+        };
+        let vote = read_group_row(database, group, GroupRow::Vote, records::decode_vote)?;
+        let term_starts = read_group_row(
+            database,
+            group,
+            GroupRow::TermIndex,
+            records::decode_term_index,
+        )?
+        .unwrap_or_default();
+        let span = match self.oldest_entry(group, purged)? {
+            None => None,
+            Some(oldest) => Some((
+                oldest.0,
+                self.last_entry(group, oldest, term_starts.last())?,
+            )),
+        };
+        let mut state =
+            GroupLogState::from_stored(group, vote, purged, span, Arc::clone(&self.cache_budget));
+        if let Some((_, last)) = span {
+            state.term_index = TermIndex::recover(term_starts, last);
+        }
+        Ok(Some(state))
+    }
+
+    /// Returns a group's oldest entry, which must directly follow the last purged one.
+    fn oldest_entry(
+        &self,
+        group: GroupId,
+        purged: Option<LogId>,
+    ) -> Result<Option<(u64, Bytes)>, Error> {
+        let first = purged.map_or(0, |purged| purged.index.saturating_add(1));
+        if let Some(row) = self.database.entry(group, first)? {
+            return Ok(Some((first, row)));
+        }
+        let oldest = self
+            .database
+            .entries(group, first, u64::MAX)
+            .next()
+            .transpose()?;
+        if purged.is_some() && oldest.is_some() {
+            return Err(Error::CorruptGroup {
+                group,
+                reason: format!("entry {first} is missing"),
+            });
+        }
+        Ok(oldest)
+    }
+
+    /// Finds the last entry of a log that starts at `oldest`. The search starts at `hint` if that
+    /// entry exists.
+    ///
+    /// A reverse scan would read a block from every SST. The log has no gaps, so this uses point
+    /// lookups in an exponential search (Bentley and Yao, 1976).
+    fn last_entry(
+        &self,
+        group: GroupId,
+        oldest: (u64, Bytes),
+        hint: Option<&LogId>,
+    ) -> Result<LogId, Error> {
+        let (mut index, mut row) = oldest;
+        if let Some(hint) = hint.filter(|hint| hint.index > index)
+            && let Some(value) = self.database.entry(group, hint.index)?
+        {
+            (index, row) = (hint.index, value);
+        }
+        let (mut first_missing, mut step) = (u64::MAX, 1);
+        while first_missing - index > 1 {
+            let next = index + step.min((first_missing - index) / 2);
+            match self.database.entry(group, next)? {
+                Some(value) => (index, row) = (next, value),
+                None => first_missing = next,
+            }
+            step = step.saturating_mul(2);
+        }
+        let last = records::decode_entry(index, &row).map_err(|error| corrupt(group, error))?;
+        Ok(last.log_id)
+    }
+
+    /// Loads all stored groups. A group that fails to load is skipped; its error is returned when
+    /// the group is requested.
+    fn load_all(&self) -> Result<HashMap<GroupId, CachedGroup>, Error> {
+        let groups = list_groups(&self.database)?.into_iter();
+        let load = |group| {
+            let state = self.load(group).ok()??;
+            if let Some(purged) = state.purged {
+                self.database.mark_purged(group, purged.index);
+            }
+            Some((group, CachedGroup::Preloaded(Box::new(state))))
+        };
+        Ok(groups.filter_map(load).collect())
+    }
+
+    /// Calls `visit` on every entry of a group, in order.
+    pub(super) fn read_entries(
+        &self,
+        group: GroupId,
+        mut visit: impl FnMut(&Entry),
+    ) -> Result<(), Error> {
+        let Some(bounds) = self.load(group)?.map(|state| state.bounds()) else {
+            return Ok(());
+        };
+        let first = bounds
+            .purged
+            .map_or(0, |purged| purged.index.saturating_add(1));
+        let mut expected = None;
+        for row in self.database.entries(group, first, u64::MAX) {
+            let (index, row) = row?;
+            if expected.is_some_and(|expected| expected != index) {
+                return Err(Error::CorruptGroup {
+                    group,
+                    reason: format!(
+                        "gap in the log: entry {index} follows entry {}",
+                        expected.unwrap_or(index) - 1
+                    ),
+                });
+            }
+            expected = Some(index + 1);
+            visit(&records::decode_entry(index, &row).map_err(|error| corrupt(group, error))?);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number of the last batch, or zero for a new database.
+fn last_batch_number(database: &LogDatabase) -> Result<u64, Error> {
+    match database.get(MARKER_KEY)? {
+        None => Ok(0),
+        Some(row) => SequenceMarker::decode(&row)
+            .map(|marker| marker.batch_number)
+            .ok_or_else(|| {
+                Error::CorruptDatabase("sequence marker of the last batch is malformed".to_owned())
+            }),
+    }
+}
+
+fn read_group_row<T>(
+    database: &LogDatabase,
+    group: GroupId,
+    row: GroupRow,
+    decode: impl FnOnce(&[u8]) -> Result<T, MalformedRecord>,
+) -> Result<Option<T>, Error> {
+    let value = database.get(&keys::group_row(group, row))?;
+    value
+        .map(|value| decode(&value).map_err(|error| corrupt(group, error)))
+        .transpose()
+}
+
+fn corrupt(group: GroupId, error: MalformedRecord) -> Error {
+    Error::CorruptGroup {
+        group,
+        reason: error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn io_error_is_not_reported_as_corruption() {
+        let classify = |error: fjall::Error| open_error(Path::new("raft"), error.into());
+        let too_many_files = fjall::Error::Io(Errno::MFILE.into());
+        assert!(matches!(classify(too_many_files), OpenError::Io { .. }));
+        assert!(matches!(
+            classify(fjall::Error::InvalidTrailer),
+            OpenError::Corrupt { .. }
+        ));
+    }
+}

@@ -1,0 +1,166 @@
+//! Tests of when purged entries are removed from disk.
+
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use openraft::storage::RaftLogStorage;
+
+use super::*;
+use crate::log::database::LogRow;
+
+#[tokio::test]
+async fn compaction_drops_purged_entries() {
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    append_range(&mut log, 1, 0..=999).await;
+    log.purge(id(1, 899)).await.expect("purge");
+    assert_eq!(bounds(&log).await, (Some(id(1, 899)), Some(id(1, 999))));
+    assert_eq!(read(&log, 0..9999).await, term_index_pairs(1, 900..=999));
+    assert!(engine.reclaim_space().await);
+    assert_eq!(stored_indices(&engine, 1), (900..=999).collect::<Vec<_>>());
+    assert_eq!(read(&log, 0..9999).await, term_index_pairs(1, 900..=999));
+}
+
+/// A power failure may undo a purge that is not durable yet.
+#[tokio::test]
+async fn entries_are_kept_until_purge_is_durable() {
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    append_range(&mut log, 1, 0..=99).await;
+    log.purge(id(1, 49)).await.expect("purge");
+    let later_write = vec![LogRow::raft(b"\x10none", None)];
+    engine
+        .shared
+        .write(later_write, false, None)
+        .await
+        .expect("commit");
+    let database = &engine.shared.database;
+    assert_eq!(database.lsm.compact_fully().await, Ok(true));
+    assert_eq!(stored_indices(&engine, 1), (0..=99).collect::<Vec<_>>());
+
+    assert!(engine.reclaim_space().await);
+    assert_eq!(stored_indices(&engine, 1), (50..=99).collect::<Vec<_>>());
+    assert_eq!(read(&log, 0..999).await, term_index_pairs(1, 50..=99));
+}
+
+/// A single group's keys only increase. Without the sentinel row its SSTs would not overlap, and
+/// such SSTs are never rewritten by a compaction.
+#[tokio::test]
+async fn purged_entries_of_single_group_are_compacted_away() {
+    const ENTRIES: u64 = 16;
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    for index in 0..ENTRIES {
+        append(&mut log, vec![padded_entry(1, index, 1 << 20)]).await;
+        engine.shared.database.lsm.flush().expect("flush");
+        log.purge(id(1, index)).await.expect("purge");
+    }
+    // Compactions run in the background, without a request.
+    let compacted = async {
+        while stored_indices(&engine, 1).len() >= 8 {
+            clock::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let result = clock::timeout(Duration::from_secs(60), compacted).await;
+    result.expect("most purged entries are dropped");
+}
+
+#[tokio::test]
+async fn recreated_group_sees_no_old_entries() {
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let database = &engine.shared.database;
+    let mut log = group(&engine, 1);
+    append_range(&mut log, 1, 0..=9).await;
+    database.lsm.flush().expect("flush");
+    // Simulate a snapshot that replaces entries written by another leader.
+    log.truncate_after(Some(id(1, 3))).await.expect("truncate");
+    log.purge(id(2, 100)).await.expect("purge");
+    engine.sync().await.expect("sync");
+    database.lsm.flush().expect("flush");
+    assert_eq!(
+        stored_indices(&engine, 1),
+        [0, 1, 2, 3],
+        "truncated entries stay deleted"
+    );
+
+    engine
+        .drop_group(RangeId(1), ReplicaId(1001))
+        .await
+        .expect("drop the group");
+    assert_eq!(stored_indices(&engine, 1), [0; 0]);
+    log = group(&engine, 1);
+    append_range(&mut log, 5, 0..=1).await;
+    database.lsm.flush().expect("flush");
+    assert!(engine.reclaim_space().await);
+    assert_eq!(stored_indices(&engine, 1), [0, 1]);
+    drop((log, engine));
+
+    assert_eq!(
+        read(&group(&open(dir.path()), 1), 0..99).await,
+        term_index_pairs(5, 0..=1)
+    );
+}
+
+/// The WAL, which is read again on restart, still contains the entries.
+#[tokio::test]
+async fn filtered_entries_do_not_reappear_after_restart() {
+    for flush_before_purge in [false, true] {
+        let dir = temp_dir();
+        let engine = open(dir.path());
+        let database = &engine.shared.database;
+        let mut log = group(&engine, 1);
+        append_range(&mut log, 1, 0..=9).await;
+        if flush_before_purge {
+            database.lsm.flush().expect("flush");
+        }
+        log.purge(id(1, 9)).await.expect("purge");
+        engine.sync().await.expect("sync");
+        database.lsm.flush().expect("flush");
+        assert!(engine.reclaim_space().await);
+        engine
+            .drop_group(RangeId(1), ReplicaId(1001))
+            .await
+            .expect("drop the group");
+        log = group(&engine, 1);
+        append_range(&mut log, 5, 0..=1).await;
+        drop((log, engine));
+
+        let engine = open(dir.path());
+        assert_eq!(stored_indices(&engine, 1), [0, 1]);
+        assert_eq!(
+            read(&group(&engine, 1), 0..99).await,
+            term_index_pairs(5, 0..=1)
+        );
+    }
+}
+
+#[tokio::test]
+async fn purge_beyond_end_survives_restart() {
+    let dir = temp_dir();
+    let engine = open(dir.path());
+    let mut log = group(&engine, 1);
+    append_range(&mut log, 1, 0..=9).await;
+    log.purge(id(4, 1_000_000)).await.expect("purge");
+    append_range(&mut log, 4, 1_000_001..=1_000_003).await;
+    drop((log, engine));
+
+    let engine = open(dir.path());
+    let log = group(&engine, 1);
+    assert_eq!(
+        bounds(&log).await,
+        (Some(id(4, 1_000_000)), Some(id(4, 1_000_003)))
+    );
+    assert_eq!(
+        read(&log, 0..u64::MAX).await,
+        term_index_pairs(4, 1_000_001..=1_000_003)
+    );
+    assert!(engine.reclaim_space().await);
+    assert_eq!(
+        stored_indices(&engine, 1),
+        [1_000_001, 1_000_002, 1_000_003]
+    );
+}

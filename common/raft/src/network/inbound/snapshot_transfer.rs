@@ -1,0 +1,294 @@
+//! One incoming snapshot transfer: writes the chunks to a file, then verifies and installs it.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::clock;
+use holdfast_common::env::clock::Instant;
+use holdfast_common::proto::raft::{
+    MAX_CHUNK_BYTES, RaftRejection, SnapshotAck, SnapshotHeader, Vote,
+};
+use holdfast_common::rpc::Reply;
+use holdfast_common::telemetry::disk;
+use openraft::storage::RaftStateMachine;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+use super::{RaftGroups, respond};
+use crate::network::staging::{self, TempFile};
+use crate::network::{convert, metrics};
+use crate::types::{Raft, Snapshot, SnapshotData, TypeConfig};
+
+/// A transfer that receives no message for this long is abandoned and its file removed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A request from the snapshot's sender.
+pub(super) enum TransferCommand {
+    /// Report the transfer's progress.
+    Offer { reply: Reply },
+    /// Append a chunk.
+    Chunk {
+        offset: u64,
+        data: Bytes,
+        reply: Reply,
+    },
+    /// Verify and install the snapshot.
+    Install { reply: Reply },
+}
+
+impl TransferCommand {
+    pub(super) fn into_reply(self) -> Reply {
+        match self {
+            Self::Offer { reply } | Self::Chunk { reply, .. } | Self::Install { reply } => reply,
+        }
+    }
+}
+
+/// An incoming transfer. It ends when it times out, is replaced by another transfer, or fails.
+pub(super) struct IncomingTransfer<SM>
+where
+    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
+{
+    groups: Arc<dyn RaftGroups<SM>>,
+    raft: Arc<Raft<SM>>,
+    header: SnapshotHeader,
+    phase: TransferPhase,
+    started_at: Instant,
+    metrics: metrics::SnapshotMetrics,
+}
+
+enum TransferPhase {
+    /// The first `received` bytes have been written to the file.
+    Receiving { staged: StagedFile, received: u64 },
+    /// Installation finished with this vote, which is kept in case the sender missed the response.
+    Installed(Vote),
+}
+
+/// The file being received, and the slot that permits it.
+struct StagedFile {
+    /// Opened by the first chunk. Declared before `temp_file` so that it is closed before the file
+    /// is unlinked: whichever of the two happens last blocks on the disk.
+    file: Option<Arc<File>>,
+    temp_file: TempFile,
+    _slot: Arc<ReceiveSlot>,
+}
+
+/// One of the process's slots for concurrent incoming snapshots. It is released on drop, unless
+/// another transfer has taken its permit.
+pub(super) struct ReceiveSlot(Mutex<Option<OwnedSemaphorePermit>>);
+
+impl ReceiveSlot {
+    pub(super) fn new(permit: OwnedSemaphorePermit) -> Self {
+        Self(Mutex::new(Some(permit)))
+    }
+
+    /// Takes the permit for a replacement transfer. Returns `None` if it was already taken.
+    pub(super) fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.0.lock().take()
+    }
+}
+
+impl<SM> IncomingTransfer<SM>
+where
+    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
+{
+    pub(super) fn new(
+        groups: Arc<dyn RaftGroups<SM>>,
+        raft: Arc<Raft<SM>>,
+        header: SnapshotHeader,
+        temp_file: TempFile,
+        slot: Arc<ReceiveSlot>,
+        metrics: metrics::SnapshotMetrics,
+    ) -> Self {
+        let staged = StagedFile {
+            temp_file,
+            file: None,
+            _slot: slot,
+        };
+        Self {
+            groups,
+            raft,
+            header,
+            phase: TransferPhase::Receiving {
+                staged,
+                received: 0,
+            },
+            started_at: clock::now(),
+            metrics,
+        }
+    }
+
+    /// Executes commands in order until the transfer ends.
+    pub(super) async fn run(mut self, mut commands: mpsc::Receiver<TransferCommand>) {
+        let failure = loop {
+            match clock::timeout(IDLE_TIMEOUT, commands.recv()).await {
+                Ok(Some(command)) => match self.execute(command).await {
+                    Ok(()) => {}
+                    Err(failure) => break Some(failure),
+                },
+                Ok(None) | Err(_) => break None,
+            }
+        };
+        let route = self.header.route;
+        match (failure, &self.phase) {
+            (Some(failure), _) => {
+                self.metrics.failed.increment(1);
+                tracing::warn!(?route, %failure, "failed to receive snapshot");
+            }
+            // An empty offer only reserves a slot while the sender spools the snapshot.
+            (None, _) if self.header.len == 0 => {}
+            (None, TransferPhase::Receiving { received, .. }) => {
+                self.metrics.cancelled.increment(1);
+                tracing::info!(
+                    ?route,
+                    received,
+                    total = self.header.len,
+                    "snapshot transfer abandoned by the sender"
+                );
+            }
+            (None, TransferPhase::Installed(_)) => {}
+        }
+    }
+
+    /// Executes a command and sends its response. An error ends the transfer.
+    async fn execute(&mut self, command: TransferCommand) -> Result<(), RaftRejection> {
+        let (result, reply) = match command {
+            TransferCommand::Offer { reply } => (Ok(()), reply),
+            TransferCommand::Chunk {
+                offset,
+                data,
+                reply,
+            } => (self.write_chunk(offset, data).await, reply),
+            TransferCommand::Install { reply } => (self.install().await, reply),
+        };
+        respond(reply, &result.clone().map(|()| self.ack()));
+        result
+    }
+
+    fn ack(&self) -> SnapshotAck {
+        match self.phase {
+            TransferPhase::Receiving { received, .. } => SnapshotAck::Received(received),
+            TransferPhase::Installed(vote) => SnapshotAck::Installed(vote),
+        }
+    }
+
+    /// Writes the chunk if it is the next one. Any other chunk is ignored, and the response tells
+    /// the sender where to resume.
+    async fn write_chunk(&mut self, offset: u64, data: Bytes) -> Result<(), RaftRejection> {
+        let TransferPhase::Receiving { staged, received } = &mut self.phase else {
+            return Ok(());
+        };
+        if offset != *received {
+            return Ok(());
+        }
+        let len = data.len() as u64;
+        if data.len() > MAX_CHUNK_BYTES || len > self.header.len - offset {
+            return Err(RaftRejection::Snapshot(
+                "chunk exceeds the maximum size or the announced snapshot length".to_owned(),
+            ));
+        }
+        staged
+            .write(offset, data)
+            .await
+            .map_err(|error| file_error("cannot be written", &error))?;
+        *received += len;
+        self.metrics.bytes.increment(len);
+        disk::record_write(disk::DiskIoKind::Snapshot, len);
+        Ok(())
+    }
+
+    /// Verifies and installs the snapshot. Does nothing if it is incomplete.
+    async fn install(&mut self) -> Result<(), RaftRejection> {
+        let TransferPhase::Receiving { staged, received } = &mut self.phase else {
+            return Ok(());
+        };
+        if *received != self.header.len {
+            return Ok(());
+        }
+        let checksum = staged
+            .sync_and_checksum()
+            .await
+            .map_err(|error| file_error("cannot be verified", &error))?;
+        if checksum != self.header.checksum {
+            return Err(RaftRejection::Snapshot("checksum mismatch".to_owned()));
+        }
+        // The file is read twice: for the checksum and for installation.
+        disk::record_read(disk::DiskIoKind::Snapshot, 2 * self.header.len);
+        self.metrics.record_staged(self.started_at.elapsed());
+        let verified_at = clock::now();
+        let route = self.header.route;
+        self.groups
+            .accept_snapshot(route.range, route.to, &self.header)
+            .map_err(RaftRejection::Snapshot)?;
+        let (groups, path) = (self.groups.clone(), staged.temp_file.path().to_owned());
+        let accepted = blocking(move || Ok(groups.accept_file(route.range, route.to, &path))).await;
+        accepted
+            .map_err(|error| file_error("cannot be validated", &error))?
+            .map_err(RaftRejection::Snapshot)?;
+        let meta = convert::from_snapshot_header(self.header.clone())
+            .map_err(|error| RaftRejection::Snapshot(error.to_string()))?;
+        let snapshot = Snapshot {
+            meta,
+            snapshot: SnapshotData::Staged(staged.temp_file.path().to_owned()),
+        };
+        let vote = convert::leader_vote(route, self.header.term);
+        let installed = self
+            .raft
+            .install_full_snapshot(vote, snapshot)
+            .await
+            .map_err(|_| RaftRejection::Stopped)?;
+        self.metrics.record_completed(verified_at.elapsed());
+        tracing::info!(
+            ?route,
+            bytes = self.header.len,
+            last = ?self.header.last,
+            "received snapshot"
+        );
+        self.phase = TransferPhase::Installed(convert::vote(installed.vote));
+        Ok(())
+    }
+}
+
+impl StagedFile {
+    async fn write(&mut self, offset: u64, data: Bytes) -> io::Result<()> {
+        let file = self.open().await?;
+        blocking(move || file.write_all_at(&data, offset)).await
+    }
+
+    /// Syncs the file and reads it back to compute its checksum. Must be called only once.
+    async fn sync_and_checksum(&mut self) -> io::Result<u64> {
+        let file = self.open().await?;
+        // Close the handle, because the state machine removes the file when it installs it.
+        self.file = None;
+        let path = self.temp_file.path().to_owned();
+        blocking(move || {
+            file.sync_all()?;
+            staging::checksum(&mut File::open(path)?)
+        })
+        .await
+    }
+
+    async fn open(&mut self) -> io::Result<Arc<File>> {
+        if let Some(file) = &self.file {
+            return Ok(file.clone());
+        }
+        let path = self.temp_file.path().to_owned();
+        let file =
+            blocking(move || OpenOptions::new().write(true).create_new(true).open(path)).await?;
+        Ok(self.file.insert(Arc::new(file)).clone())
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    holdfast_common::env::blocking::run(work).await?
+}
+
+fn file_error(problem: &str, error: &io::Error) -> RaftRejection {
+    RaftRejection::Snapshot(format!("the received file {problem}: {error}"))
+}

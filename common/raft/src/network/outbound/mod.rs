@@ -1,0 +1,155 @@
+//! Sending side of the Raft transport: openraft's network factory and clients.
+//!
+//! A process has one [`Outbound`], and each Raft group has a [`GroupNetwork`]. That creates a
+//! [`PeerReplica`] client for each of openraft's uses of a peer: replication, heartbeats, votes and
+//! snapshots.
+
+mod catch_up;
+mod commit_delay;
+mod failure;
+mod heartbeat_gate;
+mod heartbeats;
+mod paused;
+mod peer;
+mod per_store;
+mod pipeline;
+mod purge_watermark;
+mod snapshot;
+
+use std::sync::Arc;
+
+use openraft::network::RaftNetworkFactory;
+use tokio::sync::Semaphore;
+use tokio_util::task::TaskTracker;
+
+pub use self::commit_delay::CanDelayCommit;
+pub use self::heartbeat_gate::HeartbeatGate;
+pub use self::paused::PausedFollowers;
+pub use self::peer::PeerReplica;
+use self::per_store::PerStore;
+pub use self::purge_watermark::PurgeWatermark;
+use holdfast_common::proto::raft::Route;
+use holdfast_common::rpc;
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+
+use super::metrics::SendMetrics;
+use super::{RaftTimings, SnapshotStaging};
+use crate::types::{Node, TypeConfig};
+
+/// Resolves store IDs to their current RPC addresses.
+pub trait AddressResolver: Send + Sync + 'static {
+    /// Returns the address of a store or placement member, or `None` while it is unknown. Called
+    /// for every message, so it must be cheap.
+    fn address(&self, store: StoreId) -> Option<Arc<str>>;
+}
+
+/// Sends the Raft messages of all groups in a process. Clones share their state.
+#[derive(Clone)]
+pub struct Outbound(Arc<OutboundShared>);
+
+/// State shared by all Raft senders in a process.
+struct OutboundShared {
+    client: rpc::Client,
+    resolver: Arc<dyn AddressResolver>,
+    staging: Arc<SnapshotStaging>,
+    timings: RaftTimings,
+    metrics: SendMetrics,
+    heartbeat_batchers: heartbeats::HeartbeatBatchers,
+    /// Flow control windows for [lagging followers](catch_up), one per store.
+    catch_up_windows: PerStore<Semaphore>,
+}
+
+impl Outbound {
+    /// Creates the sender. Must be called within a tokio runtime, after the metrics recorder is
+    /// installed.
+    pub fn new(
+        client: rpc::Client,
+        resolver: Arc<dyn AddressResolver>,
+        staging: Arc<SnapshotStaging>,
+        timings: RaftTimings,
+    ) -> Self {
+        Self(Arc::new(OutboundShared {
+            client,
+            resolver,
+            staging,
+            timings,
+            metrics: SendMetrics::new(),
+            heartbeat_batchers: PerStore::new(),
+            catch_up_windows: PerStore::new(),
+        }))
+    }
+
+    /// Creates the network for one local replica.
+    ///
+    /// `can_delay_commit` selects the commands whose commit followers may learn late. `disk_reads`
+    /// comes from the replica's log: see
+    /// [`GroupLog::disk_reads`](crate::log::GroupLog::disk_reads).
+    pub fn group(
+        &self,
+        range: RangeId,
+        replica: ReplicaId,
+        can_delay_commit: CanDelayCommit,
+        disk_reads: TaskTracker,
+    ) -> GroupNetwork {
+        GroupNetwork {
+            shared: self.0.clone(),
+            range,
+            replica,
+            can_delay_commit,
+            disk_reads,
+            heartbeat_gate: HeartbeatGate::default(),
+            paused: PausedFollowers::default(),
+            purge_watermark: PurgeWatermark::default(),
+        }
+    }
+}
+
+/// The network of one replica, which openraft uses to create a client for each peer.
+#[derive(Clone)]
+pub struct GroupNetwork {
+    shared: Arc<OutboundShared>,
+    range: RangeId,
+    replica: ReplicaId,
+    can_delay_commit: CanDelayCommit,
+    disk_reads: TaskTracker,
+    heartbeat_gate: HeartbeatGate,
+    paused: PausedFollowers,
+    purge_watermark: PurgeWatermark,
+}
+
+impl GroupNetwork {
+    /// Returns the gate that suppresses this replica's heartbeats.
+    pub fn heartbeat_gate(&self) -> HeartbeatGate {
+        self.heartbeat_gate.clone()
+    }
+
+    /// Returns the set of followers to which replication is paused, initially empty.
+    pub fn paused(&self) -> PausedFollowers {
+        self.paused.clone()
+    }
+
+    /// Returns the purge watermark of this replica's log, initially zero.
+    pub fn purge_watermark(&self) -> PurgeWatermark {
+        self.purge_watermark.clone()
+    }
+
+    fn route(&self, to: ReplicaId) -> Route {
+        Route {
+            range: self.range,
+            from: self.replica,
+            to,
+        }
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
+    type Network = PeerReplica;
+
+    async fn new_client(&mut self, target: ReplicaId, node: &Node) -> PeerReplica {
+        PeerReplica::new(self.clone(), target, node.store)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: ReplicaId, node: &Node) -> PeerReplica {
+        PeerReplica::new(self.clone(), target, node.store).for_heartbeats()
+    }
+}

@@ -1,0 +1,349 @@
+//! The openraft network client from one replica to another.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use ::metrics::Counter;
+use futures::{FutureExt, Stream};
+use holdfast_common::env::clock;
+use holdfast_common::proto::raft::{
+    AppendResponse, HeartbeatBatch, RaftRejection, Route, TransferResponse, VoteReply,
+};
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::{Call, Lane, Peer};
+use holdfast_common::types::ids::{ReplicaId, StoreId};
+use openraft::base::{BoxFuture, BoxStream, OptionalSend};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{RPCOption, RPCTypes, RaftNetworkV2, stream_append_sequential};
+use openraft::raft::{
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::{Semaphore, oneshot};
+
+use super::catch_up::{CatchUp, Lag, WINDOW_BYTES};
+use super::commit_delay::CommitDelay;
+use super::failure::SendFailure;
+use super::heartbeats::HeartbeatSender;
+use super::pipeline::{Pipeline, Transport};
+use super::snapshot::SnapshotSendError;
+use super::{GroupNetwork, snapshot};
+use crate::network::convert;
+use crate::types::{LogId, Snapshot, SnapshotData, TypeConfig, Vote};
+
+/// Sends the messages of one replica to another.
+pub struct PeerReplica {
+    group: GroupNetwork,
+    route: Route,
+    store: StoreId,
+    /// The connection to the address that the store last resolved to.
+    peer: Option<Peer>,
+    /// Set on a heartbeat client, whose requests are batched with those of other groups.
+    heartbeat_sender: Option<HeartbeatSender>,
+    lag: Lag,
+    acknowledged: Option<LogId>,
+}
+
+/// The pending response to an append.
+pub(super) enum AppendCall {
+    /// A request of its own.
+    Sent(Call),
+    /// Part of a batch of heartbeats.
+    Batched(oneshot::Receiver<Result<AppendResponse, SendFailure>>),
+    /// Never sent. The first poll takes the failure.
+    Failed(Option<SendFailure>),
+}
+
+impl PeerReplica {
+    pub(super) fn new(group: GroupNetwork, to: ReplicaId, store: StoreId) -> Self {
+        Self {
+            route: group.route(to),
+            group,
+            store,
+            peer: None,
+            heartbeat_sender: None,
+            lag: Lag::default(),
+            acknowledged: None,
+        }
+    }
+
+    pub(super) fn for_heartbeats(self) -> Self {
+        let heartbeat_sender = Some(HeartbeatSender::new(&self.group.shared, self.store));
+        Self {
+            heartbeat_sender,
+            ..self
+        }
+    }
+
+    fn is_paused(&self) -> bool {
+        self.group.paused.contains(self.route.to)
+    }
+
+    fn try_append(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<(AppendCall, usize), SendFailure> {
+        if let Some(heartbeat_sender) = &self.heartbeat_sender
+            && let Some(heartbeat) = convert::heartbeat(self.route, &rpc)
+        {
+            if self.group.heartbeat_gate.is_suppressed() {
+                return Err(SendFailure::HeartbeatsSuppressed);
+            }
+            return Ok((AppendCall::Batched(heartbeat_sender.push(heartbeat?)?), 0));
+        }
+        if self.is_paused() {
+            return Err(SendFailure::ReplicationPaused);
+        }
+        let body = convert::append(self.route, rpc)?.encode();
+        let deadline = clock::now() + self.group.shared.timings.append_timeout;
+        let len = body.len();
+        self.group.shared.metrics.append.increment(1);
+        let call = self.peer()?.call(method::RAFT_APPEND, body, deadline);
+        Ok((AppendCall::Sent(call), len))
+    }
+
+    /// Checks that the follower's store responds. Without this check, every retry to a store that
+    /// is down would read a full append from the log, for every group.
+    ///
+    /// The request is an empty batch of heartbeats. It reaches no Raft group, so it cannot renew
+    /// the lease of a leader that should stay silent.
+    async fn probe(&mut self) -> Result<(), SendFailure> {
+        if self.is_paused() {
+            return Err(SendFailure::ReplicationPaused);
+        }
+        let body = proto::encode(&HeartbeatBatch {
+            heartbeats: Vec::new(),
+        });
+        let deadline = clock::now() + self.group.shared.timings.append_timeout;
+        self.peer()?
+            .call(method::RAFT_HEARTBEATS, body, deadline)
+            .await?;
+        Ok(())
+    }
+
+    /// Returns the fast-lane connection to the store's current address.
+    fn peer(&mut self) -> Result<&Peer, SendFailure> {
+        let address = self
+            .group
+            .shared
+            .resolver
+            .address(self.store)
+            .ok_or(SendFailure::NoAddress(self.store))?;
+        let peer = match self.peer.take() {
+            Some(peer) if peer.addr() == &*address => peer,
+            _ => self.group.shared.client.peer(&address, Lane::Fast),
+        };
+        Ok(self.peer.insert(peer))
+    }
+
+    /// Sends a small request and waits for its response.
+    async fn call<Q: Serialize, A: DeserializeOwned>(
+        &mut self,
+        (method, action): (u16, RPCTypes),
+        sent_counter: Counter,
+        request: Result<Q, convert::InvalidOutbound>,
+        ttl: Duration,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        let exchange = async {
+            let body = proto::encode(&request?);
+            sent_counter.increment(1);
+            let response = self.peer()?.call(method, body, clock::now() + ttl).await?;
+            proto::decode::<Result<A, RaftRejection>>(&response)?.map_err(SendFailure::from)
+        };
+        exchange.await.map_err(|failure: SendFailure| {
+            failure.record(&self.group.shared.metrics);
+            failure.into_rpc_error(action, self.route, ttl)
+        })
+    }
+
+    async fn request_vote(
+        &mut self,
+        rpc: &VoteRequest<TypeConfig>,
+        pre_vote: bool,
+        option: &RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let sent_counter = if pre_vote {
+            &self.group.shared.metrics.pre_vote
+        } else {
+            &self.group.shared.metrics.vote
+        }
+        .clone();
+        let request = convert::vote_request(self.route, rpc, pre_vote);
+        let method = (method::RAFT_VOTE, RPCTypes::Vote);
+        let response: VoteReply = self
+            .call(method, sent_counter, request, option.soft_ttl())
+            .await?;
+        Ok(convert::from_vote_reply(&response))
+    }
+}
+
+impl Transport for PeerReplica {
+    type Call = AppendCall;
+
+    fn append(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> (AppendCall, usize) {
+        self.try_append(rpc)
+            .unwrap_or_else(|failure| (AppendCall::Failed(Some(failure)), 0))
+    }
+
+    fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig> {
+        failure.record(&self.group.shared.metrics);
+        let timeout = self.group.shared.timings.append_timeout;
+        failure.into_rpc_error(RPCTypes::AppendEntries, self.route, timeout)
+    }
+
+    fn record_ack(&self, elapsed: Duration) {
+        self.group.shared.metrics.follower_ack.record(elapsed);
+    }
+
+    fn lag(&mut self) -> &mut Lag {
+        &mut self.lag
+    }
+
+    fn acknowledged(&mut self) -> &mut Option<LogId> {
+        &mut self.acknowledged
+    }
+}
+
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+
+impl RaftNetworkV2<TypeConfig> for PeerReplica {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let prev = rpc.prev_log_id;
+        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+        let response = self.append(rpc).0.await;
+        let result =
+            response.and_then(|response| Ok(convert::append_result(response, prev, last)?));
+        result.map_err(|failure| self.record_failure(failure))
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        if self.heartbeat_sender.is_some() {
+            return stream_append_sequential(self, input, option);
+        }
+        Box::pin(async move {
+            if self.lag == Lag::Unknown {
+                self.probe()
+                    .await
+                    .map_err(|failure| self.record_failure(failure))?;
+            }
+            let GroupNetwork { shared, .. } = &self.group;
+            let commit_delay =
+                CommitDelay::new(self.group.can_delay_commit, shared.timings.heartbeat);
+            let window = shared
+                .catch_up_windows
+                .get_or_create(self.store, || Semaphore::new(WINDOW_BYTES));
+            let catch_up = CatchUp::new(window, self.group.disk_reads.clone());
+            let purge_watermark = self.group.purge_watermark.clone();
+            Ok(Box::pin(Pipeline::new(
+                self,
+                input,
+                commit_delay,
+                catch_up,
+                purge_watermark,
+            )) as BoxStream<'s, _>)
+        })
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(&rpc, false, &option).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(&rpc, true, &option).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        if self.is_paused() {
+            drop(snapshot);
+            return tokio::select! {
+                closed = cancel => Err(closed.into()),
+                () = clock::sleep(snapshot::PAUSED_RETRY_DELAY) => {
+                    Err(SnapshotSendError::from(SendFailure::ReplicationPaused)
+                        .into_streaming_error())
+                }
+            };
+        }
+        let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);
+        let metrics = &self.group.shared.metrics.snapshots;
+        tokio::select! {
+            biased;
+            closed = cancel => {
+                metrics.cancelled.increment(1);
+                Err(closed.into())
+            }
+            result = sending => result.map(SnapshotResponse::new).map_err(|failure| {
+                metrics.failed.increment(1);
+                if failure.is_busy() {
+                    tracing::debug!(route = ?self.route, store = %self.store, %failure, "snapshot \
+                        deferred: too many concurrent transfers");
+                } else {
+                    tracing::warn!(route = ?self.route, store = %self.store, %failure, "failed to \
+                        send snapshot");
+                }
+                failure.into_streaming_error()
+            }),
+        }
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let method = (method::RAFT_TRANSFER, RPCTypes::TransferLeader);
+        let sent_counter = self.group.shared.metrics.transfer.clone();
+        let message = convert::transfer(self.route, &request);
+        let response: TransferResponse = self
+            .call(method, sent_counter, message, option.soft_ttl())
+            .await?;
+        Ok(convert::from_transfer_response(&request, response))
+    }
+}
+
+impl Future for AppendCall {
+    type Output = Result<AppendResponse, SendFailure>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Poll::Ready(match &mut *self {
+            Self::Sent(call) => {
+                let body = ready!(call.poll_unpin(context))?;
+                proto::decode::<Result<AppendResponse, RaftRejection>>(&body)?
+                    .map_err(SendFailure::from)
+            }
+            Self::Batched(response) => {
+                ready!(response.poll_unpin(context)).unwrap_or(Err(SendFailure::Stopped))
+            }
+            Self::Failed(failure) => Err(failure.take().unwrap_or(SendFailure::Stopped)),
+        })
+    }
+}

@@ -1,0 +1,355 @@
+//! Sends a snapshot: spools it to a file, then streams the file in acknowledged chunks.
+//!
+//! Spooling rewrites the whole range to disk, so the sender first reserves a slot on the receiver
+//! with an empty offer. Otherwise a store that is slow to accept snapshots would make its healthy
+//! peers spool one after another for nothing. TiKV's snapshot precheck does the same.
+//!
+//! Each transfer has an ID. If the connection breaks, the sender repeats the offer with that ID and
+//! the receiver returns the offset to resume from. The transfer fails after several consecutive
+//! attempts without progress, or if the receiver rejects the offer. openraft then retries later
+//! with a fresh snapshot.
+
+use std::collections::VecDeque;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::{blocking, clock};
+use holdfast_common::proto::raft::{
+    RaftRejection, Route, SnapshotAck, SnapshotChunk, SnapshotHeader, SnapshotMessage,
+};
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::{Call, Lane, Peer};
+use holdfast_common::telemetry::disk;
+use holdfast_common::types::ids::StoreId;
+use openraft::errors::StreamingError;
+
+use super::OutboundShared;
+use super::failure::SendFailure;
+use crate::network::convert;
+use crate::network::staging::{self, SnapshotStaging, TempFile};
+use crate::types::{Snapshot, SnapshotData, Spool, TypeConfig, Vote};
+
+/// Chunk size in bytes.
+const CHUNK_BYTES: usize = 256 * 1024;
+
+/// Maximum number of unacknowledged chunks.
+const MAX_CHUNKS_IN_FLIGHT: usize = 4;
+
+/// Number of consecutive attempts without progress after which a transfer fails.
+const MAX_STALLED_ATTEMPTS: u32 = 8;
+
+/// Delay before the next attempt. Jitter adds up to the same amount again.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Maximum time to wait for an outgoing transfer slot. It is short because a waiting snapshot pins
+/// old state on the sender, so it is better to release it and take a new one.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Delay before failing a snapshot for a paused follower. openraft then takes a new snapshot, which
+/// costs a commit of the data engine.
+pub(super) const PAUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// An error from sending a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SnapshotSendError {
+    #[error("too many outgoing snapshots")]
+    Busy,
+    #[error("cannot write the snapshot file: {0}")]
+    Spool(io::Error),
+    #[error("cannot read the snapshot file: {0}")]
+    Read(io::Error),
+    #[error("cannot send a snapshot that was received from another replica")]
+    NotLocal,
+    #[error("offset mismatch: the receiver has {received} bytes, expected {expected}")]
+    OffsetMismatch { received: u64, expected: u64 },
+    #[error(transparent)]
+    Failed(#[from] SendFailure),
+    #[error("rejected by the receiver: {0}")]
+    Rejected(RaftRejection),
+}
+
+impl SnapshotSendError {
+    /// Returns true if the only cause is the concurrent transfer limit, on either side.
+    pub(super) fn is_busy(&self) -> bool {
+        matches!(self, Self::Busy | Self::Rejected(RaftRejection::Busy))
+    }
+
+    /// Maps every error to `Unreachable` so that openraft backs off, because each attempt costs a
+    /// full scan of the range.
+    pub(super) fn into_streaming_error(self) -> StreamingError<TypeConfig> {
+        openraft::errors::Unreachable::new(&self).into()
+    }
+}
+
+/// Sends a snapshot and waits until it is installed. Returns the receiver's vote.
+pub(super) async fn send(
+    shared: &Arc<OutboundShared>,
+    route: Route,
+    store: StoreId,
+    vote: Vote,
+    snapshot: Snapshot,
+) -> Result<Vote, SnapshotSendError> {
+    let term = convert::leader_term(route, &vote).map_err(SendFailure::from)?;
+    let SnapshotData::Local(spool) = snapshot.snapshot else {
+        return Err(SnapshotSendError::NotLocal);
+    };
+    let acquire = shared.staging.outgoing.clone().acquire_owned();
+    let Ok(Ok(_permit)) = clock::timeout(QUEUE_TIMEOUT, acquire).await else {
+        return Err(SnapshotSendError::Busy);
+    };
+    let make_header = |content| {
+        convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, content)
+    };
+    let target = SnapshotTarget { shared, store };
+    target.offer(&target.peer()?, make_header((0, 0))).await?;
+
+    let started = clock::now();
+    let content = SpooledFile::spool(&shared.staging, spool)
+        .await
+        .map_err(SnapshotSendError::Spool)?;
+    shared.metrics.snapshots.record_staged(started.elapsed());
+    // The file was written once and read back for its checksum.
+    disk::record_write(disk::DiskIoKind::Snapshot, content.len);
+    disk::record_read(disk::DiskIoKind::Snapshot, content.len);
+    let started = clock::now();
+    let mut transfer = OutgoingTransfer {
+        target,
+        header: make_header((content.len, content.checksum)),
+        content,
+        acknowledged: 0,
+    };
+    let vote = transfer.run().await?;
+    shared.metrics.snapshots.record_completed(started.elapsed());
+    tracing::info!(
+        ?route,
+        %store,
+        bytes = transfer.content.len,
+        elapsed = ?started.elapsed(),
+        "sent snapshot"
+    );
+    Ok(convert::from_vote(vote))
+}
+
+/// A snapshot spooled to a file.
+struct SpooledFile {
+    file: Arc<File>,
+    /// Removes the file on drop.
+    _temp_file: TempFile,
+    len: u64,
+    checksum: u64,
+}
+
+impl SpooledFile {
+    async fn spool(staging: &Arc<SnapshotStaging>, spool: Arc<dyn Spool>) -> io::Result<Self> {
+        let temp_file = staging.temp_file("spool");
+        let task = blocking::run(move || {
+            let len = spool.spool(temp_file.path())?;
+            let mut file = File::open(temp_file.path())?;
+            let actual = file.metadata()?.len();
+            if len != actual {
+                return Err(io::Error::other(format!(
+                    "snapshot file has {actual} bytes, but {len} were written"
+                )));
+            }
+            let checksum = staging::checksum(&mut file)?;
+            Ok(Self {
+                file: Arc::new(file),
+                _temp_file: temp_file,
+                len,
+                checksum,
+            })
+        });
+        task.await?
+    }
+
+    /// Reads the chunk at `offset`.
+    async fn read_chunk(&self, offset: u64) -> io::Result<Bytes> {
+        let remaining = self.len.saturating_sub(offset);
+        let len = usize::try_from(remaining)
+            .unwrap_or(CHUNK_BYTES)
+            .min(CHUNK_BYTES);
+        let file = self.file.clone();
+        let task = blocking::run(move || {
+            let mut chunk = vec![0; len];
+            file.read_exact_at(&mut chunk, offset)?;
+            Ok(Bytes::from(chunk))
+        });
+        task.await?
+    }
+}
+
+/// An outgoing snapshot transfer.
+struct OutgoingTransfer<'s> {
+    target: SnapshotTarget<'s>,
+    header: SnapshotHeader,
+    content: SpooledFile,
+    /// Number of bytes that the receiver has acknowledged.
+    acknowledged: u64,
+}
+
+impl OutgoingTransfer<'_> {
+    async fn run(&mut self) -> Result<holdfast_common::proto::raft::Vote, SnapshotSendError> {
+        let mut stalled_attempts = 0;
+        loop {
+            let acknowledged_before = self.acknowledged;
+            let error = match self.attempt().await {
+                Ok(vote) => return Ok(vote),
+                Err(error) => error,
+            };
+            stalled_attempts = if self.acknowledged > acknowledged_before {
+                0
+            } else {
+                stalled_attempts + 1
+            };
+            let is_permanent = matches!(
+                error,
+                SnapshotSendError::Rejected(_) | SnapshotSendError::Read(_)
+            );
+            if is_permanent || stalled_attempts == MAX_STALLED_ATTEMPTS {
+                return Err(error);
+            }
+            tracing::debug!(
+                route = ?self.header.route,
+                %error,
+                received = self.acknowledged,
+                "snapshot transfer interrupted, retrying"
+            );
+            clock::sleep(clock::jittered(RETRY_DELAY)).await;
+        }
+    }
+
+    /// Offers the snapshot, sends the missing chunks and requests installation.
+    async fn attempt(&mut self) -> Result<holdfast_common::proto::raft::Vote, SnapshotSendError> {
+        let peer = self.target.peer()?;
+        match self.target.offer(&peer, self.header.clone()).await? {
+            SnapshotAck::Installed(vote) => return Ok(vote),
+            SnapshotAck::Received(received) => self.acknowledged = received,
+        }
+        self.send_chunks(&peer).await?;
+        let SnapshotHeader {
+            route, transfer_id, ..
+        } = self.header;
+        let install = proto::encode(&SnapshotMessage::Install { route, transfer_id });
+        let deadline = clock::now() + self.target.shared.timings.install_timeout;
+        match self
+            .target
+            .await_response(peer.call(method::RAFT_SNAPSHOT, install, deadline))
+            .await?
+        {
+            SnapshotAck::Installed(vote) => Ok(vote),
+            SnapshotAck::Received(received) => Err(SnapshotSendError::OffsetMismatch {
+                received,
+                expected: self.content.len,
+            }),
+        }
+    }
+
+    /// Sends the content from the acknowledged offset on, with up to [`MAX_CHUNKS_IN_FLIGHT`]
+    /// chunks in flight.
+    async fn send_chunks(&mut self, peer: &Peer) -> Result<(), SnapshotSendError> {
+        let mut window: VecDeque<(u64, Call)> = VecDeque::with_capacity(MAX_CHUNKS_IN_FLIGHT);
+        let mut offset = self.acknowledged;
+        while self.acknowledged < self.content.len {
+            if window.len() < MAX_CHUNKS_IN_FLIGHT && offset < self.content.len {
+                let data = self
+                    .content
+                    .read_chunk(offset)
+                    .await
+                    .map_err(SnapshotSendError::Read)?;
+                disk::record_read(disk::DiskIoKind::Snapshot, data.len() as u64);
+                self.target
+                    .shared
+                    .staging
+                    .rate_limiter
+                    .acquire(data.len())
+                    .await;
+                self.target
+                    .shared
+                    .metrics
+                    .snapshots
+                    .bytes
+                    .increment(data.len() as u64);
+                let SnapshotHeader {
+                    route, transfer_id, ..
+                } = self.header;
+                let end = offset + data.len() as u64;
+                let chunk = SnapshotMessage::Chunk(SnapshotChunk {
+                    route,
+                    transfer_id,
+                    offset,
+                    data,
+                });
+                window.push_back((end, self.target.call(peer, &chunk)));
+                offset = end;
+            } else if let Some((expected, call)) = window.pop_front() {
+                match self.target.await_response(call).await? {
+                    SnapshotAck::Received(received) if received == expected => {
+                        self.acknowledged = received
+                    }
+                    SnapshotAck::Received(received) => {
+                        return Err(SnapshotSendError::OffsetMismatch { received, expected });
+                    }
+                    SnapshotAck::Installed(_) => return Ok(()),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The store that receives a snapshot.
+struct SnapshotTarget<'s> {
+    shared: &'s Arc<OutboundShared>,
+    store: StoreId,
+}
+
+impl SnapshotTarget<'_> {
+    /// Returns the bulk-lane connection to the store's current address.
+    fn peer(&self) -> Result<Peer, SendFailure> {
+        let address = self.shared.resolver.address(self.store);
+        let address = address.ok_or(SendFailure::NoAddress(self.store))?;
+        Ok(self.shared.client.peer(&address, Lane::Bulk))
+    }
+
+    /// Starts a transfer, replacing any earlier one to the same replica, or queries its progress.
+    async fn offer(
+        &self,
+        peer: &Peer,
+        header: SnapshotHeader,
+    ) -> Result<SnapshotAck, SnapshotSendError> {
+        match self
+            .await_response(self.call(peer, &SnapshotMessage::Offer(header)))
+            .await
+        {
+            // The receiver did not start the transfer, so another attempt would not help.
+            Err(SnapshotSendError::Failed(SendFailure::Rejected(rejection))) => {
+                Err(SnapshotSendError::Rejected(rejection))
+            }
+            other => other,
+        }
+    }
+
+    fn call(&self, peer: &Peer, message: &SnapshotMessage) -> Call {
+        self.shared.metrics.snapshot.increment(1);
+        peer.call(
+            method::RAFT_SNAPSHOT,
+            proto::encode(message),
+            clock::now() + self.shared.timings.chunk_timeout,
+        )
+    }
+
+    async fn await_response(&self, call: Call) -> Result<SnapshotAck, SnapshotSendError> {
+        let result = async {
+            let body = call.await?;
+            proto::decode::<Result<SnapshotAck, RaftRejection>>(&body)?.map_err(SendFailure::from)
+        };
+        result.await.map_err(|failure: SendFailure| {
+            failure.record(&self.shared.metrics);
+            SnapshotSendError::Failed(failure)
+        })
+    }
+}

@@ -1,0 +1,158 @@
+//! The staging directory for snapshot files in transit, and the concurrency and rate limits on
+//! transfers.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use holdfast_common::env::blocking;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::rate_limiter::RateLimiter;
+
+/// Size of the read buffer for checksumming a file.
+const READ_BUFFER_BYTES: usize = 256 * 1024;
+
+/// Per-process limits on snapshot transfers.
+#[derive(Clone, Copy, Debug)]
+pub struct SnapshotLimits {
+    /// Maximum number of concurrent outgoing snapshots. At least 1.
+    pub outgoing: usize,
+    /// Maximum number of concurrent incoming snapshots. At least 1.
+    pub incoming: usize,
+    /// Rate limit for all outgoing snapshots together, in bytes per second.
+    pub bytes_per_second: u64,
+}
+
+impl Default for SnapshotLimits {
+    /// Two transfers in each direction, at 64 MiB/s.
+    fn default() -> Self {
+        Self {
+            outgoing: 2,
+            incoming: 2,
+            bytes_per_second: 64 << 20,
+        }
+    }
+}
+
+/// A directory for snapshots in transit, and the process-wide limits on them.
+#[derive(Debug)]
+pub struct SnapshotStaging {
+    dir: PathBuf,
+    next_file_number: AtomicU64,
+    pub(super) outgoing: Arc<Semaphore>,
+    pub(super) incoming: Arc<Semaphore>,
+    pub(super) rate_limiter: RateLimiter,
+}
+
+impl SnapshotStaging {
+    /// Opens `dir` for exclusive use by this process, creating it if necessary, and deletes the
+    /// files left by an earlier run. A store that needs such a file to finish installing a snapshot
+    /// must do so first.
+    ///
+    /// # Errors
+    /// The directory cannot be created or emptied.
+    pub fn open(dir: &Path, limits: SnapshotLimits) -> io::Result<Arc<Self>> {
+        fs::create_dir_all(dir)?;
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_file() {
+                remove(&entry.path())?;
+            }
+        }
+        Ok(Arc::new(Self {
+            dir: dir.to_owned(),
+            next_file_number: AtomicU64::new(1),
+            outgoing: Arc::new(Semaphore::new(limits.outgoing.max(1))),
+            incoming: Arc::new(Semaphore::new(limits.incoming.max(1))),
+            rate_limiter: RateLimiter::new(limits.bytes_per_second),
+        }))
+    }
+
+    /// Changes the rate limit for outgoing snapshots.
+    pub fn set_bytes_per_second(&self, bytes_per_second: u64) {
+        self.rate_limiter.set_rate(bytes_per_second);
+    }
+
+    /// Allocates a path for a new file without creating it. The file is removed when the result is
+    /// dropped.
+    pub(super) fn temp_file(&self, extension: &str) -> TempFile {
+        let number = self.next_file_number.fetch_add(1, Ordering::Relaxed);
+        TempFile {
+            path: self.dir.join(format!("{number}.{extension}")),
+        }
+    }
+}
+
+/// A path whose file is removed shortly after this value is dropped.
+#[derive(Debug)]
+pub(super) struct TempFile {
+    path: PathBuf,
+}
+
+impl TempFile {
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for TempFile {
+    /// Deleting a large file can be slow, so it runs on a blocking thread if there is a runtime.
+    fn drop(&mut self) {
+        let path = std::mem::take(&mut self.path);
+        let removal = move || {
+            if let Err(error) = remove(&path) {
+                tracing::warn!(path = %path.display(), %error, "failed to remove snapshot file");
+            }
+        };
+        match Handle::try_current() {
+            Ok(_) => blocking::spawn(removal),
+            Err(_) => removal(),
+        }
+    }
+}
+
+/// Removes a file if it exists. It may never have been created, or the state machine may have
+/// consumed it.
+fn remove(file: &Path) -> io::Result<()> {
+    match fs::remove_file(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// Computes the XXH3 checksum of a whole file. Performs blocking I/O.
+pub(super) fn checksum(file: &mut File) -> io::Result<u64> {
+    let mut hasher = Xxh3::new();
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(hasher.digest()),
+            len => hasher.update(&buffer[..len]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leftover_and_dropped_files_are_removed() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        fs::write(dir.path().join("7.spool"), b"left").expect("write");
+        let staging = SnapshotStaging::open(dir.path(), SnapshotLimits::default()).expect("open");
+        let count = || fs::read_dir(dir.path()).expect("read").count();
+        assert_eq!(count(), 0);
+        let file = staging.temp_file("spool");
+        fs::write(file.path(), b"new").expect("write");
+        assert_eq!(count(), 1);
+        drop(file);
+        assert_eq!(count(), 0);
+        drop(staging.temp_file("spool"));
+    }
+}

@@ -1,0 +1,522 @@
+//! Tests of the workarounds for the library defects in `docs/internals/upstream.md`.
+
+use std::ops::Bound::Unbounded;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use fjall::AbstractTree as _;
+use holdfast_common::env::clock;
+use tempfile::TempDir;
+
+use super::database::FjallDatabase;
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MIB: usize = 1 << 20;
+
+/// A memtable size that the tests never reach.
+const LARGE: u64 = 1 << 30;
+
+/// Blocks compactions at their next key while it is closed, and counts the keys.
+#[derive(Default)]
+struct CompactionGate {
+    is_closed: AtomicBool,
+    keys: AtomicUsize,
+}
+
+impl CompactionGate {
+    fn set_closed(&self, is_closed: bool) {
+        self.is_closed.store(is_closed, Ordering::SeqCst);
+    }
+
+    fn keys(&self) -> usize {
+        self.keys.load(Ordering::SeqCst)
+    }
+}
+
+fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = clock::now() + TIMEOUT;
+    while !condition() {
+        assert!(
+            clock::now() < deadline,
+            "timed out waiting for {description}"
+        );
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+fn open_in(dir: &TempDir, memtable_bytes: u64, filter: Option<GarbageFilter>) -> FjallDatabase {
+    let options = Options {
+        keyspaces: vec![("rows", filter)],
+        cache_bytes: 1 << 20,
+        memtable_bytes,
+        compression: false,
+        is_mostly_garbage: true,
+    };
+    FjallDatabase::open(dir.path(), &options).expect("open")
+}
+
+fn create(memtable_bytes: u64) -> (TempDir, FjallDatabase) {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let db = open_in(&dir, memtable_bytes, None);
+    (dir, db)
+}
+
+/// A database whose four keys have version 5, with a compaction that waits at the gate.
+fn compacting() -> (TempDir, FjallDatabase, Arc<CompactionGate>) {
+    let (dir, gate) = (
+        tempfile::tempdir().expect("create a temp directory"),
+        Arc::<CompactionGate>::default(),
+    );
+    gate.set_closed(true);
+    let waiting = Arc::clone(&gate);
+    let filter = move |_: &[u8]| {
+        waiting.keys.fetch_add(1, Ordering::SeqCst);
+        wait_until("the gate", || !waiting.is_closed.load(Ordering::SeqCst));
+        false
+    };
+    let db = open_in(&dir, LARGE, Some(Arc::new(filter)));
+    // The first SST may move to the last level; four in level 0 trigger a compaction.
+    (1..=5).for_each(|version| flush_version(&db, version, MIB / 2));
+    wait_until("a compaction", || gate.keys() > 0);
+    (dir, db, gate)
+}
+
+fn write(db: &FjallDatabase, key: &str, value: Option<&[u8]>) -> Result<()> {
+    db.commit(vec![KeyspaceWrite {
+        keyspace: 0,
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: value.map(Bytes::copy_from_slice),
+    }])
+}
+
+const KEYS: [&str; 4] = ["a", "b", "c", "d"];
+
+/// Sets all [`KEYS`] to `bytes` copies of `version`, and flushes.
+fn flush_version(db: &FjallDatabase, version: u8, bytes: usize) {
+    for key in KEYS {
+        write(db, key, Some(&vec![version; bytes])).expect("commit");
+    }
+    assert!(db.flush().expect("flush"));
+}
+
+fn assert_version(snapshot: &dyn Snapshot, version: u8) {
+    let scanned = snapshot.range((Unbounded, Unbounded));
+    let scanned: Vec<_> = scanned.map(|pair| pair.expect("read").1[0]).collect();
+    assert_eq!(scanned, [version; KEYS.len()]);
+    for key in KEYS {
+        let value = snapshot.get(key.as_bytes()).expect("read");
+        assert_eq!(value.expect("key exists")[0], version);
+    }
+}
+
+fn fjall(db: &FjallDatabase) -> &fjall::Keyspace {
+    &db.shared.keyspaces[0].inner
+}
+
+fn files(db: &FjallDatabase) -> usize {
+    let files = fs::read_dir(fjall(db).path().join("tables"));
+    files.expect("list").count()
+}
+
+fn has_only_live_files(db: &FjallDatabase) -> bool {
+    files(db) == db.stats(0).ssts.len()
+}
+
+fn set_disk_full(db: &FjallDatabase, is_full: bool) {
+    let min_free = if is_full { u64::MAX } else { 0 };
+    db.shared
+        .control
+        .min_free_bytes
+        .store(min_free, Ordering::Relaxed);
+}
+
+fn compact_fully(db: &FjallDatabase) -> bool {
+    db.compact_fully()
+        .blocking_recv()
+        .expect("receive the compaction result")
+}
+
+/// True if `key` has left fjall's WAL buffer, which only a sync does in these tests.
+fn is_in_wal(dir: &TempDir, key: &str) -> bool {
+    let mut start = [0; 4096];
+    let mut wal = fs::File::open(dir.path().join("0.jnl")).expect("open");
+    io::Read::read_exact(&mut wal, &mut start).expect("read");
+    start
+        .windows(key.len())
+        .any(|bytes| bytes == key.as_bytes())
+}
+
+#[test]
+fn an_sst_holds_no_batch_that_the_wal_lacks() {
+    let (dir, db) = create(100);
+    let flush_lock = fjall(&db).tree.get_flush_lock();
+    write(&db, "first", Some(&[1; 100])).expect("commit");
+    assert!(is_in_wal(&dir, "first"));
+    // fjall's worker syncs the WAL, and then waits for the lock. When it continues, it flushes
+    // every sealed memtable, including those sealed after its sync.
+    write(&db, "second", Some(&[2; 100])).expect("commit");
+    assert_eq!(fjall(&db).sealed_memtable_count(), 1);
+    drop(flush_lock);
+    assert!(db.flush().expect("flush"));
+    assert!(is_in_wal(&dir, "second"));
+}
+
+#[test]
+fn commits_sync_the_wal_themselves_while_a_flush_is_pending() {
+    let (dir, db) = create(1_000);
+    write(&db, "buffered", Some(b"1")).expect("commit");
+    assert!(!is_in_wal(&dir, "buffered"));
+    let _flush_lock = fjall(&db).tree.get_flush_lock();
+    write(&db, "sealing", Some(&[1; 1_000])).expect("commit");
+    // The worker syncs only once, so it could explain at most one of these.
+    for key in ["first", "second"] {
+        write(&db, key, Some(b"1")).expect("commit");
+        assert!(is_in_wal(&dir, key));
+    }
+}
+
+#[test]
+fn a_snapshot_at_sequence_number_0_does_not_break_later_ones() {
+    let (dir, db) = create(LARGE);
+    drop(db);
+    let db = open_in(&dir, LARGE, None);
+    assert_eq!(db.seqno(), 0);
+    let empty = db.snapshot(0);
+    // fjall's defect depends on the hash order of the open snapshots, so vary them.
+    let mut open = Vec::new();
+    for version in 0..32 {
+        flush_version(&db, version, 1);
+        open.push((db.snapshot(0), version));
+        open.retain(|(_, opened)| opened + 8 > version);
+        for (snapshot, version) in &open {
+            assert_version(&**snapshot, *version);
+        }
+    }
+    assert_eq!(empty.range((Unbounded, Unbounded)).count(), 0);
+    assert_eq!(empty.get(b"a").expect("read"), None);
+}
+
+#[test]
+fn a_stalled_commit_fails_when_the_flush_fails() {
+    let (_dir, db) = create(100);
+    let db = Arc::new(db);
+    let flush_lock = fjall(&db).tree.get_flush_lock();
+    let (sender, failed) = mpsc::channel();
+    let writer = Arc::clone(&db);
+    let writer = thread::spawn(move || {
+        while write(&writer, "a", Some(&[1; 100])).is_ok() {}
+        sender.send(())
+    });
+    wait_until("a write stall", || db.stats(0).full_memtables >= 4);
+    fs::remove_dir_all(fjall(&db).path().join("tables")).expect("remove");
+    drop(flush_lock);
+    failed.recv_timeout(TIMEOUT).expect("the commit returns");
+    writer.join().expect("join the writer").expect("send");
+    assert!(db.persist(PersistMode::SyncData).is_err());
+}
+
+#[test]
+fn a_compaction_on_a_full_disk_is_aborted_and_retried() {
+    let (_dir, db, gate) = compacting();
+    set_disk_full(&db, true);
+    gate.set_closed(false);
+    assert!(!compact_fully(&db));
+    wait_until("the partial output to be deleted", || {
+        has_only_live_files(&db)
+    });
+    assert!(db.stats(0).l0_runs >= 4);
+    assert_version(&*db.snapshot(0), 5);
+    write(&db, "a", Some(&[5])).expect("commit");
+
+    set_disk_full(&db, false);
+    wait_until("the retry", || db.stats(0).l0_runs < 4);
+    assert_version(&*db.snapshot(0), 5);
+}
+
+#[test]
+fn a_memtable_is_not_flushed_to_a_full_disk() {
+    let (_dir, db) = create(100);
+    set_disk_full(&db, true);
+    write(&db, "a", Some(&[1; 1_000])).expect("commit");
+    assert!(!db.flush().expect("no failure"));
+    assert_eq!(files(&db), 0);
+
+    set_disk_full(&db, false);
+    write(&db, "b", Some(b"1")).expect("commit");
+    wait_until("the flush", || db.stats(0).ssts.len() == 1);
+}
+
+#[test]
+fn a_database_whose_disk_stays_full_fails_and_recovers_after_a_restart() {
+    let (dir, db, gate) = compacting();
+    // Flushes continue while the compaction is blocked, until the last one fills level 0.
+    while db.stats(0).l0_runs < 30 {
+        flush_version(&db, 6, MIB / 4);
+    }
+    set_disk_full(&db, true);
+    gate.set_closed(false);
+    let error = write(&db, "a", None).expect_err("stalled, then failed");
+    assert!(matches!(error, fjall::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull));
+    drop(db);
+
+    let db = open_in(&dir, LARGE, None);
+    assert_version(&*db.snapshot(0), 6);
+    flush_version(&db, 7, 1);
+    wait_until("the partial output to be deleted", || {
+        has_only_live_files(&db)
+    });
+}
+
+#[test]
+fn a_full_compaction_frees_the_space_of_deleted_keys() {
+    let (dir, db) = create(LARGE);
+    flush_version(&db, 1, MIB);
+    let snapshot = db.snapshot(0);
+    for key in &KEYS[1..] {
+        write(&db, key, None).expect("commit");
+    }
+    assert!(compact_fully(&db));
+    let bytes: u64 = db.stats(0).ssts.iter().map(|sst| sst.bytes).sum();
+    assert!(bytes < 2 * MIB as u64, "{bytes} bytes");
+    assert_version(&*snapshot, 1);
+    drop(snapshot);
+    wait_until("the old SSTs to be deleted", || has_only_live_files(&db));
+    drop(db);
+
+    let snapshot = open_in(&dir, LARGE, None).snapshot(0);
+    assert_eq!(snapshot.range((Unbounded, Unbounded)).count(), 1);
+}
+
+#[test]
+fn reads_do_not_wait_for_a_manifest_update() {
+    let (_dir, db) = create(LARGE);
+    flush_version(&db, 1, 1);
+    write(&db, "a", Some(&[1])).expect("commit");
+    let (sender, read) = mpsc::channel();
+    thread::scope(|scope| {
+        // Flushes and compactions hold this lock while they sync the manifest.
+        let _manifest_lock = fjall(&db).tree.get_version_history_lock();
+        scope.spawn(|| {
+            assert!(db.get(0, b"b").expect("read").is_some());
+            assert_version(&*db.snapshot(0), 1);
+            assert_eq!(db.stats(0).entries, 5);
+            sender.send(())
+        });
+        read.recv_timeout(TIMEOUT).expect("the reads return");
+    });
+}
+
+#[test]
+fn a_snapshot_pins_no_later_memtables_or_ssts() {
+    let (_dir, db) = create(LARGE);
+    flush_version(&db, 0, 1);
+    let rows = db.snapshot(0).range((Unbounded, Unbounded));
+    let snapshot = db.snapshot(0);
+    flush_version(&db, 1, 1);
+    let mut later = Vec::new();
+    for version in 2..12 {
+        later.push(Arc::downgrade(&fjall(&db).tree.active_memtable()));
+        flush_version(&db, version, 1);
+    }
+    assert!(compact_fully(&db));
+    assert_eq!(
+        db.stats(0).entries,
+        KEYS.len() as u64,
+        "no old values are kept"
+    );
+    wait_until("the memtables to be freed", || {
+        later.iter().all(|memtable| memtable.strong_count() == 0)
+    });
+    wait_until("one old and one new SST", || files(&db) == 2);
+    assert_version(&*snapshot, 0);
+    drop(snapshot);
+    assert_eq!(
+        rows.filter(|pair| pair.as_ref().expect("read").1[0] == 0)
+            .count(),
+        4
+    );
+}
+
+#[test]
+fn snapshots_show_whole_batches_while_memtables_are_flushed() {
+    let (_dir, db) = create(4_000);
+    flush_version(&db, 0, 1);
+    thread::scope(|scope| {
+        let writer = scope.spawn(|| {
+            for version in 1..=u8::MAX {
+                let change = |key: &'static str| KeyspaceWrite {
+                    keyspace: 0,
+                    key: key.into(),
+                    value: Some(vec![version; 100].into()),
+                };
+                db.commit(KEYS.map(change).into()).expect("commit");
+                assert_version(&*db.snapshot(0), version);
+            }
+        });
+        while !writer.is_finished() {
+            let snapshot = db.snapshot(0);
+            let version = snapshot.get(b"a").expect("read").expect("key exists")[0];
+            assert_version(&*snapshot, version);
+        }
+    });
+}
+
+#[test]
+fn closing_cancels_a_compaction_and_loses_nothing() {
+    let (dir, db, gate) = compacting();
+    let control = Arc::clone(&db.shared.control);
+    thread::scope(|scope| {
+        scope.spawn(move || drop(db));
+        wait_until("the database to close", || control.is_stopped());
+        gate.set_closed(false);
+    });
+    assert_eq!(gate.keys(), 1);
+    assert_version(&*open_in(&dir, LARGE, None).snapshot(0), 5);
+}
+
+#[test]
+fn an_abandoned_ingestion_leaves_no_files() {
+    let (_dir, db) = create(LARGE);
+    flush_version(&db, 1, 1);
+    let [mut abandoned, mut finished] = [(); 2].map(|()| db.ingest(0).expect("start"));
+    for key in KEYS {
+        abandoned.write(key.as_bytes(), None).expect("write");
+        finished
+            .write(key.as_bytes(), Some(vec![2].into()))
+            .expect("write");
+    }
+    drop(abandoned);
+    assert!(!db.shared.keyspaces[0].clean_up().expect("no failure"));
+    finished.finish().expect("finish the ingestion");
+    wait_until("the abandoned SST to be deleted", || {
+        has_only_live_files(&db)
+    });
+    assert_version(&*db.snapshot(0), 2);
+}
+
+#[test]
+fn a_keyspace_that_fills_slowly_does_not_pin_the_wal() {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let options = Options {
+        keyspaces: vec![("fast", None), ("slow", None)],
+        cache_bytes: 1 << 20,
+        memtable_bytes: 16 << 20,
+        compression: false,
+        is_mostly_garbage: true,
+    };
+    let db = FjallDatabase::open(dir.path(), &options).expect("open");
+    let change = |keyspace, bytes| KeyspaceWrite {
+        keyspace,
+        key: "a".into(),
+        value: Some(vec![1; bytes].into()),
+    };
+    // A WAL file is rotated at 64 MB, so this fills more than two.
+    for _ in 0..12 {
+        let batch = vec![change(0, 16 * MIB), change(1, 1)];
+        db.commit(batch).expect("commit");
+        wait_until("the flush", || db.stats(0).full_memtables == 0);
+    }
+    wait_until("the first WAL file to be deleted", || {
+        !dir.path().join("0.jnl").exists()
+    });
+}
+
+/// Ingested SSTs that do not overlap form a single run, so the limit on runs does not bound them.
+#[test]
+fn level_0_is_full_before_fjall_would_compact_it() {
+    let (_dir, db, gate) = compacting();
+    let ingest = |number: usize| {
+        let mut ingestion = db.ingest(0).expect("start");
+        let key = format!("key-{number:03}");
+        ingestion
+            .write(key.as_bytes(), Some(Bytes::new()))
+            .expect("write");
+        ingestion.finish().expect("finish the ingestion");
+    };
+    let is_full = (0..200).any(|number| {
+        ingest(number);
+        db.shared.keyspaces[0].is_l0_full()
+    });
+    let runs = db.stats(0).l0_runs;
+    gate.set_closed(false);
+    assert!(is_full && runs < 30, "{runs} runs");
+    ingest(200);
+    assert_eq!(db.get(0, b"key-200").expect("read"), Some(Bytes::new()));
+}
+
+#[test]
+fn full_compaction_rewrites_the_last_level() {
+    let dir = tempfile::tempdir().expect("create a temp directory");
+    let is_garbage = Arc::new(AtomicBool::new(false));
+    let filter = {
+        let is_garbage = Arc::clone(&is_garbage);
+        move |key: &[u8]| key == b"a" && is_garbage.load(Ordering::SeqCst)
+    };
+    let db = open_in(&dir, LARGE, Some(Arc::new(filter)));
+    flush_version(&db, 1, 16);
+    assert_eq!(db.compact_fully().blocking_recv(), Ok(true));
+    assert!(db.get(0, b"a").expect("read").is_some());
+
+    // All data is now in the last level, and nothing is written that could be merged into it.
+    is_garbage.store(true, Ordering::SeqCst);
+    assert_eq!(db.compact_fully().blocking_recv(), Ok(true));
+    assert!(db.get(0, b"a").expect("read").is_none());
+    assert!(db.get(0, b"b").expect("read").is_some());
+}
+
+#[test]
+fn a_scan_reports_tombstones_and_seeks_past_old_versions() {
+    let (_dir, db) = create(LARGE);
+    for version in 0..=200 {
+        write(&db, "b", Some(&[version])).expect("commit");
+    }
+    write(&db, "a", None).expect("commit");
+    write(&db, "c", Some(&[7])).expect("commit");
+    let snapshot = db.snapshot(0);
+    for key in ["b", "d"].repeat(200) {
+        write(&db, key, Some(&[0])).expect("commit");
+    }
+    let mut expected = [None, Some(200), Some(7), None];
+    for reverse in [false, true] {
+        let values = snapshot.scan((Unbounded, Unbounded), reverse).map(|key| {
+            let key = key.expect("read");
+            assert!(key.cost <= 2 * SEEK_COST, "{key:?}");
+            key.value.map(|value| value[0])
+        });
+        assert_eq!(values.collect::<Vec<_>>(), expected);
+        expected.reverse();
+    }
+}
+
+#[test]
+fn a_cancelled_full_compaction_stops_and_loses_nothing() {
+    let (_dir, db, gate) = compacting();
+    gate.set_closed(false);
+    assert!(compact_fully(&db));
+    gate.set_closed(true);
+    let before = gate.keys();
+    let request = db.compact_fully();
+    wait_until("the full compaction", || gate.keys() > before);
+    drop(request);
+    gate.set_closed(false);
+    assert!(compact_fully(&db));
+    assert!(gate.keys() - before < 2 * KEYS.len());
+    assert_version(&*db.snapshot(0), 5);
+    wait_until("the cleanup", || has_only_live_files(&db));
+}
+
+#[test]
+fn compactions_partition_the_index_and_the_filter() {
+    let (_dir, db, gate) = compacting();
+    let tree = &db.shared.keyspaces[0].inner.tree;
+    gate.set_closed(false);
+    wait_until("a partitioned SST", || {
+        tree.current_version()
+            .iter_tables()
+            .any(|sst| sst.regions.index.is_some() && sst.regions.filter_tli.is_some())
+    });
+    assert_version(&*db.snapshot(0), 5);
+}
