@@ -20,9 +20,9 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
 use crate::host::Host;
+use crate::metrics;
 use crate::replica::Replica;
 use crate::replica::read::history;
-use crate::{failpoint, metrics};
 
 /// Maximum number of locks in a response.
 const MAX_REPORTED_LOCKS: usize = 256;
@@ -148,9 +148,7 @@ async fn collect(
         Some(page) => response.page.merge(page, max_bytes),
         None => on_disk.extend(published),
     }
-    if on_disk.is_empty() || failpoint::feed_eviction_is_hidden() {
-        return;
-    }
+
     let deadline = clock::now() + DISK_READ_TIME;
     for range in on_disk {
         let page = match clock::now() < deadline {

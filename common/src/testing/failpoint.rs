@@ -117,19 +117,14 @@ fn maybe_crash(step: CrashPoint) {
     if let Some(current) = crate::testing::simulation::current_machine() {
         return current.world.reached(current.machine, step);
     }
-    if fail::eval(step.name(), |_| ()).is_some() {
+    if fires(step.name()) {
         std::process::abort();
     }
 }
 
 /// Returns true if a test injects the fault `name` here. For example,
 /// `FAILPOINTS="answer-lost=5%return"` drops 5% of responses.
-#[inline]
-pub fn fires(name: &'static str) -> bool {
-    #[cfg(feature = "failpoints")]
-    if fail::eval(name, |_| ()).is_some() {
-        return true;
-    }
-    let _ = name;
-    false
+#[cfg(feature = "failpoints")]
+pub fn fires(name: &str) -> bool {
+    fail::eval(name, |_| ()).is_some()
 }

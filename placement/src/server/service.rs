@@ -467,7 +467,7 @@ async fn unknown_store_error(
 
 async fn register_store(
     member: &Member,
-    mut store: RegisterRequest,
+    store: RegisterRequest,
 ) -> Result<RegisterResponse, Error> {
     let leader = member.leader_state()?;
     check_text("name", &store.name)?;
@@ -481,9 +481,6 @@ async fn register_store(
     for (name, value) in &store.labels {
         check_text("label", name)?;
         check_text("label", value)?;
-    }
-    if failpoint::fires("wiped-id-reused") {
-        reuse_old_store_id(member, &mut store);
     }
     if store.identity.is_none() {
         member.wait_for_rollback_check().await;
@@ -508,20 +505,6 @@ async fn register_store(
             response
         }
         other => Err(unexpected_result(&other)),
-    }
-}
-
-/// Planted bug, for testing the checkers: gives a store with a wiped directory the ID of the
-/// previous store with its name.
-fn reuse_old_store_id(member: &Member, store: &mut RegisterRequest) {
-    let state = member.group.shared().state();
-    let old = state
-        .stores
-        .values()
-        .find(|existing| existing.name == store.name);
-    if let (None, Some(cluster), Some(old)) = (store.identity, state.cluster, old) {
-        store.identity = Some((cluster, old.id));
-        store.directory_id = old.directory_id;
     }
 }
 

@@ -7,7 +7,6 @@ use holdfast_common::types::key::Span;
 use super::Replica;
 use super::admission::{self, AdmissionError};
 use super::leadership::wake;
-use crate::failpoint;
 use crate::fsm::state::MergeState;
 use crate::fsm::transactions::LockTable;
 
@@ -60,16 +59,10 @@ impl Replica {
                 return Err(kv::Error::NoSuchRange);
             };
             // A stale epoch is reported as such, even during a merge.
-            if view.merge != MergeState::Normal
-                && target.bounds == descriptor.epoch.bounds
-                && !failpoint::merge_fence_is_ignored()
-            {
+            if view.merge != MergeState::Normal && target.bounds == descriptor.epoch.bounds {
                 return Err(merging_error());
             }
             let admitted = view.has_locks.then(|| view.locks.clone());
-            if failpoint::bounds_are_unchecked() {
-                return Ok(admitted);
-            }
             admission::check_key(descriptor, target, key).map(|()| admitted)
         };
         match admitted {
@@ -87,10 +80,7 @@ impl Replica {
             let Some(descriptor) = &view.descriptor else {
                 return Err(kv::Error::NoSuchRange);
             };
-            if view.merge != MergeState::Normal
-                && target.bounds == descriptor.epoch.bounds
-                && !failpoint::merge_fence_is_ignored()
-            {
+            if view.merge != MergeState::Normal && target.bounds == descriptor.epoch.bounds {
                 return Err(merging_error());
             }
             admission::check_span(descriptor, target, span)

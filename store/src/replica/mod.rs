@@ -59,7 +59,6 @@ use self::write::stopping_error;
 use crate::context::StoreContext;
 use crate::context::hibernation::decode_incarnation;
 use crate::context::hibernation::liveness::LivenessStatus;
-use crate::failpoint;
 use crate::fsm::applied_state::SharedAppliedState;
 use crate::fsm::state_machine::RangeStateMachine;
 use crate::storage::engine;
@@ -266,9 +265,6 @@ impl Replica {
     /// Returns the lease state for linearizable reads that have already arrived.
     pub(crate) fn lease(&self) -> LeaseState {
         let status = self.leader_status();
-        if status.is_leader && failpoint::reads_without_lease() {
-            return LeaseState::Valid;
-        }
         let lease_config = self.ctx.effective_lease_config();
         match lease::check(&status, &lease_config) {
             LeaseState::Expired => {

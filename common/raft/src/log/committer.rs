@@ -182,9 +182,7 @@ impl LogCommitter {
             return self.database.flush_wal();
         }
         let started = clock::now();
-        if !failpoint::fires("syncs-skipped") {
-            self.database.sync()?;
-        }
+        self.database.sync()?;
         failpoint::reached(CrashPoint::LogSynced);
         let elapsed = clock::now().saturating_duration_since(started);
         self.metrics

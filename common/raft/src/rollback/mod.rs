@@ -22,7 +22,6 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::raft::{RaftRejection, WalPosition, WalPositionReport};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, Lane, PeerInfo, Role};
-use holdfast_common::testing::failpoint;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
@@ -207,7 +206,7 @@ impl RollbackDetector {
 
     /// Signals a rollback. If `accept_rollback` is set, only logs it and returns false.
     pub(crate) fn raise(&self, evidence: String) -> bool {
-        if self.config.accept_rollback || failpoint::fires("rollback-ignored") {
+        if self.config.accept_rollback {
             tracing::warn!(
                 evidence,
                 "ignoring a disk rollback because accept_rollback is set"

@@ -17,7 +17,6 @@ use holdfast_raft::types::LogId;
 use super::record_buffer::{ChangeOrder, RecordBuffer, StoredRecord};
 use super::txn_steps::decide;
 use super::{ApplyError, ApplyOutput, CommandResult, RowReader, WriteResults};
-use crate::failpoint;
 use crate::fsm::command::{BatchHeader, Write};
 use crate::fsm::idempotency;
 use crate::fsm::sessions::{SessionAdmission, WriteId};
@@ -101,21 +100,17 @@ pub(super) fn apply(
 /// Readers wait only for the batches of the leader that serves them. After a change of term or
 /// bounds, another leader may have served these keys at a revision above those of the batch.
 fn check_header(state: &RangeState, log_id: LogId, header: &BatchHeader) -> Result<(), kv::Error> {
-    if header.term != log_id.leader_id.term && !failpoint::sealed_term_is_unchecked() {
+    if header.term != log_id.leader_id.term {
         return Err(kv::Error::NotReady(
             "the term changed before the write was proposed".to_owned(),
         ));
     }
     // The merge target inherits the source's state as of the freeze. A source replica that has
     // applied more of the log must have the same state, or the target's replicas would diverge.
-    if state.merge != MergeState::Normal && !failpoint::merge_fence_is_ignored() {
+    if state.merge != MergeState::Normal {
         return Err(kv::Error::NotReady("the range is being merged".to_owned()));
     }
-    if header.bounds != state.descriptor.epoch.bounds
-        && !failpoint::sealed_bounds_are_unchecked()
-        && !failpoint::bounds_are_unchecked()
-        && !failpoint::merge_fence_is_ignored()
-    {
+    if header.bounds != state.descriptor.epoch.bounds {
         return Err(kv::Error::StaleEpoch {
             current: vec![Descriptor::clone(&state.descriptor)],
         });
@@ -147,8 +142,7 @@ impl<'a> ApplyContext<'a> {
         write: &'a Write,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
-        if !self.descriptor.span.contains(write.key.as_ref()) && !failpoint::bounds_are_unchecked()
-        {
+        if !self.descriptor.span.contains(write.key.as_ref()) {
             return Ok(Err(kv::Error::StaleEpoch {
                 current: vec![Descriptor::clone(&self.descriptor)],
             }));
@@ -165,7 +159,6 @@ impl<'a> ApplyContext<'a> {
             .sessions
             .admit(write_id, self.index, self.now_ms, &mut self.released)
         {
-            SessionAdmission::Duplicate(_) if failpoint::dedup_is_disabled() => {}
             SessionAdmission::Duplicate(outcome) => return Ok(Ok(outcome)),
             SessionAdmission::Retired => return Ok(Err(kv::Error::SequenceRetired)),
             SessionAdmission::New => {}
@@ -202,7 +195,6 @@ impl<'a> ApplyContext<'a> {
             self.now_ms,
             &mut self.metadata_rows,
         ) {
-            idempotency::IdempotencyAdmission::Duplicate(_) if failpoint::dedup_is_disabled() => {}
             // The request committed under another transaction ID, and this attempt holds locks.
             // Abort it: the router releases the locks and then asks for the outcome.
             idempotency::IdempotencyAdmission::Duplicate(_)
@@ -287,16 +279,9 @@ impl<'a> ApplyContext<'a> {
                     // record's revision.
                     return Ok(Ok(failed));
                 }
-                if !failpoint::secondaries_get_new_revisions() {
-                    order = (*committed, *position);
-                }
+                order = (*committed, *position);
             }
             (Condition::Locked(..), _) => return Ok(Ok(failed)),
-            (condition, Some(lock))
-                if lock.span.is_some()
-                    && current.is_none()
-                    && condition_holds(condition, current)
-                    && failpoint::span_locks_admit_inserts() => {}
             (_, Some(lock)) => return Ok(Err(lock.conflict_error(key))),
             _ if is_overdue && write.mutation != Mutation::Expire => {
                 return Ok(Err(kv::Error::Deferred(vec![key.clone()])));

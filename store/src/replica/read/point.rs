@@ -125,7 +125,7 @@ struct CompletedRead {
 /// Performs a linearizable read under the lease. Returns `None` if it has to wait.
 fn try_get(replica: &Replica, request: &GetRequest) -> Result<Option<GetResponse>, Error> {
     // A write moves from a sealed batch to a lock to the record, so check them in that order.
-    if replica.has_sealed_write(&request.key) && !failpoint::get_ignores_pending_writes()
+    if replica.has_sealed_write(&request.key)
         || blocking_lock(replica, request, Revision::MAX)?.is_some()
     {
         return Ok(None);

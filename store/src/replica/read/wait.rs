@@ -13,7 +13,6 @@ use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
-use crate::failpoint;
 use crate::fsm::transactions::Lock;
 use crate::replica::Replica;
 use crate::replica::write::lock_queue::MAX_LOCK_WAIT;
@@ -184,8 +183,5 @@ impl Replica {
 /// Returns true if the holder of `lock` may write its key at or before `revision`. A transaction's
 /// revision is higher than those of all its locks.
 pub(super) fn blocks_read_at(lock: &Lock, revision: Revision) -> bool {
-    lock.blocks_reads
-        && lock.revision < revision
-        && !failpoint::locks_are_ignored()
-        && (revision == Revision::MAX || !failpoint::snapshots_pass_locks())
+    lock.blocks_reads && lock.revision < revision
 }

@@ -20,10 +20,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Condition, Error, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Error, WriteOutcome};
 use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::MAX_ENTRY_WRITES;
-use holdfast_common::types::revision::Revision;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 
@@ -34,7 +32,6 @@ use self::proposal_queue::{ProposalQueue, QueueFull};
 use self::sealed::SealedBatches;
 use super::Replica;
 use crate::context::write_limits::QueueLimits;
-use crate::failpoint;
 
 /// Error for a write that does not fit in a queue.
 const QUEUE_FULL: Error = Error::Busy { retry_after_ms: 20 };
@@ -50,8 +47,6 @@ pub(crate) struct WriteState {
     proposals: ProposalQueue<PendingWrite>,
     /// The batches that reads must wait for.
     pub(super) sealed: SealedBatches,
-    /// Only for [`failpoint::revisions_are_prefetched`].
-    prefetched: Option<Revision>,
 }
 
 impl WriteState {
@@ -62,7 +57,6 @@ impl WriteState {
             has_lock_timer: false,
             proposals: ProposalQueue::new(limits),
             sealed: SealedBatches::default(),
-            prefetched: None,
         }
     }
 
@@ -85,11 +79,6 @@ impl Replica {
     /// lock. Rejects it immediately if the queue is full.
     pub(crate) fn enqueue(self: &Arc<Self>, pending: PendingWrite) {
         let mut writes = self.writes.lock();
-        let is_put = matches!(pending.write.mutation, Mutation::Put { .. });
-        if failpoint::secondaries_overtake() || is_put && failpoint::span_locks_admit_inserts() {
-            // The lock queue would hide these planted bugs, except after its timeout.
-            return writes.push((pending, Ok(())));
-        }
         let dequeued = writes.lock_queue.offer(pending, &self.shared.read().locks);
         if let Some(dequeued) = dequeued {
             writes.push(dequeued);
@@ -149,28 +138,11 @@ impl Replica {
             sealed: now,
             proposed: now,
         };
-        if let [(_, only)] = &entry.batch[..]
-            && let Condition::Locked(_, revision, _) = only.write.condition
-            && failpoint::secondaries_overtake()
-        {
-            drop(writes);
-            return entry.propose(revision);
-        }
-        let prefetches = failpoint::revisions_are_prefetched();
-        let count = if prefetches {
-            2 * MAX_ENTRY_WRITES
-        } else {
-            entry.batch.len()
-        };
+        let count = entry.batch.len() as u32;
         // The lock is still held, so batches get their revisions and are proposed in sealing order.
         self.ctx
             .sequencer
-            .allocate(count as u32, move |allocated| match allocated {
-                Ok(first) if prefetches => {
-                    let spare = Revision(first.0 + MAX_ENTRY_WRITES as u64);
-                    let earlier = entry.replica.writes.lock().prefetched.replace(spare);
-                    entry.propose(earlier.unwrap_or(first));
-                }
+            .allocate(count, move |allocated| match allocated {
                 Ok(first) => entry.propose(first),
                 Err(error) => entry.reject(&Error::NotReady(error.to_string())),
             });

@@ -5,8 +5,6 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::failpoint;
-
 /// Position of a batch in its replica's sealing order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BatchId(u64);
@@ -70,10 +68,7 @@ impl SealedBatches {
     /// before `revision`.
     pub(crate) fn blocks(&self, last: BatchId, key: Option<&Key>, revision: Revision) -> bool {
         self.batches.iter().any(|batch| {
-            let may_precede = match batch.first_revision {
-                Some(first) => first <= revision,
-                None => revision == Revision::MAX || !failpoint::unallocated_batches_are_ignored(),
-            };
+            let may_precede = batch.first_revision.is_none_or(|first| first <= revision);
             batch.id <= last
                 && may_precede
                 && key.is_none_or(|key| batch.key_hashes.contains(&xxh3_64(key.as_ref())))

@@ -9,7 +9,6 @@ use holdfast_common::types::limits::{MAX_LEASE_KEY_BYTES, MAX_LEASE_KEYS, MAX_LE
 
 use super::table::{LeaseTable, check_owner};
 use super::usage::attached_bytes;
-use crate::failpoint;
 use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
 
 /// Maximum number of timers that one batch handles.
@@ -136,10 +135,6 @@ impl Batch<'_> {
                 }
             }
             Op::Attach(keys) if is_open => self.attach(id, row, keys)?,
-            Op::Attach(keys) if failpoint::ended_leases_attach() => {
-                self.attach(id, row, keys)?;
-                row.state = LeaseState::Open;
-            }
             Op::Detach { version, keys } => self.detach(id, row, *version, keys),
             Op::Revoke(_) if is_open => {
                 (row.state, row.checkpoint_ms) = (LeaseState::Revoked, None);

@@ -15,7 +15,6 @@ use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 
 use super::usage::Usage;
-use crate::failpoint;
 use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
 
 /// The longest gap between two leadership checks that counts in full. During a longer one the
@@ -118,9 +117,6 @@ impl LeaseTable {
             // The last leader may just have renewed the lease, so it has its whole TTL. An
             // immediate checkpoint keeps the next leader from restarting the TTL again.
             entry.timer_ms = now_ms;
-            if failpoint::lease_ttls_shortened() {
-                entry.deadline_ms = now_ms.midpoint(entry.deadline_ms);
-            }
         }
         self.usage.replace(None, Some(&row));
         self.set(id, Some(entry));

@@ -302,8 +302,6 @@ impl CommitWorker {
         let marker = Bytes::copy_from_slice(&self.next_marker().encode());
         batch.push(change(Bytes::from_static(MARKER_KEY), Some(marker)));
         let (mut bytes, mut deleted_records) = (0, 0);
-        let split_commit = crate::failpoint::applied_index_is_written_early();
-        let mut rest = Vec::new();
         let mut puts = vec![MARKER_KEY.into()];
         let mut derived = Vec::new();
         for row in coalesced.rows() {
@@ -316,21 +314,12 @@ impl CommitWorker {
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             deleted_records +=
                 u64::from(row.value.is_none() && row.key.first() == Some(&keys::RECORD));
-            let is_range_row = keys::decode_range_row_key(&row.key).is_some();
-            let batch = if split_commit && !is_range_row {
-                &mut rest
-            } else {
-                &mut batch
-            };
             batch.push(change(Bytes::copy_from_slice(&row.key), row.value.take()));
         }
         bytes += derived.iter().map(|row| row.key.len()).sum::<usize>();
         batch.append(&mut derived);
         shared.empty_spans.lock().record_commit(puts);
         shared.db.commit(batch)?;
-        if split_commit {
-            shared.db.commit(rest)?;
-        }
         shared.db.persist(PersistMode::Buffer)?;
         failpoint::reached(CrashPoint::DataWritten);
         self.commits += 1;
