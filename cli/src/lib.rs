@@ -11,7 +11,7 @@ mod args;
 mod backup;
 mod bench;
 mod cert;
-mod completions;
+mod command;
 mod exit;
 mod kv;
 mod lease;
@@ -25,8 +25,8 @@ mod up;
 
 use std::process::ExitCode;
 
-use crate::args::{Cli, Command};
-use crate::exit::{CliResult, ExitKind};
+use crate::command::Cli;
+use crate::exit::ExitKind;
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {
@@ -39,7 +39,7 @@ pub fn main() -> ExitCode {
         }
         Err(help) => help.exit(),
     };
-    match run(cli) {
+    match command::run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.is_silent() {
@@ -48,48 +48,4 @@ pub fn main() -> ExitCode {
             error.exit_code()
         }
     }
-}
-
-fn run(cli: Cli) -> CliResult {
-    match cli.command.unwrap_or_default() {
-        Command::Up(args) => up::run(args),
-        Command::Placement(args) => match args.command {
-            Some(command) => run_client(admin::placement::run(command)),
-            None => roles::placement::run(args.role),
-        },
-        Command::Store(args) => match args.command {
-            Some(command) => run_client(admin::store::run(command)),
-            None => roles::store::run(args.role),
-        },
-        Command::Router(args) => match args.command {
-            Some(command) => run_client(admin::router::run(command)),
-            None => roles::router::run(args.role),
-        },
-        Command::Kv(command) => run_client(kv::run(command)),
-        Command::Backup(command) => run_client(backup::run(command)),
-        Command::Lease(command) => run_client(lease::run(command)),
-        Command::Lock(args) => run_client(lock::run(args)),
-        Command::Supervise(args) => run_client(lock::supervisor::run(args)),
-        Command::Range(command) => run_client(admin::range::run(command)),
-        Command::Operator(command) => run_client(admin::operator::run(command)),
-        Command::Rule(command) => run_client(admin::rule::run(command)),
-        Command::Plan(args) => run_client(admin::plan::run(args)),
-        Command::Config(command) => run_client(admin::config::run(command)),
-        Command::Status(args) => run_client(admin::status::run(args)),
-        Command::Token(command) => run_client(admin::token::run(command)),
-        Command::Cert(command) => cert::run(command),
-        Command::Debug(command) => run_client(admin::debug::run(command)),
-        Command::Probe(args) => run_client(probe::run(args)),
-        Command::Bench(args) => bench::run(args),
-        Command::Completions { shell } => completions::run(shell),
-    }
-}
-
-/// Runs a client command to completion on a single-threaded runtime.
-fn run_client(command: impl Future<Output = CliResult>) -> CliResult {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(anyhow::Error::from)?;
-    runtime.block_on(command)
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use toml::Table;
 
 use super::settings::{merge_layers, parse, take};
-use crate::args::Cli;
+use crate::command::Cli;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const DOCUMENT: &str = concat!(

@@ -1,0 +1,330 @@
+//! The command tree: parses the command line and dispatches to the module of each command.
+
+use std::ffi::OsString;
+use std::io::Write;
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap_complete::Shell;
+
+use crate::args::AdminArgs;
+use crate::exit::{self, CliResult};
+use crate::{admin, backup, bench, cert, kv, lease, lock, output, probe, roles, up};
+
+/// A sharded, strongly consistent key-value store. Runs `holdfast up` if no command is given.
+#[derive(Debug, Parser)]
+#[command(
+    name = "holdfast",
+    version,
+    propagate_version = true,
+    max_term_width = 120,
+    after_help = exit::EXIT_CODES_HELP,
+)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Option<Command>,
+}
+
+impl Cli {
+    /// Parses a command line. Rejects empty arguments, which usually come from unset shell
+    /// variables, unless [`may_be_empty`] allows them.
+    pub(crate) fn parse_checked(
+        argv: impl IntoIterator<Item = OsString>,
+    ) -> Result<Self, clap::Error> {
+        let mut root = Self::command();
+        let root_matches = root.try_get_matches_from_mut(argv)?;
+        let (mut command, mut matches, mut path) = (&root, &root_matches, Vec::new());
+        while let Some((name, inner)) = matches.subcommand()
+            && let Some(subcommand) = command.find_subcommand(name)
+        {
+            (command, matches) = (subcommand, inner);
+            path.push(name);
+        }
+
+        for argument in command.get_arguments() {
+            let id = argument.get_id().as_str();
+            let mut values = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
+            if values.any(|value| value.is_empty())
+                && matches.value_source(id) == Some(ValueSource::CommandLine)
+                && !may_be_empty(&path, id)
+            {
+                let message = format!("'{argument}' must not be empty");
+                return Err(clap::Error::raw(ErrorKind::InvalidValue, message));
+            }
+        }
+        Self::from_arg_matches(&root_matches)
+    }
+}
+
+/// Returns true if an argument may be empty: the value of a put, an argument of the command that
+/// `holdfast lock` runs, or a key bound. `kv delete` checks its own bounds.
+fn may_be_empty(command: &[&str], argument: &str) -> bool {
+    matches!(
+        (command, argument),
+        (["kv", "put"], "value")
+            | (
+                ["kv", "scan" | "count" | "watch" | "export" | "delete"],
+                "prefix" | "start" | "end"
+            )
+            | (["range", "ls"], "key")
+            | (["lock" | "supervise"], "command")
+    )
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a local cluster (placement driver, stores and routers) as separate processes
+    Up(up::UpArgs),
+    /// Run a placement driver member, or manage the members
+    #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+    Placement(PlacementArgs),
+    /// Run a store, or manage stores
+    #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+    Store(StoreArgs),
+    /// Run a router, or manage routers
+    #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+    Router(RouterArgs),
+    /// Read, write and watch keys
+    ///
+    /// Text output escapes bytes that are not printable, as in `\xff`. These escapes are for
+    /// display only: arguments are taken literally. Use the shell to pass such a byte, as in
+    /// `$'\xff'`.
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
+    /// Create, check and restore backups
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Grant, renew, inspect and revoke leases
+    #[command(subcommand)]
+    Lease(lease::LeaseCommand),
+    /// Run a command while holding a lock
+    ///
+    /// The command gets the fencing token in HOLDFAST_LOCK_TOKEN, the lock's key in
+    /// HOLDFAST_LOCK_KEY and the lease ID in HOLDFAST_LOCK_LEASE. Its exit code is passed on. If
+    /// the lease cannot be renewed, the command and its child processes are stopped before the
+    /// lease can expire, and the exit code is 9.
+    Lock(lock::LockArgs),
+    #[command(hide = true)]
+    Supervise(lock::supervisor::SupervisorArgs),
+    /// Inspect, split, merge and move ranges
+    #[command(subcommand)]
+    Range(admin::range::RangeCommand),
+    /// Inspect and cancel operators (splits, merges and moves in progress)
+    #[command(subcommand)]
+    Operator(admin::operator::OperatorCommand),
+    /// Manage placement rules: replica count and location by key prefix
+    #[command(subcommand)]
+    Rule(admin::rule::RuleCommand),
+    /// Simulate changing placement rules, or adding, removing or losing stores (dry run)
+    Plan(admin::plan::PlanArgs),
+    /// Show or change live cluster settings
+    #[command(subcommand)]
+    Config(admin::config::ConfigCommand),
+    /// Show cluster health; exits with code 8 if it is critical
+    Status(AdminArgs),
+    /// Manage access tokens and client certificate grants
+    #[command(subcommand)]
+    Token(admin::token::TokenCommand),
+    /// Create and inspect TLS certificates
+    #[command(subcommand)]
+    Cert(cert::CertCommand),
+    /// Collect diagnostic information
+    #[command(subcommand)]
+    Debug(admin::debug::DebugCommand),
+    /// Check the health of one process
+    Probe(probe::ProbeArgs),
+    /// Benchmark a cluster (overwrites keys and does not clean up)
+    ///
+    /// Benchmark keys are `k` followed by 15 digits. Existing values are overwritten, and the keys
+    /// remain after the run. `holdfast kv delete --start k0 --end k:` deletes them, along with
+    /// every other key that starts with `k` and a digit.
+    Bench(bench::BenchArgs),
+    /// Generate a shell completion script
+    Completions {
+        /// Target shell
+        shell: Shell,
+    },
+}
+
+impl Default for Command {
+    fn default() -> Self {
+        Self::Up(up::UpArgs::default())
+    }
+}
+
+/// Arguments of `holdfast placement`: the server role, or an admin subcommand.
+#[derive(Debug, Args)]
+pub(crate) struct PlacementArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<admin::placement::PlacementCommand>,
+    #[command(flatten)]
+    pub(crate) role: roles::placement::PlacementRoleArgs,
+}
+
+/// Arguments of `holdfast store`: the server role, or an admin subcommand.
+#[derive(Debug, Args)]
+pub(crate) struct StoreArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<admin::store::StoreCommand>,
+    #[command(flatten)]
+    pub(crate) role: roles::store::StoreRoleArgs,
+}
+
+/// Arguments of `holdfast router`: the server role, or an admin subcommand.
+#[derive(Debug, Args)]
+pub(crate) struct RouterArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<admin::router::RouterCommand>,
+    #[command(flatten)]
+    pub(crate) role: roles::router::RouterRoleArgs,
+}
+
+/// Runs a parsed command line.
+pub(crate) fn run(cli: Cli) -> CliResult {
+    match cli.command.unwrap_or_default() {
+        Command::Up(args) => up::run(args),
+        Command::Placement(args) => match args.command {
+            Some(command) => run_client(admin::placement::run(command)),
+            None => roles::placement::run(args.role),
+        },
+        Command::Store(args) => match args.command {
+            Some(command) => run_client(admin::store::run(command)),
+            None => roles::store::run(args.role),
+        },
+        Command::Router(args) => match args.command {
+            Some(command) => run_client(admin::router::run(command)),
+            None => roles::router::run(args.role),
+        },
+        Command::Kv(command) => run_client(kv::run(command)),
+        Command::Backup(command) => run_client(backup::run(command)),
+        Command::Lease(command) => run_client(lease::run(command)),
+        Command::Lock(args) => run_client(lock::run(args)),
+        Command::Supervise(args) => run_client(lock::supervisor::run(args)),
+        Command::Range(command) => run_client(admin::range::run(command)),
+        Command::Operator(command) => run_client(admin::operator::run(command)),
+        Command::Rule(command) => run_client(admin::rule::run(command)),
+        Command::Plan(args) => run_client(admin::plan::run(args)),
+        Command::Config(command) => run_client(admin::config::run(command)),
+        Command::Status(args) => run_client(admin::status::run(args)),
+        Command::Token(command) => run_client(admin::token::run(command)),
+        Command::Cert(command) => cert::run(command),
+        Command::Debug(command) => run_client(admin::debug::run(command)),
+        Command::Probe(args) => run_client(probe::run(args)),
+        Command::Bench(args) => bench::run(args),
+        Command::Completions { shell } => print_completions(shell),
+    }
+}
+
+/// Runs a client command to completion on a single-threaded runtime.
+fn run_client(command: impl Future<Output = CliResult>) -> CliResult {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(anyhow::Error::from)?;
+    runtime.block_on(command)
+}
+
+fn print_completions(shell: Shell) -> CliResult {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "holdfast", &mut script);
+    output::check_write(std::io::stdout().write_all(&script))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cli_definition_is_valid() {
+        Cli::command().debug_assert();
+    }
+
+    /// Runs a command line in which `''` is an empty argument. Returns true for a usage error.
+    fn is_rejected(line: &str) -> bool {
+        parse(line).map_or(true, |cli| {
+            run(cli).is_err_and(|error| error.kind() == exit::ExitKind::Usage)
+        })
+    }
+
+    fn parse(line: &str) -> Result<Cli, clap::Error> {
+        let line = format!("holdfast {line}");
+        Cli::parse_checked(line.split(' ').map(|word| word.replace("''", "").into()))
+    }
+
+    #[test]
+    fn mistakes_are_rejected_before_connecting() {
+        for line in [
+            "get ''",
+            "put k v --token ''",
+            "put k v --ttl 1500ms",
+            "delete ''",
+            "delete --prefix ''",
+            "delete --start ''",
+            "delete --start a --end ''",
+            "delete --start '' --end z",
+            "delete --all --prefix a",
+            "delete --all k",
+            "delete --all --if-revision 7",
+            "delete --prefix a --if-revision 7",
+            "scan --limit 0",
+            "watch --from-revision ''",
+            "watch ''",
+            "watch k --prefix a",
+            "history ''",
+            "get k --stale --revision 7",
+            "get k --at ''",
+            "scan --revision 7 --at 2026-05-04T12:00:00Z",
+            "export --reverse rows.tsv",
+            "export rows.xml",
+            "export rows.json.zst",
+            "export /dev/null",
+            "import /dev/null",
+            "import",
+            "import rows.tsv --follow",
+            "import --from-etcd 127.0.0.1:1 --if-absent",
+            "import --from-etcd 127.0.0.1:1 --key-field id",
+            "import rows.tsv --from-etcd 127.0.0.1:1",
+            "import --from-etcd https://127.0.0.1:1",
+            "put k v --ttl 5 --lease 7",
+            "put k v --lease 0",
+            "history k --revision 7 --at 2026-05-04T12:00:00Z",
+        ] {
+            assert!(
+                is_rejected(&format!("kv {line} --router 127.0.0.1:1")),
+                "{line}"
+            );
+        }
+        for line in [
+            "token create --name a --role read-write --prefix ''",
+            "range scatter --prefix ''",
+            "range scatter --start b --end a",
+            "range split --file /dev/null",
+            "config set max_operators=1 max_operators=2",
+            "plan --add-stores 1 --label zone=",
+            "plan --add-stores 1 --label zone=a --label zone=b",
+        ] {
+            assert!(
+                is_rejected(&format!("{line} --placement 127.0.0.1:1")),
+                "{line}"
+            );
+        }
+        assert!(parse("cert create-node --role store --name a --host a:7420").is_err());
+    }
+
+    #[test]
+    fn units_and_meaningful_empty_arguments_are_accepted() {
+        for line in [
+            "kv put k '' --ttl 1h --timeout 500ms",
+            "kv scan --prefix ''",
+            "lock a --ttl 1m -- echo ''",
+            "lease show 0x694d",
+            "token create --name a --role admin --bytes-per-second 1MiB --expires-in 1h30m",
+            "plan --bytes-per-second 64MiB",
+            "cert create-node --role store --name a --host *.example.com,::1 --days 90d",
+            "bench --seconds 1m --warm-up 500ms --value-size 4KiB",
+        ] {
+            parse(line).expect(line);
+        }
+    }
+}
