@@ -70,12 +70,14 @@ pub(crate) fn read(
     {
         return reply.fail(ErrorCode::BadRequest, "feed request is out of bounds");
     }
+
     tokio::spawn(async move {
         let mut response = FeedResponse {
             page: FeedPage::empty(request.through),
             failures: Vec::new(),
             locks: Vec::new(),
         };
+
         let mut ranges = Vec::with_capacity(request.ranges.len());
         for (index, &(target, ref span)) in request.ranges.iter().enumerate() {
             match host.replica(target.range) {
@@ -90,8 +92,12 @@ pub(crate) fn read(
                     .push((index, not_found(&host, target, span.start()))),
             }
         }
+
+        // Resolve first. A write that is still in flight may have a revision within the request,
+        // and a page without it would wrongly claim to be complete.
         let changed = resolve(ranges, &request, &mut response).await;
         collect(&host, changed, &request, &mut response).await;
+
         drop(host);
         metrics::record_feed_events(response.page.changes.len());
         reply.wait_for_capacity().await;
@@ -139,6 +145,9 @@ async fn collect(
     response: &mut FeedResponse,
 ) {
     let max_bytes = request.max_bytes as usize;
+
+    // The buffer can serve a range only if it received all of the range's changes after the
+    // requested revision.
     let (published, mut on_disk): (Vec<_>, Vec<_>) = ranges
         .into_iter()
         .partition(|range| range.replica.shared.unpublished_revision() <= request.after);
@@ -149,6 +158,7 @@ async fn collect(
         None => on_disk.extend(published),
     }
 
+    // A full page lowers `page.through`, so later ranges need to be read only that far.
     let deadline = clock::now() + DISK_READ_TIME;
     for range in on_disk {
         let page = match clock::now() < deadline {

@@ -40,9 +40,11 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
     for file in &args.files {
         serials.push(serial_of(file, &authority)?);
     }
+
     // Concurrent commands must not lose each other's entries.
     let directory = File::open(&args.ca)?;
     directory.lock()?;
+
     let path = args.ca.join(tls::CRL_FILE);
     let (mut revoked, mut has_other_issuer) = (BTreeMap::new(), false);
     tls::read_crls(&path, |crl| {
@@ -58,6 +60,7 @@ pub(super) fn run(args: RevokeArgs) -> CliResult {
             path.display()
         )));
     }
+
     let now = authority::now()?;
     for serial in serials {
         revoked.entry(serial).or_insert(now);

@@ -85,6 +85,7 @@ async fn delete_range(client: &Client, args: DeleteArgs) -> CliResult {
         start: args.start,
         end: args.end,
     };
+
     let progress = ProgressBar::new_spinner();
     let mut counts = std::pin::pin!(client.delete_range(span.to_scan()));
     let mut deleted = 0;
@@ -105,6 +106,7 @@ async fn delete_range(client: &Client, args: DeleteArgs) -> CliResult {
             Err(error) => break Err(error.into()),
         }
     };
+
     progress.finish_and_clear();
     result?;
     match output {

@@ -45,6 +45,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
             args.file.display()
         ))
     })?;
+
     let progress =
         indicatif::ProgressBar::new_spinner().with_style(super::import::spinner_style()?);
     let file = Some(args.file.as_path()).filter(|file| *file != Path::new("-"));
@@ -56,6 +57,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         None => ExportWriter::Stdout(BufWriter::new(std::io::stdout())),
         Some(partial) => ExportWriter::create(partial.path(), is_gzip(&args.file))?,
     };
+
     let Export { revision, mut rows } = client.export(args.selection.to_scan()).await?;
     let (mut encoder, header) = Encoder::start(format, revision);
     out.write(header.as_bytes())?;
@@ -78,6 +80,9 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         out.write(&text)?;
         progress.inc(1);
     }
+
+    // Sync before the rename, so that a crash cannot leave an incomplete file under the final name.
+    // Syncing the directory makes the rename durable.
     out.write(encoder.trailer().as_bytes())?;
     out.finish()?;
     if let Some((file, partial)) = file.zip(partial) {
@@ -85,6 +90,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliResult {
         let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
     }
+
     progress.finish_and_clear();
     output::note(format!(
         "exported {} rows at revision {revision}",

@@ -105,10 +105,12 @@ impl Verifier {
             return Ok(None);
         }
         self.is_empty = false;
+
         // A truncated TSV row still parses, but with the wrong value.
         if !line.ends_with(b"\n") && (self.digest.is_some() || header.starts_with(text)) {
             return Err(Error::Truncated);
         }
+
         if is_header(self.format, text) {
             return match self.digest.replace(Digest::default()) {
                 Some(_) => Err(Error::Truncated),
@@ -127,6 +129,7 @@ impl Verifier {
                 Err(Error::Mismatch)
             };
         }
+
         match &mut self.digest {
             Some(digest) => digest.add(line),
             None => self.unverified_rows += 1,

@@ -50,6 +50,7 @@ pub(crate) async fn run(args: PutArgs) -> CliResult {
         }
         bytes => bytes.to_vec(),
     };
+
     let mut write = client.write(arg_bytes(&args.key), value);
     if let Some(seconds) = args.ttl {
         write = write.ttl(seconds);
@@ -63,6 +64,7 @@ pub(crate) async fn run(args: PutArgs) -> CliResult {
     if let Some(revision) = args.if_revision {
         write = write.only_if(Condition::Revision(revision));
     }
+
     let result = write.send().await;
     let PutResponse { created, revision } =
         result.map_err(|error| match error.current_revision() {
@@ -72,6 +74,7 @@ pub(crate) async fn run(args: PutArgs) -> CliResult {
             ),
             _ => error.into(),
         })?;
+
     match args.data.output {
         OutputFormat::Json => {
             output::json(&json!({"created": created, "revision": revision.to_string()}))

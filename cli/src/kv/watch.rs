@@ -54,9 +54,11 @@ pub(crate) async fn run(args: WatchArgs) -> CliResult {
     if args.prev {
         watch = watch.with_previous();
     }
+
     let mut responses = args.data.conn.client()?.watch(watch).await?;
     // Every write made after this point is delivered.
     output::note("watching; press Ctrl-C to stop");
+
     while let Some(response) = responses.try_next().await? {
         let is_progress = response.changes.is_empty();
         match args.data.output {

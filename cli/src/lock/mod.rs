@@ -86,6 +86,7 @@ async fn run_command(
     // The command needs the standard streams, so the supervisor opens the pipe by its path.
     let (mut sender, receiver) = pipe::pipe()?;
     let pipe = format!("/proc/{}/fd/{}", std::process::id(), receiver.as_raw_fd());
+
     // The supervisor has another name, so that it survives `killall -9 holdfast`.
     let mut supervisor = Command::new("/proc/self/exe")
         .arg0("lock")
@@ -95,6 +96,7 @@ async fn run_command(
         .env("HOLDFAST_LOCK_KEY", OsStr::from_bytes(lock.key()))
         .env("HOLDFAST_LOCK_LEASE", session.lease().to_string())
         .spawn()?;
+
     let mut updates = interval(Duration::from_secs(args.ttl) / 20);
     let (mut lost, mut is_lost) = (std::pin::pin!(lock.lost()), false);
     let status = loop {
@@ -117,9 +119,12 @@ async fn run_command(
         let line = format!("{}\n", serde_json::json!(message));
         sender.write_all(line.as_bytes()).await?;
     };
+
     if let Some(code) = status.code() {
         return Ok(code);
     }
+
+    // The supervisor was killed. The command must not outlive the lock, which is released next.
     descendants::stop(Duration::ZERO).await;
     let message = format!("the supervisor process failed ({status}); the command was killed");
     Err(CliError::new(ExitKind::Other, message))

@@ -52,6 +52,7 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
     let ttl = Duration::from_secs(args.ttl);
     let (term_margin, kill_margin) = (ttl / 4, ttl / 10);
     let until = |deadline: Duration, margin| deadline.saturating_sub(monotonic_now() + margin);
+
     // If the lease is close to its deadline, wait for a keep-alive before starting the command.
     let mut deadline = Duration::ZERO;
     while until(deadline, term_margin).is_zero() {
@@ -61,15 +62,18 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
             _ => return Err(lock_lost("not started")),
         }
     }
+
     let command = spawn(&args.command);
     // `pkill` can send these to both processes, and this one must survive to stop the command. The
     // handlers are installed only now, so that the command inherits the effect of `nohup`.
     for fatal in [Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2] {
         let _ = signal(SignalKind::from_raw(fatal.as_raw()));
     }
+
     // Leave the terminal's foreground process group, so that Ctrl-Z stops the command but not this
     // process. The call fails only for a session leader.
     let _ = setpgid(None, None);
+
     let code = loop {
         tokio::select! {
             biased;
@@ -87,6 +91,8 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
             () = sleep(until(deadline, term_margin)) => break None,
         }
     };
+
+    // Descendants must not outlive the lock either, even if the command has exited.
     descendants::stop(until(deadline, kill_margin).min(term_margin - kill_margin)).await;
     process::exit(code.ok_or_else(|| lock_lost("stopped"))?)
 }

@@ -190,6 +190,7 @@ impl DiskGuard {
         let mut capacity = measure(&self.dir)?;
         self.free_bytes.store(capacity.available, Ordering::Relaxed);
         self.manage_reserve_file(capacity)?;
+
         capacity.available = capacity
             .available
             .saturating_sub(self.compaction_reserve.load(Ordering::Relaxed));
@@ -199,11 +200,13 @@ impl DiskGuard {
         metrics::set_capacity(usable);
         *self.capacity.lock() = usable;
         self.rejecting.store(rejecting, Ordering::Relaxed);
+
         match (was_rejecting, rejecting) {
             (false, true) => tracing::error!(?capacity, "disk space is low: rejecting puts"),
             (true, false) => tracing::info!(?capacity, "disk space recovered: accepting puts"),
             _ => {}
         }
+
         let almost_full = self
             .limits
             .is_almost_full(capacity, rejecting, self.is_almost_full());

@@ -73,6 +73,7 @@ impl SlowDiskDetector {
                 evict_leaders: false,
             };
         };
+
         if log_delay >= SLOW_THRESHOLD {
             period.last_slow = now;
         }
@@ -82,6 +83,7 @@ impl SlowDiskDetector {
         let broadcast =
             (!is_slow || period.last_broadcast + BROADCAST_INTERVAL <= now).then_some(is_slow);
         let evict_leaders = log_delay >= EVICT_THRESHOLD && period.started + EVICT_DELAY <= now;
+
         if broadcast.is_some() {
             period.last_broadcast = now;
         }
@@ -105,6 +107,7 @@ pub(crate) fn tick(
 ) {
     let log_delay = host.ctx.hibernation.log_progress.oldest_append_age(now);
     let action = detector.tick(log_delay, now);
+
     if let Some(is_slow) = action.broadcast {
         broadcast::send(host, method::STORE_DISK_SLOW, is_slow, now);
         match (host.ctx.slow_disks.set_local_slow(is_slow), is_slow) {
@@ -116,6 +119,7 @@ pub(crate) fn tick(
             _ => {}
         }
     }
+
     if action.evict_leaders {
         let transfers = active
             .iter()

@@ -43,9 +43,12 @@ pub(super) async fn run(host: &Arc<Host>) {
     let (mut previous, started) = (LivenessSnapshot::new(), clock::now());
     let mut stall_guard = StallGuard::new(started, hibernation.heartbeat_interval);
     let mut passes = PassSchedule::new(started);
+
     loop {
         ticks.tick().await;
         let now = clock::now();
+
+        // Discount local stalls first, so that they do not make healthy peers look silent.
         hibernation.pause_detector.tick(now);
         let is_log_stalled =
             hibernation.log_progress.batch_duration(now) > host.ctx.lease_config.duration;
@@ -53,11 +56,13 @@ pub(super) async fn run(host: &Arc<Host>) {
             probe_log(host.log.clone())
         });
         check_log_stall(host, now);
+
         let watched = hibernation.liveness.watched(now);
         for store in &watched {
             ping(host, *store, now);
         }
         store_support::renew(host, now);
+
         let state = |store| match hibernation.liveness.status(store, now) {
             LivenessStatus::Alive(incarnation) => {
                 (discriminant(&LivenessStatus::Alive(0)), Some(incarnation))
@@ -75,6 +80,7 @@ pub(super) async fn run(host: &Arc<Host>) {
             host.ctx.dirty_ranges.mark_all();
             passes.alert(now);
         }
+
         hibernation.active_replicas.tick(now);
         if hibernation.active_replicas.is_overloaded() {
             passes.alert(now);

@@ -92,6 +92,7 @@ async fn hibernate_batch(host: &Host, candidates: Vec<HibernateCandidate>) {
             });
         }
     }
+
     let calls = requests
         .into_iter()
         .map(|(store, replicas)| send_request(host, store, replicas));
@@ -114,6 +115,7 @@ async fn send_request(
     let Some(address) = ctx.addresses.get(store) else {
         return Vec::new();
     };
+
     let request = HibernateRequest {
         incarnation: ctx.hibernation.incarnation,
         replicas,
@@ -128,6 +130,7 @@ async fn send_request(
         body,
         deadline,
     );
+
     let response = response
         .await
         .ok()
@@ -137,9 +140,12 @@ async fn send_request(
     else {
         return Vec::new();
     };
+
+    // The response proves liveness only as of the request, because it may have been delayed.
     ctx.hibernation
         .liveness
         .record_alive(store, response.incarnation, sent_at);
+
     let pairs = request.replicas.iter().zip(response.hibernated);
     let hibernated = pairs.filter(|(_, hibernated)| *hibernated);
     hibernated

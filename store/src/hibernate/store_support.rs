@@ -69,6 +69,7 @@ fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>,
     let Some(address) = host.ctx.addresses.get(store) else {
         return;
     };
+
     let request = SupportRequest {
         store: host.ctx.store,
         replicas,
@@ -76,6 +77,7 @@ fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>,
     let body = proto::encode(&request);
     let (host, peer) = (host.clone(), host.ctx.client.peer(&address, Lane::Fast));
     let deadline = now + host.ctx.lease_config.duration;
+
     peer.call_with(method::STORE_SUPPORT, body, deadline, move |response| {
         let response = response
             .ok()
@@ -86,10 +88,14 @@ fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>,
         let Some(response) = response.filter(is_valid) else {
             return;
         };
+
+        // Count from the time of the request. The peer counts from its receipt, so its promise
+        // outlasts the lease.
         host.ctx
             .hibernation
             .support
             .record_response(store, response.epoch, now);
+
         let pairs = request.replicas.iter().zip(response.fortified);
         for (expected, _) in pairs.filter(|(_, is_fortified)| *is_fortified) {
             let leader = host.replica(expected.route.range);

@@ -166,6 +166,7 @@ impl Host {
         }];
         let initial = LogId::new_term_index(0, epoch.membership);
         let membership = StoredMembership::new(Some(initial), range_row::membership_of(&members));
+
         let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
         // The record of aborted transactions was lost with the data, so abort all earlier ones. The
         // first range has lost nothing.
@@ -174,6 +175,7 @@ impl Host {
         } else {
             TxnTimestamp::default()
         };
+
         let descriptor = Descriptor {
             id: range,
             span,
@@ -184,6 +186,8 @@ impl Host {
             transactions: TxnTable::with_abort_floor(floor),
             ..RangeState::empty(descriptor, replica, store)
         };
+
+        // No log entry can recreate this row, so it must be durable before the replica runs.
         let mut batch = WriteBatch::with_capacity(1);
         batch.put(
             keys::range_row(range),
@@ -192,6 +196,7 @@ impl Host {
         self.ctx.engine.write(batch);
         self.ctx.engine.persist().await?;
         failpoint::reached(failpoint::CrashPoint::RangeBootstrapped);
+
         let embargo_until = self.embargo_until(range, replica);
         self.start(guard, range, replica, embargo_until).await
     }

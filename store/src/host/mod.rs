@@ -139,6 +139,7 @@ impl Host {
             quorum_loss_probe_interval: None,
             ..log_retention::with_manual_truncation(timings.config()?)
         };
+
         let embargo_ends = ctx.started + ctx.vote_embargo;
         let created = CreatedReplicas::new(log.clone());
         Ok(Arc::new_cyclic(|weak_self| Self {
@@ -176,6 +177,8 @@ impl Host {
             .into_iter()
             .map(|stored| (stored.range, stored.replica));
         let mut all: Vec<_> = stored.chain(local.uninitialized.iter().copied()).collect();
+
+        // A replica that has received no message yet has neither data nor a log, only this record.
         for (range, replica) in self.created.all()? {
             if local.uninitialized.contains(&(range, replica)) {
                 // The replica is still uninitialized. Keep its record so that the child of an
@@ -190,6 +193,7 @@ impl Host {
                 all.push((range, replica));
             }
         }
+
         let count = all.len();
         let started = stream::iter(all).map(|(range, replica)| async move {
             let guard = self.lock_range(range).await;
@@ -252,6 +256,8 @@ impl Host {
         {
             return Ok(());
         }
+
+        // Stop the replica first, so that apply cannot write rows behind the deletion.
         let lock = self.lock_range(range).await;
         let running = self.replica(range).filter(|running| running.id == replica);
         if let Some(running) = &running {
@@ -273,6 +279,9 @@ impl Host {
                 "the store has hit a fatal error".to_owned(),
             ));
         }
+
+        // Release the span only now. The deletion would otherwise remove the rows of a snapshot
+        // that another replica installs there.
         if running.is_some() {
             self.ctx.ranges.remove(range);
         }
@@ -280,6 +289,7 @@ impl Host {
             .remove(replica)
             .await
             .map_err(|error| self.log_failed(&error))?;
+
         tracing::info!(%range, %replica, "replica destroyed");
         // With two references (the map and this guard), no other task is waiting for the lock.
         self.range_locks
@@ -339,6 +349,7 @@ impl Host {
         let host: Arc<dyn RangeHost> = Arc::new(HostHandle::new(self.weak_self.clone(), &machines));
         let machine = RangeStateMachine::open(identity, self.ctx.engine.clone(), host).await?;
         let shared = machine.shared();
+
         // An applied position that no leader wrote is the replica's initial position, and has no
         // log entry.
         let origin = shared
@@ -350,6 +361,7 @@ impl Host {
         if let Some(applied) = shared.get().applied {
             log.reset_if_conflicting(applied).await?;
         }
+
         let is_write: CanDelayCommit = |command| command::is_writes(&command.0);
         let network = self
             .outbound
@@ -361,6 +373,7 @@ impl Host {
         );
         let raft = Raft::new(replica, self.config.clone(), network, log, machine).await;
         let raft = raft.map_err(|error| Error::Group { range, error })?;
+
         self.ctx.ranges.insert(range, replica, shared.clone());
         let group = RaftGroup {
             raft,

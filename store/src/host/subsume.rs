@@ -159,6 +159,7 @@ impl Host {
         let Some(host) = self.weak_self.upgrade() else {
             return;
         };
+
         let (start, bounds) = (row.span.start().clone(), row.bounds);
         self.cleanup_tasks.spawn(async move {
             let mut checked = Vec::new();
@@ -168,11 +169,13 @@ impl Host {
                 }
                 checked.push(left.id);
             }
+
             // Another left neighbor may have appeared in the meantime.
             let current = host.ending_at(&start, bounds, snapshot_range);
             if current.iter().any(|left| !checked.contains(&left.id)) {
                 return;
             }
+
             let stale = replica.range;
             tracing::info!(range = %stale, replica = %replica.id, %snapshot_range, "destroying \
                 stale replica of a merged range to accept a snapshot");

@@ -123,6 +123,7 @@ impl Host {
         if !order.from.is_some() {
             return self.recreate_empty_range(range, order).await;
         }
+
         if let Some(survivor) = self
             .replica(range)
             .filter(|running| running.id == order.from)
@@ -130,6 +131,8 @@ impl Host {
         {
             return Err(rejected("the range still has a quorum".to_owned()));
         }
+
+        // The placement driver resends the step, so the successor may already be running.
         let guard = self.lock_range(range).await;
         let survivor = match self.replica(range) {
             Some(running) if running.id == order.to => return Ok(()),
@@ -142,6 +145,7 @@ impl Host {
             }
         };
         validate_order(&survivor, &order)?;
+
         // A request that is rejected below must leave the history alone.
         if self
             .log_end(range, order.from)
@@ -149,6 +153,8 @@ impl Host {
         {
             self.invalidate_history(&order).await?;
         }
+
+        // Compare the log again once the survivor has stopped, when it can no longer grow.
         self.stop(&guard, &survivor).await;
         let last = self
             .log_end(range, order.from)
@@ -169,6 +175,7 @@ impl Host {
                 order.log_end
             )));
         }
+
         let intent = RecoveryIntent {
             from: order.from,
             to: order.to,
@@ -217,9 +224,13 @@ impl Host {
         intent: RecoveryIntent,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let (from, to) = (intent.from, intent.to);
+
+        // Record the intent before any change, so that a restart completes the recovery instead of
+        // returning the survivor to its old group.
         self.local_state
             .begin_recovery(range, intent.clone())
             .await?;
+
         let machines = TaskTracker::new();
         let handle: Arc<dyn RangeHost> =
             Arc::new(HostHandle::new(self.weak_self.clone(), &machines));
@@ -234,6 +245,7 @@ impl Host {
         )
         .await?;
         self.created.remove(from).await?;
+
         let successor = self.start(guard, range, to, None).await?;
         tracing::warn!(%range, %from, %to, "unsafe recovery: range continues with this replica \
             only; writes held only by the lost replicas are gone");

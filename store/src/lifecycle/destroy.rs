@@ -88,6 +88,8 @@ pub async fn destroy(
             .map(|row| row.span),
         None => None,
     };
+
+    // The intent stores the span, because the range row is the first to be deleted.
     local_state
         .begin_destroy(range, replica, span.clone())
         .await?;
@@ -128,6 +130,7 @@ async fn finish_destroy(
         engine.persist().await?;
     }
     failpoint::reached(CrashPoint::RowsDeleted);
+
     log.drop_group(range, replica).await?;
     failpoint::reached(CrashPoint::LogDeleted);
     Ok(local_state.finish_destroy(range, replica).await?)

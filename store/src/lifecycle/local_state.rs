@@ -100,6 +100,7 @@ impl LocalState {
             records.tombstones.insert(ReplicaId(read_id(&mut reader)?));
             reader.finish()?;
         }
+
         for (key, value) in log.local_scan(DESTROYING)? {
             let mut reader = Reader::new(key.slice(DESTROYING.len()..), "destroy intent");
             let (range, replica) = (
@@ -111,6 +112,7 @@ impl LocalState {
                 .destroying
                 .insert((range, replica), decode_destroy_intent(value)?);
         }
+
         for (key, _) in log.local_scan(SUBSUMING)? {
             let mut reader = Reader::new(key.slice(SUBSUMING.len()..), "subsume intent");
             let (range, replica) = (
@@ -120,6 +122,7 @@ impl LocalState {
             reader.finish()?;
             records.subsuming.insert(replica, range);
         }
+
         for (key, value) in log.local_scan(RECOVERING)? {
             let mut reader = Reader::new(key.slice(RECOVERING.len()..), "recovery intent");
             let range = RangeId(read_id(&mut reader)?);
@@ -128,6 +131,7 @@ impl LocalState {
                 .recovering
                 .insert(range, decode_recovery_intent(value)?);
         }
+
         Ok(Self(Arc::new(Inner {
             log,
             records: RwLock::new(records),

@@ -105,8 +105,10 @@ pub async fn recover(
     log: &LogEngine,
     local_state: &LocalState,
 ) -> Result<LocalReplicas, Error> {
+    // Finish deletions first: the checks below would take a partly deleted replica for corruption.
     destroy::resume(engine, log, local_state).await?;
     subsume::resume(engine, log, local_state).await?;
+
     let mut replicas = LocalReplicas {
         initialized: load_range_rows(engine).await?,
         ..LocalReplicas::default()
@@ -119,6 +121,7 @@ pub async fn recover(
             replicas.initialized.remove(index);
         }
     }
+
     check_no_overlap(&replicas.initialized)?;
     for StoredReplica {
         range,
@@ -134,6 +137,8 @@ pub async fn recover(
             log.log_bounds(*range, *replica)?,
         )?;
     }
+
+    // A log without data is valid only if no entry was purged from it.
     for (range, replica) in log.groups()? {
         if local_state.is_tombstoned(replica)
             || replicas

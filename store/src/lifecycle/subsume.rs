@@ -58,6 +58,7 @@ pub(crate) async fn prepare_subsume(
         replica,
         store: ctx.store,
     };
+
     // Opening syncs the applied state. From here on, a missing range row means that the source was
     // subsumed.
     let machine = RangeStateMachine::open(identity, ctx.engine.clone(), host).await;
@@ -106,6 +107,7 @@ pub(crate) async fn destroy_subsumed(
     range: RangeId,
     replica: ReplicaId,
 ) -> Result<(), destroy::Error> {
+    // The merge must be durable first. If a crash undid it, the target would need the source again.
     engine.persist().await?;
     failpoint::reached(CrashPoint::MergeSourceDestroying);
     destroy::destroy(engine, log, local_state, range, replica).await?;

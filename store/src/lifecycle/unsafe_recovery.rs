@@ -138,6 +138,9 @@ pub(crate) async fn replace_survivor(
         None if is_subsumed(intent.from) || is_subsumed(intent.to) => {}
         None => return Err(missing_row(range).into()),
     }
+
+    // The old log is needed until the successor's row is durable, and the intent until the log is
+    // gone.
     log.drop_group(range, intent.from).await?;
     Ok(local_state.finish_recovery(range).await?)
 }
@@ -186,21 +189,25 @@ async fn write_successor_row(
         || Corruption::new("range row", "its span does not overlap the span to recover");
     let (span, bounds) =
         inherited_span(&survivor.span, survivor.bounds, intent).ok_or_else(no_overlap)?;
+
     let sole_voter = Replica {
         id: intent.to,
         store,
         role: Role::Voter,
     };
     let initial = recovered_log_id(intent);
+
     // The lost replicas may have aborted transactions, which must not commit here, so every
     // transaction that began until now is treated as aborted.
     let now = TxnTimestamp(clock::wall_ms().saturating_mul(1_000));
     let mark = survivor.txn_watermarks;
+
     let dropped = span_difference(&survivor.span, &span);
     if !dropped.is_empty() {
         cut_span_locks(engine, &survivor.span, &span).await?;
     }
     let (dropped_bytes, dropped_keys) = span_totals(engine, dropped.clone()).await?;
+
     let successor = RangeRow {
         replica: intent.to,
         // The lost replicas may have raised the ceiling, so the survivor's state is of no use.
@@ -217,6 +224,7 @@ async fn write_successor_row(
         },
         ..survivor
     };
+
     let key = Bytes::copy_from_slice(&keys::range_row(range));
     if dropped.is_empty() {
         let mut batch = WriteBatch::with_capacity(1);
@@ -224,6 +232,9 @@ async fn write_successor_row(
         engine.write(batch);
         return Ok(engine.persist().await?);
     }
+
+    // One ingestion replaces the row and deletes the dropped spans, so a crash cannot leave rows
+    // that no range owns.
     let mut intervals = vec![keys::range_row_interval(range)];
     for rows in keys::SPAN_INTERVALS {
         intervals.extend(dropped.iter().map(rows));

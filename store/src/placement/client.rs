@@ -81,6 +81,7 @@ pub(crate) async fn run(
         heartbeater.run().await;
         Ok(())
     };
+
     tokio::select! {
         biased;
         () = shutdown.cancelled() => {

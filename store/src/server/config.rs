@@ -218,6 +218,7 @@ impl Config {
         if self.placement.is_empty() {
             return Err(ConfigError::Missing("placement"));
         }
+
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
             let mut addresses = resolve(field, value)?.into_iter();
@@ -226,6 +227,7 @@ impl Config {
                 return Err(ConfigError::Exposed { field, value });
             }
         }
+
         let (heartbeat, min, max) = (
             self.raft_heartbeat_ms,
             self.raft_election_min_ms,

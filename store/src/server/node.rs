@@ -167,6 +167,9 @@ impl Store {
             feed_bytes,
         } = config.memory_budget();
         let (log, engine, disk) = open_storage(dir, config, log, engine).await?;
+
+        // Check for a rollback before any replica runs. A replica that has lost votes or entries
+        // must not take part in Raft.
         let addresses = Arc::new(StoreAddresses::load(&log)?);
         let detector_config = DetectorConfig {
             node: store.0,
@@ -181,6 +184,9 @@ impl Store {
             log.close().await;
             return Err(rollback.into());
         }
+
+        // Unsafe recovery goes first. Its survivor is already tombstoned, so crash recovery would
+        // delete the survivor's data.
         let local_state = LocalState::open(log.clone())?;
         unsafe_recovery::resume(&engine, &log, &local_state, store).await?;
         let replicas = startup::recover(&engine, &log, &local_state).await?;
@@ -227,6 +233,7 @@ impl Store {
             subscriptions: Arc::new(Subscriptions::new(feed_bytes).into()),
             started: clock::now(),
         });
+
         let outbound = Outbound::new(
             client,
             ctx.addresses.clone(),
@@ -237,6 +244,7 @@ impl Store {
         sequencer.attach(&host);
         let inbound = Inbound::new(host.clone(), staging);
         let service = Arc::new(StoreService::new(host.clone(), sequencer.clone(), inbound));
+
         let peer_info = PeerInfo::new(Role::Store, store.0, config.name.clone())
             .with_lease(timings.election_max);
         let server = ServerConfig {
@@ -307,6 +315,8 @@ impl Store {
             tracing::warn!("in-flight requests did not complete within shutdown_grace_ms");
         }
         graceful_shutdown::end(&self.host).await;
+
+        // Close the databases last, when no replica or task uses them.
         self.stop_background.cancel();
         self.host.stop_all().await;
         self.host.ctx.consistency_checks.stop().await;
@@ -436,11 +446,13 @@ async fn open_storage(
             );
             quarantine::verify_ssts(&dir)?;
         }
+
         let (engine, log) = blocking::join(
             || Engine::open(&dir.join("data"), engine_options),
             || LogEngine::open(&dir.join("raft"), log_options),
         );
         let (log, engine) = (log?, engine?);
+
         let disk = DiskGuard::new(&dir, limits).map_err(io_error(|| display(&dir)))?;
         engine.set_history_budget(disk.history_budget());
         Ok((log, engine, Arc::new(disk)))

@@ -201,6 +201,7 @@ pub(crate) fn move_to_quarantine(
     let quarantine_dir = quarantine_dir(dir, marker);
     fs::create_dir_all(&quarantine_dir)?;
     sync_dir(dir)?;
+
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
         names.push(entry?.file_name());
@@ -213,6 +214,7 @@ pub(crate) fn move_to_quarantine(
         data_dir::rename(&dir.join(name), &quarantine_dir.join(name))?;
     }
     sync_dir(&quarantine_dir)?;
+
     // Move the marker last: without it, the directory counts as empty.
     fs::rename(dir.join(MARKER_FILE), quarantine_dir.join(MARKER_FILE))?;
     sync_dir(&quarantine_dir)?;

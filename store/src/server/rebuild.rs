@@ -40,6 +40,7 @@ pub(crate) async fn acquire_data_dir(
         Ok(dir) => return Ok(Some(dir)),
         Err(error) => error,
     };
+
     let Some(marker) = error.marker().cloned() else {
         return Err(error.into());
     };
@@ -47,6 +48,7 @@ pub(crate) async fn acquire_data_dir(
         DataDir::lift_quarantine(&config.data_dir, &marker)?;
         return Ok(Some(DataDir::acquire(&config.data_dir, &config.name)?));
     }
+
     let placement = placement_client(config, tls, &marker);
     // Without the store ID, the placement driver cannot check that the cluster can do without this
     // data.
@@ -54,6 +56,9 @@ pub(crate) async fn acquire_data_dir(
         notify_corruption(&placement, &marker).await;
         return Err(error.into());
     }
+
+    // The data may be the last copy of a range, so it stays in place until the placement driver has
+    // given up the store.
     let Some(result) = shutdown
         .run_until_cancelled(retire_store(config, &placement, &marker))
         .await
@@ -113,6 +118,7 @@ async fn retire_store(
         let registration = config.register_request(marker.store, marker.directory);
         let _ = crate::placement::client::register(placement, &registration).await;
     }
+
     loop {
         match report_store_lost(placement, marker, CALL_TIMEOUT).await {
             Ok(()) => return Ok(()),

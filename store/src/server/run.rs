@@ -43,6 +43,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
     let Some(dir) = rebuild::acquire_data_dir(&config, tls.as_ref(), &shutdown).await? else {
         return Ok(());
     };
+
     let exit = CancellationToken::new();
     let _http_guard = exit.clone().drop_guard();
     let http_state = HttpState::new(render, shutdown.clone());
@@ -51,6 +52,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
         address: config.http.clone(),
         error,
     })?;
+
     let run_on = |dir| run_store(&config, dir, tls.clone(), &http_state, shutdown.clone());
     match run_on(dir).await {
         // No replica has run yet, so the rebuild needs no new process.
@@ -82,6 +84,7 @@ async fn run_store(
     };
     let client = Client::new(client_config, cluster.clone(), peer_info);
     let placement = PlacementClient::new(config.placement.clone(), client.clone());
+
     let is_new = dir.ids().is_none();
     if is_new {
         let registration = config.register_request(dir.ids(), dir.nonce());
@@ -95,6 +98,7 @@ async fn run_store(
         );
         dir.record_registration(cluster, store)?;
     }
+
     let Some((cluster_id, store_id)) = dir.ids() else {
         return Ok(());
     };
@@ -119,12 +123,14 @@ async fn run_store(
         }
         Err(error) => return Err(handle_start_error(&dir, &placement, error).await),
     };
+
     if let Err(error) = quarantine::clear_verification_request(dir.path()) {
         tracing::warn!(%error, "failed to remove the DOUBT file; the next start will verify all \
             SSTs again");
     }
     http_state.set_host(store.host.clone());
     tracing::info!(rpc = %store.rpc, http = config.http, "store started");
+
     let registration = config.register_request(dir.ids(), dir.nonce());
     let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
     let exit = tokio::select! {

@@ -231,6 +231,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         if let Some(log) = log {
             self.verify_log_coverage(&rows, log);
         }
+
         let mut spans = Vec::with_capacity(rows.len());
         for (range, row) in rows {
             spans.push((row.span.clone(), range));
@@ -238,6 +239,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             self.report
                 .ok_or_record(state.map_err(|error| format!("range {range}: {error}")));
         }
+
         spans.sort_unstable_by_key(|(span, _)| (span.is_system(), span.start().clone()));
         for pair in spans.windows(2) {
             if pair[0].0.overlaps(&pair[1].0) {
@@ -245,12 +247,14 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
                     .add_corruption(startup::Error::Overlap(pair[0].1, pair[1].1));
             }
         }
+
         let spans: Vec<Span> = spans.into_iter().map(|(span, _)| span).collect();
         self.verify_records(snapshot, &spans);
         self.verify_idempotency_keys(snapshot, &spans);
         self.verify_locks(snapshot, &spans);
         self.verify_history(snapshot, &spans);
         self.verify_decisions(snapshot, &spans);
+
         let leases = keys::lease_rows(&Span::system());
         self.for_each_row(snapshot, &leases, |_, key, value| {
             let row = StoredRow::decode(key, value.clone());

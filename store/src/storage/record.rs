@@ -100,6 +100,7 @@ impl Header {
                 format!("unsupported version {format} or flags {flags:#x}"),
             ));
         }
+
         let mut next = || {
             rest.try_get_u64_le()
                 .map_err(|_| Corruption::truncated(OBJECT))
@@ -111,6 +112,7 @@ impl Header {
         } else {
             (Revision(next()?), next()?)
         };
+
         let header = Self {
             revision,
             create_revision,

@@ -254,6 +254,7 @@ async fn run_rounds(host: &Host) {
             is_expected
         })
     };
+
     let mut requests = manual.subscribe();
     let (mut low_space, mut dead_data) =
         (LowSpaceScheduler::default(), DeadDataScheduler::default());
@@ -261,6 +262,7 @@ async fn run_rounds(host: &Host) {
         let _ = clock::timeout(CHECK_INTERVAL, requests.changed()).await;
         let (mut sample, started) = (sample_space(host), clock::now());
         metrics::set_dead_bytes(sample.dead_bytes());
+
         let trigger = if advance_manual(CompactionState::Queued, CompactionState::Running) {
             CompactionTrigger::Manual
         } else if low_space.is_due(sample, started) {
@@ -280,6 +282,7 @@ async fn run_rounds(host: &Host) {
         } else {
             continue;
         };
+
         let result = tokio::select! {
             biased;
             result = reclaim(host, sample) => result,
@@ -287,6 +290,7 @@ async fn run_rounds(host: &Host) {
                 CompactionResult::Cancelled
             }
         };
+
         let (after, duration) = (sample_space(host), started.elapsed());
         tracing::info!(
             ?trigger,
@@ -297,6 +301,7 @@ async fn run_rounds(host: &Host) {
             "full compaction ended"
         );
         metrics::record_full_compaction(trigger, result);
+
         let succeeded = result == CompactionResult::Succeeded;
         if trigger == CompactionTrigger::LowSpace {
             low_space.record_round(sample, duration, succeeded, clock::now());

@@ -41,6 +41,7 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
     loop {
         // This revision is one round old, so reads that were admitted just above it can finish.
         engine.advance_gc_revision(retained).await?;
+
         let (state, started) = (
             Some((engine.gc_revision(), engine.stats().entries)),
             clock::now(),
@@ -52,6 +53,7 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
                 started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(5 * INTERVAL);
         }
         metrics::set_history(history_bytes, engine.gc_revision().0);
+
         // While the sequencer is unavailable, nothing is written and the history is kept.
         if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
             retained = bounds.retained;

@@ -43,6 +43,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
         let now = clock::now();
         update_flow_control(&host, now);
+
         // A hibernated, idle replica has no pending requests and no log to truncate.
         let full_scan = tick.is_multiple_of(FULL_SCAN_TICKS);
         let active = tick_replicas(&host, full_scan, now);
@@ -53,6 +54,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         if full_scan || active.len() <= MAX_LOG_GC_CHECKS_PER_TICK {
             gc_raft_logs(&active, now).await;
         }
+
         if tick.is_multiple_of(METRICS_TICKS) {
             record_group_metrics(&host);
             let (bytes, streams) = host.ctx.subscriptions.lock().usage();
@@ -122,6 +124,7 @@ fn record_group_metrics(host: &Host) {
             Some(_) => followers += 1,
             None => {}
         }
+
         let status = replica.leader_status();
         if status.is_leader {
             record_lag(replica, &mut max_lag);
@@ -139,6 +142,7 @@ fn record_group_metrics(host: &Host) {
             groups.follower += 1;
         }
     }
+
     metrics::set_group_counts(groups);
     metrics::set_hibernating(leaders, followers);
     let labeled = max_lag

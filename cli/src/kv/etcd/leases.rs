@@ -69,10 +69,12 @@ impl<'a> Leases<'a> {
             Err(Error::OutcomeUnknown(_)) => target.keep_alive(id).await?,
             result => result?,
         };
+
         if ttl.is_some_and(|ttl| ttl != lease.ttl) {
             let message = format!("lease {id} exists in Holdfast with another TTL: revoke it");
             return Err(CliError::new(ExitKind::PreconditionFailed, message).into());
         }
+
         let permits = self.keep_alives.clone();
         Ok(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {

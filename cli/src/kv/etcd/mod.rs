@@ -133,6 +133,7 @@ pub(super) async fn run(
     let source = Source::new(&args, span, timeout)?;
     let existing = target.scan(Scan::prefix(prefix.to_vec()).keys_only().limit(1));
     let is_empty = pin!(existing).try_next().await?.is_none();
+
     let cutover = CancellationToken::new();
     let mut import = Import {
         source: &source,
@@ -144,6 +145,7 @@ pub(super) async fn run(
         passes: 0,
         progress: ProgressBar::new_spinner().with_style(super::import::spinner_style()?),
     };
+
     let (mut signals, progress) = (StopSignals::install()?, import.progress.clone());
     let interrupted = async {
         if args.follow {
@@ -157,6 +159,7 @@ pub(super) async fn run(
         result = import.run() => result,
         _ = interrupted => Err(CliError::new(ExitKind::OutcomeUnknown, "interrupted")),
     };
+
     progress.finish_and_clear();
     match result {
         Ok(Position { revision, keys }) => {
@@ -241,6 +244,7 @@ impl Import<'_> {
         while let Some(Page { span, kvs }) = pages.try_next().await? {
             keys += kvs.len() as i64;
             self.leases.copy(kvs.iter().map(|kv| kv.lease)).await?;
+
             // Each entry has the source's record, the key's create revision on the target (0 if
             // absent), and a flag that is true if the target is up to date.
             let mut rows: BTreeMap<_, _> = kvs
@@ -265,6 +269,7 @@ impl Import<'_> {
                     writes::send_batches(self.target, &std::mem::take(&mut batch)).await?;
                 }
             }
+
             for (kv, created, is_current) in rows.into_values() {
                 if kv.lease != 0 {
                     leased.push((kv.create_revision, Write::put(&kv), created, is_current));
@@ -276,6 +281,7 @@ impl Import<'_> {
             self.progress
                 .set_position(keys.unsigned_abs() - leased.len() as u64);
         }
+
         // Locks and elections order their keys by create revision, and use it as a fencing token.
         // The import therefore creates leased keys one at a time, in the source's order.
         leased.sort_by_key(|(source_created, ..)| *source_created);
@@ -291,6 +297,7 @@ impl Import<'_> {
             previous = if is_in_order { created } else { u64::MAX };
             self.progress.inc(1);
         }
+
         if extra_keys > 0 {
             self.note(format!(
                 "warning: kept {extra_keys} keys that etcd does not have; --prune deletes them"
@@ -313,6 +320,7 @@ impl Import<'_> {
         let (started, mut leases_due) = (Instant::now(), Instant::now());
         let (mut goal, mut last_put) = (None, None::<Position>);
         loop {
+            // The cutover ends at the revision that the source has when it starts.
             if goal.is_none() && cutover.is_cancelled() {
                 goal = Some(self.source.revision().await?);
             }
@@ -325,6 +333,7 @@ impl Import<'_> {
                 applied.revision = applied.revision.max(goal);
                 return Ok(applied);
             }
+
             if started.elapsed() >= STABLE_AFTER {
                 self.passes = 0;
             }
@@ -339,6 +348,7 @@ impl Import<'_> {
                 ));
                 leases_due = Instant::now() + LEASE_INTERVAL;
             }
+
             match (timeout(IDLE_INTERVAL, watch.next()).await, goal) {
                 (Ok(Some(responses)), _) => {
                     let mut events = Vec::new();

@@ -155,6 +155,7 @@ impl Source {
         let request = WatchRequest {
             request_union: Some(RequestUnion::CreateRequest(create)),
         };
+
         // Authenticate again, because etcd can reject a watch with an expired token as "permission
         // denied", which the import does not retry.
         self.token.lock().await.take();
@@ -171,6 +172,7 @@ impl Source {
                 None => Err(Status::unavailable("the watch ended")),
             }
         });
+
         let events = responses.await?.scan((), move |(), response| {
             ready(match response {
                 Ok(response) if response.compact_revision != 0 => Some(Err(PassError::Compacted)),

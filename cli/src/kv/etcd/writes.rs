@@ -98,6 +98,7 @@ pub(super) fn group(events: &[Event]) -> Vec<Group> {
         .iter()
         .filter_map(|event| Some((event.r#type(), event.kv.as_ref()?)))
         .collect();
+
     let (mut groups, mut group) = (Vec::new(), Group::default());
     for revision in changes.chunk_by(|(_, a), (_, b)| a.mod_revision == b.mod_revision) {
         let kvs = || revision.iter().map(|(_, kv)| kv);
@@ -112,6 +113,7 @@ pub(super) fn group(events: &[Event]) -> Vec<Group> {
         if needs_new_group {
             groups.push(std::mem::take(&mut group));
         }
+
         group.bytes += bytes;
         group.creates_leased_key |= creates_leased_key;
         group.added_keys += created().count() as i64;
@@ -125,6 +127,7 @@ pub(super) fn group(events: &[Event]) -> Vec<Group> {
             group.writes.insert(kv.key.clone(), write);
         }
     }
+
     groups.push(group);
     groups.retain(|group| !group.writes.is_empty());
     groups

@@ -63,6 +63,7 @@ impl Input {
         if is_gzip {
             source = Box::new(MultiGzDecoder::new(source));
         }
+
         let (mut source, mut head) = (BufReader::new(source).take(MAX_HEAD_BYTES), Vec::new());
         while head.trim_ascii().is_empty()
             && source.read_until(b'\n', &mut head).map_err(unreadable)? > 0
@@ -76,6 +77,8 @@ impl Input {
                 "the file is encoded in UTF-16: convert it to UTF-8",
             ));
         }
+
+        // The parser must read the head too, and a pipe cannot be rewound.
         let source = Cursor::new(head.clone()).chain(source.into_inner());
         Ok(Self {
             source: BufReader::with_capacity(256 << 10, Box::new(source)),

@@ -56,6 +56,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     let Some(file) = args.file else {
         return etcd::run(args.etcd, &prefix, client, args.conn.timeout).await;
     };
+
     let mut parser = args.parse;
     parser.format = parser.format.or(FileFormat::from_name(&file, None));
     // A pipe can be read only once, so it is verified while its rows are written.
@@ -67,6 +68,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     } else {
         ProgressBar::new_spinner().with_style(spinner_style()?)
     };
+
     let source = open(&file)?;
     let writer = Writer::new(client, args.if_absent, args.conn.timeout, progress);
     let (counts, result) = writer
@@ -74,6 +76,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
             parser.read(source, &prefix, sink)
         })
         .await;
+
     for (count, rows) in [
         (counts.existing, "rows whose key already exists"),
         (counts.expired, "expired rows"),
@@ -83,6 +86,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
             output::note(format!("skipped {count} {rows}"));
         }
     }
+
     let may_be_truncated = result.map_err(|error| failure(&counts, &error))?;
     let (written, seconds) = (counts.written, (clock::now() - started).as_secs_f64());
     let rate = written as f64 / seconds;

@@ -170,6 +170,7 @@ impl ParseArgs {
                 state: FieldState::Start,
                 columns: 1,
             });
+
         let mut next = |record: &mut ByteRecord| -> Result<Option<Position>> {
             let input = &mut *reader.get_mut().input;
             let position = input.start_record(b"\r\n")?.map(|_| input.position);
@@ -178,6 +179,7 @@ impl ParseArgs {
             }
             Ok(position)
         };
+
         let mut record = ByteRecord::new();
         let first = next(&mut record)?.ok_or(framing::Error::Empty)?;
         let fields = self.fields().unwrap_or(Fields::EXPORT);
@@ -187,6 +189,7 @@ impl ParseArgs {
             "the file has columns other than key and value: set --value-field value to ignore \
              them, or --key-field key to store whole records"
         );
+
         if self.no_header {
             sink(first, columns.select(&record)?)?;
         }
@@ -235,10 +238,12 @@ impl Read for RecordChecker<'_> {
         use FieldState::{AfterQuote, Quoted, Start, Unquoted};
         const UNCLOSED: &str = "a quoted field has no closing quote at its end: the file is \
                                 incomplete, has an unescaped quote or needs --no-quoting";
+
         let length = self.input.read(out)?;
         if length == 0 && self.state == Quoted {
             return Err(io::Error::other(UNCLOSED));
         }
+
         for &byte in &out[..length] {
             self.state = match (self.state, byte) {
                 (Quoted, b'"') => AfterQuote,

@@ -171,6 +171,7 @@ impl Writer {
         let (senders, queues): (Vec<_>, Vec<_>) = (0..concurrency)
             .map(|_| mpsc::channel::<PendingRow>(MAX_BATCH_OPS))
             .unzip();
+
         // Use a thread instead of a blocking task. After a failure, the runtime's shutdown would
         // wait for a task that is blocked on a pipe.
         let reader = std::thread::spawn(move || {
@@ -189,8 +190,11 @@ impl Writer {
                 })?)
             })
         });
+
         join_all(queues.into_iter().map(|queue| self.drain(queue))).await;
         self.progress.finish_and_clear();
+
+        // After a failure the reader is not joined, because it may be blocked on its input.
         let Outcomes { counts, failure } = self.outcomes.into_inner();
         let result = match failure {
             Some((position, error)) => {
@@ -232,6 +236,7 @@ impl Writer {
             if rows.is_empty() {
                 return;
             }
+
             let length =
                 batch_length(rows.iter().map(|row| row.memory.num_permits())).min(max_rows);
             let puts: Vec<_> = rows[..length]
@@ -254,6 +259,7 @@ impl Writer {
                         .fail_batch(&mut rows[..length], error);
                 }
             };
+
             let stalled = clock::now() - last_progress;
             let is_written =
                 |result: &OperationResult| matches!(result, OperationResult::Written(_));
@@ -264,6 +270,7 @@ impl Writer {
                     .next()
                     .is_none_or(|result| !self.outcomes.borrow_mut().record(row, result, may_retry))
             });
+
             self.progress.inc((before - rows.len()) as u64);
             if rows.len() < before {
                 last_progress = clock::now();

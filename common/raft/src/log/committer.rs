@@ -73,9 +73,11 @@ impl LogCommitter {
             queue: Arc::clone(&self.queue),
             health: Arc::clone(&self.health),
         };
+
         // Callbacks run on this thread, so it must enter the runtime.
         let runtime = self.runtime.clone();
         let _entered = runtime.as_ref().map(Handle::enter);
+
         let mut writes = Vec::new();
         let mut rows = Vec::new();
         while self.queue.take(&mut writes, true) != TakeResult::Closed {
@@ -84,11 +86,15 @@ impl LogCommitter {
                 .commit(&mut writes, &mut rows)
                 .and_then(|batch| self.persist(&batch));
             self.health.stall_monitor.end();
+
+            // Waiters are notified only now, because Raft counts a completed append toward the
+            // quorum.
             if let Err(error) = result {
                 return self.fail_all(error, writes);
             }
             self.complete_writes(&mut writes);
         }
+
         if let Err(error) = self.database.sync() {
             self.fail_all(error, writes);
         }
@@ -108,6 +114,7 @@ impl LogCommitter {
                 }
                 TakeResult::Writes => {}
             }
+
             self.mark_batch_start(&writes);
             let result = match self.commit(&mut writes, &mut rows) {
                 Ok(batch) => {
@@ -116,12 +123,14 @@ impl LogCommitter {
                 }
                 Err(error) => Err(error),
             };
+
             self.health.stall_monitor.end();
             if let Err(error) = result {
                 return self.fail_all(error, writes);
             }
             self.complete_writes(&mut writes);
         }
+
         if let Err(error) = self.database.sync() {
             self.fail_all(error, writes);
         }
@@ -147,6 +156,7 @@ impl LogCommitter {
     ) -> Result<WrittenBatch, Error> {
         let entries = writes.iter().map(|write| write.entries).sum();
         let needs_sync = writes.iter().any(|write| write.durable);
+
         for write in &mut *writes {
             rows.extend(write.rows.drain(..));
             match write.filter_update.take() {
@@ -160,12 +170,15 @@ impl LogCommitter {
                 None => {}
             }
         }
+
+        // The sequence marker is part of the batch, so the WAL's checksum covers it.
         let batch_number = self.commits.load(Ordering::Relaxed) + 1;
         rows.extend(self.metadata_rows(batch_number));
         dedup_keeping_last(rows);
         let bytes = rows.iter().map(LogRow::bytes).sum();
         self.database.commit(rows.drain(..))?;
         failpoint::reached(CrashPoint::LogWritten);
+
         self.metrics.observe_batch(bytes);
         self.commits.store(batch_number, Ordering::Relaxed);
         Ok(WrittenBatch {
@@ -181,16 +194,22 @@ impl LogCommitter {
         if !batch.needs_sync {
             return self.database.flush_wal();
         }
+
         let started = clock::now();
         self.database.sync()?;
         failpoint::reached(CrashPoint::LogSynced);
         let elapsed = clock::now().saturating_duration_since(started);
         self.metrics
             .observe_commit(batch.entries, batch.bytes, elapsed);
+
+        // Publish the batch number only after the fsync. If a crash then lost the batch, the next
+        // start would report corruption, and peers would report a disk rollback.
         self.last_durable.send_replace(batch.batch_number);
         self.ack_file
             .record(batch.batch_number)
             .map_err(|error| Error::Failed(error.to_string()))?;
+
+        // The WAL is sequential, so this fsync has also made all earlier purges durable.
         for (group, last) in self.unsynced_purges.drain() {
             self.database.mark_purged(group, last);
         }

@@ -187,6 +187,9 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         if let Some(indexed) = indexed {
             return Ok(indexed);
         }
+
+        // The index does not cover the range. Search the entries, and keep the result unless the
+        // end of the log has changed meanwhile.
         let key_ids = UnindexedLog(self.clone())
             .get_key_log_ids(first..=last)
             .await?;
@@ -240,6 +243,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         self.group.fortification.wait_until_free_to_vote(vote).await;
         self.group.shared.queue.admit().await?;
+
         let (waiter, receiver) = oneshot::channel();
         self.group.write(|state| {
             let completion = WriteCompletion::Vote {
@@ -255,6 +259,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 completion,
             }))
         })?;
+
+        // A replica that forgot its vote in a crash could vote twice in one term.
         Ok(receiver.await.map_err(|_| Error::Closed)??)
     }
 
@@ -270,6 +276,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
     {
         let submitted_at = clock::now();
         let mut callback = Some(callback);
+
         let result = match self.group.shared.queue.admit().await {
             Err(error) => Err(error),
             Ok(()) => self.group.write(|state| {
@@ -291,6 +298,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 }))
             }),
         };
+
         // If the append was rejected before it was queued, report the error through the callback
         // too.
         if let (Err(error), Some(callback)) = (&result, callback) {

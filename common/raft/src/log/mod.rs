@@ -218,6 +218,7 @@ impl LogEngine {
             }
             None => {}
         }
+
         // Do not cache the result: the caller that first opens the group determines its origin.
         let stored = self.shared.load(id)?;
         Ok(stored.map_or(
@@ -252,11 +253,16 @@ impl LogEngine {
         let id = GroupId { range, replica };
         let group = self.shared.group(id, None);
         group.state.lock().is_dropped = true;
+
+        // The deletion takes many batches. Mark the group first, so that a log that a crash leaves
+        // partly deleted is never loaded.
         let row = |row, value| LogRow::raft(&keys::group_row(id, row), value);
         let intent = row(GroupRow::Dropping, Some(records::DROPPING.to_vec()));
         self.shared
             .write(vec![intent], true, Some(PurgeFilterUpdate::Cancel(id)))
             .await?;
+
+        // These batches need no fsync of their own: the final one covers them.
         let mut next = 0;
         loop {
             let indices = self.shared.database.indices(id, next, u64::MAX);
@@ -269,12 +275,15 @@ impl LogEngine {
             let chunk = blocking::run(read).await.map_err(|_| Error::Closed)??;
             let Some(last) = chunk.last() else { break };
             next = last.saturating_add(1);
+
             let rows = chunk
                 .iter()
                 .map(|&index| LogRow::delete_entry(id, index))
                 .collect();
             self.shared.write(rows, false, None).await?;
         }
+
+        // Delete the mark last, in one batch with the vote and the bounds.
         self.shared
             .write(GroupRow::ALL.map(|tag| row(tag, None)).to_vec(), true, None)
             .await?;
@@ -346,6 +355,7 @@ impl LogEngine {
                 bytes => Err(Error::LocalKeyTooLong(bytes)),
             }
         };
+
         let rows = writes.into_iter().map(row).collect::<Result<Vec<_>, _>>()?;
         if rows.is_empty() {
             return self.shared.health.check();
@@ -433,6 +443,7 @@ impl LogEngine {
         if let Some(worker) = worker {
             worker.join_async().await;
         }
+
         // Blocking reads keep running after they are cancelled, and hold references to their
         // groups.
         drop(
@@ -459,6 +470,7 @@ impl LogShared {
             }
             None => self.load(id),
         };
+
         let new_state = || GroupLogState::new(id, origin, Arc::clone(&self.cache_budget));
         let (state, load_error) = match loaded {
             Ok(stored) => (stored.unwrap_or_else(new_state), None),

@@ -181,6 +181,7 @@ impl LogWriteQueue {
             write.completion.fail(error.clone());
             return Err(error);
         }
+
         pending.bytes += write.bytes();
         let was_empty = pending.writes.is_empty();
         pending.writes.push(write);
@@ -205,6 +206,7 @@ impl LogWriteQueue {
             }
             self.not_empty.wait(&mut pending);
         }
+
         if pending.bytes <= MAX_BATCH_BYTES {
             mem::swap(&mut pending.writes, writes);
             pending.bytes = 0;
@@ -213,6 +215,7 @@ impl LogWriteQueue {
             writes.extend(pending.writes.drain(..count));
             pending.bytes -= bytes;
         }
+
         drop(pending);
         self.drained.notify_waiters();
         TakeResult::Writes

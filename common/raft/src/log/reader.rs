@@ -82,6 +82,7 @@ impl GroupInner {
             remaining_bytes: max_bytes,
             max_bytes,
         };
+
         loop {
             let (disk_range, generation) = {
                 let state = self.state.lock();
@@ -91,6 +92,9 @@ impl GroupInner {
             let Some(disk_range) = disk_range else {
                 return Ok(read.entries);
             };
+
+            // The lock is not held here, so a truncation or purge may remove entries during the
+            // read. A missing entry is corruption only if neither has happened.
             let is_complete = self
                 .read_from_disk(disk_range, &mut read)
                 .map_err(|error| self.fail(error))?;
@@ -152,11 +156,13 @@ impl RangeRead {
             self.entries.clear();
             self.remaining_bytes = self.max_bytes;
         }
+
         let next = self.next_index().unwrap_or(self.range.start.max(first));
         let end = self.range.end.min(state.end());
         if next >= end || self.remaining_bytes == 0 {
             return None;
         }
+
         let cached = state.cache.first_index().unwrap_or(end).min(end);
         if next < cached {
             return Some((next, cached - 1));

@@ -194,6 +194,7 @@ fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, Malforme
             "membership has more than two configurations",
         ));
     }
+
     for _ in 0..count {
         let mut voters = BTreeSet::new();
         for _ in 0..fields.u32()? {
@@ -201,6 +202,7 @@ fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, Malforme
         }
         configs.push(voters);
     }
+
     let mut nodes = BTreeMap::new();
     for _ in 0..fields.u32()? {
         let replica = ReplicaId(fields.u64()?);
@@ -212,6 +214,7 @@ fn decode_membership(mut fields: FieldReader<'_>) -> Result<Membership, Malforme
         );
     }
     fields.end()?;
+
     if configs.is_empty() && nodes.is_empty() {
         return Ok(Membership::default());
     }

@@ -38,10 +38,17 @@ pub(super) struct OpenedLog {
 /// Opens or creates the log in `dir`.
 pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenError> {
     format::check_or_create(dir)?;
+
+    // Verify the WAL before fjall replays it, because fjall silently drops everything after an
+    // invalid batch.
     wal::check(dir, KEYSPACES)?.require_intact()?;
     let database = Arc::new(LogDatabase::open(dir, &options)?);
+
+    // A WAL that lost its last batches looks intact. Only the acknowledged batch number reveals the
+    // loss.
     let last_batch = last_batch_number(&database).map_err(|error| open_error(dir, error))?;
     let ack_file = AckFile::open(dir, last_batch)?;
+
     let queue = Arc::new(LogWriteQueue::default());
     let runtime = Handle::try_current().ok();
     let health = Arc::new(LogHealth::new());
@@ -60,6 +67,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         commits: Arc::clone(&commits),
         last_durable: last_durable.clone(),
     };
+
     let mut shared = LogShared {
         database,
         queue,
@@ -75,6 +83,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };
+
     let stored = shared.load_all().map_err(|error| open_error(dir, error))?;
     *shared.groups.get_mut() = stored;
     Ok(OpenedLog { shared, committer })
@@ -113,11 +122,14 @@ impl LogShared {
         if read_group_row(database, group, GroupRow::Dropping, |_| Ok(()))?.is_some() {
             return Err(Error::Dropped(group));
         }
+
+        // This row is written with the group's first batch, so a group without it has no state.
         let Some(purged) =
             read_group_row(database, group, GroupRow::Purged, records::decode_purged)?
         else {
             return Ok(None);
         };
+
         let vote = read_group_row(database, group, GroupRow::Vote, records::decode_vote)?;
         let term_starts = read_group_row(
             database,
@@ -126,6 +138,8 @@ impl LogShared {
             records::decode_term_index,
         )?
         .unwrap_or_default();
+
+        // The end of the log is not stored, which saves a row in every append.
         let span = match self.oldest_entry(group, purged)? {
             None => None,
             Some(oldest) => Some((
@@ -133,6 +147,7 @@ impl LogShared {
                 self.last_entry(group, oldest, term_starts.last())?,
             )),
         };
+
         let mut state =
             GroupLogState::from_stored(group, vote, purged, span, Arc::clone(&self.cache_budget));
         if let Some((_, last)) = span {
@@ -182,6 +197,7 @@ impl LogShared {
         {
             (index, row) = (hint.index, value);
         }
+
         let (mut first_missing, mut step) = (u64::MAX, 1);
         while first_missing - index > 1 {
             let next = index + step.min((first_missing - index) / 2);
@@ -191,6 +207,7 @@ impl LogShared {
             }
             step = step.saturating_mul(2);
         }
+
         let last = records::decode_entry(index, &row).map_err(|error| corrupt(group, error))?;
         Ok(last.log_id)
     }
@@ -218,6 +235,7 @@ impl LogShared {
         let Some(bounds) = self.load(group)?.map(|state| state.bounds()) else {
             return Ok(());
         };
+
         let first = bounds
             .purged
             .map_or(0, |purged| purged.index.saturating_add(1));

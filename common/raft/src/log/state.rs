@@ -3,6 +3,23 @@
 //!
 //! The log holds the consecutive entries `first..=last`. Entries below `stored_end` are in the
 //! database; the rest exist only in the cache.
+//!
+//! # Example
+//! A follower has stored entries 4 and 5. A new leader replaces entry 7 before it reaches the disk:
+//!
+//! ```text
+//! event                 purged  first  last  stored_end  epoch  rows to write
+//!                       3       4      5     6           0
+//! append A: 6, 7        3       4      7     6           0      entries 6 and 7
+//! truncate after 6      3       4      6     6           1      a tombstone for 7
+//! append B: a new 7     3       4      7     6           1      entry 7, the term index
+//! A is stored           3       4      7     6           1
+//! B is stored           3       4      7     8           1
+//! purge up to 5         5       6      7     8           1      the purged log ID
+//! ```
+//!
+//! A's completion is from epoch 0, so it does not advance `stored_end`. If it did, the cache could
+//! evict the new entry 7, and a reader would get the old one from the database.
 
 use std::sync::Arc;
 
@@ -124,6 +141,7 @@ impl GroupLogState {
     /// Appends entries. Their rows and their cached commands share one allocation.
     pub(super) fn append(&mut self, entries: Vec<Entry>) -> Result<EncodedAppend, Error> {
         self.check_order(&entries)?;
+
         let mut block = Vec::with_capacity(
             entries
                 .iter()
@@ -136,6 +154,7 @@ impl GroupLogState {
         }
         let mut block = Bytes::from(block);
         let block_bytes = block.len();
+
         let count = entries.len();
         let mut rows = LogRows::with_capacity(count);
         rows.extend(self.take_initial_row());
@@ -156,6 +175,8 @@ impl GroupLogState {
             has_new_term |= self.term_index.append(entry.log_id, oldest);
             self.cache.push(entry, block_bytes);
         }
+
+        // The term index is in the same batch as the entries, so a crash cannot separate them.
         if has_new_term {
             let key = keys::group_row(self.group, GroupRow::TermIndex);
             rows.push(LogRow::raft(
@@ -163,6 +184,7 @@ impl GroupLogState {
                 Some(records::encode_term_index(self.term_index.term_starts())),
             ));
         }
+
         Ok(EncodedAppend {
             rows,
             entries: count,
@@ -225,6 +247,7 @@ impl GroupLogState {
         if from >= end {
             return Vec::new();
         }
+
         if from == first {
             self.first = None;
             self.last = self.purged;
@@ -233,8 +256,12 @@ impl GroupLogState {
         }
         self.cache.truncate_from(from);
         self.term_index.truncate_from(from);
+
+        // Queued appends may include removed entries. The new epoch keeps their completions from
+        // marking the replacements as stored, which would let the cache evict the only copy.
         self.stored_end = self.stored_end.min(from);
         self.epoch += 1;
+
         (from..end)
             .map(|index| LogRow::delete_entry(self.group, index))
             .collect()
@@ -249,6 +276,7 @@ impl GroupLogState {
         {
             return None;
         }
+
         self.purged = Some(up_to);
         if self.end() > up_to.index.saturating_add(1) {
             self.first = self.first.map(|first| first.max(up_to.index + 1));
@@ -256,6 +284,7 @@ impl GroupLogState {
             self.first = None;
             self.last = Some(up_to);
         }
+
         self.cache.purge_to(up_to.index);
         self.stored_end = self.stored_end.max(up_to.index.saturating_add(1));
         self.is_persisted = true;

@@ -4,6 +4,19 @@
 //! entries themselves, so finding each boundary takes about a dozen reads, in each of a thousand
 //! logs. Each log therefore stores the start of each term in a separate row, which is rewritten
 //! only when the leader changes.
+//!
+//! # Example
+//! Log IDs are written as (term, index).
+//!
+//! ```text
+//! index                4  5  6  7  8  9
+//! term                 2  2  2  5  5  6
+//! term index           (2, 4)  (5, 7)  (6, 9)
+//! last_of_each_term    (2, 6)  (5, 8)  (6, 9)
+//! ```
+//!
+//! A truncation after entry 7 removes (6, 9) only in memory. After a restart, the log ends at
+//! (5, 7), so recovery removes it again.
 
 use crate::types::LogId;
 

@@ -93,6 +93,8 @@ impl RollbackDetector {
         client: Client,
         config: DetectorConfig,
     ) -> Result<Arc<Self>, log::Error> {
+        // The incarnation must be durable before a peer sees it. Otherwise the next start would not
+        // recognize its own batches.
         let mut history: WalHistory = log.local_decode(HISTORY_KEY)?.unwrap_or_default();
         let incarnation = clock::random_id();
         history.push(WalPosition {
@@ -101,6 +103,7 @@ impl RollbackDetector {
         });
         let write = LocalWrite::Put(HISTORY_KEY.into(), proto::encode(&history));
         log.local_commit(vec![write]).await?;
+
         let records = log.local_scan(PEER_PREFIX)?;
         let recorded = records.iter().filter_map(|(key, value)| {
             Some((
@@ -108,6 +111,7 @@ impl RollbackDetector {
                 proto::decode(value).ok()?,
             ))
         });
+
         Ok(Arc::new(Self {
             log,
             client,
@@ -145,6 +149,7 @@ impl RollbackDetector {
             if let Some(rollback) = self.rollback() {
                 return rollback;
             }
+
             // The first sync after an idle period is reported at once. The timeout covers new
             // peers and failed reports.
             let round_is_due = async {
@@ -185,6 +190,7 @@ impl RollbackDetector {
                 learned.insert(address.as_str().into());
             }
         }
+
         // A certificate proves the role and the name, so no peer can report for another.
         let peer = xxh3_64(&proto::encode(&(
             sender.role as u8,
@@ -197,6 +203,7 @@ impl RollbackDetector {
             None if recorded.len() >= MAX_PEERS => return report.position,
             _ => recorded.insert(peer, report.position),
         };
+
         // A synced write would change this process's own position, and two idle peers would report
         // to each other forever.
         let key = [PEER_PREFIX, &peer.to_be_bytes()].concat();
@@ -248,6 +255,7 @@ impl RollbackDetector {
         let call = self
             .client
             .call(&peer, Lane::Fast, method::RAFT_WAL_POSITION, body, deadline);
+
         if let Ok(body) = call.await
             && let Ok(Ok(seen)) = proto::decode::<Result<WalPosition, RaftRejection>>(&body)
         {

@@ -153,6 +153,7 @@ impl CompactionBacklog {
         let Some((&l0, lower_levels)) = levels.split_first() else {
             return Self::default();
         };
+
         let first_used = lower_levels.iter().position(|bytes| *bytes > 0);
         let used = &lower_levels[first_used.unwrap_or(lower_levels.len())..];
         let excess_bytes = |base_target: u64| {
@@ -163,6 +164,7 @@ impl CompactionBacklog {
                 .zip(targets)
                 .map(|(bytes, target)| bytes.saturating_sub(target))
         };
+
         // When all used levels exceed their targets, the level above them comes into use, and their
         // targets grow accordingly.
         let adds_level =
@@ -171,6 +173,7 @@ impl CompactionBacklog {
             true => (LEVEL_BASE_BYTES * LEVEL_RATIO, 0),
             false => (LEVEL_BASE_BYTES, used.first().copied().unwrap_or(0)),
         };
+
         // The last level has no level to compact into.
         let lower_level_excess: u64 = excess_bytes(base).take(used.len().saturating_sub(1)).sum();
         let is_due = l0_ssts >= L0_COMPACTION_TRIGGER;

@@ -56,6 +56,7 @@ impl RangeHasher {
         if history_from < snapshot.gc_revision() {
             return Err(ChecksumError::HistoryDropped);
         }
+
         let key = keys::range_row(range);
         let stored = snapshot
             .get(&key)?
@@ -65,6 +66,7 @@ impl RangeHasher {
             .applied
             .ok_or_else(|| ChecksumError::Row("the replica has applied no entries".to_owned()))?;
         row.replica = ReplicaId::NONE;
+
         let mut hasher = Self {
             view: snapshot,
             history_from,

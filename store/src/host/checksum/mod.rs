@@ -53,6 +53,7 @@ pub(crate) async fn start_checksum(
             .lock()
             .finish(identity.replica, check, status)
     };
+
     if checker.0.stopped.is_cancelled() {
         return finish(ChecksumStatus::Unavailable(stopping_reason()));
     }
@@ -65,6 +66,8 @@ pub(crate) async fn start_checksum(
         Ok(Err(error)) => return finish(ChecksumStatus::Unavailable(error.to_string())),
         Err(_) => return finish(unavailable("timed out waiting for an engine snapshot")),
     };
+
+    // The snapshot fixes the state, so apply can continue while it is hashed.
     let (ctx, tasks) = (ctx.clone(), checker.0.tasks.clone());
     tasks.spawn(async move {
         let status = match checker
@@ -118,6 +121,7 @@ impl ConsistencyChecker {
         else {
             return Err(HashError::Shutdown);
         };
+
         let started = clock::now();
         let mut hasher =
             run_blocking(move || RangeHasher::new(snapshot, range, history_from)).await?;
@@ -133,6 +137,7 @@ impl ConsistencyChecker {
             if let Some(sum) = sum {
                 return Ok(sum);
             }
+
             let throttle = clock::sleep_until(rate_limit_deadline(
                 started,
                 hasher.bytes(),

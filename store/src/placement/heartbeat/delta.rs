@@ -117,6 +117,7 @@ impl DeltaEncoder {
                 // Set when the message is sent.
                 seen: SeenState::default(),
             };
+
             // The chunks of an incremental heartbeat can be processed independently.
             if full && i + 1 < count {
                 HeartbeatMessage::Part(heartbeat)

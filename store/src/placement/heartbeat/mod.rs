@@ -157,6 +157,7 @@ impl Heartbeater {
         if self.host.ctx.hibernation.is_log_stalled(now) {
             return;
         }
+
         let (replicas, messages) = self.collect_reports(is_periodic);
         match self.send(messages).await {
             Ok(()) => {
@@ -168,6 +169,7 @@ impl Heartbeater {
             }
             Err(error) => self.handle_error(&error),
         }
+
         if self.is_unknown_store && !self.host.ctx.removed.is_cancelled() {
             self.reregister().await;
         }
@@ -396,6 +398,7 @@ impl Heartbeater {
                 continue;
             }
             any_near_split = true;
+
             if !emergency_split::is_due(size, self.split_bytes, outage, self.emergency_split_after)
             {
                 continue;
@@ -407,6 +410,7 @@ impl Heartbeater {
             if replica.step_in_progress.load(Ordering::SeqCst) || descriptor.is_joint() {
                 continue;
             }
+
             let Some((right, replicas)) = self.split_ids.for_split(&descriptor) else {
                 continue;
             };
@@ -426,6 +430,7 @@ impl Heartbeater {
                 }
             });
         }
+
         // A placement driver that has lost its state would allocate IDs that are already in use.
         if any_near_split
             && self.split_ids.is_low()

@@ -132,6 +132,7 @@ impl Reporter {
             .as_ref()
             .map_or(0, |range| range.epoch.bounds);
         let (role, totals) = ((replica.is_leader(), bounds), replica.load.totals());
+
         match self.load_states.get_mut(&replica.id) {
             Some(existing) if (existing.is_leader, existing.bounds) == role => {
                 let elapsed = now - std::mem::replace(&mut existing.at, now);

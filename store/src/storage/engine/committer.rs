@@ -291,6 +291,7 @@ impl CommitWorker {
         if pending_bytes == 0 {
             return Ok(());
         }
+
         let shared = &*self.shared;
         let mut coalesced = drained.coalesce();
         let change = |key, value| KeyspaceWrite {
@@ -318,6 +319,9 @@ impl CommitWorker {
         }
         bytes += derived.iter().map(|row| row.key.len()).sum::<usize>();
         batch.append(&mut derived);
+
+        // The batch is written to the OS but not synced. After a power failure, the Raft log
+        // restores it.
         shared.empty_spans.lock().record_commit(puts);
         shared.db.commit(batch)?;
         shared.db.persist(PersistMode::Buffer)?;
@@ -386,6 +390,8 @@ impl CommitWorker {
             db.persist(PersistMode::SyncData)?;
             failpoint::reached(CrashPoint::DataSynced);
             self.durable = self.commits;
+
+            // Only after the sync: the next start treats a missing recorded batch as corruption.
             self.acknowledged
                 .record(self.durable)
                 .map_err(|error| Error::File {
@@ -393,6 +399,7 @@ impl CommitWorker {
                     error: error.into(),
                 })?;
         }
+
         let mut snapshot = None;
         let mut closing = Vec::new();
         for (_, request) in ready {
@@ -419,6 +426,7 @@ impl CommitWorker {
                 CommitterRequest::Close(reply) => closing.push(reply),
             }
         }
+
         let close = !closing.is_empty();
         for reply in closing {
             drop(reply.send(Ok(())));

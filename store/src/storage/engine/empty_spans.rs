@@ -172,6 +172,7 @@ fn cut(spans: &mut Spans, mut puts: &[RowKey]) {
         if inside.is_empty() {
             continue;
         }
+
         let last_used = span.last_used.load(Ordering::Relaxed);
         let (mut parts, mut start) = (Vec::new(), start.clone());
         let keys_per_cut = if inside.len() > MAX_CUTS {
@@ -187,6 +188,7 @@ fn cut(spans: &mut Spans, mut puts: &[RowKey]) {
             ));
             start = keys::successor(&removed[removed.len() - 1]);
         }
+
         parts.push(EmptySpan::new(start, end.clone(), last_used));
         parts.retain(|part| part.interval.start < part.interval.end);
         Arc::make_mut(spans).splice(index..=index, parts);

@@ -58,6 +58,7 @@ impl HistoryState {
         let Some(revision) = format::revision_of(&row.key) else {
             return;
         };
+
         let mut add = |key, value| {
             derived.push(KeyspaceWrite {
                 keyspace: DATA,
@@ -69,6 +70,9 @@ impl HistoryState {
             format::index_key(&row.key, revision),
             row.value.is_some().then(Bytes::new),
         );
+
+        // An undo row is kept even without its value, so that a read fails instead of missing the
+        // change.
         let Some(value) = &mut row.value else { return };
         if !self.try_spend(value.len() as u64) {
             *value = Bytes::from_static(DISCARDED);
@@ -77,6 +81,7 @@ impl HistoryState {
         if let Some((key, weight)) = format::size_sample(&row.key, value) {
             add(key, Some(weight));
         }
+
         if row.key.last() != Some(&(UndoKind::Put as u8))
             && let Ok(undo) = UndoKey::decode(&row.key)
         {

@@ -55,6 +55,8 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
         let (key, value) = row?;
         ingestion.write(&key, value)?;
     }
+
+    // SSTs need ascending keys, and the expiry index has the highest tag.
     let mut earliest_ms = None;
     for (key, value) in rows.index.sorted() {
         earliest_ms = earliest_ms.or(expiry_index::decode_key(key).map(|(ms, _)| ms));
@@ -140,6 +142,7 @@ impl Iterator for IngestRows {
             (_, None) | (Some(Err(_)), _) => Ordering::Less,
             (_, Some(_)) => Ordering::Greater,
         };
+
         if order != Ordering::Greater
             && let Some(Ok(replaced)) = self.existing.peek()
         {
@@ -150,6 +153,7 @@ impl Iterator for IngestRows {
         {
             self.index.record(added, true);
         }
+
         if order == Ordering::Less {
             return self
                 .existing

@@ -37,6 +37,7 @@ pub(super) struct OpenedDatabase {
 /// the end.
 pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, OpenError> {
     wal::check(dir, 1)?.require_intact()?;
+
     let map_error = |error| match error {
         // A full disk is no reason to advise discarding the directory.
         fjall::Error::Io(error) if error.kind() == io::ErrorKind::StorageFull => {
@@ -47,6 +48,7 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
             error,
         },
     };
+
     let history = HistoryState::new();
     let options = lsm::Options {
         keyspaces: vec![(KEYSPACE, Some(history.clone().garbage_filter()))],
@@ -56,6 +58,7 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
         is_mostly_garbage: false,
     };
     let db = lsm::open(dir, &options).map_err(map_error)?;
+
     let commits = match db.get(DATA, MARKER_KEY).map_err(map_error)? {
         None => 0,
         Some(row) => {
@@ -65,9 +68,12 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
         }
     };
     let acknowledged = AckFile::open(dir, commits)?;
+
+    // Until the GC revision is loaded it is zero, so an early compaction drops nothing.
     if let Some(stored) = db.get(DATA, keys::GC_REVISION).map_err(map_error)? {
         history.set_gc_revision(Revision(decode_u64(&stored, "GC revision")?));
     }
+
     Ok(OpenedDatabase {
         db,
         history,

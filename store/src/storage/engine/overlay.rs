@@ -10,6 +10,19 @@
 //! caches, so touching an entry costs a cache miss. Entries therefore have no committed flag; that
 //! follows from their sequence number. There is no LRU list either: eviction samples a few adjacent
 //! hash buckets and drops the least recently written entry.
+//!
+//! # Example
+//! Batches up to 7 are committed:
+//!
+//! ```text
+//! key        sequence  value     get          leaves the overlay
+//! record a   5         "x"       "x"          when it is evicted, from now on
+//! record b   8         "y"       "y"          when it is evicted, after batch 8 is committed
+//! record c   9         deleted   no value     when batch 9 is committed
+//! record d   (no entry)          the database's value
+//! ```
+//!
+//! The entry for `c` hides the value that the database still has.
 
 use bytes::Bytes;
 use hashbrown::HashTable;
@@ -87,6 +100,7 @@ impl Overlay {
         {
             return;
         }
+
         let (key, value) = (&row.key[..], row.value.clone());
         let (seed, limit) = (self.seed, self.limit);
         match self

@@ -5,6 +5,20 @@
 //! takes batches off the queue in order, commits them, and only then retires their rows from the
 //! overlay, skipping keys that have a newer write. So a value is never missing from both between a
 //! reader's two lookups.
+//!
+//! # Example
+//! ```text
+//! event                     queue   overlay (key=value@batch)   database
+//! write 1: a=1, new b=1     1       a=1@1  b=1@1                c=0
+//! write 2: a=2, delete b, c 1 2     a=2@2  b=-@2  c=-@2         c=0
+//! drain 1 and 2                     a=2@2  b=-@2  c=-@2         c=0
+//! write 3: c=3              3       a=2@2  b=-@2  c=3@3         c=0
+//! commit a=2, delete c      3       a=2@2  b=-@2  c=3@3         a=2
+//! retire up to 2            3       a=2@2         c=3@3         a=2
+//! ```
+//!
+//! The commit omits the first value of `a`, and `b`, which the database never had. Afterwards `a`
+//! stays in the overlay as a cache entry, and `c` stays because its write is newer than the commit.
 
 use std::collections::VecDeque;
 
@@ -130,6 +144,7 @@ impl DrainedBatches {
             row,
             position,
         }));
+
         // Sort by key, newest version first. Key order is wanted anyway: it speeds up memtable
         // inserts.
         versions
@@ -144,6 +159,7 @@ impl DrainedBatches {
             }
             is_same
         });
+
         let newest = versions.into_iter().map(|version| {
             let RowVersion { row, may_exist, .. } = version;
             let cached = limit.cached_bytes(row.key.first(), row.key.len(), row.value.as_ref());

@@ -32,6 +32,7 @@ pub(crate) fn changes(
     projection: Projection,
 ) -> Result<(Vec<FeedChange>, Revision), ReadError> {
     read::check_retained(view, after.next())?;
+
     let (mut changes, mut bytes) = (Vec::new(), 0);
     // Returns true if the list is full.
     let mut add = |undo_key: &[u8], value: Bytes| -> Result<bool, ReadError> {
@@ -50,6 +51,7 @@ pub(crate) fn changes(
         changes.push(item);
         Ok(bytes >= max_bytes)
     };
+
     if *span.end() == keys::successor(span.start()) {
         // The undo rows of a single key are already in revision order.
         for row in view.rows(&format::versions(span.start(), after.next(), through)) {
@@ -60,6 +62,8 @@ pub(crate) fn changes(
         }
         return Ok((changes, through));
     }
+
+    // Index entries are in key order within a bucket, so each bucket is sorted by revision.
     for _ in 0..MAX_BUCKETS {
         let Some(mut last) = next_bucket(view, after, through)? else {
             return Ok((changes, through));
@@ -72,6 +76,8 @@ pub(crate) fn changes(
                     is_full = add(&undo_key, value)?;
                 }
             }
+
+            // Stop only between revisions, because the caller resumes after a whole revision.
             if is_full {
                 return Ok((changes, revision));
             }

@@ -4,6 +4,24 @@
 //! record that it replaced. The data thread derives two more rows from an undo row: its entry in
 //! the *revision index* and, for a few, a *size sample*. Compactions drop all three once they are
 //! below the store's *GC revision*.
+//!
+//! # Example
+//! Key `k` is set to "a" at revision 10 and to "b" at 20, deleted at 1030, and set to "c" at 1040:
+//!
+//! ```text
+//! record       k                    "c", revision 1040
+//! undo rows    k, 10, put           empty: the key was absent
+//!              k, 20, put           "a", revision 10
+//!              k, 1030, delete      "b", revision 20
+//!              k, 1040, put         empty
+//! index        bucket 0: (k, 10) (k, 20)      bucket 1: (k, 1030) (k, 1040)
+//! ```
+//!
+//! * A read at 1040 or later uses only the record.
+//! * A read at 25 finds that the record is too new. The first undo row after 25 holds "b".
+//! * A read at 1035 finds an empty undo row, so the key was absent.
+//! * A watch on a span from 1025 starts at bucket 1 of the index, and visits no unchanged key.
+//! * A GC revision of 25 drops the rows of revisions 10 and 20. The read at 25 needs neither.
 
 mod changes;
 pub(crate) mod format;

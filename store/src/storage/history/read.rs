@@ -118,8 +118,12 @@ pub(crate) fn key_history(
     if request.through < compact {
         return Err(ReadError::Compacted(compact));
     }
+
     let rows = view.rows(&format::versions(key, compact, request.through));
     let retained = rows.rev().map(|row| read_change(view, &row?.0));
+
+    // The version that was current at the compact revision is still readable, although the change
+    // that wrote it is not retained.
     let oldest = std::iter::once_with(|| -> Result<_, ReadError> {
         let record = record_at(view, key, compact)?.filter(|record| record.revision < compact);
         Ok(record.map(|record| Change {
@@ -130,6 +134,7 @@ pub(crate) fn key_history(
             previous: None,
         }))
     });
+
     let limit = (request.limit as usize).clamp(1, MAX_SCAN_PAGE_ROWS);
     let max_bytes = (request.max_bytes as usize).clamp(1, MAX_SCAN_PAGE_BYTES);
     let (mut changes, mut bytes, mut resume) = (Vec::new(), 0, None);

@@ -52,6 +52,7 @@ impl RevisionCursor {
         deleted: DeletedKeys,
     ) -> Result<Self, ReadError> {
         check_retained(view, revision)?;
+
         let candidates: Candidates = match deleted {
             DeletedKeys::Listed(mut keys) => {
                 keys.sort_unstable_by(|a, b| scan_order(a, b, reverse));
@@ -76,6 +77,7 @@ impl RevisionCursor {
                 })
             }
         };
+
         Ok(Self {
             view: view.clone(),
             revision,
@@ -95,6 +97,7 @@ impl RevisionCursor {
         };
         let record = self.records.next_if(|_| order.is_le()).transpose()?;
         let candidate = self.candidates.next_if(|_| order.is_ge()).transpose()?;
+
         let mut row = match (record, &candidate) {
             (Some(record), _) => ScannedKey {
                 key: record.key.slice(1..),
@@ -108,6 +111,8 @@ impl RevisionCursor {
             (None, None) => return Ok(None),
         };
         row.cost += candidate.as_ref().map_or(0, |candidate| candidate.cost);
+
+        // The first change after the revision holds the record that the scan must return.
         let needs_undo = match &row.value {
             Some(stored) => Header::read(stored)?.0.revision > self.revision,
             None => candidate.is_some_and(|candidate| candidate.may_have_changed),
@@ -165,6 +170,8 @@ impl KeysWithHistory {
                 }
             }
         }
+
+        // The key has many versions. Seek past them, and assume that one is after the revision.
         if self.reverse {
             self.interval.end = versions.start;
         } else {

@@ -77,17 +77,20 @@ impl Host {
         let Some(Ok(_permit)) = permit.await else {
             return Err(busy(stopping_reason()));
         };
+
         // Stores collect garbage behind the compact revision. If the sequencer is unavailable, they
         // all stop at about the same GC revision.
         let bounds = self.ctx.sequencer.current(clock::now() + RPC_TIMEOUT).await;
         let gc_revision = self.ctx.engine.gc_revision();
         let history_from = bounds.map_or(gc_revision, |bounds| bounds.compact.max(gc_revision));
+
         if !replica.is_leader() {
             return Err(StepError::NotLeader(range));
         }
         if replica.shared.merge_state() != MergeState::Normal {
             return Err(busy("the range is being merged".to_owned()));
         }
+
         let (term, check_id) = (replica.leader_status().term, clock::random_id());
         let command = Command::ConsistencyCheck {
             check_id,
@@ -103,6 +106,7 @@ impl Host {
             ));
         };
         let (index, ()) = proposed?;
+
         let descriptor = replica.descriptor().ok_or(StepError::NoSuchRange(range))?;
         let collecting = self.collect_checksums(&replica, &descriptor, check_id, index);
         let Some(polled) = checker.stopped.run_until_cancelled(collecting).await else {
@@ -151,6 +155,7 @@ impl Host {
             } else {
                 self.request_checksum(store, &request).await
             };
+
             let unknown = |reason: String| ChecksumPollResult {
                 checksum: Err(reason),
                 has_divergence: false,
@@ -178,6 +183,7 @@ impl Host {
                 }
                 Err(_) => {}
             }
+
             if clock::now() >= deadline {
                 return unknown("timed out waiting for the checksum".to_owned());
             }
@@ -224,6 +230,7 @@ impl Host {
         let Some(replica) = replica.filter(|replica| replica.id == request.replica) else {
             return ChecksumStatus::Unavailable("replica not found on this store".to_owned());
         };
+
         let applied = replica
             .shared
             .read()
@@ -232,6 +239,7 @@ impl Host {
         if applied < request.index {
             return ChecksumStatus::Pending;
         }
+
         // The entry may have been applied just now. Its status is recorded before the applied index
         // advances, so look again.
         let cached = self
@@ -277,6 +285,8 @@ impl Host {
             outcome: compare_checksums(&replicas),
             replicas,
         };
+
+        // The other stores need the report only to record a divergence or to clear one.
         let should_broadcast = match report.outcome {
             CheckOutcome::Diverged { .. } => true,
             CheckOutcome::Consistent => has_divergence,

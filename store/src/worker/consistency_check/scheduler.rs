@@ -79,6 +79,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let Some(interval) = host.ctx.consistency_checks.interval() else {
         return shutdown.cancelled().await;
     };
+
     let mut scheduler = CheckScheduler::new(interval);
     let poll_interval = MAX_POLL_INTERVAL.min(interval / 4);
     loop {
@@ -101,6 +102,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
                 MIN_PAUSE.min(poll_interval)
             }
         };
+
         if shutdown
             .run_until_cancelled(clock::sleep(pause))
             .await

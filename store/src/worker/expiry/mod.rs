@@ -101,6 +101,7 @@ impl ExpiryWorker {
         if self.host.ctx.flow.is_stopped() {
             return Ok(false);
         }
+
         let (now_ms, mut has_more) = (clock::wall_ms(), false);
         let added_ms = self.host.ctx.engine.take_earliest_expiry();
         self.main.rewind(IndexPosition::at(added_ms));
@@ -109,6 +110,7 @@ impl ExpiryWorker {
             // If the clock went back, the main scan has passed rows that are no longer due.
             self.main.rewind(mem::replace(&mut self.retry, start));
         }
+
         if self.main.expires_ms <= now_ms {
             (self.main, _) = self.expire_chunk(self.main.clone(), now_ms).await?;
         }
@@ -137,6 +139,8 @@ impl ExpiryWorker {
         if chunk.keys.is_empty() {
             return Ok((chunk.next, false));
         }
+
+        // Any of these deletes may fail or be skipped, so the retry scan must return here.
         self.next_retry.rewind(chunk.first);
         let mut is_stuck = true;
         for replica in self.host.replicas().iter() {
@@ -148,6 +152,7 @@ impl ExpiryWorker {
                 }
             }
         }
+
         let finished = async {
             while let Some(Ok(range)) = self.tasks.join_next().await {
                 self.busy.remove(&range);

@@ -65,6 +65,7 @@ impl OverdueChunk {
             first: IndexPosition::END,
             next: IndexPosition::END,
         };
+
         let mut bytes = 0;
         for row in Cursor::new(snapshot, interval, false) {
             let row = row?;
@@ -79,6 +80,7 @@ impl OverdueChunk {
                 chunk.next = position();
                 break;
             }
+
             bytes += ROW_OVERHEAD_BYTES + user_key.len();
             if row.value.is_some() {
                 if chunk.keys.is_empty() {
@@ -89,6 +91,7 @@ impl OverdueChunk {
                     .extend(Key::new(Bytes::copy_from_slice(user_key)));
             }
         }
+
         chunk.keys.sort_unstable();
         Ok(chunk)
     }

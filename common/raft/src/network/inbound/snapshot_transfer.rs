@@ -133,6 +133,7 @@ where
                 Ok(None) | Err(_) => break None,
             }
         };
+
         let route = self.header.route;
         match (failure, &self.phase) {
             (Some(failure), _) => {
@@ -185,12 +186,14 @@ where
         if offset != *received {
             return Ok(());
         }
+
         let len = data.len() as u64;
         if data.len() > MAX_CHUNK_BYTES || len > self.header.len - offset {
             return Err(RaftRejection::Snapshot(
                 "chunk exceeds the maximum size or the announced snapshot length".to_owned(),
             ));
         }
+
         staged
             .write(offset, data)
             .await
@@ -209,6 +212,8 @@ where
         if *received != self.header.len {
             return Ok(());
         }
+
+        // Check everything before installing, because a failed installation stops the group.
         let checksum = staged
             .sync_and_checksum()
             .await
@@ -220,6 +225,8 @@ where
         disk::record_read(disk::DiskIoKind::Snapshot, 2 * self.header.len);
         self.metrics.record_staged(self.started_at.elapsed());
         let verified_at = clock::now();
+
+        // The replica may have been destroyed, or the disk filled, since the offer was accepted.
         let route = self.header.route;
         self.groups
             .accept_snapshot(route.range, route.to, &self.header)
@@ -229,6 +236,7 @@ where
         accepted
             .map_err(|error| file_error("cannot be validated", &error))?
             .map_err(RaftRejection::Snapshot)?;
+
         let meta = convert::from_snapshot_header(self.header.clone())
             .map_err(|error| RaftRejection::Snapshot(error.to_string()))?;
         let snapshot = Snapshot {
@@ -241,6 +249,7 @@ where
             .install_full_snapshot(vote, snapshot)
             .await
             .map_err(|_| RaftRejection::Stopped)?;
+
         self.metrics.record_completed(verified_at.elapsed());
         tracing::info!(
             ?route,

@@ -89,6 +89,8 @@ where
         let Route { range, to, .. } = header.route;
         let mut transfers = self.transfers.lock();
         let previous = transfers.get(&(range, to));
+
+        // A sender that lost its connection repeats the offer to learn where to resume.
         if let Some(current) = previous.filter(|current| !current.commands.is_closed()) {
             if current.transfer_id == header.transfer_id {
                 return current.send(TransferCommand::Offer { reply });
@@ -102,6 +104,7 @@ where
                 ));
             }
         }
+
         let (transfer_id, term) = (header.transfer_id, header.term);
         let started = self.start_transfer(header, previous);
         transfers.retain(|_, current| !current.commands.is_closed());
@@ -109,6 +112,7 @@ where
             Ok(started) => started,
             Err(rejection) => return Err((reply, rejection)),
         };
+
         let (commands, inbox) = mpsc::channel(MAX_QUEUED_COMMANDS);
         tokio::spawn(incoming.run(inbox));
         let current = TransferHandle {
@@ -118,6 +122,7 @@ where
             slot,
         };
         let result = current.send(TransferCommand::Offer { reply });
+
         // Replacing the handle closes the previous transfer's channel, which ends that transfer.
         transfers.insert((range, to), current);
         result
@@ -138,6 +143,7 @@ where
         self.groups
             .accept_snapshot(range, to, &header)
             .map_err(RaftRejection::Snapshot)?;
+
         let inherited_permit = previous.and_then(|previous| previous.slot.upgrade()?.take_permit());
         let permit = match inherited_permit {
             Some(permit) => permit,
@@ -146,6 +152,7 @@ where
                 acquired.map_err(|_| RaftRejection::Busy)?
             }
         };
+
         let (slot, file) = (
             Arc::new(ReceiveSlot::new(permit)),
             self.staging.temp_file("staged"),

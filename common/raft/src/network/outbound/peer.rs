@@ -94,6 +94,7 @@ impl PeerReplica {
             }
             return Ok((AppendCall::Batched(heartbeat_sender.push(heartbeat?)?), 0));
         }
+
         if self.is_paused() {
             return Err(SendFailure::ReplicationPaused);
         }
@@ -236,12 +237,14 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         if self.heartbeat_sender.is_some() {
             return stream_append_sequential(self, input, option);
         }
+
         Box::pin(async move {
             if self.lag == Lag::Unknown {
                 self.probe()
                     .await
                     .map_err(|failure| self.record_failure(failure))?;
             }
+
             let GroupNetwork { shared, .. } = &self.group;
             let commit_delay =
                 CommitDelay::new(self.group.can_delay_commit, shared.timings.heartbeat);
@@ -284,6 +287,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         if self.is_paused() {
+            // Release the state that the snapshot pins before the delay.
             drop(snapshot);
             return tokio::select! {
                 closed = cancel => Err(closed.into()),
@@ -293,6 +297,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
                 }
             };
         }
+
         let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);
         let metrics = &self.group.shared.metrics.snapshots;
         tokio::select! {

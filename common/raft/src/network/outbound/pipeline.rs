@@ -3,6 +3,24 @@
 //! The pipeline takes appends from openraft, keeps a bounded number of them in flight and yields
 //! the responses in request order. It [delays](super::commit_delay) appends that carry only a new
 //! commit index, and it applies [flow control](super::catch_up) to followers that are far behind.
+//!
+//! # Example
+//! The follower's log ends at entry 10, which is committed. The new entries are ordinary writes.
+//!
+//! ```text
+//! event                           in flight          delayed     yielded
+//! input: entries 11-12            [11-12]
+//! input: entry 13                 [11-12] [13]
+//! response for 13                 [11-12] [13]                   nothing: 11-12 is older
+//! response for 11-12                                             matched 12, matched 13
+//! input: no entries, commit 13                       commit 13
+//! input: entry 14, commit 13      [14]
+//! input: entry 15                 [14] [15]
+//! timeout for 14                                                 the error, then the end
+//! ```
+//!
+//! Entry 14 carries the commit index, so the delayed append is never sent. After the error,
+//! openraft opens a new stream from the last matched entry.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -177,6 +195,7 @@ where
             .leader_commit
             .next_index()
             .saturating_sub(last.next_index());
+
         let (call, bytes) = self.transport.append(rpc);
         let sent = SentAppend {
             entries,
@@ -229,7 +248,10 @@ where
         if this.failed {
             return Poll::Ready(None);
         }
+
         this.send_ready(context);
+
+        // Only the oldest call is polled, because openraft expects responses in request order.
         if let Some(oldest) = this.in_flight.front_mut()
             && let Poll::Ready(response) = oldest.call.poll_unpin(context)
         {
@@ -247,20 +269,25 @@ where
                 }
                 _ => response,
             };
+
             let sent_at = oldest.sent_at;
             this.in_flight.pop_front();
             this.bytes_in_flight -= bytes;
+
             let result =
                 response.and_then(|response| Ok(convert::append_result(response, prev, last)?));
             if last != prev && matches!(result, Ok(Ok(_))) {
                 this.transport.record_ack(clock::now() - sent_at);
             }
+
+            // The appends behind a rejected one cannot succeed, so the stream ends here.
             if let Ok(Err(_)) = result {
                 this.failed = true;
                 this.transport.lag().record_conflict(prev, bytes);
             }
             return Poll::Ready(Some(result.map_err(|failure| this.fail(failure))));
         }
+
         if this.input_ended && this.in_flight.is_empty() {
             Poll::Ready(None)
         } else if this.blocks_purge() {

@@ -97,10 +97,13 @@ pub(super) async fn send(
     let SnapshotData::Local(spool) = snapshot.snapshot else {
         return Err(SnapshotSendError::NotLocal);
     };
+
     let acquire = shared.staging.outgoing.clone().acquire_owned();
     let Ok(Ok(_permit)) = clock::timeout(QUEUE_TIMEOUT, acquire).await else {
         return Err(SnapshotSendError::Busy);
     };
+
+    // Reserve a slot on the receiver before the expensive spooling.
     let make_header = |content| {
         convert::snapshot_header(route, term, clock::random_id(), &snapshot.meta, content)
     };
@@ -115,6 +118,7 @@ pub(super) async fn send(
     // The file was written once and read back for its checksum.
     disk::record_write(disk::DiskIoKind::Snapshot, content.len);
     disk::record_read(disk::DiskIoKind::Snapshot, content.len);
+
     let started = clock::now();
     let mut transfer = OutgoingTransfer {
         target,
@@ -200,6 +204,7 @@ impl OutgoingTransfer<'_> {
                 Ok(vote) => return Ok(vote),
                 Err(error) => error,
             };
+
             stalled_attempts = if self.acknowledged > acknowledged_before {
                 0
             } else {
@@ -212,6 +217,7 @@ impl OutgoingTransfer<'_> {
             if is_permanent || stalled_attempts == MAX_STALLED_ATTEMPTS {
                 return Err(error);
             }
+
             tracing::debug!(
                 route = ?self.header.route,
                 %error,
@@ -230,6 +236,7 @@ impl OutgoingTransfer<'_> {
             SnapshotAck::Received(received) => self.acknowledged = received,
         }
         self.send_chunks(&peer).await?;
+
         let SnapshotHeader {
             route, transfer_id, ..
         } = self.header;
@@ -273,6 +280,7 @@ impl OutgoingTransfer<'_> {
                     .snapshots
                     .bytes
                     .increment(data.len() as u64);
+
                 let SnapshotHeader {
                     route, transfer_id, ..
                 } = self.header;
@@ -286,6 +294,8 @@ impl OutgoingTransfer<'_> {
                 window.push_back((end, self.target.call(peer, &chunk)));
                 offset = end;
             } else if let Some((expected, call)) = window.pop_front() {
+                // The receiver ignores a chunk that is out of order. The next attempt resumes at
+                // the offset that it reports.
                 match self.target.await_response(call).await? {
                     SnapshotAck::Received(received) if received == expected => {
                         self.acknowledged = received

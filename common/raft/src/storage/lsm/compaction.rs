@@ -150,6 +150,7 @@ impl CompactionFilter for AbortingFilter {
             )
             .into());
         }
+
         if self
             .is_garbage
             .as_ref()
@@ -157,6 +158,7 @@ impl CompactionFilter for AbortingFilter {
         {
             return Ok(Verdict::Destroy);
         }
+
         self.unchecked_bytes += item.key().len() + item.value()?.len();
         if self.unchecked_bytes >= CHECK_BYTES {
             self.unchecked_bytes = 0;
@@ -276,9 +278,12 @@ fn compact(
     let tree = &keyspace.inner.tree;
     // Frees the input of the previous compaction, or its output if it was aborted.
     keyspace.clean_up()?;
+
     keyspace.begin_job();
     // Snapshots pin their own SSTs, so the output needs only the newest value of each key.
     let result = tree.compact(strategy, SeqNo::MAX);
+
+    // An error is harmless only while the compaction has not touched the manifest.
     let is_abortable = shared.control.is_abortable.swap(false, Ordering::Relaxed);
     let is_done = match result {
         Ok(()) => true,
@@ -300,6 +305,7 @@ fn compact(
         }
         Err(error) => return Err(error.into()),
     };
+
     if tree.current_version().id() != keyspace.version().id {
         shared.update(keyspace, || Ok(None))?;
     }

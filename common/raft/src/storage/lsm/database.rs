@@ -96,6 +96,7 @@ impl FjallDatabase {
             .manual_journal_persist(true)
             .max_journaling_size(u64::MAX)
             .with_compaction_filter_factories(compaction::filters(&control, options));
+
         // With an unpartitioned index, a compaction keeps all uncompressed input of an SST in
         // memory. An unpartitioned filter is read as a whole on every cache miss.
         let below_l0 = PartitioningPolicy::new([false, true]);
@@ -109,6 +110,7 @@ impl FjallDatabase {
             create = create.data_block_compression_policy(CompressionPolicy::disabled());
         }
         let db = builder.open()?;
+
         let mut keyspaces = Vec::new();
         for (name, filter) in &options.keyspaces {
             let inner = db.keyspace(name, || create.clone())?;
@@ -125,6 +127,7 @@ impl FjallDatabase {
                 db.seqno(),
             )?);
         }
+
         let shared = Arc::new(FjallShared {
             keyspaces,
             db,
@@ -134,6 +137,8 @@ impl FjallDatabase {
             control,
         });
         shared.signal(|signals| signals.needs_compaction = true);
+
+        // If the second thread cannot be spawned, dropping the database stops the first.
         let mut database = Self {
             shared,
             threads: Vec::new(),
@@ -269,6 +274,8 @@ impl FjallShared {
         if keyspace.is_flushing() || (bytes > 0 && !self.control.has_space(bytes)) {
             return Ok(false);
         }
+
+        // Sync first, so that the SST holds no batch that a power failure can remove from the WAL.
         self.sync(writer, PersistMode::SyncData)?;
         self.update(keyspace, || keyspace.inner.rotate_memtable().map(|_| None))?;
         Ok(true)
@@ -317,6 +324,7 @@ impl FjallShared {
                 }
                 is_clean &= keyspace.clean_up()?;
             }
+
             let mut signals = self.signals.lock();
             let is_idle = |signals: &mut BackgroundSignals| {
                 !signals.needs_cleanup && !self.control.is_stopped()
@@ -362,13 +370,20 @@ impl Database for FjallDatabase {
                 None => batch.remove(keyspace, key),
             }
         }
+
+        // During a flush, sync with the commit. Otherwise fjall's worker could sync this batch and
+        // consume its write error.
         let mut writer = shared.admit()?;
         let durability = shared.is_flushing().then_some(PersistMode::SyncData);
         batch.durability(durability).commit()?;
         writer.has_unsynced = durability.is_none();
+
+        // Snapshots see the batch only now, when all of its rows are in the memtables.
         for keyspace in &shared.keyspaces {
             keyspace.publish(shared.db.seqno());
         }
+
+        // The writer lock is still held, so no commit comes between the WAL sync and the sealing.
         let is_due = |keyspace: &Keyspace| keyspace.is_memtable_full() && !keyspace.is_flushing();
         if shared.keyspaces.iter().any(is_due) {
             let seals_all = shared.db.journal_count() >= MAX_WAL_FILES;
@@ -469,6 +484,7 @@ impl Ingestion for FjallIngestion<'_> {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
         shared.wait_while(|| shared.is_flushing())?;
+
         job.is_in_doubt = true;
         shared.update(job.keyspace, || {
             ssts.finish()?;

@@ -170,12 +170,15 @@ impl Keyspace {
         if !mem::take(&mut files.has_orphans) {
             return Ok(true);
         }
+
+        // Readers of retired versions still use their SSTs.
         let mut versions = self.retired.lock().clone();
         versions.push(self.version());
         let ssts = versions.iter().flat_map(|version| &version.ssts);
         let mut live: HashSet<u64> = ssts.map(|sst| sst.id).collect();
         let listed =
             fs::read_dir(self.inner.path().join("tables"))?.collect::<io::Result<Vec<_>>>()?;
+
         // A very large ingestion can make fjall's worker compact, which is not tracked as a job. If
         // that compaction wrote one of the listed files, it is either still running or in the
         // tree's version.
@@ -190,6 +193,7 @@ impl Keyspace {
                 .iter_tables()
                 .map(|sst| sst.id()),
         );
+
         // SST IDs are not reused, so new jobs cannot create any of the listed files.
         drop(files);
         for file in listed {

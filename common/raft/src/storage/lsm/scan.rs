@@ -50,6 +50,7 @@ impl KeyScan {
                 newest = Some(entry.key.seqno);
                 value = (!entry.is_tombstone()).then(|| entry.value.into());
             }
+
             // Consume an error too: the unreadable entry may be a newer version of this key.
             let next = self
                 .entries
@@ -65,6 +66,8 @@ impl KeyScan {
                 }
             }
         }
+
+        // The key has many versions. Seek past them, and find its value with a point lookup.
         if self.reverse {
             self.range.1 = Excluded(key.clone());
         } else {

@@ -62,6 +62,7 @@ impl Version {
                 break (ssts, is_flushing, latest);
             }
         };
+
         let known: HashMap<_, _> = known.iter().map(|sst| (sst.id, sst.raw_bytes)).collect();
         let raw_bytes = |sst: &Table| {
             let bytes = known
@@ -71,6 +72,7 @@ impl Version {
             // The size is used only for estimates, so a failed read must not fail the database.
             bytes.unwrap_or(sst.metadata.file_size)
         };
+
         let runs: Vec<_> = ssts
             .iter_levels()
             .flat_map(|level| level.iter().cloned())
@@ -86,6 +88,7 @@ impl Version {
                     raw_bytes: raw_bytes(sst),
                 })
         });
+
         Ok(Self {
             id: ssts.id(),
             active: Arc::clone(&latest.active_memtable),

@@ -102,6 +102,7 @@ pub(super) fn check(
                 "a keyspace is missing",
             ));
         }
+
         for sst in manifests
             .iter()
             .filter(|keyspace| keyspace.id == META_KEYSPACE)
@@ -113,6 +114,7 @@ pub(super) fn check(
         }
         Ok(())
     });
+
     match result {
         Ok(()) => Ok(None),
         Err(ManifestError::Corrupt(corruption)) => Ok(Some(corruption)),
@@ -172,11 +174,13 @@ pub fn verify_sst(
         let (file, reason) = (sst.path.clone(), reason.to_owned());
         Ok(Some(FileCorruption { file, reason }))
     };
+
     let mut file = match File::open(&sst.path) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return corrupt(SST_MISSING),
         Err(error) => return Err(io_error(error)),
     };
+
     let mut hasher = Xxh3::new();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -190,6 +194,7 @@ pub fn verify_sst(
             Err(error) => return Err(io_error(error)),
         }
     }
+
     match hasher.digest128() == sst.checksum {
         true => Ok(None),
         false => corrupt("SST checksum mismatch"),
@@ -248,6 +253,7 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, Manif
     };
     let (version, checksum, kind) = (next_uint(8)?, next_uint(16)?, next_uint(1)?);
     let version = u64::try_from(version).unwrap_or(u64::MAX);
+
     let file = path.join(format!("v{version}"));
     let Some(bytes) = read_if_exists(&file)? else {
         return Err(corruption(
@@ -258,6 +264,7 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, Manif
             ),
         ));
     };
+
     let mut hasher = Xxh3::new();
     hasher.update(&bytes);
     if kind != 0 || hasher.digest128() != checksum {
@@ -266,6 +273,7 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, Manif
             format!("checksum does not match the one in {}", current.display()),
         ));
     }
+
     let ssts = parse_ssts(&file, path, &bytes)?;
     for sst in &ssts {
         match sst.path.try_exists() {
@@ -274,6 +282,7 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, Manif
             Err(error) => return Err(OpenError::io(&sst.path, error).into()),
         }
     }
+
     let is_expected_name = |name: &str| {
         (parse_id(name).is_some() || name.starts_with(NFS_REMOVED_PREFIX)).then_some(())
     };

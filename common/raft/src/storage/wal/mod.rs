@@ -108,10 +108,12 @@ pub fn check(dir: &Path, keyspaces: usize) -> Result<WalCheckResult, OpenError> 
     if !is_created(dir)? {
         return clean_up_incomplete_creation(dir);
     }
+
     let wal_files = list_wal_files(dir)?;
     if let Some(result) = check_missing_wal(dir, &wal_files) {
         return Ok(result);
     }
+
     let has_wal_data = first_nonempty_wal(&wal_files)?.is_some();
     if let Some(FileCorruption { file, reason }) = manifest::check(dir, keyspaces, has_wal_data)? {
         return Ok(WalCheckResult::Corrupt {
@@ -120,6 +122,7 @@ pub fn check(dir: &Path, keyspaces: usize) -> Result<WalCheckResult, OpenError> 
             reason,
         });
     }
+
     manifest::remove_nfs_leftovers(dir)?;
     scan_all(
         &wal_files,
@@ -147,9 +150,11 @@ fn scan_all(
             .write(true)
             .open(path)
             .map_err(|e| OpenError::io(path, e))?;
+
         match scan::scan(&file, &mut validator, is_active).map_err(|e| OpenError::io(path, e))? {
             ScanResult::Clean => {}
             ScanResult::Torn { offset: at } => {
+                // Sync the truncation, so that the torn bytes cannot reappear behind new batches.
                 let truncate_result = file.set_len(at).and_then(|()| file.sync_all());
                 truncate_result.map_err(|e| OpenError::io(path, e))?;
                 result = WalCheckResult::TornTail {
@@ -186,6 +191,7 @@ fn clean_up_incomplete_creation(dir: &Path) -> Result<WalCheckResult, OpenError>
     if !dir.try_exists().map_err(|e| OpenError::io(dir, e))? {
         return Ok(WalCheckResult::Clean);
     }
+
     let wal_files = list_wal_files(dir)?;
     let nonempty_file = match first_nonempty_wal(&wal_files)? {
         None => manifest::first_keyspace(dir)?,
@@ -198,6 +204,7 @@ fn clean_up_incomplete_creation(dir: &Path) -> Result<WalCheckResult, OpenError>
             reason: "the database's version marker is missing".to_owned(),
         });
     }
+
     let leftovers = wal_files
         .into_iter()
         .map(|(_, path)| path)

@@ -108,6 +108,8 @@ pub(super) fn scan(
             Err(BatchReadError::Invalid(reason)) => reason,
             Err(BatchReadError::Io(error)) => return Err(error),
         };
+
+        // WAL files may be padded with zeroes, which mark a clean end.
         cursor.seek(offset);
         if !cursor.find(|byte| byte != 0)? {
             return Ok(ScanResult::Clean);
@@ -118,6 +120,9 @@ pub(super) fn scan(
                 reason: format!("{reason}; this WAL file was already synced"),
             });
         }
+
+        // A crash can also leave valid batches after a torn one. The invalid batch is corrupt only
+        // if one of them was written after its fsync.
         return Ok(
             match find_durability_evidence(&mut cursor, offset, validator)? {
                 Some(evidence) => ScanResult::Corrupt {
@@ -144,6 +149,8 @@ fn find_durability_evidence(
 ) -> io::Result<Option<String>> {
     let mut budget = cursor.len().saturating_mul(MAX_SEARCH_FACTOR);
     cursor.seek(invalid_offset + 1);
+
+    // The invalid batch's length is unknown, so try every byte that could be a start tag.
     while cursor.find(|byte| byte == 1)? {
         let candidate = cursor.position();
         cursor.seek(candidate);
@@ -164,6 +171,7 @@ fn find_durability_evidence(
                 }
                 Err(BatchReadError::Io(error)) => return Err(error),
             }
+
             if budget == 0 {
                 if validator.has_all_acknowledged() {
                     return Ok(None);
