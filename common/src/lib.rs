@@ -5,6 +5,7 @@
 //! * [`proto`] defines the RPC messages, and [`rpc`] is the transport that carries them.
 //! * [`placement_client`] finds and follows the leader of the placement driver.
 //! * [`sequencer_client`] requests revisions from the sequencer.
+//! * [`http`] has the listener, query parsing and error responses of the HTTP APIs.
 //! * [`security`] provides TLS, access control and cross-site request checks.
 //! * [`env`](mod@env) gives access to the clock, blocking threads and data directories.
 //! * [`telemetry`] sets up logging and Prometheus metrics.
@@ -15,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 pub mod env;
+pub mod http;
 pub mod placement_client;
 pub mod proto;
 pub mod rpc;

@@ -23,13 +23,13 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use holdfast_common::env::clock;
+use holdfast_common::http::acceptor;
+use holdfast_common::http::listener::Listener;
 use holdfast_common::rpc::tcp::TcpListener;
 use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::budget::Budget;
 use holdfast_common::security::csrf::AllowedHosts;
-use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
-use holdfast_common::security::tls::listener::Listener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -126,7 +126,7 @@ pub async fn serve(
         &config.http_address(),
     );
     let listener = Listener::new(listener, tls);
-    Ok(tls::serve(listener, routes(admin), stop))
+    Ok(acceptor::serve(listener, routes(admin), stop))
 }
 
 fn routes(admin: AdminState) -> Router {

@@ -1,90 +1,13 @@
-//! Parsing and validation of query parameters and request bodies. Unknown parameters are rejected,
-//! not ignored.
-
-use std::borrow::Cow;
+//! Parsing of path segments, cursors and request bodies.
 
 use axum::body::Bytes;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+pub(crate) use holdfast_common::http::query::Query;
 use holdfast_common::types::key::Key;
-use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
 use super::problem::Problem;
-
-/// The decoded query parameters of a request.
-#[derive(Debug, Default)]
-pub(crate) struct Query(Vec<(String, Vec<u8>)>);
-
-impl Query {
-    /// Parses a query string in which each `allowed` parameter may appear once. Values are
-    /// arbitrary bytes.
-    pub(super) fn parse(raw_query: Option<&str>, allowed: &[&str]) -> Result<Self, Problem> {
-        let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
-        for pair in raw_query
-            .unwrap_or_default()
-            .split('&')
-            .filter(|pair| !pair.is_empty())
-        {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = String::from_utf8_lossy(&percent_decode(name)).into_owned();
-            if !allowed.contains(&name.as_str()) {
-                return Err(Problem::invalid(format!(
-                    "unknown parameter {name:?}; expected one of: {}",
-                    allowed.join(", ")
-                )));
-            }
-            if parameters.iter().any(|(other, _)| *other == name) {
-                return Err(Problem::invalid(format!("duplicate parameter {name}")));
-            }
-            parameters.push((name, percent_decode(value)));
-        }
-        Ok(Self(parameters))
-    }
-
-    /// Returns a parameter's raw bytes.
-    pub(super) fn bytes(&self, name: &str) -> Option<&[u8]> {
-        self.0
-            .iter()
-            .find(|(other, _)| other == name)
-            .map(|(_, value)| value.as_slice())
-    }
-
-    /// Parses a numeric parameter.
-    pub(super) fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
-        self.bytes(name)
-            .map(|value| parse_number(name, &String::from_utf8_lossy(value)))
-            .transpose()
-    }
-
-    /// Parses a boolean parameter. An absent parameter is false, and an empty one is true.
-    pub(super) fn flag(&self, name: &str) -> Result<bool, Problem> {
-        match self.bytes(name) {
-            None | Some(b"false") => Ok(false),
-            Some(b"true" | b"") => Ok(true),
-            Some(_) => Err(Problem::invalid(format!("{name} must be true or false"))),
-        }
-    }
-
-    /// Parses a key parameter.
-    pub(super) fn key(&self, name: &str) -> Result<Option<Key>, Problem> {
-        let key = self
-            .bytes(name)
-            .map(|bytes| Key::new(bytes.to_vec()))
-            .transpose();
-        key.map_err(|error| Problem::invalid(format!("{name}: {error}")))
-    }
-}
-
-/// Decodes the name or value of a query parameter.
-pub(super) fn percent_decode(text: &str) -> Vec<u8> {
-    let spaced = if text.contains('+') {
-        Cow::Owned(text.replace('+', " "))
-    } else {
-        Cow::Borrowed(text)
-    };
-    percent_decode_str(&spaced).collect()
-}
 
 /// Parses a number from a path segment or parameter.
 pub(super) fn parse_number(name: &str, text: &str) -> Result<u64, Problem> {

@@ -187,7 +187,7 @@ async fn set(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
 }
 
 async fn get_value(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let key = Query::parse(ctx.head.uri.query(), &["key"])?.bytes("key");
+    let key = Query::parse(ctx.head.uri.query(), &["key"])?.owned("key");
     let key = kv::key_from_bytes(key.ok_or_else(|| invalid("missing parameter: use /get?key=…"))?)?;
     let (record, _) = kv::read(ctx, key, ReadConsistency::LINEARIZABLE, DEFAULT_DEADLINE).await?;
     kv::value_response(ctx, record.value, "text/plain; charset=utf-8")
@@ -245,7 +245,7 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 
 /// Responds with instructions only: stores register themselves with the placement driver.
 fn join(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let address = Query::parse(ctx.head.uri.query(), &["peerAddress"])?.bytes("peerAddress");
+    let address = Query::parse(ctx.head.uri.query(), &["peerAddress"])?.owned("peerAddress");
     let address = address.ok_or_else(|| invalid("missing parameter: use /join?peerAddress=…"))?;
     let json = serde_json::json!({
         "peer_address": String::from_utf8_lossy(&address),
@@ -262,7 +262,7 @@ fn join(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
 async fn leave(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
     ctx.authorize_admin()?;
     let query = Query::parse(ctx.head.uri.query(), &["node_id", "peerAddress"])?;
-    let store = match (query.bytes("node_id"), query.bytes("peerAddress")) {
+    let store = match (query.owned("node_id"), query.owned("peerAddress")) {
         (Some(_), Some(_)) => return Err(invalid("use either node_id or peerAddress")),
         (Some(store), None) | (None, Some(store)) => String::from_utf8_lossy(&store).into_owned(),
         (None, None) => {

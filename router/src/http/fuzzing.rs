@@ -91,8 +91,9 @@ pub fn history(query: &str) -> Result<(), RejectedRequest> {
 pub fn write(query: &str) -> Result<Option<u64>, RejectedRequest> {
     let query = Query::parse(Some(query), &kv::PUT_PARAMETERS)?;
     query.timeout()?;
-    query.flag("explain")?;
-    Ok(query.number("ttl", 1..=kv::MAX_TTL_SECONDS)?)
+    query.flag("explain").map_err(Problem::from)?;
+    let ttl = query.number_in("ttl", 1..=kv::MAX_TTL_SECONDS);
+    Ok(ttl.map_err(Problem::from)?)
 }
 
 /// Parses request headers.

@@ -901,10 +901,11 @@ fn add_common_fields(path: &str, method: &Method, operation: &mut Operation) {
     }
     let mut by_status: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     for code in ProblemCode::ALL
-        .into_iter()
+        .iter()
+        .copied()
         .filter(|code| may_return(path, method, *code))
     {
-        let line = format!("`{}`: {}", code.name(), code.title());
+        let line = format!("`{}`: {}", code.describe().code, code.describe().title);
         by_status
             .entry(code.status().as_u16())
             .or_default()

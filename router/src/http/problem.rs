@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
+use holdfast_common::http::problem::RETRY_AFTER_SECONDS;
+use holdfast_common::http::query::QueryError;
 use holdfast_common::types::revision::Revision;
-use http::header::{ALLOW, CONTENT_TYPE, ETAG, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use http::header::{ALLOW, ETAG, HeaderValue};
 use http::{Response, StatusCode};
-use serde::Serialize;
 
 use super::codec::etag;
 use super::codec::request_id::RequestId;
@@ -14,185 +14,76 @@ use super::transport::body::Body;
 use crate::dispatch::retry;
 use crate::dispatch::sender::RequestError;
 
-/// Default `Retry-After` for temporary rejections, in seconds.
-const RETRY_AFTER_SECONDS: u64 = 1;
+holdfast_common::problem_codes! {
+    uri_prefix = Some("urn:holdfast:problem:");
 
-/// Error code. Clients match on its wire name, which must never change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ProblemCode {
     /// The key is empty or its percent-encoding is malformed.
-    InvalidKey,
+    InvalidKey: 400, "invalid_key", "Invalid key";
     /// A query parameter is unknown, repeated, malformed or out of bounds.
-    InvalidParameter,
+    InvalidParameter: 400, "invalid_parameter", "Invalid query parameter";
     /// A header is malformed or not supported for this request.
-    InvalidHeader,
+    InvalidHeader: 400, "invalid_header", "Invalid header";
     /// The body is unreadable or malformed.
-    InvalidBody,
+    InvalidBody: 400, "invalid_body", "Invalid request body";
     /// The key does not exist.
-    NotFound,
+    NotFound: 404, "not_found", "Key not found";
     /// No route matches the path.
-    UnknownPath,
+    UnknownPath: 404, "unknown_path", "Unknown path";
     /// The path does not support this method.
-    MethodNotAllowed,
+    MethodNotAllowed: 405, "method_not_allowed", "Method not allowed";
     /// The body did not arrive in time.
-    RequestTimeout,
+    RequestTimeout: 408, "request_timeout", "Request body timed out";
     /// The precondition failed; nothing changed.
-    PreconditionFailed,
+    PreconditionFailed: 412, "precondition_failed", "Precondition failed";
     /// The value exceeds the size limit.
-    ValueTooLarge,
+    ValueTooLarge: 413, "value_too_large", "Value too large";
     /// The key exceeds the length limit.
-    KeyTooLong,
+    KeyTooLong: 414, "key_too_long", "Key too long";
     /// Not applied: the router or a store is overloaded.
-    Overloaded,
+    Overloaded: 429, "overloaded", "Overloaded";
     /// Not applied: internal error.
-    Internal,
+    Internal: 500, "internal", "Internal error";
     /// The request needs a feature that this build lacks, and must not be served without it.
-    NotImplemented,
+    NotImplemented: 501, "not_implemented", "Not implemented";
     /// Not applied: the range or the cluster is temporarily unavailable.
-    Unavailable,
+    Unavailable: 503, "unavailable", "Unavailable; nothing was applied";
     /// The write may or may not have been applied.
-    OutcomeUnknown,
+    OutcomeUnknown: 504, "outcome_unknown", "The write may or may not have been applied";
     /// Not applied: the disks are almost full.
-    DiskFull,
+    DiskFull: 507, "disk_full", "Disk almost full";
     /// Not applied: the `Idempotency-Key` was already used for a different write to this key.
-    IdempotencyKeyReused,
+    IdempotencyKeyReused: 422, "idempotency_key_reused",
+        "Idempotency-Key reused for a different write";
     /// Not applied: the values read exceed the response size limit.
-    ResponseTooLarge,
+    ResponseTooLarge: 413, "response_too_large", "Response too large";
     /// The credential is missing or invalid.
-    Unauthenticated,
+    Unauthenticated: 401, "unauthenticated", "Authentication required";
     /// The principal is not allowed to perform this request.
-    Forbidden,
+    Forbidden: 403, "forbidden", "Permission denied";
     /// Not applied: the principal has exceeded its quota.
-    LimitExceeded,
+    LimitExceeded: 429, "limit_exceeded", "Credential limit exceeded";
     /// The requested revision is below the compact revision.
-    Compacted,
+    Compacted: 410, "compacted", "Requested history has been compacted";
     /// The requested revision is above the current revision.
-    FutureRevision,
+    FutureRevision: 400, "future_revision", "Revision is in the future";
     /// The lease has ended or was never granted.
-    LeaseNotFound,
+    LeaseNotFound: 404, "lease_not_found", "Lease not found";
     /// Another lease has the requested ID.
-    LeaseExists,
+    LeaseExists: 409, "lease_exists", "Lease ID in use";
     /// The lease belongs to another principal.
-    LeaseNotOwned,
+    LeaseNotOwned: 403, "lease_not_owned", "Lease of another credential";
     /// The principal has used its share of the leases.
-    TooManyLeases,
+    TooManyLeases: 429, "too_many_leases", "Too many leases";
     /// Not applied: the lease has no room for more keys.
-    TooManyLeaseKeys,
+    TooManyLeaseKeys: 409, "too_many_lease_keys", "Too many leased keys";
     /// Not applied: the transaction's writes exceed a limit.
-    TxnTooLarge,
+    TxnTooLarge: 413, "txn_too_large", "Transaction too large";
 }
 
 impl ProblemCode {
-    /// All codes.
-    pub(crate) const ALL: [Self; 30] = [
-        Self::InvalidKey,
-        Self::InvalidParameter,
-        Self::InvalidHeader,
-        Self::InvalidBody,
-        Self::NotFound,
-        Self::UnknownPath,
-        Self::MethodNotAllowed,
-        Self::RequestTimeout,
-        Self::PreconditionFailed,
-        Self::ValueTooLarge,
-        Self::KeyTooLong,
-        Self::Overloaded,
-        Self::Internal,
-        Self::NotImplemented,
-        Self::Unavailable,
-        Self::OutcomeUnknown,
-        Self::DiskFull,
-        Self::IdempotencyKeyReused,
-        Self::ResponseTooLarge,
-        Self::Unauthenticated,
-        Self::Forbidden,
-        Self::LimitExceeded,
-        Self::Compacted,
-        Self::FutureRevision,
-        Self::LeaseNotFound,
-        Self::LeaseExists,
-        Self::LeaseNotOwned,
-        Self::TooManyLeases,
-        Self::TooManyLeaseKeys,
-        Self::TxnTooLarge,
-    ];
-
-    /// Returns the HTTP status, wire name, title and retryable flag. This is their only definition.
-    fn describe(self) -> (u16, &'static str, &'static str, bool) {
-        match self {
-            Self::InvalidKey => (400, "invalid_key", "Invalid key", false),
-            Self::InvalidParameter => (400, "invalid_parameter", "Invalid query parameter", false),
-            Self::InvalidHeader => (400, "invalid_header", "Invalid header", false),
-            Self::InvalidBody => (400, "invalid_body", "Invalid request body", false),
-            Self::NotFound => (404, "not_found", "Key not found", false),
-            Self::UnknownPath => (404, "unknown_path", "Unknown path", false),
-            Self::MethodNotAllowed => (405, "method_not_allowed", "Method not allowed", false),
-            Self::RequestTimeout => (408, "request_timeout", "Request body timed out", true),
-            Self::PreconditionFailed => (412, "precondition_failed", "Precondition failed", false),
-            Self::ValueTooLarge => (413, "value_too_large", "Value too large", false),
-            Self::KeyTooLong => (414, "key_too_long", "Key too long", false),
-            Self::Overloaded => (429, "overloaded", "Overloaded", true),
-            Self::Internal => (500, "internal", "Internal error", false),
-            Self::NotImplemented => (501, "not_implemented", "Not implemented", false),
-            Self::Unavailable => (503, "unavailable", "Unavailable; nothing was applied", true),
-            Self::OutcomeUnknown => (
-                504,
-                "outcome_unknown",
-                "The write may or may not have been applied",
-                false,
-            ),
-            Self::DiskFull => (507, "disk_full", "Disk almost full", true),
-            Self::IdempotencyKeyReused => (
-                422,
-                "idempotency_key_reused",
-                "Idempotency-Key reused for a different write",
-                false,
-            ),
-            Self::ResponseTooLarge => (413, "response_too_large", "Response too large", false),
-            Self::Unauthenticated => (401, "unauthenticated", "Authentication required", false),
-            Self::Forbidden => (403, "forbidden", "Permission denied", false),
-            Self::LimitExceeded => (429, "limit_exceeded", "Credential limit exceeded", true),
-            Self::FutureRevision => (400, "future_revision", "Revision is in the future", false),
-            Self::LeaseNotFound => (404, "lease_not_found", "Lease not found", false),
-            Self::LeaseExists => (409, "lease_exists", "Lease ID in use", false),
-            Self::LeaseNotOwned => (403, "lease_not_owned", "Lease of another credential", false),
-            Self::TooManyLeases => (429, "too_many_leases", "Too many leases", true),
-            Self::TooManyLeaseKeys => (409, "too_many_lease_keys", "Too many leased keys", false),
-            Self::TxnTooLarge => (413, "txn_too_large", "Transaction too large", false),
-            Self::Compacted => (
-                410,
-                "compacted",
-                "Requested history has been compacted",
-                false,
-            ),
-        }
-    }
-
-    /// Returns the wire name.
-    pub(crate) fn name(self) -> &'static str {
-        self.describe().1
-    }
-
-    /// Returns a short, request-independent description.
-    pub(crate) fn title(self) -> &'static str {
-        self.describe().2
-    }
-
     /// Returns the HTTP status.
     pub(crate) fn status(self) -> StatusCode {
-        StatusCode::from_u16(self.describe().0).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-    }
-
-    /// Returns true if the response carries `Retry-After`.
-    fn has_retry_after(self) -> bool {
-        matches!(
-            self,
-            Self::Overloaded
-                | Self::Unavailable
-                | Self::DiskFull
-                | Self::LimitExceeded
-                | Self::TooManyLeases
-        )
+        self.describe().status_code()
     }
 }
 
@@ -290,42 +181,23 @@ impl Problem {
 
     /// Serializes the problem as a JSON object.
     pub(crate) fn to_json(&self, request_id: &RequestId) -> Vec<u8> {
-        let (status, code, title, retryable) = self.code.describe();
-        let object = ProblemJson {
-            kind: format_args!("urn:holdfast:problem:{code}"),
-            title,
-            status,
-            detail: &self.detail,
-            code,
-            retryable,
-            request_id: request_id.as_str(),
-        };
-        // Serializing strings and numbers cannot fail.
-        serde_json::to_vec(&object).unwrap_or_default()
+        self.code
+            .describe()
+            .to_json(&self.detail, request_id.as_str())
     }
 
     /// Converts the problem into an HTTP response.
     pub(crate) fn into_response(self, request_id: &RequestId) -> Response<Body> {
-        let mut response = Response::new(Body::full(Bytes::from(self.to_json(request_id))));
-        *response.status_mut() = self.code.status();
+        let (kind, id) = (self.code.describe(), request_id.as_str());
+        let mut response = kind.to_response(&self.detail, id, self.retry_after_seconds);
         let headers = response.headers_mut();
-        headers.insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("application/problem+json"),
-        );
-        if self.code.has_retry_after() {
-            headers.insert(RETRY_AFTER, HeaderValue::from(self.retry_after_seconds));
-        }
-        if self.code == ProblemCode::Unauthenticated {
-            headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
         if let Some(allow) = self.allow {
             headers.insert(ALLOW, HeaderValue::from_static(allow));
         }
         if let Some(revision) = self.current_revision {
             headers.insert(ETAG, etag::header(revision));
         }
-        response
+        response.map(Body::full)
     }
 }
 
@@ -335,20 +207,16 @@ impl From<RequestError> for Problem {
     }
 }
 
-#[derive(Serialize)]
-struct ProblemJson<'a> {
-    #[serde(rename = "type")]
-    kind: std::fmt::Arguments<'a>,
-    title: &'a str,
-    status: u16,
-    detail: &'a str,
-    code: &'a str,
-    retryable: bool,
-    request_id: &'a str,
+impl From<QueryError> for Problem {
+    fn from(error: QueryError) -> Self {
+        Self::new(ProblemCode::InvalidParameter, error.0)
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use http::header::{CONTENT_TYPE, RETRY_AFTER};
+
     use super::*;
     use crate::dispatch::retry::AttemptFailure;
 
@@ -356,13 +224,13 @@ mod tests {
     fn names_are_distinct_and_statuses_are_valid() {
         let mut names: Vec<_> = ProblemCode::ALL
             .iter()
-            .map(|code| code.describe().1)
+            .map(|code| code.describe().code)
             .collect();
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), ProblemCode::ALL.len());
         for code in ProblemCode::ALL {
-            assert_eq!(code.status().as_u16(), code.describe().0);
+            assert_eq!(code.status().as_u16(), code.describe().status);
         }
     }
 

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
+use holdfast_common::http::listener::Listener;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::MapEvent;
@@ -19,7 +20,6 @@ use holdfast_common::rpc::tcp::TcpListener;
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
-use holdfast_common::security::tls::listener::Listener;
 use tokio_util::sync::CancellationToken;
 
 use self::workers::Workers;

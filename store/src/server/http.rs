@@ -10,11 +10,12 @@ use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
 use bytes::Bytes;
 use holdfast_common::env::clock;
+use holdfast_common::http::acceptor::{self, RemotePeer};
+use holdfast_common::http::listener::Listener;
 use holdfast_common::rpc::tcp::TcpListener;
+use holdfast_common::security::csrf;
 use holdfast_common::security::csrf::AllowedHosts;
-use holdfast_common::security::tls::listener::Listener;
-use holdfast_common::security::tls::{IdentityKind, RemotePeer, Tls};
-use holdfast_common::security::{csrf, tls};
+use holdfast_common::security::tls::{IdentityKind, Tls};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -83,7 +84,7 @@ pub(crate) async fn serve(
         )
         .with_state(http_state)
         .layer(middleware::from_fn_with_state(names, check_host_header));
-    tls::serve(listener, routes, stop);
+    acceptor::serve(listener, routes, stop);
     Ok(())
 }
 

@@ -5,15 +5,10 @@
 //! connection is closed if they no longer trust its peer.
 //!
 //! [`identity`] parses the identity in a certificate, [`material`] builds the rustls configurations
-//! from the files, [`socket`] is a connection with or without TLS, and [`listener`] accepts HTTP
-//! clients. See `docs/operations/security.md` for the full design.
+//! from the files, and [`socket`] is a connection with or without TLS. See
+//! `docs/operations/security.md` for the full design.
 
-#[cfg(feature = "axum")]
-mod acceptor;
-#[cfg(feature = "axum")]
-mod http_conn_limiter;
 pub mod identity;
-pub mod listener;
 mod material;
 mod revocation;
 pub mod socket;
@@ -27,10 +22,6 @@ use std::time::Duration;
 use metrics::{counter, gauge};
 use parking_lot::Mutex;
 
-#[cfg(feature = "axum")]
-pub use self::acceptor::RemotePeer;
-#[cfg(feature = "axum")]
-pub use self::acceptor::serve;
 pub use self::identity::{CertIdentity, IdentityKind};
 pub use self::material::{Error, TlsFiles, TlsMaterial, read_chain, read_key, read_roots};
 pub use self::revocation::{CRL_FILE, read_crls};

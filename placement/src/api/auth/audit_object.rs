@@ -13,11 +13,11 @@ use base64::engine::general_purpose::STANDARD;
 use holdfast_common::security::acl::{AccessAction, key_tag};
 use holdfast_common::text::redact::{REDACTED, without_secrets};
 use holdfast_common::types::ids::StoreId;
+use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 
 use super::middleware::required_action;
 use crate::api::AdminState;
-use crate::api::query::percent_decode;
 
 /// Words that mark a field as secret.
 const SECRET_WORDS: [&str; 5] = ["token", "secret", "password", "private", "value"];
@@ -77,7 +77,8 @@ fn resolve_id(admin: &AdminState, path: &str) -> Option<Value> {
 }
 
 fn decode(text: &str) -> String {
-    String::from_utf8_lossy(&percent_decode(text)).into_owned()
+    let spaced = text.replace('+', " ");
+    percent_decode_str(&spaced).decode_utf8_lossy().into_owned()
 }
 
 /// Describes the object of an admin action that does not arrive through the admin API.

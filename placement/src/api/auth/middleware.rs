@@ -23,12 +23,13 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use holdfast_common::env::clock;
+use holdfast_common::http::acceptor::RemotePeer;
 use holdfast_common::proto::access::AccessRules;
 use holdfast_common::rpc::Role;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTable, AccessTarget, Principal,
 };
-use holdfast_common::security::tls::{CertIdentity, IdentityKind, RemotePeer};
+use holdfast_common::security::tls::{CertIdentity, IdentityKind};
 use holdfast_common::text::redact::without_secrets;
 use holdfast_common::types::key::Span;
 use metrics::counter;

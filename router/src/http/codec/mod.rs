@@ -3,6 +3,5 @@
 pub(crate) mod etag;
 pub(crate) mod idempotency;
 pub(crate) mod json;
-pub(crate) mod percent;
 pub(crate) mod query;
 pub(crate) mod request_id;

@@ -1,18 +1,16 @@
-//! Strict query string parsing. Unknown, repeated and out-of-range parameters are rejected, because
-//! silently ignoring a misspelled parameter would give a wrong result that looks right.
+//! Query parameters that several endpoints share: timeouts, consistency and the point to read at.
 
 use std::borrow::Cow;
-use std::ops::RangeInclusive;
-use std::str::FromStr;
+use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_common::http::query;
 use holdfast_common::proto::kv::Consistency;
 use holdfast_common::text::rfc3339;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use holdfast_common::types::revision::Revision;
 
-use super::percent::{self, PlusSign};
 use crate::dispatch::revisions::ReadPoint;
 use crate::http::problem::{Problem, ProblemCode};
 use crate::kv::point::ReadConsistency;
@@ -20,95 +18,35 @@ use crate::kv::point::ReadConsistency;
 /// Upper limit for `max_staleness`: one day.
 const MAX_STALENESS_MS: u64 = 24 * 60 * 60 * 1_000;
 
-/// Decoded query parameters of a request.
+/// Decoded query parameters of a request to the data API.
 #[derive(Debug, Default)]
-pub(crate) struct Query<'a> {
-    parameters: Vec<(&'static str, Cow<'a, [u8]>)>,
+pub(crate) struct Query<'a>(query::Query<'a>);
+
+impl<'a> Deref for Query<'a> {
+    type Target = query::Query<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
 }
 
 impl<'a> Query<'a> {
-    /// Parses a raw query that may contain only the `allowed` parameters.
-    ///
-    /// # Errors
-    /// A parameter is unknown, repeated or malformed.
+    /// Parses a raw query in which each `allowed` parameter may appear once.
     pub(crate) fn parse(raw: Option<&'a str>, allowed: &[&'static str]) -> Result<Self, Problem> {
-        let mut parameters: Vec<(&'static str, Cow<'a, [u8]>)> = Vec::new();
-        let pairs = raw
-            .unwrap_or_default()
-            .split('&')
-            .filter(|pair| !pair.is_empty());
-        for pair in pairs {
-            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = decode(name)?;
-            let Some(name) = allowed
-                .iter()
-                .find(|allowed| allowed.as_bytes() == &name[..])
-            else {
-                let expected = match allowed {
-                    [] => "this request takes no parameters".to_owned(),
-                    _ => format!("expected one of: {}", allowed.join(", ")),
-                };
-                let name = printable(&name);
-                return Err(invalid(format!("unknown parameter {name:?}; {expected}")));
-            };
-            if parameters.iter().any(|(existing, _)| existing == name) {
-                return Err(invalid(format!("parameter {name} is repeated")));
-            }
-            parameters.push((name, decode(value)?));
-        }
-        Ok(Self { parameters })
+        Ok(Self(query::Query::parse(raw, allowed)?))
     }
 
-    /// Returns the bytes of a parameter, if present.
-    pub(crate) fn bytes(&self, name: &str) -> Option<Bytes> {
-        self.value(name).map(Bytes::copy_from_slice)
-    }
-
-    /// Parses a boolean parameter: `true`, `false`, `1` or `0`. Defaults to false.
-    pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
-        match self.value(name) {
-            None | Some(b"false" | b"0") => Ok(false),
-            Some(b"true" | b"1") => Ok(true),
-            Some(other) => Err(invalid(format!(
-                "{name} must be true or false, got {:?}",
-                printable(other)
-            ))),
-        }
-    }
-
-    /// Parses an integer parameter within `bounds`, if present.
-    pub(crate) fn number<T>(
-        &self,
-        name: &str,
-        bounds: RangeInclusive<T>,
-    ) -> Result<Option<T>, Problem>
-    where
-        T: FromStr + PartialOrd + std::fmt::Display,
-    {
-        let Some(value) = self.value(name) else {
-            return Ok(None);
-        };
-        let digits =
-            Some(value).filter(|value| !value.is_empty() && value.iter().all(u8::is_ascii_digit));
-        let number = digits
-            .and_then(|digits| str::from_utf8(digits).ok())
-            .and_then(|digits| digits.parse().ok());
-        let number = number.filter(|number| bounds.contains(number));
-        number.map(Some).ok_or_else(|| {
-            let (min, max) = (bounds.start(), bounds.end());
-            invalid(format!(
-                "{name} must be an integer from {min} to {max}, got {:?}",
-                printable(value)
-            ))
-        })
+    /// Returns a copy of a parameter's value, if present.
+    pub(crate) fn owned(&self, name: &str) -> Option<Bytes> {
+        self.bytes(name).map(Bytes::copy_from_slice)
     }
 
     /// Returns the requested read consistency: linearizable unless the client allows a stale read,
     /// optionally with a staleness bound.
     pub(crate) fn read_consistency(&self) -> Result<ReadConsistency, Problem> {
-        let max_staleness_ms = self.number("max_staleness", 0..=MAX_STALENESS_MS)?;
+        let max_staleness_ms = self.number_in("max_staleness", 0..=MAX_STALENESS_MS)?;
         let consistency = match (self.consistency()?, max_staleness_ms) {
-            (Consistency::Linearizable, Some(_)) if self.value("consistency").is_some() => {
+            (Consistency::Linearizable, Some(_)) if self.bytes("consistency").is_some() => {
                 return Err(invalid(
                     "max_staleness cannot be combined with consistency=linearizable",
                 ));
@@ -124,7 +62,7 @@ impl<'a> Query<'a> {
 
     /// Parses a revision parameter, if present.
     pub(crate) fn revision(&self, name: &str) -> Result<Option<Revision>, Problem> {
-        Ok(self.number(name, 1..=u64::MAX)?.map(Revision))
+        Ok(self.number_in(name, 1..=u64::MAX)?.map(Revision))
     }
 
     /// Returns the point to read at: that of the request's cursor, or of `revision` or `at`.
@@ -154,42 +92,25 @@ impl<'a> Query<'a> {
 
     /// Parses a time parameter into milliseconds since the Unix epoch, if present.
     fn time(&self, name: &str) -> Result<Option<u64>, Problem> {
-        let Some(value) = self.value(name) else {
-            return Ok(None);
-        };
-        rfc3339::parse_ms(value).map(Some).ok_or_else(|| {
-            invalid(format!(
-                "{name} must be an RFC 3339 time such as 2026-01-31T12:00:00Z, got {:?}",
-                printable(value)
-            ))
-        })
+        let expected = "an RFC 3339 time such as 2026-01-31T12:00:00Z";
+        Ok(self.parse_value(name, expected, rfc3339::parse_ms)?)
     }
 
     fn consistency(&self) -> Result<Consistency, Problem> {
-        match self.value("consistency") {
-            None | Some(b"linearizable") => Ok(Consistency::Linearizable),
-            Some(b"stale") => Ok(Consistency::Stale),
-            Some(other) => Err(invalid(format!(
-                "consistency must be linearizable or stale, got {:?}",
-                printable(other)
-            ))),
-        }
+        let parsed = self.parse_value("consistency", "linearizable or stale", |name| match name {
+            b"linearizable" => Some(Consistency::Linearizable),
+            b"stale" => Some(Consistency::Stale),
+            _ => None,
+        });
+        Ok(parsed?.unwrap_or(Consistency::Linearizable))
     }
 
     /// Returns the request timeout from `timeout_ms`, or the default.
     pub(crate) fn timeout(&self) -> Result<Duration, Problem> {
         let max = MAX_DEADLINE.as_millis() as u64;
         Ok(self
-            .number("timeout_ms", 1..=max)?
+            .number_in("timeout_ms", 1..=max)?
             .map_or(DEFAULT_DEADLINE, Duration::from_millis))
-    }
-
-    fn value(&self, name: &str) -> Option<&[u8]> {
-        let (_, value) = self
-            .parameters
-            .iter()
-            .find(|(existing, _)| *existing == name)?;
-        Some(value)
     }
 }
 
@@ -213,16 +134,6 @@ pub(crate) fn invalid(detail: impl Into<Cow<'static, str>>) -> Problem {
     Problem::new(ProblemCode::InvalidParameter, detail)
 }
 
-fn decode(raw: &str) -> Result<Cow<'_, [u8]>, Problem> {
-    percent::decode(raw.as_bytes(), PlusSign::Space)
-        .map_err(|error| invalid(format!("{:?}: {error}", printable(raw.as_bytes()))))
-}
-
-/// Formats client input for an error message, truncating it if necessary.
-fn printable(bytes: &[u8]) -> String {
-    holdfast_common::types::key::Printable(bytes).to_string()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -237,12 +148,12 @@ mod tests {
     fn parameters_are_decoded() {
         let query = parse("prefix=a%00%FF%26b+c%3D&limit=7&reverse=true").expect("valid query");
         assert_eq!(
-            query.bytes("prefix"),
+            query.owned("prefix"),
             Some(Bytes::from_static(b"a\0\xff&b c="))
         );
-        assert_eq!(query.number("limit", 1..=10u32), Ok(Some(7)));
+        assert_eq!(query.number_in("limit", 1..=10u32), Ok(Some(7)));
         assert_eq!(query.flag("reverse"), Ok(true));
-        assert_eq!(query.bytes("start"), None);
+        assert_eq!(query.owned("start"), None);
         assert_eq!(query.consistency(), Ok(Consistency::Linearizable));
         assert_eq!(query.timeout(), Ok(DEFAULT_DEADLINE));
     }
@@ -282,7 +193,7 @@ mod tests {
         for byte in 0..=255u8 {
             let raw = format!("prefix=%{byte:02X}");
             assert_eq!(
-                parse(&raw).expect("valid query").bytes("prefix"),
+                parse(&raw).expect("valid query").owned("prefix"),
                 Some(Bytes::copy_from_slice(&[byte]))
             );
         }
@@ -308,7 +219,7 @@ mod tests {
         assert!(parse("").is_ok());
         assert!(parse("&").is_ok());
         assert_eq!(
-            parse("prefix=").expect("valid query").bytes("prefix"),
+            parse("prefix=").expect("valid query").owned("prefix"),
             Some(Bytes::new())
         );
     }
@@ -352,7 +263,7 @@ mod tests {
             assert!(
                 parse(&raw)
                     .expect("valid query")
-                    .number("limit", 1..=10u64)
+                    .number_in("limit", 1..=10u64)
                     .is_err(),
                 "{bad}"
             );

@@ -135,14 +135,14 @@ mod tests {
     #[test]
     fn every_error_status_has_a_metric_label() {
         let calls = (0..=16).map(|code| describe(Code::from_i32(code)).1);
-        for status in calls.chain(ProblemCode::ALL.map(ProblemCode::status)) {
+        for status in calls.chain(ProblemCode::ALL.iter().map(|code| code.status())) {
             assert!(CODES.contains(&status.as_str()), "{status}");
         }
     }
 
     #[test]
     fn unknown_outcome_differs_from_every_rejection() {
-        for code in ProblemCode::ALL {
+        for &code in ProblemCode::ALL {
             let status = Status::from(Problem::new(code, "detail"));
             let is_timeout = status.message() == timed_out().message();
             assert_eq!(is_timeout, code == ProblemCode::OutcomeUnknown, "{code:?}");

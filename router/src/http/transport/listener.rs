@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use holdfast_common::env::clock;
-use holdfast_common::security::tls::listener::{AcceptedConn, IncomingConn, Listener};
+use holdfast_common::http::listener::{AcceptedConn, IncomingConn, Listener};
 use holdfast_common::security::tls::socket::Socket;
 use http::Request;
 use hyper::body::Incoming;

@@ -34,12 +34,12 @@ impl HistoryQuery {
     /// Parses and validates a raw query for the history of `key`.
     pub(crate) fn parse(raw: Option<&str>, key: &[u8]) -> Result<Self, Problem> {
         let query = Query::parse(raw, &PARAMETERS)?;
-        let cursor = query.bytes("cursor").map(|text| {
+        let cursor = query.owned("cursor").map(|text| {
             HistoryCursor::decode(&text, key)
                 .ok_or_else(|| invalid("cursor: not a history cursor for this key"))
         });
         let cursor = cursor.transpose()?;
-        let limit = query.number("limit", 1..=MAX_SCAN_LIMIT)?;
+        let limit = query.number_in("limit", 1..=MAX_SCAN_LIMIT)?;
         Ok(Self {
             point: query.read_point(cursor.map(|cursor| cursor.revision))?,
             cursor,

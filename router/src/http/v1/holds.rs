@@ -37,7 +37,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         ctx.started + query.timeout()?,
     );
     let result = if ctx.head.method == Method::PUT {
-        let ttl = query.number("ttl", 1..=MAX_HOLD_TTL_MS / 1_000)?;
+        let ttl = query.number_in("ttl", 1..=MAX_HOLD_TTL_MS / 1_000)?;
         let (Some(revision), Some(ttl)) = (query.revision("revision")?, ttl) else {
             return Err(invalid("a hold requires revision and ttl"));
         };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::http::percent::{self, PlusSign};
 use holdfast_common::proto::kv::{
     Condition, Consistency, GetResponse, IdempotencyKey, Mutation, Record, WriteOutcome,
 };
@@ -24,9 +25,8 @@ use super::{explain, leased_put, revision};
 use crate::dispatch::revisions::ReadPoint;
 use crate::http::RequestContext;
 use crate::http::codec::idempotency::IDEMPOTENCY_KEY;
-use crate::http::codec::percent::PlusSign;
 use crate::http::codec::query::Query;
-use crate::http::codec::{etag, percent, query};
+use crate::http::codec::{etag, query};
 use crate::http::problem::{Problem, ProblemCode};
 use crate::http::transport::body::{Body, ReceivedBody, SMALL_BYTES};
 use crate::kv::explain::{ExplainGet, ExplainWrite};
@@ -142,10 +142,10 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let key = requested_key(&head.uri, key_offset)?;
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
-    let ttl_ms = query.number("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
+    let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
     let (idempotency_key, explain_requested) = (ctx.idempotency_key()?, query.flag("explain")?);
-    let lease = LeaseId(query.number("lease", 1..=u64::MAX)?.unwrap_or(0));
+    let lease = LeaseId(query.number_in("lease", 1..=u64::MAX)?.unwrap_or(0));
     if lease.is_some() && (ttl_ms != 0 || explain_requested) {
         return Err(query::invalid(
             "lease cannot be combined with ttl or explain",

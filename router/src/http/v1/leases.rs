@@ -155,9 +155,9 @@ async fn get(ctx: &RequestContext<'_>, id: LeaseId) -> Result<Response<Body>, Pr
 async fn list(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let query = Query::parse(ctx.head.uri.query(), &["limit", "cursor", "timeout_ms"])?;
     let limit = query
-        .number("limit", 1..=MAX_LIMIT)?
+        .number_in("limit", 1..=MAX_LIMIT)?
         .unwrap_or(DEFAULT_LIMIT);
-    let after = LeaseId(query.number("cursor", 1..=u64::MAX)?.unwrap_or(0));
+    let after = LeaseId(query.number_in("cursor", 1..=u64::MAX)?.unwrap_or(0));
     let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout()?);
     let _scan = ctx.reserve_scan()?;
     let leases = lease::list(sender, ctx.principal.id(), after, limit, deadline).await?;

@@ -190,7 +190,7 @@ fn parse_options(
     let span = parse_span(query)?;
     let (reverse, keys_only) = (query.flag("reverse")?, query.flag("keys_only")?);
     let limit = query
-        .number("limit", 1..=MAX_SCAN_LIMIT)?
+        .number_in("limit", 1..=MAX_SCAN_LIMIT)?
         .unwrap_or(default_limit);
     let read_consistency = query.read_consistency()?;
     let requested = ScanOptions {
@@ -200,7 +200,7 @@ fn parse_options(
         read_consistency,
         limit,
     };
-    let Some(cursor) = query.bytes("cursor") else {
+    let Some(cursor) = query.owned("cursor") else {
         return Ok((requested, query.read_point(None)?));
     };
     let cursor =
@@ -232,7 +232,7 @@ fn parse_options(
 /// Returns the span given by `prefix`, `start` and `end`: all keys if none is set, and `None` if
 /// the span is empty.
 pub(crate) fn parse_span(query: &Query<'_>) -> Result<Option<Span>, Problem> {
-    let bound = |name: &'static str, max: usize| match query.bytes(name) {
+    let bound = |name: &'static str, max: usize| match query.owned(name) {
         Some(bytes) if bytes.len() > max => Err(invalid(format!(
             "{name} is {} bytes long, which exceeds the maximum key length",
             bytes.len()

@@ -95,7 +95,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
 }
 
 fn parse_span(query: &Query<'_>) -> Result<Span, Problem> {
-    let Some(key) = query.bytes("key") else {
+    let Some(key) = query.owned("key") else {
         return scan::parse_span(query)?
             .ok_or_else(|| invalid("the key range between start and end is empty"));
     };

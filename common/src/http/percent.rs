@@ -7,11 +7,11 @@ use std::borrow::Cow;
 /// A percent escape is truncated or contains a non-hexadecimal character.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid percent-encoding: % must be followed by two hexadecimal digits")]
-pub(crate) struct InvalidEscape;
+pub struct InvalidEscape;
 
 /// Meaning of `+` in the input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PlusSign {
+pub enum PlusSign {
     /// A literal plus, as in a path.
     Literal,
     /// A space, as in the query strings of browsers and most libraries.
@@ -19,7 +19,10 @@ pub(crate) enum PlusSign {
 }
 
 /// Percent-decodes `raw`. Borrows the input if it contains nothing to decode.
-pub(crate) fn decode(raw: &[u8], plus: PlusSign) -> Result<Cow<'_, [u8]>, InvalidEscape> {
+///
+/// # Errors
+/// An escape is malformed.
+pub fn decode(raw: &[u8], plus: PlusSign) -> Result<Cow<'_, [u8]>, InvalidEscape> {
     let needs_decoding = |byte: &u8| *byte == b'%' || (*byte == b'+' && plus == PlusSign::Space);
     let Some(first) = raw.iter().position(needs_decoding) else {
         return Ok(Cow::Borrowed(raw));

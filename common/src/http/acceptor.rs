@@ -13,13 +13,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::CertIdentity;
-use super::http_conn_limiter::{HttpConnLimiter, LimitedSocket};
+use super::conn_limiter::{HttpConnLimiter, LimitedSocket};
 use super::listener::{AcceptedConn, Listener};
-use super::socket::Socket;
 use crate::env::clock;
 use crate::rpc::conn_limiter::ConnSlot;
 use crate::security::fair_share::PrincipalId;
+use crate::security::tls::CertIdentity;
+use crate::security::tls::socket::Socket;
 
 /// Maximum number of established connections waiting to be served. No new connection is accepted
 /// while one is waiting.

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::socket::{ListenerKind, Socket};
-use super::{CertIdentity, Tls};
 use crate::env::clock;
 use crate::rpc::tcp;
 use crate::rpc::tcp::{TcpListener, TcpStream};
+use crate::security::tls::socket::{ListenerKind, Socket};
+use crate::security::tls::{CertIdentity, Tls};
 
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
