@@ -1,5 +1,5 @@
-//! The router: accepts HTTP requests and sends each operation to the leader of the range that holds
-//! its keys.
+//! The router: serves the HTTP API and the etcd v3 API, and sends each operation to the leader of
+//! the range that holds its keys.
 //!
 //! Routers are stateless. Any number of them can serve a cluster, and a crash loses only that
 //! router's open connections.
@@ -40,15 +40,20 @@ mod config;
 mod diagnostics;
 mod dispatch;
 pub mod embedded;
+mod etcd;
+pub mod fuzzing;
 mod http;
 mod kv;
 mod lease;
 mod membership;
 pub mod metrics;
+mod problem;
+mod request;
 pub mod routing;
 mod server;
 #[cfg(test)]
 mod tests;
+mod transport;
 mod txn;
 mod watch;
 
@@ -56,7 +61,6 @@ use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Limits};
-pub use self::http::fuzzing;
 pub use self::metrics::RenderMetrics;
 pub use self::server::{Error, Router};
 

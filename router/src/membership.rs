@@ -28,6 +28,10 @@ use crate::dispatch::sender::RequestSender;
 use crate::routing::directory::RoutingTable;
 use crate::txn;
 
+/// The etcd version that the router reports. Kubernetes sends watch progress requests only if etcd
+/// 3.5 has at least this patch version.
+pub(crate) const ETCD_VERSION: &str = "3.5.13";
+
 /// Heartbeat interval while the router is not ready. It is short, so that the placement driver
 /// learns quickly when the router becomes ready.
 const NOT_READY_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,38 +6,34 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::placement_client::Error as CallError;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::proto::method;
-use holdfast_common::proto::router::{HealthResponse, LeaveRequest, LeaveResponse};
+use holdfast_common::proto::router::HealthResponse;
+use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use holdfast_common::types::revision::Revision;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
-use http::{HeaderMap, Method, Response};
+use http::{Method, Response};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use utoipa::ToSchema;
 
-use super::codec::json;
 use super::codec::query::{Query, invalid};
-use super::codec::request_id::RequestId;
-use super::problem::{Problem, ProblemCode};
-use super::transport::body::Body;
-use super::v1::kv;
+use super::codec::{idempotency, json};
 use super::v1::listing::ListingFormat;
 use super::v1::scan::{self, ScanResponder};
-use super::{HttpService, RequestContext};
+use super::v1::{kv, operations};
 use crate::dispatch::revisions::ReadPoint;
-use crate::kv::point::ReadConsistency;
+use crate::kv::point::{ReadConsistency, WriteOp};
 use crate::kv::scan::ScanOptions;
 use crate::metrics::RequestOp;
+use crate::problem::Problem;
+use crate::request::{RequestContext, stores};
+use crate::transport::body::{Body, JSON};
 
 /// A compatibility route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CompatRoute {
+pub(crate) enum CompatRoute {
     /// A single key. Holds the offset of the key in the path.
     Key(usize),
     /// All key-value pairs.
@@ -54,12 +50,6 @@ const KEY_PREFIX: &str = "/kv/";
 
 /// Maximum time that `/status` waits for the placement driver.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Instructions for adding a store.
-pub(super) const JOIN_MESSAGE: &str =
-    "a store joins automatically when it is started with the addresses of the placement driver";
-pub(super) const JOIN_COMMAND: &str =
-    "holdfast store --name NAME --data-dir DIR --http ADDR --rpc ADDR --placement RPC,RPC…";
 
 impl CompatRoute {
     /// Returns the route for a raw path, if there is one.
@@ -98,26 +88,30 @@ impl CompatRoute {
 }
 
 /// Text value for the key in the path.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct ValueBody {
     value: String,
 }
 
 /// A text key and its text value.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct KeyValueBody {
     key: String,
     value: String,
 }
 
 /// A text key.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct KeyBody {
     key: String,
 }
 
 /// The store to decommission.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct LeaveBody {
     /// Name, ID or RPC address of the store.
     #[serde(deserialize_with = "string_or_number")]
@@ -137,52 +131,42 @@ pub(super) async fn handle(
     ctx: &mut RequestContext<'_>,
     route: CompatRoute,
 ) -> Result<Response<Body>, Problem> {
-    let method = ctx.head.method.clone();
-    match (method, route) {
-        (Method::GET, CompatRoute::Key(key_offset)) => get_pair(ctx, key_offset).await,
-        (Method::PUT, CompatRoute::Key(key_offset)) => put_value(ctx, key_offset).await,
-        (Method::DELETE, CompatRoute::Key(key_offset)) => delete_key(ctx, key_offset).await,
-        (Method::POST, CompatRoute::Set) => set(ctx).await,
-        (Method::GET, CompatRoute::Get) => get_value(ctx).await,
-        (Method::POST, CompatRoute::Delete) => delete(ctx).await,
-        (Method::GET, CompatRoute::List) => list_all(ctx).await,
-        (Method::GET, CompatRoute::Status) => status(ctx).await,
-        (Method::GET, CompatRoute::Join) => join(ctx),
-        (Method::POST, CompatRoute::Leave) => leave(ctx).await,
-        (_, route) => Err(Problem::method_not_allowed(route.allow())),
+    match route {
+        CompatRoute::Key(key_offset) => handle_key(ctx, key_offset).await,
+        CompatRoute::Set => set(ctx).await,
+        CompatRoute::Get => get_value(ctx).await,
+        CompatRoute::Delete => delete(ctx).await,
+        CompatRoute::List => list_all(ctx).await,
+        CompatRoute::Status => status(ctx).await,
+        CompatRoute::Join => join(ctx),
+        CompatRoute::Leave => leave(ctx).await,
     }
 }
 
-async fn get_pair(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
-    Query::parse(ctx.head.uri.query(), &[])?;
-    let key = kv::key_from_path(&ctx.head.uri.path()[key_offset..])?;
-    let (record, _) = kv::read(
-        ctx,
-        key.clone(),
-        ReadConsistency::LINEARIZABLE,
-        DEFAULT_DEADLINE,
-    )
-    .await?;
-    let body = kv::value_body(
-        ctx,
-        pair_json(&key, &record.value, record.revision, record.expires_ms),
-    )?;
-    Ok(response_with_type(body, "application/json"))
-}
-
-async fn put_value(
+async fn handle_key(
     ctx: &mut RequestContext<'_>,
     key_offset: usize,
 ) -> Result<Response<Body>, Problem> {
     Query::parse(ctx.head.uri.query(), &[])?;
     let key = kv::key_from_path(&ctx.head.uri.path()[key_offset..])?;
-    let ValueBody { value } = read_json_body(ctx, RequestOp::Put, "{\"value\": \"…\"}").await?;
-    execute_put(ctx, key, value).await
+    match ctx.head.method {
+        Method::PUT => {
+            let ValueBody { value } = read_json_body(ctx, "{\"value\": \"…\"}").await?;
+            execute_put(ctx, key, value).await
+        }
+        Method::DELETE => execute_delete(ctx, key).await,
+        _ => {
+            let consistency = ReadConsistency::LINEARIZABLE;
+            let (record, _) = kv::read(ctx, key.clone(), consistency, DEFAULT_DEADLINE).await?;
+            let json = pair_json(&key, &record.value, record.revision, record.expires_ms);
+            Ok(kv::value_body(ctx, json)?.respond(JSON))
+        }
+    }
 }
 
 async fn set(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let KeyValueBody { key, value } =
-        read_json_body(ctx, RequestOp::Put, "{\"key\": \"…\", \"value\": \"…\"}").await?;
+        read_json_body(ctx, "{\"key\": \"…\", \"value\": \"…\"}").await?;
     execute_put(ctx, kv::key_from_bytes(key.into())?, value).await
 }
 
@@ -193,16 +177,8 @@ async fn get_value(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> 
     kv::value_response(ctx, record.value, "text/plain; charset=utf-8")
 }
 
-async fn delete_key(
-    ctx: &RequestContext<'_>,
-    key_offset: usize,
-) -> Result<Response<Body>, Problem> {
-    Query::parse(ctx.head.uri.query(), &[])?;
-    execute_delete(ctx, kv::key_from_path(&ctx.head.uri.path()[key_offset..])?).await
-}
-
 async fn delete(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let KeyBody { key } = read_json_body(ctx, RequestOp::Delete, "{\"key\": \"…\"}").await?;
+    let KeyBody { key } = read_json_body(ctx, "{\"key\": \"…\"}").await?;
     execute_delete(ctx, kv::key_from_bytes(key.into())?).await
 }
 
@@ -217,9 +193,9 @@ async fn list_all(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
         limit: usize::MAX,
     };
     let options = scan::authorize_at(ctx, options, ReadPoint::Latest, DEFAULT_DEADLINE).await?;
-    ScanResponder::begin(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE)?
-        .respond_streamed()
-        .await
+    let permit = ctx.reserve_scan()?;
+    let scan = ScanResponder::new(ctx, options, ListingFormat::Json, DEFAULT_DEADLINE, permit);
+    scan.respond_streamed().await
 }
 
 /// Returns this router's view of the ranges and stores, and the health of the cluster.
@@ -237,10 +213,7 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     });
     json["health"] = health.into();
     json["reasons"] = reasons.into();
-    Ok(response_with_type(
-        Body::full(json.to_string()),
-        "application/json",
-    ))
+    Ok(Body::full(json.to_string()).respond(JSON))
 }
 
 /// Responds with instructions only: stores register themselves with the placement driver.
@@ -249,13 +222,10 @@ fn join(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let address = address.ok_or_else(|| invalid("missing parameter: use /join?peerAddress=…"))?;
     let json = serde_json::json!({
         "peer_address": String::from_utf8_lossy(&address),
-        "message": JOIN_MESSAGE,
-        "command": JOIN_COMMAND,
+        "message": stores::JOIN_MESSAGE,
+        "command": stores::JOIN_COMMAND,
     });
-    Ok(response_with_type(
-        Body::full(json.to_string()),
-        "application/json",
-    ))
+    Ok(Body::full(json.to_string()).respond(JSON))
 }
 
 /// Starts to decommission the store named in the query or, without a query, in the body.
@@ -266,57 +236,13 @@ async fn leave(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> 
         (Some(_), Some(_)) => return Err(invalid("use either node_id or peerAddress")),
         (Some(store), None) | (None, Some(store)) => String::from_utf8_lossy(&store).into_owned(),
         (None, None) => {
-            let body: LeaveBody =
-                read_json_body(ctx, RequestOp::Other, "{\"node_id\": \"…\"}").await?;
+            let body: LeaveBody = read_json_body(ctx, "{\"node_id\": \"…\"}").await?;
             body.node_id
         }
     };
-    let id = decommission(ctx.service, store, &ctx.head.headers, &ctx.id).await?;
+    let id = stores::decommission(ctx, store, &ctx.head.headers).await?;
     let json = serde_json::json!({"id": id, "state": "decommissioning"});
-    Ok(response_with_type(
-        Body::full(json.to_string()),
-        "application/json",
-    ))
-}
-
-/// Asks the placement driver to decommission `store` with the token in the client's `headers`.
-pub(super) async fn decommission(
-    service: &HttpService,
-    store: String,
-    headers: &HeaderMap,
-    request_id: &RequestId,
-) -> Result<StoreId, Problem> {
-    let header = headers.get(AUTHORIZATION);
-    let request = LeaveRequest {
-        store,
-        authorization: header
-            .and_then(|value| value.to_str().ok())
-            .map(str::to_owned),
-        request_id: request_id.as_str().to_owned(),
-    };
-    let (placement, deadline) = (
-        &service.membership.placement,
-        clock::now() + DEFAULT_DEADLINE,
-    );
-    let (code, detail) = match placement
-        .call(method::PLACEMENT_LEAVE, &request, deadline)
-        .await
-    {
-        Ok(LeaveResponse::Accepted(id)) => return Ok(id),
-        Ok(LeaveResponse::Denied) => (
-            ProblemCode::Forbidden,
-            "/leave needs an admin token: with a certificate, run `holdfast store decommission`"
-                .to_owned(),
-        ),
-        Ok(LeaveResponse::NotFound) => (
-            ProblemCode::NotFound,
-            format!("store {:?} not found", request.store),
-        ),
-        Ok(LeaveResponse::Rejected(reason)) => (ProblemCode::PreconditionFailed, reason),
-        Err(CallError::Rejected(error)) => (ProblemCode::InvalidParameter, error.to_string()),
-        Err(error) => (ProblemCode::OutcomeUnknown, error.to_string()),
-    };
-    Err(Problem::new(code, detail))
+    Ok(Body::full(json.to_string()).respond(JSON))
 }
 
 async fn execute_put(
@@ -330,56 +256,44 @@ async fn execute_put(
         ttl_ms: 0,
         lease: LeaseId::NONE,
     };
-    let idempotency_key = ctx.idempotency_key()?;
-    let outcome = kv::write(
-        ctx,
-        key.clone(),
-        Condition::None,
-        mutation,
-        idempotency_key,
-        DEFAULT_DEADLINE,
-    )
-    .await?;
+    let outcome = write(ctx, key.clone(), mutation).await?;
     let revision = match outcome {
         WriteOutcome::Created(revision) | WriteOutcome::Replaced(revision) => revision,
         // An unconditional put has no other outcome; the sender enforces this.
         _ => Revision::ZERO,
     };
     let body = kv::write_result_body(ctx, pair_json(&key, &value, revision, 0));
-    Ok(response_with_type(body, "application/json"))
+    Ok(body.respond(JSON))
 }
 
 async fn execute_delete(ctx: &RequestContext<'_>, key: Key) -> Result<Response<Body>, Problem> {
-    let idempotency_key = ctx.idempotency_key()?;
-    let outcome = kv::write(
-        ctx,
-        key,
-        Condition::None,
-        Mutation::Delete,
-        idempotency_key,
-        DEFAULT_DEADLINE,
-    )
-    .await?;
+    let outcome = write(ctx, key, Mutation::Delete).await?;
     let deleted = matches!(outcome, WriteOutcome::Deleted(_));
-    Ok(response_with_type(
-        Body::full(format!("{{\"deleted\":{deleted}}}\n")),
-        "application/json",
-    ))
+    Ok(Body::full(format!("{{\"deleted\":{deleted}}}\n")).respond(JSON))
+}
+
+/// Authorizes and executes a write. The timeout starts now, after the whole body has arrived.
+async fn write(
+    ctx: &RequestContext<'_>,
+    key: Key,
+    mutation: Mutation,
+) -> Result<WriteOutcome, Problem> {
+    let idempotency_key = idempotency::key(ctx)?;
+    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
+    let (sender, deadline) = (&ctx.service.sender, clock::now() + DEFAULT_DEADLINE);
+    let mut write =
+        WriteOp::new(sender, key, Condition::None, mutation).with_idempotency_key(idempotency_key);
+    Ok(sender.send(&mut write, deadline).await?)
 }
 
 /// Reads the body as JSON regardless of its content type.
 async fn read_json_body<T: DeserializeOwned>(
     ctx: &mut RequestContext<'_>,
-    op: RequestOp,
     expected: &str,
 ) -> Result<T, Problem> {
-    let received = ctx.read_body(op).await?;
-    serde_json::from_slice(&received.bytes).map_err(|error| {
-        Problem::new(
-            ProblemCode::InvalidBody,
-            format!("expected {expected}: {error}"),
-        )
-    })
+    let received = ctx.read_body().await?;
+    serde_json::from_slice(&received.bytes)
+        .map_err(|error| operations::invalid(format!("expected {expected}: {error}")))
 }
 
 fn pair_json(key: &Key, value: &[u8], revision: Revision, expires_ms: u64) -> Bytes {
@@ -392,12 +306,4 @@ fn pair_json(key: &Key, value: &[u8], revision: Revision, expires_ms: u64) -> By
     json::write_expiry(&mut out, expires_ms);
     out.extend_from_slice(b"}\n");
     out.into()
-}
-
-fn response_with_type(body: Body, content_type: &'static str) -> Response<Body> {
-    let mut response = Response::new(body);
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    response
 }

@@ -1,6 +1,6 @@
 //! OpenAPI document of the router's HTTP API, generated from the request types and the table of
-//! error codes. It is served at `/openapi.json`, and a test keeps `docs/reference/api/router.json`
-//! identical to it.
+//! error codes. A test keeps `docs/reference/api/router.json` identical to it, and the router
+//! embeds that file. This module is compiled only for tests.
 //!
 //! The stub functions and schema types here are never called or constructed. They only carry the
 //! descriptions of operations and responses.
@@ -8,23 +8,19 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Method, Response};
+use http::Method;
 use utoipa::openapi::path::{Operation, ParameterBuilder, ParameterIn, PathItem};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, ResponseBuilder};
 use utoipa::{IntoParams, Modify, OpenApi, ToSchema};
 
-use super::RequestContext;
 use super::compat::{KeyBody, KeyValueBody, LeaveBody, ValueBody};
-use super::problem::{Problem, ProblemCode};
-use super::transport::body::Body;
 use super::v1::batch::BatchRequest;
 use super::v1::ingest::IngestRequest;
 use super::v1::leases::GrantRequest;
 use super::v1::revision::AdvanceRequest;
 use super::v1::sse;
 use super::v1::txn::TxnRequest;
+use crate::problem::ProblemCode;
 
 /// An error response (RFC 9457).
 #[derive(ToSchema)]
@@ -1006,19 +1002,6 @@ pub(crate) fn json() -> String {
     Document::openapi().to_pretty_json().unwrap_or_default() + "\n"
 }
 
-/// Handles `GET /openapi.json`.
-pub(super) fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    if !matches!(ctx.head.method, Method::GET | Method::HEAD) {
-        return Err(Problem::method_not_allowed("GET, HEAD"));
-    }
-    let mut response = Response::new(Body::full(Bytes::from(json())));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
     use crate::http::v1::{operations, txn};

@@ -4,13 +4,13 @@ use http::header::{ALLOW, HeaderValue};
 use http::{Method, Response, StatusCode};
 
 use super::compat;
-use super::problem::Problem;
-use super::transport::body::Body;
-use super::v1::{explain, export, history, holds, kv, leases, revision, scan, watch};
+use super::v1::{explain, holds, leases};
 use crate::metrics::RequestOp;
+use crate::problem::Problem;
+use crate::transport::body::Body;
 
 /// The resource that a path addresses.
-pub(super) enum Resource {
+pub(crate) enum Resource {
     /// A single key. Holds the offset of the still encoded key in the path.
     Key(usize),
     /// Explanation of a read. Holds the offset of the key in the path.
@@ -49,7 +49,7 @@ const HISTORY_PREFIX: &str = "/v1/history/";
 
 impl Resource {
     /// Returns the resource for a raw path.
-    pub(super) fn from_path(path: &str) -> Self {
+    pub(crate) fn from_path(path: &str) -> Self {
         match path {
             "/v1/kv" => Self::Keys,
             "/v1/export" => Self::Export,
@@ -77,26 +77,35 @@ impl Resource {
     /// Returns the allowed methods, or `None` for an unknown path.
     fn allow(&self) -> Option<&'static str> {
         Some(match self {
-            Self::Key(_) => kv::ALLOW,
+            Self::Key(_) => "GET, HEAD, PUT, DELETE",
             Self::Explain(_) => explain::ALLOW,
-            Self::History(_) => history::ALLOW,
-            Self::Revision => revision::ALLOW,
-            Self::Hold => holds::ALLOW,
-            Self::Keys => scan::ALLOW,
-            Self::Export => export::ALLOW,
+            Self::History(_) => "GET, HEAD",
+            Self::Revision => "GET, HEAD, POST",
+            Self::Hold => "PUT, DELETE",
+            Self::Keys => "GET, HEAD, DELETE",
+            Self::Export => "GET",
             Self::Batch | Self::Ingest | Self::Txn => "POST",
             Self::Health | Self::Ready | Self::Version | Self::Metrics | Self::OpenApi => {
                 "GET, HEAD"
             }
-            Self::Watch => watch::ALLOW,
+            Self::Watch => "GET",
             Self::Leases(route) => route.allow(),
             Self::Compat(route) => route.allow(),
             Self::Unknown => return None,
         })
     }
 
+    /// Rejects a method that the resource does not allow.
+    pub(super) fn check_method(&self, method: &Method) -> Result<(), Problem> {
+        let allow = self.allow().ok_or_else(Problem::unknown_path)?;
+        match allow.split(',').any(|name| method == name.trim_start()) {
+            true => Ok(()),
+            false => Err(Problem::method_not_allowed(allow)),
+        }
+    }
+
     /// Returns the operation under which a request is counted in metrics.
-    pub(super) fn op(&self, method: &Method) -> RequestOp {
+    pub(crate) fn op(&self, method: &Method) -> RequestOp {
         match self {
             Self::Key(_) => match *method {
                 Method::GET | Method::HEAD => RequestOp::Get,
@@ -125,7 +134,7 @@ impl Resource {
 
     /// Returns true if the resource needs no credential: it reveals no keys, and monitoring tools
     /// have no token.
-    pub(super) fn is_public(&self) -> bool {
+    pub(crate) fn is_public(&self) -> bool {
         matches!(
             self,
             Self::Health
@@ -138,7 +147,7 @@ impl Resource {
     }
 
     /// Handles `OPTIONS`.
-    pub(super) fn options(&self) -> Result<Response<Body>, Problem> {
+    pub(crate) fn options(&self) -> Result<Response<Body>, Problem> {
         let allow = self.allow().ok_or_else(Problem::unknown_path)?;
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::NO_CONTENT;

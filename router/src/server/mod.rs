@@ -1,6 +1,9 @@
 //! Router startup and shutdown. All components are wired together here and stopped in reverse
 //! order.
 
+mod handler;
+mod http2;
+mod listener;
 pub(crate) mod workers;
 
 use std::io;
@@ -22,21 +25,20 @@ use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use tokio_util::sync::CancellationToken;
 
+use self::listener::ConnConfig;
 use self::workers::Workers;
 use crate::auth::authorizer::Authorizer;
 use crate::config::{self, Config, Limits};
 use crate::diagnostics::Diagnostics;
 use crate::dispatch::sender::RequestSender;
-use crate::http::transport::listener;
-use crate::http::transport::listener::ConnConfig;
-use crate::http::v1::watch::KEEPALIVE_INTERVAL;
-use crate::http::{BodyReadLimits, ConnTimeouts, HttpService, RequestLimits};
 use crate::lease;
 use crate::membership::{self, Membership};
 use crate::metrics::{RenderMetrics, RouterMetrics};
+use crate::request::Service;
 use crate::routing::cluster_client::ClusterClient;
 use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
+use crate::transport::timeout_io::ConnTimeouts;
 
 /// Maximum time spent reading and discarding data from a rejected client.
 const LINGER: Duration = Duration::from_secs(2);
@@ -197,13 +199,13 @@ impl Router {
             self.registered_address,
             self.diagnostics,
         ));
-        let front = HttpService::new(
+        let front = Service::new(
             sender,
             self.routing.clone(),
             self.metrics,
             self.render_metrics,
             authorizer.clone(),
-            request_limits(limits),
+            limits,
             membership.clone(),
         );
         let fronts = (0..).map(|worker| front.for_worker(worker));
@@ -242,25 +244,6 @@ impl Router {
         self.client.close();
         self.workers.shutdown_and_join();
         tracing::info!("router stopped");
-    }
-}
-
-fn request_limits(limits: &Limits) -> RequestLimits {
-    RequestLimits {
-        read: BodyReadLimits {
-            bytes: limits.max_value_bytes,
-            idle: Duration::from_millis(limits.body_idle_timeout_ms),
-            total: Duration::from_millis(limits.body_timeout_ms),
-        },
-        body_bytes: limits.max_body_bytes_in_flight,
-        scans: limits.max_scans,
-        watches: limits.max_watches,
-        // Send keepalives before an idle watch response would hit the idle timeout.
-        keepalive_interval: KEEPALIVE_INTERVAL
-            .min(Duration::from_millis(limits.idle_timeout_ms) / 3),
-        connections: limits.max_connections,
-        principal_connections: limits.max_connections_per_principal,
-        idempotency_window_ms: limits.idempotency_window_ms,
     }
 }
 

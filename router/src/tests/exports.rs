@@ -11,7 +11,7 @@ use super::cross_range_txn::{abandon_locks, start_split_at, wait_until};
 use super::mock_cluster::Fault;
 use super::slow_readers::{connect_with_window, send_http2};
 use super::*;
-use crate::http::v1::export::MAX_CONCURRENT;
+use crate::request::service::MAX_EXPORTS;
 
 /// Two keys per range.
 const KEYS: [&str; 6] = ["a", "b", "m", "n", "y", "z"];
@@ -225,15 +225,12 @@ async fn concurrent_exports_are_limited() {
     let gate = CancellationToken::new();
     cluster.state.lock().gate = Some(gate.clone());
     let mut others = Vec::new();
-    for _ in 0..MAX_CONCURRENT {
+    for _ in 0..MAX_EXPORTS {
         let mut other = router.client().await;
         other.request("GET", "/v1/export", &[], b"").await;
         others.push(other);
     }
-    wait_until(&cluster, |state| {
-        state.sequencer.holds.len() == MAX_CONCURRENT
-    })
-    .await;
+    wait_until(&cluster, |state| state.sequencer.holds.len() == MAX_EXPORTS).await;
     let response = client.get("/v1/export").await;
     assert_eq!(
         (response.status, response.problem_code()),

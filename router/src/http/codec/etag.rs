@@ -7,7 +7,7 @@ use holdfast_common::types::revision::Revision;
 use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
-use crate::http::problem::{Problem, ProblemCode};
+use crate::problem::{Problem, ProblemCode};
 
 /// Returns the `ETag` header value for a revision.
 pub(crate) fn header(revision: Revision) -> HeaderValue {

@@ -9,7 +9,8 @@ use holdfast_common::proto::kv::IdempotencyKey;
 use http::HeaderMap;
 use http::header::HeaderName;
 
-use crate::http::problem::{Problem, ProblemCode};
+use crate::problem::{Problem, ProblemCode};
+use crate::request::RequestContext;
 
 /// Header that identifies a write across retries.
 pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -104,6 +105,15 @@ pub(crate) fn for_operation(idempotency_key: &IdempotencyKey, index: usize) -> I
 
 fn invalid(header: &HeaderName, reason: &'static str) -> Problem {
     Problem::new(ProblemCode::InvalidHeader, format!("{header}: {reason}"))
+}
+
+/// Returns the request's idempotency key, if it has one, in its principal's namespace.
+pub(crate) fn key(ctx: &RequestContext<'_>) -> Result<Option<IdempotencyKey>, Problem> {
+    let key = parse(&ctx.head.headers, ctx.service.idempotency_window_ms)?;
+    Ok(key.map(|key| IdempotencyKey {
+        bytes: ctx.principal.id().scope(&key.bytes),
+        ..key
+    }))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::proto::history::ChangeKind;
+use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::kv::{Record, Row};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
@@ -66,6 +66,16 @@ pub(crate) fn write_plain(out: &mut Vec<u8>, name: &str, text: Option<&str>) {
     for part in ["\"", name, "\":", quote, text, quote] {
         out.extend_from_slice(part.as_bytes());
     }
+}
+
+/// Appends the members of a change: a row for a put, and otherwise the key and the revision.
+pub(crate) fn write_change_members(out: &mut Vec<u8>, change: &Change, keys_only: bool) {
+    if let ChangeKind::Put(record) = &change.kind {
+        return write_item_members(out, &change.key, record, keys_only);
+    }
+    write_member(out, "key", change.key.as_bytes());
+    out.push(b',');
+    write_revision(out, "revision", change.revision);
 }
 
 /// Returns the name of a kind of change.

@@ -4,4 +4,3 @@ pub(crate) mod etag;
 pub(crate) mod idempotency;
 pub(crate) mod json;
 pub(crate) mod query;
-pub(crate) mod request_id;

@@ -12,8 +12,8 @@ use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use holdfast_common::types::revision::Revision;
 
 use crate::dispatch::revisions::ReadPoint;
-use crate::http::problem::{Problem, ProblemCode};
 use crate::kv::point::ReadConsistency;
+use crate::problem::{Problem, ProblemCode};
 
 /// Upper limit for `max_staleness`: one day.
 const MAX_STALENESS_MS: u64 = 24 * 60 * 60 * 1_000;

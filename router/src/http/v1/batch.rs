@@ -15,22 +15,20 @@ use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_common::types::revision::Revision;
-use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Method, Response};
+use http::Response;
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::leased_put;
 use super::operations::{self, Operation, ValidatedOp};
 use crate::dispatch::sender::RequestSender;
-use crate::http::RequestContext;
 use crate::http::codec::idempotency;
 use crate::http::codec::json;
 use crate::http::codec::query::Query;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::Body;
 use crate::kv::point::{GetOp, WriteOp};
-use crate::metrics::{OperationKind, RequestOp};
+use crate::metrics::OperationKind;
+use crate::problem::{Problem, ProblemCode, check_value_limit};
+use crate::request::RequestContext;
+use crate::transport::body::{Body, JSON};
 
 /// Maximum number of in-flight operations per batch.
 pub(crate) const CONCURRENCY: usize = 64;
@@ -43,7 +41,8 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const MIN_WRITE_TIME: Duration = Duration::from_millis(100);
 
 /// A batch of independent operations.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct BatchRequest {
     #[serde(deserialize_with = "operations::at_most::<MAX_BATCH_OPS, _, _>")]
@@ -56,11 +55,7 @@ impl BatchRequest {
     /// # Errors
     /// An operation is invalid.
     pub(crate) fn validate(self) -> Result<Vec<ValidatedOp>, Problem> {
-        let validated = self.ops.into_iter().enumerate().map(|(index, op)| {
-            op.validate()
-                .map_err(|problem| operations::at_index("ops", index, problem))
-        });
-        validated.collect()
+        operations::validate_each("ops", self.ops, Operation::validate)
     }
 }
 
@@ -73,29 +68,21 @@ enum BatchOpResult {
 
 /// Handles a batch request.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    if ctx.head.method != Method::POST {
-        return Err(Problem::method_not_allowed("POST"));
-    }
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let idempotency_key = ctx.idempotency_key()?;
-    let (request, _reservation): (BatchRequest, _) =
-        operations::read_json_body(ctx, RequestOp::Batch).await?;
+    let idempotency_key = idempotency::key(ctx)?;
+    let (request, _reservation): (BatchRequest, _) = operations::read_json_body(ctx).await?;
     let validated = request.validate()?;
-    for (index, operation) in validated.iter().enumerate() {
-        if let ValidatedOp::Put { value, .. } = operation {
-            operations::check_value_limit(value, ctx.service.read_limits.bytes)
-                .map_err(|problem| operations::at_index("ops", index, problem))?;
-        }
-    }
+    operations::validate_each("ops", &validated, |operation| match operation {
+        ValidatedOp::Put { value, .. } => check_value_limit(value, ctx.service.read_limits.bytes),
+        _ => Ok(()),
+    })?;
+
     let mut executor = BatchExecutor {
         idempotency_key,
         deadline: clock::now() + timeout,
         min_write_time: MIN_WRITE_TIME.min(timeout / 4),
         outcomes: (0..validated.len()).map(|_| None).collect(),
-        reservation: ctx
-            .memory()
-            .reserve(0)
-            .ok_or_else(Problem::memory_exhausted)?,
+        reservation: ctx.reserve_memory(0)?,
     };
     let permitted = executor.authorize(ctx, validated);
     executor.execute_all(ctx, permitted).await;
@@ -119,11 +106,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     // The response is already built and the client must learn what was applied, so send it even if
     // it exceeds the memory budget.
     let _ = reservation.grow(out.len().saturating_sub(reservation.amount()));
-    let mut response = Response::new(Body::with_reservation(out.into(), reservation));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    Ok(Body::with_reservation(out.into(), reservation).respond(JSON))
 }
 
 /// State of a running batch.
@@ -385,7 +368,7 @@ fn write_result(out: &mut Vec<u8>, outcome: &BatchOpResult, ctx: &RequestContext
     }
     if let BatchOpResult::Failed(problem) = outcome {
         out.extend_from_slice(b",\"error\":");
-        out.extend_from_slice(&problem.to_json(&ctx.id));
+        out.extend_from_slice(&problem.to_json(ctx.id.as_str()));
     }
     out.push(b'}');
 }

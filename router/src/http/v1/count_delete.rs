@@ -8,7 +8,6 @@
 //! may or may not be deleted. It can therefore fail partway. The response then still reports the
 //! number deleted, because an error status would promise that nothing was applied.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,21 +19,18 @@ use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use http::Response;
-use http::header::{CONTENT_TYPE, HeaderValue};
 
 use super::listing::NDJSON;
 use super::revision;
 use crate::dispatch::retry;
 use crate::dispatch::sender::RequestError;
-use crate::http::authorization::AccessGrant;
 use crate::http::codec::json;
-use crate::http::codec::request_id::RequestId;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::Body;
-use crate::http::{HttpService, RequestContext};
 use crate::kv::point::WriteOp;
 use crate::kv::scan::{ScanOptions, Scanner};
 use crate::metrics::{OperationKind, RequestOp};
+use crate::problem::{Problem, ProblemCode};
+use crate::request::{RequestContext, Requester};
+use crate::transport::body::Body;
 
 /// Maximum number of in-flight deletes per request.
 const CONCURRENCY: usize = 128;
@@ -65,8 +61,7 @@ impl BulkOpKind {
 
 /// A running count or range delete.
 pub(crate) struct BulkOp {
-    access: AccessGrant,
-    service: Arc<HttpService>,
+    requester: Requester,
     op_kind: BulkOpKind,
     scanner: Scanner,
     processed: u64,
@@ -74,7 +69,6 @@ pub(crate) struct BulkOp {
     reported: u64,
     /// Timeout for each page of a stream.
     timeout: Duration,
-    id: RequestId,
     _permit: Reservation,
 }
 
@@ -91,14 +85,12 @@ impl BulkOp {
             BulkOpKind::Delete => AccessAction::Write,
         };
         ctx.authorize_span(action, options.span.as_ref())?;
-        let service = ctx.service;
         let permit = ctx.reserve_scan()?;
         if let (BulkOpKind::Delete, Some(span)) = (op_kind, &options.span) {
             ctx.audit_range_delete(span);
         }
         Ok(Self {
-            access: AccessGrant::for_request(ctx),
-            service: service.clone(),
+            requester: ctx.requester.clone(),
             op_kind,
             scanner: Scanner::new(ScanOptions {
                 keys_only: true,
@@ -107,7 +99,6 @@ impl BulkOp {
             processed: 0,
             reported: 0,
             timeout,
-            id: ctx.id.clone(),
             _permit: permit,
         })
     }
@@ -150,7 +141,8 @@ impl BulkOp {
                 None => op.advance(clock::now() + op.timeout).await,
             };
             let (lines, is_last) = op.progress_lines(result);
-            op.service
+            op.requester
+                .service
                 .metrics
                 .record_response_bytes(op.op_kind.request_op(), lines.len());
             Some((lines, ((!is_last).then_some(op), None)))
@@ -167,7 +159,8 @@ impl BulkOp {
             let is_last = self.scanner.is_finished();
             return (self.count_line(is_last).into(), is_last);
         };
-        self.service
+        self.requester
+            .service
             .metrics
             .record_stream_error(self.op_kind.request_op(), problem.code.status());
         let mut lines = Vec::new();
@@ -175,20 +168,20 @@ impl BulkOp {
             lines.extend_from_slice(&self.count_line(false));
         }
         lines.extend_from_slice(b"{\"error\":");
-        lines.extend_from_slice(&problem.to_json(&self.id));
+        lines.extend_from_slice(&problem.to_json(self.requester.id.as_str()));
         lines.extend_from_slice(b"}\n");
         (lines.into(), true)
     }
 
     /// Revalidates the credential and processes one page.
     async fn advance(&mut self, deadline: Instant) -> Result<(), Problem> {
-        self.access.revalidate()?;
+        self.requester.revalidate()?;
         Ok(self.process_page(deadline).await?)
     }
 
     /// Reads one page and counts or deletes its keys.
     async fn process_page(&mut self, deadline: Instant) -> Result<(), RequestError> {
-        let service = self.service.clone();
+        let service = self.requester.service.clone();
         if self.op_kind == BulkOpKind::Count {
             self.processed += self.scanner.count_next(&service.sender, deadline).await?;
             return Ok(());
@@ -203,7 +196,7 @@ impl BulkOp {
     }
 
     async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), RequestError> {
-        let service = self.service.clone();
+        let service = self.requester.service.clone();
         let deletes = rows.into_iter().map(|row| {
             let sender = &service.sender;
             async move {
@@ -251,11 +244,7 @@ impl BulkOp {
     }
 
     fn response(&self, body: Body, content_type: &'static str) -> Response<Body> {
-        let mut response = Response::new(body);
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-        revision::with_header(response, self.scanner.revision())
+        revision::with_header(body.respond(content_type), self.scanner.revision())
     }
 }
 
@@ -263,7 +252,7 @@ impl Drop for BulkOp {
     /// Writes the result of a range delete to the audit log, even if the client has disconnected.
     fn drop(&mut self) {
         if self.op_kind == BulkOpKind::Delete {
-            let (deleted, request_id) = (self.processed, self.id.as_str());
+            let (deleted, request_id) = (self.processed, self.requester.id.as_str());
             tracing::info!(target: "audit", deleted, request_id, "range delete ended");
         }
     }

@@ -8,18 +8,18 @@ use base64::engine::general_purpose::STANDARD;
 use holdfast_common::proto::kv::{ExplainGetResponse, ExplainWriteResponse, ReadPath};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::range::Role;
-use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use http::header::{HeaderName, HeaderValue};
 use http::{Method, Response};
 use serde_json::{Map, Value, json};
 
 use super::kv::key_from_path;
-use crate::http::RequestContext;
 use crate::http::codec::query::Query;
-use crate::http::problem::Problem;
-use crate::http::transport::body::Body;
 use crate::kv::explain::{AttemptTrace, ExplainGet};
 use crate::kv::point::GetOp;
+use crate::problem::Problem;
+use crate::request::RequestContext;
 use crate::routing::range_cache::CachedRoute;
+use crate::transport::body::{Body, JSON};
 
 /// Methods allowed on `/v1/explain/{key}`.
 pub(crate) const ALLOW: &str = "GET";
@@ -56,11 +56,7 @@ pub(crate) async fn handle(
         json.insert("value_bytes".to_owned(), record.value.len().into());
     }
     json.extend(describe_read(ctx, &get.trace, &explained));
-    let mut response = Response::new(Body::full(Value::Object(json).to_string() + "\n"));
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    Ok(Body::full(Value::Object(json).to_string() + "\n").respond(JSON))
 }
 
 /// Describes how a read was executed.

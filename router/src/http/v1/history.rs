@@ -2,23 +2,20 @@
 
 use std::time::Duration;
 
-use holdfast_common::proto::history::{Change, ChangeKind};
+use holdfast_common::proto::history::Change;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_SCAN_LIMIT, MAX_SCAN_PAGE_ROWS};
-use http::{Method, Response};
+use http::Response;
 
 use super::{kv, revision};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::revisions::{ReadPoint, Snapshot};
-use crate::http::RequestContext;
 use crate::http::codec::json;
 use crate::http::codec::query::{Query, invalid};
-use crate::http::problem::Problem;
-use crate::http::transport::body::Body;
 use crate::kv::history::{HistoryCursor, HistoryOp};
-
-/// Methods allowed on `/v1/history/{key}`.
-pub(crate) const ALLOW: &str = "GET, HEAD";
+use crate::problem::Problem;
+use crate::request::RequestContext;
+use crate::transport::body::{Body, JSON};
 
 const PARAMETERS: [&str; 6] = ["key", "limit", "cursor", "revision", "at", "timeout_ms"];
 
@@ -54,9 +51,6 @@ pub(crate) async fn handle(
     ctx: &RequestContext<'_>,
     key_offset: usize,
 ) -> Result<Response<Body>, Problem> {
-    if !matches!(ctx.head.method, Method::GET | Method::HEAD) {
-        return Err(Problem::method_not_allowed(ALLOW));
-    }
     let key = kv::requested_key(&ctx.head.uri, key_offset)?;
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = HistoryQuery::parse(ctx.head.uri.query(), key.as_bytes())?;
@@ -93,8 +87,8 @@ pub(crate) async fn handle(
             },
         }
     };
-    let body = kv::value_body(ctx, json.into())?;
-    Ok(revision::json_response(body, snapshot.revision))
+    let response = kv::value_body(ctx, json.into())?.respond(JSON);
+    Ok(revision::with_header(response, Some(snapshot.revision)))
 }
 
 fn page_json(changes: &[Change], cursor: Option<&str>, snapshot: Snapshot) -> Vec<u8> {
@@ -103,13 +97,7 @@ fn page_json(changes: &[Change], cursor: Option<&str>, snapshot: Snapshot) -> Ve
         out.extend_from_slice(if index == 0 { b"{" } else { b",{" });
         json::write_plain(&mut out, "type", Some(json::change_type(&change.kind)));
         out.push(b',');
-        if let ChangeKind::Put(record) = &change.kind {
-            json::write_item_members(&mut out, &change.key, record, false);
-        } else {
-            json::write_member(&mut out, "key", change.key.as_bytes());
-            out.push(b',');
-            json::write_revision(&mut out, "revision", change.revision);
-        }
+        json::write_change_members(&mut out, change, false);
         out.push(b'}');
     }
     out.extend_from_slice(b"],");

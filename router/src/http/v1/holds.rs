@@ -3,39 +3,32 @@
 use holdfast_common::proto::sequencer::{Error, Hold, MAX_HOLD_TTL_MS};
 use http::{Method, Response, StatusCode};
 
+use super::kv;
 use crate::dispatch::sender::RequestError;
-use crate::http::RequestContext;
 use crate::http::codec::query::{Query, invalid};
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::Body;
+use crate::problem::{Problem, ProblemCode};
+use crate::request::RequestContext;
+use crate::transport::body::Body;
 
 /// The path up to the ID.
 pub(crate) const PREFIX: &str = "/v1/holds/";
-
-/// Methods allowed on a hold.
-pub(crate) const ALLOW: &str = "PUT, DELETE";
 
 /// Creates, replaces or releases a hold. Requires the admin role, because hold IDs are not scoped
 /// to a principal.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let parameters: &[&str] = match ctx.head.method {
         Method::PUT => &["revision", "ttl", "timeout_ms"],
-        Method::DELETE => &["timeout_ms"],
-        _ => return Err(Problem::method_not_allowed(ALLOW)),
+        _ => &["timeout_ms"],
     };
     ctx.authorize_admin()?;
-    let id = ctx
-        .head
-        .uri
-        .path()
-        .strip_prefix(PREFIX)
-        .and_then(|id| id.parse().ok());
+
+    let id = ctx.head.uri.path().strip_prefix(PREFIX);
+    let id = id.and_then(|id| id.parse().ok());
     let id = id.ok_or_else(|| invalid("the hold ID must be a decimal 64-bit number"))?;
     let query = Query::parse(ctx.head.uri.query(), parameters)?;
-    let (sequencer, deadline) = (
-        ctx.service.sender.sequencer(),
-        ctx.started + query.timeout()?,
-    );
+    let deadline = ctx.started + query.timeout()?;
+
+    let sequencer = ctx.service.sender.sequencer();
     let result = if ctx.head.method == Method::PUT {
         let ttl = query.number_in("ttl", 1..=MAX_HOLD_TTL_MS / 1_000)?;
         let (Some(revision), Some(ttl)) = (query.revision("revision")?, ttl) else {
@@ -55,7 +48,5 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         Error::Unavailable(_) => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),
         _ => RequestError::from(error).into(),
     })?;
-    let mut response = Response::new(Body::Empty);
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    Ok(response)
+    Ok(kv::empty_response(StatusCode::NO_CONTENT))
 }

@@ -14,58 +14,54 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_LEASE_TTL_SECONDS};
 use holdfast_common::types::revision::Revision;
-use http::{Method, Response};
+use http::Response;
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::kv;
-use super::operations::{self, at_index, decode_lease, invalid};
+use super::operations::{self, at_most, decode_lease, invalid, validate_each};
 use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::http::RequestContext;
 use crate::http::codec::query::Query;
-use crate::http::problem::Problem;
-use crate::http::transport::body::Body;
 use crate::kv::point::WriteOp;
 use crate::lease;
-use crate::metrics::{OperationKind, RequestOp};
+use crate::metrics::OperationKind;
+use crate::problem::Problem;
+use crate::request::RequestContext;
+use crate::transport::body::Body;
 
 /// Maximum number of in-flight writes per request.
 const CONCURRENCY: usize = 256;
 
 /// Records and leases from a backup.
 /// The request is not atomic: after any error, some of them may be stored. It is safe to repeat.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct IngestRequest {
     /// Leases to create or update. They must include the lease of every item.
-    #[serde(
-        default,
-        deserialize_with = "operations::at_most::<MAX_BATCH_OPS, _, _>"
-    )]
+    #[serde(default, deserialize_with = "at_most::<MAX_BATCH_OPS, _, _>")]
     leases: Vec<IngestLease>,
-    #[serde(
-        default,
-        deserialize_with = "operations::at_most::<MAX_BATCH_OPS, _, _>"
-    )]
+    #[serde(default, deserialize_with = "at_most::<MAX_BATCH_OPS, _, _>")]
     items: Vec<IngestItem>,
 }
 
 /// A lease. If it exists with another TTL, the new TTL starts with this request.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct IngestLease {
     /// The ID, as a decimal string.
     id: String,
     /// Time to live (TTL), in seconds.
-    #[schema(minimum = 1, maximum = 9_000_000_000_i64)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 9_000_000_000_i64))]
     ttl: u64,
     /// ID of the credential that may use the lease, in addition to admins.
     owner: Option<u64>,
 }
 
 /// A record, as a scan returns it.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct IngestItem {
     key: Option<String>,
@@ -93,27 +89,15 @@ impl IngestRequest {
     /// Validates the request for a cluster with this compact revision.
     pub(crate) fn validate(self, compact: Revision) -> Result<Ingest, Problem> {
         let mut ingest = Ingest::default();
-        for (index, lease) in self.leases.into_iter().enumerate() {
-            ingest
-                .add_lease(lease)
-                .map_err(|problem| at_index("leases", index, problem))?;
-        }
-        for (index, item) in self.items.into_iter().enumerate() {
-            ingest
-                .add_item(item, compact)
-                .map_err(|problem| at_index("items", index, problem))?;
-        }
+        validate_each("leases", self.leases, |lease| ingest.add_lease(lease))?;
+        validate_each("items", self.items, |item| ingest.add_item(item, compact))?;
         Ok(ingest)
     }
 }
 
 impl Ingest {
     fn add_lease(&mut self, IngestLease { id, ttl, owner }: IngestLease) -> Result<(), Problem> {
-        if !(1..=MAX_LEASE_TTL_SECONDS).contains(&ttl) {
-            return Err(invalid(format!(
-                "ttl must be between 1 and {MAX_LEASE_TTL_SECONDS} seconds"
-            )));
-        }
+        operations::check_ttl(ttl, MAX_LEASE_TTL_SECONDS)?;
         let owner = owner.map(PrincipalId::Tenant).unwrap_or_default();
         self.leases
             .insert(decode_lease("id", Some(id))?, (owner, ttl));
@@ -205,13 +189,9 @@ async fn run_all<T>(
 
 /// Handles an ingest request.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    if ctx.head.method != Method::POST {
-        return Err(Problem::method_not_allowed("POST"));
-    }
     ctx.authorize_admin()?;
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let (request, _reservation): (IngestRequest, _) =
-        operations::read_json_body(ctx, RequestOp::Batch).await?;
+    let (request, _reservation): (IngestRequest, _) = operations::read_json_body(ctx).await?;
     let (sender, deadline) = (&ctx.service.sender, clock::now() + timeout);
     let ingest = request.validate(sender.revision_bounds(deadline).await?.compact)?;
     let conflicts = ingest

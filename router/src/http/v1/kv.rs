@@ -7,33 +7,27 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::http::percent::{self, PlusSign};
-use holdfast_common::proto::kv::{
-    Condition, Consistency, GetResponse, IdempotencyKey, Mutation, Record, WriteOutcome,
-};
+use holdfast_common::proto::kv::{Consistency, GetResponse, Mutation, Record, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key;
 use holdfast_common::types::key::Key;
 use http::header::{
-    CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, ETAG, HeaderName, HeaderValue, IF_MATCH,
-    X_CONTENT_TYPE_OPTIONS,
+    CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, HeaderValue, IF_MATCH, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 use serde_json::{Map, Value};
 
 use super::{explain, leased_put, revision};
 use crate::dispatch::revisions::ReadPoint;
-use crate::http::RequestContext;
-use crate::http::codec::idempotency::IDEMPOTENCY_KEY;
+use crate::http::codec::idempotency::{self, IDEMPOTENCY_KEY};
 use crate::http::codec::query::Query;
 use crate::http::codec::{etag, query};
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::{Body, ReceivedBody, SMALL_BYTES};
 use crate::kv::explain::{ExplainGet, ExplainWrite};
 use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
-use crate::metrics::RequestOp;
-
-pub(crate) const ALLOW: &str = "GET, HEAD, PUT, DELETE";
+use crate::problem::{Problem, ProblemCode};
+use crate::request::RequestContext;
+use crate::transport::body::{Body, ReceivedBody, SMALL_BYTES};
 
 /// Header with the record's expiry time in milliseconds since the Unix epoch. Absent if the record
 /// has no TTL.
@@ -77,10 +71,9 @@ pub(crate) async fn handle(
     key_offset: usize,
 ) -> Result<Response<Body>, Problem> {
     match ctx.head.method {
-        Method::GET | Method::HEAD => get(ctx, key_offset).await,
         Method::PUT => put(ctx, key_offset).await,
         Method::DELETE => delete(ctx, key_offset).await,
-        _ => Err(Problem::method_not_allowed(ALLOW)),
+        _ => get(ctx, key_offset).await,
     }
 }
 
@@ -107,7 +100,7 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     };
     let (record, staleness_ms, explanation) = match result {
         Err(problem) if problem.code == ProblemCode::NotFound => {
-            let response = problem.into_response(&ctx.id);
+            let response = problem.into_response(ctx.id.as_str()).map(Body::full);
             return Ok(revision::with_header(response, read_consistency.revision()));
         }
         result => result?,
@@ -144,7 +137,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
-    let (idempotency_key, explain_requested) = (ctx.idempotency_key()?, query.flag("explain")?);
+    let (idempotency_key, explain_requested) = (idempotency::key(ctx)?, query.flag("explain")?);
     let lease = LeaseId(query.number_in("lease", 1..=u64::MAX)?.unwrap_or(0));
     if lease.is_some() && (ttl_ms != 0 || explain_requested) {
         return Err(query::invalid(
@@ -159,7 +152,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let ReceivedBody {
         bytes: value,
         reservation,
-    } = ctx.read_body(RequestOp::Put).await?;
+    } = ctx.read_body().await?;
     if lease.is_some() {
         // The transaction makes its own reservation.
         drop(reservation);
@@ -193,7 +186,7 @@ async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["key", "timeout_ms", "explain"])?;
     let (timeout, explain_requested) = (query.timeout()?, query.flag("explain")?);
-    let idempotency_key = ctx.idempotency_key()?;
+    let idempotency_key = idempotency::key(ctx)?;
     let condition = etag::delete_condition(&head.headers)?;
     let write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
         .with_idempotency_key(idempotency_key);
@@ -294,22 +287,6 @@ pub(crate) fn add_staleness_headers(response: &mut Response<Body>, staleness_ms:
     }
 }
 
-/// Executes a write. The timeout starts now, after the whole body has arrived.
-pub(crate) async fn write(
-    ctx: &RequestContext<'_>,
-    key: Key,
-    condition: Condition,
-    mutation: Mutation,
-    idempotency_key: Option<IdempotencyKey>,
-    timeout: Duration,
-) -> Result<WriteOutcome, Problem> {
-    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
-    let sender = &ctx.service.sender;
-    let mut write =
-        WriteOp::new(sender, key, condition, mutation).with_idempotency_key(idempotency_key);
-    Ok(sender.send(&mut write, clock::now() + timeout).await?)
-}
-
 fn write_response(outcome: WriteOutcome) -> Result<Response<Body>, Problem> {
     let (status, revision) = match outcome {
         WriteOutcome::Created(revision) => (StatusCode::CREATED, Some(revision)),
@@ -348,9 +325,8 @@ pub(crate) fn value_response(
     value: Bytes,
     content_type: &'static str,
 ) -> Result<Response<Body>, Problem> {
-    let mut response = Response::new(value_body(ctx, value)?);
+    let mut response = value_body(ctx, value)?.respond(content_type);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     Ok(response)
 }
@@ -361,10 +337,8 @@ pub(crate) fn value_body(ctx: &RequestContext<'_>, value: Bytes) -> Result<Body,
     if value.len() <= SMALL_BYTES {
         return Ok(Body::full(value));
     }
-    let reservation = ctx.memory().reserve(value.len());
-    reservation
-        .map(|reservation| Body::with_reservation(value, reservation))
-        .ok_or_else(Problem::memory_exhausted)
+    let reservation = ctx.reserve_memory(value.len())?;
+    Ok(Body::with_reservation(value, reservation))
 }
 
 /// Returns a body for the result of a write. It is sent even if the memory budget is exhausted,

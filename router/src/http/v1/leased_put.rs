@@ -10,10 +10,10 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 
 use super::txn;
-use crate::http::RequestContext;
-use crate::http::problem::Problem;
-use crate::http::transport::body::SMALL_BYTES;
 use crate::kv::point::GetOp;
+use crate::problem::Problem;
+use crate::request::RequestContext;
+use crate::transport::body::SMALL_BYTES;
 use crate::txn::ActionResult;
 
 /// Executes an authorized put.
@@ -27,11 +27,7 @@ pub(super) async fn execute(
     deadline: Instant,
 ) -> Result<WriteOutcome, Problem> {
     let is_large = value.len() > SMALL_BYTES;
-    let reserve = || {
-        ctx.memory()
-            .reserve(value.len())
-            .ok_or_else(Problem::memory_exhausted)
-    };
+    let reserve = || ctx.reserve_memory(value.len());
     let reservation = is_large.then(reserve).transpose()?;
     let branch = |kind| {
         vec![Action {

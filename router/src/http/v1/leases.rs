@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::lease::Lease;
-use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
@@ -12,16 +11,14 @@ use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
 use http::header::{HeaderValue, LOCATION};
 use http::{Method, Response, StatusCode};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::{kv, operations};
-use crate::http::RequestContext;
 use crate::http::codec::json;
 use crate::http::codec::query::{self, Query};
-use crate::http::problem::Problem;
-use crate::http::transport::body::Body;
 use crate::lease;
-use crate::metrics::RequestOp;
+use crate::problem::Problem;
+use crate::request::RequestContext;
+use crate::transport::body::Body;
 
 /// The path of the collection.
 pub(crate) const PATH: &str = "/v1/leases";
@@ -69,11 +66,12 @@ pub(super) fn parse_id(text: &str) -> Option<LeaseId> {
 }
 
 /// A request for a new lease.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct GrantRequest {
     /// Time to live (TTL), in seconds.
-    #[schema(minimum = 1, maximum = 9_000_000_000_i64)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 9_000_000_000_i64))]
     ttl: u64,
     /// The lease's ID, as a decimal string. The default is random.
     id: Option<String>,
@@ -94,7 +92,7 @@ pub(crate) async fn handle(
         (LeaseRoute::Lease(id), Method::GET | Method::HEAD) => get(ctx, valid(id)?).await,
         (LeaseRoute::Lease(id), Method::DELETE) => {
             let deadline = ctx.started + admit_write(ctx)?;
-            let _in_flight = ctx.reserve_in_flight(&ctx.service.txns, 1)?;
+            let _in_flight = ctx.reserve_txn()?;
             lease::revoke(sender, caller, valid(id)?, deadline).await?;
             Ok(kv::empty_response(StatusCode::NO_CONTENT))
         }
@@ -110,23 +108,15 @@ pub(crate) async fn handle(
 /// Checks that the principal may write at least one key, and returns the request's timeout. The
 /// lease service checks who owns the lease.
 fn admit_write(ctx: &RequestContext<'_>) -> Result<Duration, Problem> {
-    let prefix = ctx
-        .principal
-        .credential()
-        .and_then(|credential| credential.prefixes.first());
-    ctx.authorize_key(AccessAction::Write, prefix.map_or(&[], Vec::as_slice))?;
+    ctx.authorize_any_write()?;
     Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()
 }
 
 async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let timeout = admit_write(ctx)?;
     kv::reject_idempotency_key(&ctx.head.headers)?;
-    let (GrantRequest { ttl, id }, _) = operations::read_json_body(ctx, RequestOp::Lease).await?;
-    if !(1..=MAX_LEASE_TTL_SECONDS).contains(&ttl) {
-        return Err(operations::invalid(format!(
-            "ttl must be between 1 and {MAX_LEASE_TTL_SECONDS} seconds"
-        )));
-    }
+    let (GrantRequest { ttl, id }, _) = operations::read_json_body(ctx).await?;
+    operations::check_ttl(ttl, MAX_LEASE_TTL_SECONDS)?;
     let (id, deadline) = (operations::decode_lease("id", id)?, clock::now() + timeout);
     let lease = lease::grant(&ctx.service.sender, ctx.principal.id(), id, ttl, deadline).await?;
     let mut response = json_response(ctx, encode(&lease, None))?;

@@ -1,13 +1,12 @@
-//! Incremental JSON and NDJSON encoding of scan results. A listing always ends with a trailer, so
-//! that a truncated one cannot pass for complete. Performs no I/O.
+//! Incremental JSON and NDJSON encoding of scan results. Except for an export, a listing ends with
+//! a trailer, so that a truncated one cannot pass for complete. Performs no I/O.
 
 use holdfast_common::proto::kv::Row;
 use holdfast_common::types::revision::Revision;
 use http::Response;
-use http::header::{CONTENT_TYPE, HeaderValue};
 
 use crate::http::codec::json;
-use crate::http::transport::body::Body;
+use crate::transport::body::{Body, JSON};
 
 /// Media type of [`ListingFormat::Ndjson`].
 pub(crate) const NDJSON: &str = "application/x-ndjson";
@@ -19,6 +18,8 @@ pub(crate) enum ListingFormat {
     Json,
     /// One row per line, followed by a line with `{"next_cursor":…,"revision":…}` or `{"error":…}`.
     Ndjson,
+    /// One row per line, without revisions and without a trailer.
+    Export,
 }
 
 /// Encoder state of one listing.
@@ -41,21 +42,17 @@ impl ListingWriter {
         }
     }
 
-    /// Returns the media type of the format.
-    fn media_type(&self) -> &'static str {
-        match self.format {
-            ListingFormat::Json => "application/json",
-            ListingFormat::Ndjson => NDJSON,
-        }
+    /// Returns true if the format has no trailer.
+    pub(crate) fn is_export(&self) -> bool {
+        self.format == ListingFormat::Export
     }
 
     /// Returns a response with `body` and the listing's content type.
     pub(crate) fn response(&self, body: Body) -> Response<Body> {
-        let mut response = Response::new(body);
-        response
-            .headers_mut()
-            .insert(CONTENT_TYPE, HeaderValue::from_static(self.media_type()));
-        response
+        body.respond(match self.format {
+            ListingFormat::Json => JSON,
+            ListingFormat::Ndjson | ListingFormat::Export => NDJSON,
+        })
     }
 
     /// Appends rows.
@@ -65,8 +62,11 @@ impl ListingWriter {
             if self.format == ListingFormat::Json && self.row_count > 0 {
                 out.push(b',');
             }
-            json::write_row(out, row, self.keys_only);
-            if self.format == ListingFormat::Ndjson {
+            match self.format {
+                ListingFormat::Export => json::write_export_row(out, row),
+                _ => json::write_row(out, row, self.keys_only),
+            }
+            if self.format != ListingFormat::Json {
                 out.push(b'\n');
             }
             self.row_count += 1;
@@ -106,7 +106,7 @@ impl ListingWriter {
         self.write_start(out);
         out.extend_from_slice(match self.format {
             ListingFormat::Json => b"],",
-            ListingFormat::Ndjson => b"{",
+            ListingFormat::Ndjson | ListingFormat::Export => b"{",
         });
     }
 }

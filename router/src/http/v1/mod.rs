@@ -12,7 +12,6 @@ pub(crate) mod leased_put;
 pub(crate) mod leases;
 pub(crate) mod listing;
 pub(crate) mod operations;
-pub(crate) mod page_size;
 pub(crate) mod revision;
 pub(crate) mod scan;
 pub(crate) mod sse;

@@ -15,18 +15,17 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use utoipa::ToSchema;
 
 use super::kv::{MAX_TTL_SECONDS, key_from_bytes};
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::{BodyReadLimits, RequestContext};
-use crate::metrics::RequestOp;
+use crate::problem::{Problem, ProblemCode, check_value_limit};
+use crate::request::RequestContext;
 
 /// Maximum body size in bytes: enough for the largest value in base64 plus the surrounding JSON.
 const MAX_BODY_BYTES: usize = 12 << 20;
 
 /// A get, put or delete operation.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Operation {
     Get(Read),
@@ -35,7 +34,8 @@ pub(crate) enum Operation {
 }
 
 /// Reads a key.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Read {
     key: Option<String>,
@@ -43,7 +43,8 @@ pub(crate) struct Read {
 }
 
 /// Writes a key.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Put {
     key: Option<String>,
@@ -51,7 +52,7 @@ pub(crate) struct Put {
     value: Option<String>,
     value_base64: Option<String>,
     /// Time to live (TTL), in seconds.
-    #[schema(minimum = 1, maximum = 3_153_600_000_i64)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 3_153_600_000_i64))]
     ttl: Option<u64>,
     /// ID of the lease to attach the key to. Cannot be combined with `ttl`.
     lease: Option<String>,
@@ -60,7 +61,8 @@ pub(crate) struct Put {
 }
 
 /// Deletes a key.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Delete {
     key: Option<String>,
@@ -70,7 +72,8 @@ pub(crate) struct Delete {
 }
 
 /// Precondition on the record that the operation writes. Exactly one field must be set.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct OperationCondition {
     exists: Option<bool>,
@@ -80,7 +83,8 @@ pub(crate) struct OperationCondition {
 }
 
 /// Condition on the record under a key.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnCondition {
     key: Option<String>,
@@ -124,12 +128,8 @@ impl Operation {
         Ok(match self {
             Self::Get(Read { key, key_base64 }) => ValidatedOp::Get(decode_key(key, key_base64)?),
             Self::Put(put) => {
-                let ttl = put.ttl.unwrap_or(0);
-                if put.ttl.is_some() && !(1..=MAX_TTL_SECONDS).contains(&ttl) {
-                    return Err(invalid(format!(
-                        "ttl must be between 1 and {MAX_TTL_SECONDS} seconds"
-                    )));
-                }
+                let check = |ttl| check_ttl(ttl, MAX_TTL_SECONDS);
+                let ttl = put.ttl.map_or(Ok(0), check)?;
                 if put.ttl.is_some() && put.lease.is_some() {
                     return Err(invalid("lease cannot be combined with ttl"));
                 }
@@ -227,18 +227,15 @@ pub(super) fn decode_bytes(
     }
 }
 
+/// Rejects a TTL that is zero or above `max` seconds.
+pub(super) fn check_ttl(ttl: u64, max: u64) -> Result<u64, Problem> {
+    let valid = (1..=max).contains(&ttl).then_some(ttl);
+    valid.ok_or_else(|| invalid(format!("ttl must be between 1 and {max} seconds")))
+}
+
 /// Rejects a value that exceeds the maximum size.
 pub(super) fn check_value_size(value: Bytes) -> Result<Bytes, Problem> {
     check_value_limit(&value, MAX_VALUE_BYTES).map(|()| value)
-}
-
-/// Rejects a value that is longer than `limit` bytes.
-pub(crate) fn check_value_limit(value: &[u8], limit: usize) -> Result<(), Problem> {
-    if value.len() > limit {
-        let detail = format!("value exceeds the limit of {limit} bytes");
-        return Err(Problem::new(ProblemCode::ValueTooLarge, detail));
-    }
-    Ok(())
 }
 
 /// Deserializes a list of at most `MAX_ITEMS` items and fails at the first excess item. Without
@@ -281,13 +278,19 @@ pub(crate) fn invalid(detail: impl Into<std::borrow::Cow<'static, str>>) -> Prob
     Problem::new(ProblemCode::InvalidBody, detail)
 }
 
-/// Prefixes a problem's detail with the position of the offending item, as in `ops[3]`.
-pub(crate) fn at_index(field: &str, index: usize, problem: Problem) -> Problem {
-    let detail = format!("{field}[{index}]: {}", problem.detail);
-    Problem {
-        detail: detail.into(),
-        ..problem
-    }
+/// Validates the items of a list. An error gives the position of its item, as in `ops[3]`.
+pub(super) fn validate_each<T, U>(
+    field: &str,
+    items: impl IntoIterator<Item = T>,
+    mut validate: impl FnMut(T) -> Result<U, Problem>,
+) -> Result<Vec<U>, Problem> {
+    let validated = items.into_iter().enumerate().map(|(index, item)| {
+        validate(item).map_err(|problem| Problem {
+            detail: format!("{field}[{index}]: {}", problem.detail).into(),
+            ..problem
+        })
+    });
+    validated.collect()
 }
 
 /// Reads and parses a JSON body. Also returns its memory reservation, to be held until the
@@ -297,13 +300,8 @@ pub(crate) fn at_index(field: &str, index: usize, problem: Problem) -> Problem {
 /// The body is too large, arrives too slowly, or does not match `T`.
 pub(crate) async fn read_json_body<T: DeserializeOwned>(
     ctx: &mut RequestContext<'_>,
-    op: RequestOp,
 ) -> Result<(T, Option<Reservation>), Problem> {
-    let limits = BodyReadLimits {
-        bytes: MAX_BODY_BYTES,
-        ..ctx.service.read_limits
-    };
-    let received = ctx.read_body_with_limits(op, limits).await?;
+    let received = ctx.read_body_up_to(MAX_BODY_BYTES).await?;
     Ok((parse(&received.bytes)?, received.reservation))
 }
 

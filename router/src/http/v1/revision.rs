@@ -3,21 +3,16 @@
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::types::revision::Revision;
-use http::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use http::header::{HeaderName, HeaderValue};
 use http::{Method, Response};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::operations::{invalid, read_json_body};
 use crate::dispatch::revisions::Snapshot;
-use crate::http::RequestContext;
 use crate::http::codec::query::Query;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::Body;
-use crate::metrics::RequestOp;
-
-/// Methods allowed on `/v1/revision`.
-pub(crate) const ALLOW: &str = "GET, HEAD, POST";
+use crate::problem::{Problem, ProblemCode};
+use crate::request::RequestContext;
+use crate::transport::body::{Body, JSON};
 
 /// Header with the revision of a snapshot read or of a delete.
 const REVISION: HeaderName = HeaderName::from_static("holdfast-revision");
@@ -27,7 +22,8 @@ const CLUSTER: HeaderName = HeaderName::from_static("holdfast-cluster");
 const TIME: HeaderName = HeaderName::from_static("holdfast-time-ms");
 
 /// A request to skip revisions, for example those of a cluster whose data was imported.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AdvanceRequest {
     /// The revision that the current one must exceed, as a decimal string.
@@ -42,9 +38,8 @@ pub(crate) struct AdvanceRequest {
 /// suffices. A `POST` first advances the current revision, and is only for admins.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let parameters: &[&str] = match ctx.head.method {
-        Method::GET | Method::HEAD => &["at", "timeout_ms"],
         Method::POST => &["timeout_ms"],
-        _ => return Err(Problem::method_not_allowed(ALLOW)),
+        _ => &["at", "timeout_ms"],
     };
     let query = Query::parse(ctx.head.uri.query(), parameters)?;
     let (point, deadline) = (query.read_point(None)?, ctx.started + query.timeout()?);
@@ -57,7 +52,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         (revision, compact)
     };
     let json = format!("{{\"revision\":\"{current}\",\"compact_revision\":\"{compact}\"}}\n");
-    let mut response = json_response(Body::full(json), current);
+    let mut response = with_header(Body::full(json).respond(JSON), Some(current));
     let cluster = HeaderValue::try_from(ctx.service.membership.cluster_id().to_string());
     let headers = response.headers_mut();
     headers.extend(cluster.ok().map(|cluster| (CLUSTER, cluster)));
@@ -70,16 +65,11 @@ async fn advance(
     deadline: Instant,
 ) -> Result<RevisionBounds, Problem> {
     ctx.authorize_admin()?;
-    let (
-        AdvanceRequest {
-            advance_to,
-            discard_history,
-        },
-        _,
-    ) = read_json_body(ctx, RequestOp::Other).await?;
-    let revision: Revision = advance_to
-        .parse()
-        .map_err(|_| invalid("advance_to must be a decimal number in a string"))?;
+    let (request, _) = read_json_body::<AdvanceRequest>(ctx).await?;
+    let malformed = |_| invalid("advance_to must be a decimal number in a string");
+    let revision: Revision = request.advance_to.parse().map_err(malformed)?;
+    let discard_history = request.discard_history;
+
     tracing::info!(
         target: "audit",
         principal = ctx.principal.to_string(),
@@ -100,15 +90,6 @@ async fn advance(
         sequencer::Error::TargetTooHigh(_) => invalid(error.to_string()),
         _ => Problem::new(ProblemCode::OutcomeUnknown, error.to_string()),
     })
-}
-
-/// Returns a JSON response that was read at `revision`.
-pub(crate) fn json_response(body: Body, revision: Revision) -> Response<Body> {
-    let mut response = Response::new(body);
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    with_header(response, Some(revision))
 }
 
 /// Adds the `holdfast-revision` header, if there is a revision.

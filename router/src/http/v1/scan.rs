@@ -4,17 +4,16 @@
 //! no faster than the client reads it. The last line of a stream marks it as complete or gives the
 //! error.
 
-use std::sync::Arc;
 use std::time::Duration;
 use std::vec;
 
 use bytes::Bytes;
-use futures::stream;
+use futures::{TryStreamExt, future, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Consistency, Row};
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::{MAX_BOUND_BYTES, Span};
 use holdfast_common::types::limits::{DEFAULT_SCAN_LIMIT, MAX_KEY_BYTES, MAX_SCAN_LIMIT};
 use http::header::{ACCEPT, CONTENT_ENCODING, HeaderValue, VARY};
@@ -22,29 +21,25 @@ use http::{HeaderMap, Method, Response};
 
 use super::count_delete::{BulkOp, BulkOpKind};
 use super::listing::{ListingFormat, ListingWriter, NDJSON};
-use super::page_size::PageSizer;
 use super::{kv, revision};
+use crate::dispatch::hold::HistoryHold;
 use crate::dispatch::revisions::ReadPoint;
-use crate::http::authorization::AccessGrant;
 use crate::http::codec::query::{Query, invalid};
-use crate::http::codec::request_id::RequestId;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::Body;
-use crate::http::transport::gzip;
-use crate::http::transport::gzip::GzipStream;
-use crate::http::{HttpService, RequestContext};
 use crate::kv::point::ReadConsistency;
 use crate::kv::scan::{ScanOptions, Scanner};
 use crate::kv::scan_cursor::ScanCursor;
 use crate::metrics::RequestOp;
+use crate::problem::{Problem, ProblemCode};
+use crate::request::page_size::PageSizer;
+use crate::request::{RequestContext, Requester};
+use crate::transport::body::{Body, BodyAborted};
+use crate::transport::gzip;
+use crate::transport::gzip::GzipStream;
 
 /// Size in bytes after which a JSON response ends with a cursor for the next page.
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 /// Number of rows encoded before yielding to other requests.
-pub(crate) const ROWS_PER_CHUNK: usize = 512;
-
-/// Methods allowed on `/v1/kv`.
-pub(crate) const ALLOW: &str = "GET, HEAD, DELETE";
+const ROWS_PER_CHUNK: usize = 512;
 
 const PARAMETERS: [&str; 13] = [
     "prefix",
@@ -65,25 +60,23 @@ const PARAMETERS: [&str; 13] = [
 /// Handles a scan, count or range delete.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let head = &ctx.head;
-    match head.method {
-        Method::GET | Method::HEAD => {}
-        Method::DELETE => return delete(ctx).await,
-        _ => return Err(Problem::method_not_allowed(ALLOW)),
+    if head.method == Method::DELETE {
+        return delete(ctx).await;
     }
+
     let ndjson = accepts_ndjson(&head.headers);
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
-    let default_limit = if ndjson {
-        MAX_SCAN_LIMIT
-    } else {
-        DEFAULT_SCAN_LIMIT
-    };
     let count = query.flag("count")?;
+    let (format, default_limit) = match ndjson {
+        true => (ListingFormat::Ndjson, MAX_SCAN_LIMIT),
+        false => (ListingFormat::Json, DEFAULT_SCAN_LIMIT),
+    };
     let default_limit = if count { usize::MAX } else { default_limit };
     let ((options, point), timeout) = (parse_options(&query, default_limit)?, query.timeout()?);
     let options = authorize_at(ctx, options, point, timeout).await?;
     if head.method == Method::HEAD {
         // A `HEAD` response has no body, so there is nothing to read.
-        let response = ListingWriter::new(listing_format(ndjson), false).response(Body::Empty);
+        let response = ListingWriter::new(format, false).response(Body::Empty);
         return Ok(revision::with_header(
             response,
             options.read_consistency.revision(),
@@ -92,14 +85,11 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     if count {
         return run_bulk_op(ctx, BulkOpKind::Count, options, timeout, ndjson).await;
     }
-    if ndjson {
-        ScanResponder::begin(ctx, options, ListingFormat::Ndjson, timeout)?
-            .respond_streamed()
-            .await
-    } else {
-        ScanResponder::begin(ctx, options, ListingFormat::Json, timeout)?
-            .respond_buffered(ctx.started + timeout)
-            .await
+
+    let scan = ScanResponder::new(ctx, options, format, timeout, ctx.reserve_scan()?);
+    match ndjson {
+        true => scan.respond_streamed().await,
+        false => scan.respond_buffered(ctx.started + timeout).await,
     }
 }
 
@@ -151,14 +141,6 @@ async fn run_bulk_op(
         bulk_op.respond_streamed().await
     } else {
         bulk_op.respond_buffered(ctx.started + timeout).await
-    }
-}
-
-fn listing_format(ndjson: bool) -> ListingFormat {
-    if ndjson {
-        ListingFormat::Ndjson
-    } else {
-        ListingFormat::Json
     }
 }
 
@@ -261,8 +243,7 @@ pub(crate) fn parse_span(query: &Query<'_>) -> Result<Option<Span>, Problem> {
 
 /// A running scan that produces an HTTP response.
 pub(crate) struct ScanResponder {
-    access: AccessGrant,
-    service: Arc<HttpService>,
+    requester: Requester,
     scanner: Scanner,
     listing: ListingWriter,
     page_sizer: PageSizer,
@@ -270,53 +251,46 @@ pub(crate) struct ScanResponder {
     buffered_rows: vec::IntoIter<Row>,
     /// Timeout for each page of a stream.
     timeout: Duration,
-    id: RequestId,
     gzip: Option<GzipStream>,
-    memory: Budget,
+    /// An export's hold. It is released when the export completes, or fails before its first chunk.
+    /// After any other failure, it remains until it expires, so that the client can resume.
+    pub hold: Option<HistoryHold>,
+    /// True once the last chunk of a stream has been produced.
+    is_ended: bool,
     _permit: Reservation,
 }
 
 impl ScanResponder {
-    /// Authorizes and starts a scan. Fails if the limit on concurrent scans is reached.
-    pub(crate) fn begin(
+    /// Starts a scan that the caller has authorized. `permit` is its slot for a scan or an export.
+    pub(crate) fn new(
         ctx: &RequestContext<'_>,
         options: ScanOptions,
         format: ListingFormat,
         timeout: Duration,
-    ) -> Result<Self, Problem> {
-        ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
-        let service = ctx.service;
-        let permit = ctx.reserve_scan()?;
-        let listing = ListingWriter::new(format, options.keys_only);
-        let id = ctx.id.clone();
-        Ok(Self {
-            access: AccessGrant::for_request(ctx),
-            service: service.clone(),
+        permit: Reservation,
+    ) -> Self {
+        Self {
+            requester: ctx.requester.clone(),
+            listing: ListingWriter::new(format, options.keys_only),
             scanner: Scanner::new(options),
-            listing,
             page_sizer: PageSizer::default(),
             buffered_rows: Vec::new().into_iter(),
             timeout,
-            id,
             gzip: gzip::is_accepted(&ctx.head.headers).then(GzipStream::new),
-            memory: ctx.memory(),
+            hold: None,
+            is_ended: false,
             _permit: permit,
-        })
+        }
     }
 
     /// Responds with the rows that fit the size limit and arrive before the deadline. The time must
     /// be bounded because the client receives nothing until then, and idle connections are closed.
     async fn respond_buffered(mut self, deadline: Instant) -> Result<Response<Body>, Problem> {
         let mut out = Vec::new();
-        let mut reservation = self
-            .memory
-            .reserve(0)
-            .ok_or_else(Problem::memory_exhausted)?;
+        let mut reservation = self.requester.reserve_memory(0)?;
         while !self.scanner.is_finished() && out.len() < MAX_RESPONSE_BYTES {
-            let rows = match self
-                .next_page(MAX_RESPONSE_BYTES - out.len(), deadline)
-                .await
-            {
+            let page = self.next_page(MAX_RESPONSE_BYTES - out.len(), deadline);
+            let rows = match page.await {
                 // Return the rows read so far, with a cursor to resume from.
                 Err(problem) if !out.is_empty() && problem.code == ProblemCode::Unavailable => {
                     break;
@@ -345,29 +319,29 @@ impl ScanResponder {
     /// Responds with a stream. The first page is read before the response starts, so that an early
     /// failure gets an error status.
     pub(crate) async fn respond_streamed(mut self) -> Result<Response<Body>, Problem> {
-        self.refill().await?;
-        let ready = self.encode_chunk();
+        let first = self.next_chunk().await;
+        let first = first.inspect_err(|_| self.release_hold())?;
         let response = self.response(Body::Empty, self.gzip.is_some());
-        let chunks = stream::unfold(
-            (self, Some(ready), false),
-            |(mut scan, ready, is_finished)| async move {
-                // The scan keeps its permit until the client has taken the last chunk.
-                if is_finished {
-                    return None;
+
+        let chunks = stream::try_unfold((self, Some(first)), |(mut scan, first)| async move {
+            let chunk = match first {
+                Some(chunk) => chunk,
+                // The scan keeps its permit and its hold until the client has taken the last chunk.
+                None if scan.is_ended => {
+                    scan.release_hold();
+                    return Ok(None);
                 }
-                let ScanResponseChunk { bytes, is_last } = match ready {
-                    Some(chunk) => chunk,
-                    None => scan.next_chunk().await,
-                };
-                let (gzip, bytes) = gzip::compress(scan.gzip.take(), bytes, is_last).await;
-                scan.gzip = gzip;
-                scan.service
-                    .metrics
-                    .record_response_bytes(RequestOp::Scan, bytes.len());
-                Some((bytes, (scan, None, is_last)))
-            },
-        );
-        Ok(response.map(|_| Body::stream(chunks)))
+                None => scan.next_chunk().await.or_else(|error| scan.fail(error))?,
+            };
+
+            let (gzip, bytes) = gzip::compress(scan.gzip.take(), chunk, scan.is_ended).await;
+            scan.gzip = gzip;
+            let metrics = &scan.requester.service.metrics;
+            metrics.record_response_bytes(RequestOp::Scan, bytes.len());
+            Ok(Some((bytes, (scan, None))))
+        });
+        let chunks = chunks.try_filter(|bytes| future::ready(!bytes.is_empty()));
+        Ok(response.map(|_| Body::try_stream(chunks)))
     }
 
     async fn next_page(
@@ -375,10 +349,10 @@ impl ScanResponder {
         max_bytes: usize,
         deadline: Instant,
     ) -> Result<Vec<Row>, Problem> {
-        self.access.revalidate()?;
+        self.requester.revalidate()?;
         Ok(self
             .scanner
-            .next_page(&self.service.sender, max_bytes, deadline)
+            .next_page(&self.requester.service.sender, max_bytes, deadline)
             .await?)
     }
 
@@ -387,50 +361,59 @@ impl ScanResponder {
         let started = clock::now();
         let bytes = self
             .page_sizer
-            .next_page_bytes(&self.service.foreground_load, started);
+            .next_page_bytes(&self.requester.service.foreground_load, started);
         self.buffered_rows = self
             .next_page(bytes, started + self.timeout)
             .await?
             .into_iter();
-        self.page_sizer.record_latency(started.elapsed());
+        // An export always uses large pages.
+        if !self.listing.is_export() {
+            self.page_sizer.record_latency(started.elapsed());
+        }
         Ok(())
     }
 
-    /// Returns the next chunk of the stream, fetching another page if the buffer is empty.
-    async fn next_chunk(&mut self) -> ScanResponseChunk {
-        if self.buffered_rows.len() > 0 {
-            tokio::task::yield_now().await;
-            return self.encode_chunk();
-        }
-        match self.refill().await {
-            Ok(()) => self.encode_chunk(),
-            Err(problem) => {
-                self.service
-                    .metrics
-                    .record_stream_error(RequestOp::Scan, problem.code.status());
-                let mut out = Vec::new();
-                self.listing
-                    .write_error(&mut out, &problem.to_json(&self.id));
-                ScanResponseChunk {
-                    bytes: out.into(),
-                    is_last: true,
-                }
+    /// Encodes up to `ROWS_PER_CHUNK` rows, and the trailer if the scan is finished.
+    async fn next_chunk(&mut self) -> Result<Bytes, Problem> {
+        let mut out = Vec::new();
+        loop {
+            match self.buffered_rows.len() {
+                0 => self.refill().await?,
+                _ => tokio::task::yield_now().await,
+            }
+            let rows: Vec<Row> = self.buffered_rows.by_ref().take(ROWS_PER_CHUNK).collect();
+            self.listing.write_rows(&mut out, &rows);
+
+            self.is_ended = self.buffered_rows.len() == 0 && self.scanner.is_finished();
+            if self.is_ended && !self.listing.is_export() {
+                self.write_end(&mut out);
+            }
+            // An export cannot explain an error once its response has begun, so it waits for a row.
+            if self.is_ended || !rows.is_empty() || !self.listing.is_export() {
+                return Ok(out.into());
             }
         }
     }
 
-    /// Encodes up to `ROWS_PER_CHUNK` buffered rows, and the trailer if the scan is finished.
-    fn encode_chunk(&mut self) -> ScanResponseChunk {
-        let mut out = Vec::new();
-        let rows: Vec<Row> = self.buffered_rows.by_ref().take(ROWS_PER_CHUNK).collect();
-        self.listing.write_rows(&mut out, &rows);
-        let is_last = self.buffered_rows.len() == 0 && self.scanner.is_finished();
-        if is_last {
-            self.write_end(&mut out);
+    /// Ends a stream with an error trailer, or aborts it if the format has no trailer.
+    fn fail(&mut self, problem: Problem) -> Result<Bytes, BodyAborted> {
+        let Requester { service, id, .. } = &self.requester;
+        let status = problem.code.status();
+        service.metrics.record_stream_error(RequestOp::Scan, status);
+        if self.listing.is_export() {
+            tracing::warn!(reason = %problem.detail, "export aborted");
+            return Err(BodyAborted);
         }
-        ScanResponseChunk {
-            bytes: out.into(),
-            is_last,
+
+        let (mut out, error) = (Vec::new(), problem.to_json(id.as_str()));
+        self.listing.write_error(&mut out, &error);
+        self.is_ended = true;
+        Ok(out.into())
+    }
+
+    fn release_hold(&mut self) {
+        if let Some(hold) = self.hold.take() {
+            hold.release();
         }
     }
 
@@ -452,12 +435,6 @@ impl ScanResponder {
         }
         revision::with_header(response, self.scanner.revision())
     }
-}
-
-/// A chunk of a streamed response.
-struct ScanResponseChunk {
-    bytes: Bytes,
-    is_last: bool,
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! revision that has been delivered completely. A line that starts with a colon is a comment.
 
 use holdfast_common::proto::feed::Projection;
-use holdfast_common::proto::history::{Change, ChangeKind};
+use holdfast_common::proto::history::Change;
 use holdfast_common::types::revision::Revision;
 
 use crate::http::codec::json;
@@ -17,6 +17,7 @@ pub(crate) const KEEPALIVE: &[u8] = b": keepalive\n\n";
 pub(crate) const EVENT_STREAM: &str = "text/event-stream";
 
 /// Example of the start of a response: a progress event and a transaction with two changes.
+#[cfg(test)]
 pub(crate) const EXAMPLE: &str = "event: progress\nid: 41\ndata: {\"revision\":\"41\"}\n\n\
     event: put\ndata: {\"key\":\"user/1\",\"value\":\"Ada\",\"revision\":\"42\",\
     \"create_revision\":\"42\",\"version\":1}\n\n\
@@ -29,29 +30,14 @@ pub(crate) fn write_change(
     ends_revision: bool,
     projection: Projection,
 ) {
-    let Change {
-        key,
-        revision,
-        kind,
-        previous,
-        ..
-    } = change;
-    write_head(
-        out,
-        json::change_type(kind),
-        ends_revision.then_some(*revision),
-    );
+    let id = ends_revision.then_some(change.revision);
+    write_head(out, json::change_type(&change.kind), id);
+
     out.push(b'{');
-    if let ChangeKind::Put(record) = kind {
-        json::write_item_members(out, key, record, projection.keys_only);
-    } else {
-        json::write_member(out, "key", key.as_bytes());
-        out.push(b',');
-        json::write_revision(out, "revision", *revision);
-    }
-    if let Some(record) = previous {
+    json::write_change_members(out, change, projection.keys_only);
+    if let Some(record) = &change.previous {
         out.extend_from_slice(b",\"prev\":{");
-        json::write_item_members(out, key, record, projection.keys_only);
+        json::write_item_members(out, &change.key, record, projection.keys_only);
         out.push(b'}');
     } else if projection.previous {
         out.extend_from_slice(b",\"prev\":null");
@@ -86,6 +72,7 @@ fn write_head(out: &mut Vec<u8>, name: &str, id: Option<Revision>) {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::proto::history::ChangeKind;
     use holdfast_common::proto::kv::Record;
     use holdfast_common::types::key::Key;
 

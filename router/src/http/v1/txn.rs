@@ -12,53 +12,45 @@ use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
 use holdfast_common::types::revision::Revision;
-use http::header::{CONTENT_TYPE, HeaderValue};
-use http::{Method, Response};
+use http::Response;
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::kv::{value_body, write_result_body};
-use super::operations::{self, Operation, TxnCondition, ValidatedOp, invalid};
-use crate::http::RequestContext;
-use crate::http::codec::json;
+use super::operations::{self, Operation, TxnCondition, ValidatedOp, at_most, invalid};
 use crate::http::codec::query::Query;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::{Body, SMALL_BYTES};
-use crate::metrics::{OperationKind, RejectionReason, RequestOp};
+use crate::http::codec::{idempotency, json};
+use crate::metrics::{OperationKind, RejectionReason};
+use crate::problem::{Problem, ProblemCode, check_value_limit};
+use crate::request::RequestContext;
+use crate::transport::body::{Body, JSON, SMALL_BYTES};
 use crate::txn::{ActionResult, TxnResult, execute};
 
 /// An atomic transaction: `then` is executed if all conditions in `if` hold, otherwise `else`.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnRequest {
     #[serde(
         rename = "if",
         default,
-        deserialize_with = "operations::at_most::<MAX_TXN_ITEMS, _, _>"
+        deserialize_with = "at_most::<MAX_TXN_ITEMS, _, _>"
     )]
     conditions: Vec<TxnCondition>,
-    #[serde(
-        default,
-        deserialize_with = "operations::at_most::<MAX_TXN_ITEMS, _, _>"
-    )]
+    #[serde(default, deserialize_with = "at_most::<MAX_TXN_ITEMS, _, _>")]
     then: Vec<Operation>,
     #[serde(
         rename = "else",
         default,
-        deserialize_with = "operations::at_most::<MAX_TXN_ITEMS, _, _>"
+        deserialize_with = "at_most::<MAX_TXN_ITEMS, _, _>"
     )]
     otherwise: Vec<Operation>,
 }
 
 /// Handles a transaction request.
 pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    if ctx.head.method != Method::POST {
-        return Err(Problem::method_not_allowed("POST"));
-    }
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
-    let idempotency_key = ctx.idempotency_key()?;
-    let (request, reservation): (TxnRequest, _) =
-        operations::read_json_body(ctx, RequestOp::Txn).await?;
+    let idempotency_key = idempotency::key(ctx)?;
+    let (request, reservation): (TxnRequest, _) = operations::read_json_body(ctx).await?;
     let txn = validate(request)?;
     for (key, _) in &txn.conditions {
         ctx.authorize_key(Read, key.as_bytes())?;
@@ -71,7 +63,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         };
         ctx.authorize_key(access, action.key.as_bytes())?;
         if let ActionKind::Put { value, .. } = &action.kind {
-            operations::check_value_limit(value, ctx.service.read_limits.bytes)?;
+            check_value_limit(value, ctx.service.read_limits.bytes)?;
         }
     }
     if txn.keys().next().is_none() {
@@ -100,11 +92,8 @@ pub(super) async fn run(
     reservation: Option<Reservation>,
 ) -> Result<TxnResult, Problem> {
     let service = ctx.service;
-    let in_flight = ctx.reserve_in_flight(&service.txns, 1)?;
-    let mut read_reservation = ctx
-        .memory()
-        .reserve(0)
-        .ok_or_else(Problem::memory_exhausted)?;
+    let in_flight = ctx.reserve_txn()?;
+    let mut read_reservation = ctx.reserve_memory(0)?;
     let metrics = service.metrics.clone();
     // As with bodies, small results are not charged to the memory budget.
     let reserve_reads = move |bytes: usize| {
@@ -134,16 +123,9 @@ pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
             "transaction exceeds the limit of {MAX_TXN_ITEMS} conditions and operations"
         )));
     }
-    let conditions = request.conditions.into_iter().enumerate();
-    let conditions = conditions
-        .map(|(index, condition)| {
-            condition
-                .validate()
-                .map_err(|problem| operations::at_index("if", index, problem))
-        })
-        .collect::<Result<Vec<_>, _>>()?;
+
     let txn = Txn {
-        conditions,
+        conditions: operations::validate_each("if", request.conditions, TxnCondition::validate)?,
         then: validate_branch("then", request.then)?,
         otherwise: validate_branch("else", request.otherwise)?,
     };
@@ -164,17 +146,13 @@ pub(super) fn check_size(txn: &Txn) -> Result<(), Problem> {
 
 fn validate_branch(name: &str, operations: Vec<Operation>) -> Result<Vec<Action>, Problem> {
     let mut keys = HashSet::with_capacity(operations.len());
-    let mut branch = Vec::with_capacity(operations.len());
-    for (index, operation) in operations.into_iter().enumerate() {
-        let action = validate_action(operation)
-            .map_err(|problem| operations::at_index(name, index, problem))?;
-        if !keys.insert(action.key.clone()) {
-            let duplicate = invalid("duplicate key in this branch");
-            return Err(operations::at_index(name, index, duplicate));
+    operations::validate_each(name, operations, |operation| {
+        let action = validate_action(operation)?;
+        match keys.insert(action.key.clone()) {
+            true => Ok(action),
+            false => Err(invalid("duplicate key in this branch")),
         }
-        branch.push(action);
-    }
-    Ok(branch)
+    })
 }
 
 fn validate_action(operation: Operation) -> Result<Action, Problem> {
@@ -241,11 +219,7 @@ fn txn_response(
         true => value_body(ctx, out.into())?,
         false => write_result_body(ctx, out.into()),
     };
-    let mut response = Response::new(body);
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    Ok(body.respond(JSON))
 }
 
 fn write_result(out: &mut Vec<u8>, result: &ActionResult, revision: Revision) {

@@ -4,7 +4,6 @@
 //! headers misses no later write. The response ends when the client disconnects, the router shuts
 //! down, or the watch fails.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,24 +15,19 @@ use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
-use http::{HeaderMap, Method, Response};
+use http::header::{CACHE_CONTROL, HeaderName, HeaderValue};
+use http::{HeaderMap, Response};
 use tokio_util::sync::CancellationToken;
 
 use super::sse::EVENT_STREAM;
 use super::{scan, sse};
 use crate::dispatch::sender::RequestError;
-use crate::http::authorization::AccessGrant;
 use crate::http::codec::query::{Query, invalid};
-use crate::http::codec::request_id::RequestId;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::Body;
-use crate::http::{HttpService, RequestContext};
 use crate::metrics::{RequestOp, WatchGaugeGuard};
+use crate::problem::{Problem, ProblemCode};
+use crate::request::{RequestContext, Requester};
+use crate::transport::body::Body;
 use crate::watch::{self, Watch, WatchEvent, WatchFilter};
-
-/// Methods allowed on `/v1/watch`.
-pub(crate) const ALLOW: &str = "GET";
 
 const PARAMETERS: [&str; 8] = [
     "key",
@@ -58,15 +52,9 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// Minimum time between any event and a following progress event.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 
-/// Maximum time without data on a response.
-pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-
 /// Handles a watch request.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let (head, service) = (&ctx.head, ctx.service);
-    if head.method != Method::GET {
-        return Err(Problem::method_not_allowed(ALLOW));
-    }
     let query = Query::parse(head.uri.query(), &PARAMETERS)?;
     let (span, from) = (parse_span(&query)?, start_revision(&head.headers, &query)?);
     let projection = Projection {
@@ -75,17 +63,15 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     };
     let deadline = ctx.started + query.timeout()?;
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
-    let permit = service.reserve_watch(ctx.principal.id())?;
+    let permit = ctx.reserve_watch()?;
     let filter = WatchFilter { span, projection };
     let responder = WatchResponder {
         watch: watch::start(&service.feeds, filter, from, ctx.memory(), deadline).await?,
         projection,
         progress: None,
         is_ended: false,
-        access: AccessGrant::for_request(ctx),
-        service: service.clone(),
+        requester: ctx.requester.clone(),
         shutdown: service.shutdown.child_token(),
-        id: ctx.id.clone(),
         next_keepalive_at: clock::now(),
         next_progress_at: clock::now(),
         _permit: permit,
@@ -133,10 +119,8 @@ struct WatchResponder {
     /// The resolved revision, if it is above the last ID sent.
     progress: Option<Revision>,
     is_ended: bool,
-    access: AccessGrant,
-    service: Arc<HttpService>,
+    requester: Requester,
     shutdown: CancellationToken,
-    id: RequestId,
     /// Time at which a keepalive is sent if nothing else has been.
     next_keepalive_at: Instant,
     /// Earliest time for the next progress event.
@@ -150,9 +134,8 @@ impl WatchResponder {
         let chunks = stream::unfold(self, |mut responder| async move {
             Some((responder.next_chunk().await?, responder))
         });
-        let mut response = Response::new(Body::stream(chunks));
+        let mut response = Body::stream(chunks).respond(EVENT_STREAM);
         let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static(EVENT_STREAM));
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
         response
@@ -166,7 +149,7 @@ impl WatchResponder {
         }
         let mut out = Vec::new();
         let mut result = self.fill(&mut out).await;
-        if let Err(problem) = self.access.revalidate() {
+        if let Err(problem) = self.requester.revalidate() {
             out.clear();
             (self.progress, result) = (None, Err(problem));
         }
@@ -174,16 +157,16 @@ impl WatchResponder {
         if let Some(revision) = self.progress.take_if(|_| out.is_empty() || self.is_ended) {
             sse::write_progress(&mut out, revision);
         }
-        let (now, metrics) = (clock::now(), &self.service.metrics);
+        let (now, metrics) = (clock::now(), &self.requester.service.metrics);
         if let Err(problem) = result {
             metrics.record_stream_error(RequestOp::Watch, problem.code.status());
-            sse::write_end(&mut out, &problem.to_json(&self.id));
+            sse::write_end(&mut out, &problem.to_json(self.requester.id.as_str()));
         }
         match out.is_empty() {
             true => out.extend_from_slice(sse::KEEPALIVE),
             false => self.next_progress_at = now + PROGRESS_DELAY,
         }
-        self.next_keepalive_at = now + self.service.keepalive_interval;
+        self.next_keepalive_at = now + self.requester.service.keepalive_interval;
         metrics.record_response_bytes(RequestOp::Watch, out.len());
         Some(out.into())
     }
@@ -202,7 +185,7 @@ impl WatchResponder {
                     ends_revision,
                 }) => {
                     sse::write_change(out, &change, ends_revision, self.projection);
-                    self.service.metrics.record_watch_events(1);
+                    self.requester.service.metrics.record_watch_events(1);
                     self.progress = None;
                 }
                 Some(WatchEvent::Progress(revision)) => self.progress = Some(revision),

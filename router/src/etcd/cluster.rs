@@ -29,12 +29,8 @@ use super::call::RAFT_TERM;
 use super::methods::{METHODS, unsupported};
 use super::{Call, Services, status};
 use crate::auth::authorizer::AuthError;
-use crate::http::compat;
-use crate::membership::member_id;
-
-/// The etcd version that the router reports. Kubernetes sends watch progress requests only if etcd
-/// 3.5 has at least this patch version.
-pub(crate) const ETCD_VERSION: &str = "3.5.13";
+use crate::membership::{ETCD_VERSION, member_id};
+use crate::request::stores;
 
 /// Time that `Status` waits for the sequencer before it reports that there is no leader.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -54,7 +50,7 @@ impl pb::cluster_server::Cluster for Services {
         request: Request<pb::MemberListRequest>,
     ) -> Reply<pb::MemberListResponse> {
         let call = Call::of(&request)?;
-        let membership = &call.service().membership;
+        let membership = &call.service.membership;
         let summary = membership.summary();
         let dialed = call
             .authority()
@@ -109,7 +105,7 @@ impl pb::maintenance_server::Maintenance for Services {
         let deadline = call.deadline().min(clock::now() + STATUS_TIMEOUT);
         let bounds = call.sender().revision_bounds(deadline).await.ok();
         let revision = bounds.map_or(Revision::ZERO, |bounds| bounds.current);
-        let summary = call.service().membership.summary();
+        let summary = call.service.membership.summary();
         // Routers have no leader, but tools expect all endpoints to name the same member.
         let leader = bounds.and(summary.routers.first());
         let errors = [
@@ -141,7 +137,7 @@ impl pb::maintenance_server::Maintenance for Services {
                 "NOSPACE clears automatically when the stores have free space",
             ));
         }
-        let membership = &call.service().membership;
+        let membership = &call.service.membership;
         let is_raised =
             membership.summary().has_full_store && request.alarm() != pb::AlarmType::Corrupt;
         let alarm = is_raised.then(|| pb::AlarmMember {
@@ -162,7 +158,7 @@ impl pb::auth_server::Auth for Services {
         request: Request<pb::AuthStatusRequest>,
     ) -> Reply<pb::AuthStatusResponse> {
         let call = Call::of(&request)?;
-        let authorizer = &call.service().authorizer;
+        let authorizer = &call.service.authorizer;
         Ok(Response::new(pb::AuthStatusResponse {
             header: call.header(Revision::ZERO),
             enabled: !authorizer.allows_anonymous(),
@@ -177,7 +173,7 @@ impl pb::auth_server::Auth for Services {
         request: Request<pb::AuthenticateRequest>,
     ) -> Reply<pb::AuthenticateResponse> {
         let (call, token) = (Call::of(&request)?, request.into_inner().password);
-        let authorizer = &call.service().authorizer;
+        let authorizer = &call.service.authorizer;
         let timeout = call.deadline().saturating_duration_since(clock::now());
         authorizer.wait_until_ready(timeout).await;
         if authorizer.allows_anonymous() {
@@ -189,7 +185,7 @@ impl pb::auth_server::Auth for Services {
                 token: token.trim().to_owned(),
             })),
             Err(AuthError::Denied(denied)) => {
-                call.requester().audit_unauthenticated(denied);
+                call.audit_unauthenticated(denied);
                 Err(status::auth_failed())
             }
             Err(error) => Err(call.reject(error.into())),
@@ -209,8 +205,8 @@ impl v1::cluster_server::Cluster for Services {
         }
         Ok(Response::new(v1::JoinClusterResponse {
             peer_address,
-            message: compat::JOIN_MESSAGE.to_owned(),
-            command: compat::JOIN_COMMAND.to_owned(),
+            message: stores::JOIN_MESSAGE.to_owned(),
+            command: stores::JOIN_COMMAND.to_owned(),
         }))
     }
 
@@ -221,8 +217,8 @@ impl v1::cluster_server::Cluster for Services {
         let call = Call::of(&request)?;
         call.authorize_admin()?;
         let (metadata, _, request) = request.into_parts();
-        let (headers, request_id) = (metadata.into_headers(), call.requester().request_id);
-        let store = compat::decommission(call.service(), request.node_id, &headers, request_id);
+        let headers = metadata.into_headers();
+        let store = stores::decommission(&call, request.node_id, &headers);
         Ok(Response::new(v1::LeaveClusterResponse {
             id: store.await?.0,
             state: "decommissioning".to_owned(),
@@ -236,7 +232,7 @@ impl v1::cluster_server::Cluster for Services {
         let call = Call::of(&request)?;
         // The admin API also requires read access to all keys for its store list.
         call.authorize_span(AccessAction::Read, Some(&Span::everything()))?;
-        let placement = &call.service().membership.placement;
+        let placement = &call.service.membership.placement;
         let stores: Vec<StoreSummary> = placement
             .call(method::PLACEMENT_STORES, &(), call.deadline())
             .await
@@ -262,7 +258,7 @@ fn health(call: &Call, service: &str) -> HealthCheckResponse {
     let mut services = METHODS.iter().map(|method| method.path.split('/').nth(1));
     let status = if !service.is_empty() && !services.any(|name| name == Some(service)) {
         ServingStatus::ServiceUnknown
-    } else if call.service().membership.not_ready_reason().is_some() {
+    } else if call.service.membership.not_ready_reason().is_some() {
         ServingStatus::NotServing
     } else {
         ServingStatus::Serving

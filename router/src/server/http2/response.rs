@@ -21,9 +21,9 @@ use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 
 use super::date;
-use crate::http::grpc::Trailers;
-use crate::http::transport::body;
-use crate::http::transport::body::{Body, BodyAborted};
+use crate::etcd::Trailers;
+use crate::transport::body;
+use crate::transport::body::{Body, BodyAborted};
 
 /// Bytes of a long response handed to the connection at a time. The next chunk follows once this
 /// one is on its way to the socket, whose buffer keeps the link busy in the meantime.

@@ -8,18 +8,18 @@ use holdfast_common::types::revision::Revision;
 use http::HeaderMap;
 use serde::de::DeserializeOwned;
 
-use super::Resource;
-use super::codec::query::Query;
-use super::codec::request_id::RequestIdGenerator;
-use super::codec::{etag, idempotency};
-pub use super::grpc::fuzzing::{gateway, grpc};
-use super::problem::Problem;
-use super::v1::batch::BatchRequest;
-use super::v1::history::HistoryQuery;
-use super::v1::ingest::IngestRequest;
-use super::v1::operations::ValidatedOp;
-use super::v1::{kv, operations, scan, txn};
+pub use crate::etcd::fuzzing::{gateway, grpc};
+use crate::http::codec::query::Query;
+use crate::http::codec::{etag, idempotency};
+use crate::http::resource::Resource;
+use crate::http::v1::batch::BatchRequest;
+use crate::http::v1::history::HistoryQuery;
+use crate::http::v1::ingest::IngestRequest;
+use crate::http::v1::operations::ValidatedOp;
+use crate::http::v1::{kv, operations, scan, txn};
 use crate::kv::scan_cursor::ScanCursor;
+use crate::problem::Problem;
+use crate::request::id::RequestIdGenerator;
 
 /// A request that failed to parse.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use holdfast_common::security::acl::AccessDenied;
 use tonic::{Code, Status};
 
 use crate::dispatch::sender::RequestError;
-use crate::http::problem::{Problem, ProblemCode};
+use crate::problem::{Problem, ProblemCode};
 
 /// Metadata that carries Holdfast's explanation of an etcd error.
 const DETAIL: &str = "holdfast-detail";

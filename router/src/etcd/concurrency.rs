@@ -183,7 +183,7 @@ async fn acquire(
             .try_any(|it| ready(!matches!(it.kind, ChangeKind::Put(_))))
             .await?;
     }
-    call.revalidate()?;
+    call.check_credential()?;
     let request = RangeRequest {
         key: key.clone(),
         keys_only: true,

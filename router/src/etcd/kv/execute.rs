@@ -22,15 +22,14 @@ use super::evaluate::{Evaluation, InitialState, put_action};
 use super::reader::{Memory, Reader};
 use super::request::{Comparison, Op, Put, Transaction, single_key};
 use crate::dispatch::sender::RequestError;
-use crate::http::grpc::call::Call;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::v1::operations::check_value_limit;
+use crate::etcd::call::Call;
 use crate::lease;
 use crate::metrics::{OperationKind, RequestOp};
+use crate::problem::{Problem, ProblemCode, check_value_limit};
 use crate::txn::{self, ActionResult};
 
 /// Checks the principal's rights and the value limit for all branches, whichever will run.
-pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Status> {
+pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Problem> {
     for span in txn.compared_spans() {
         call.authorize_span(Read, Some(span))?;
     }
@@ -46,13 +45,13 @@ pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Status> {
 }
 
 /// Like [`admit`], for one put.
-pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Status> {
+pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
     call.authorize_key(Write, put.key.as_ref())?;
     if put.prev_kv {
         call.authorize_key(Read, put.key.as_ref())?;
     }
     if let Some(value) = &put.value {
-        check_value_limit(value, call.service().read_limits.bytes)?;
+        check_value_limit(value, call.service.read_limits.bytes)?;
     }
     Ok(())
 }

@@ -1,15 +1,13 @@
 //! The context of one gRPC call: its principal, deadline, quotas and budgets.
 
-use std::net::SocketAddr;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::security::acl::{AccessAction, AccessTarget, Principal};
-use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::security::fair_share::PrincipalId;
-use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::ResponseHeader;
@@ -22,11 +20,9 @@ use super::methods::Method;
 use super::status;
 use crate::auth::quota::QuotaGuard;
 use crate::dispatch::sender::RequestSender;
-use crate::http::authorization::Requester;
-use crate::http::codec::request_id::RequestId;
-use crate::http::problem::Problem;
-use crate::http::transport::body::SMALL_BYTES;
-use crate::http::{HttpService, RequestContext};
+use crate::problem::Problem;
+use crate::request::{RequestContext, Requester};
+use crate::transport::body::SMALL_BYTES;
 use crate::watch::Feeds;
 
 /// The term in every response. Ranges have separate terms, and some clients reject an endpoint
@@ -34,21 +30,27 @@ use crate::watch::Feeds;
 pub(super) const RAFT_TERM: u64 = 1;
 
 /// An admitted call. Cheap to clone; its quota slot and memory are released with the last clone.
+/// Dereferences to its [`Requester`].
 #[derive(Clone)]
 pub(super) struct Call(Arc<CallState>);
 
 struct CallState {
-    service: Arc<HttpService>,
+    requester: Requester,
     method: &'static Method,
-    principal: Principal,
     quota_guard: Option<QuotaGuard>,
-    remote_addr: SocketAddr,
     authority: Option<Authority>,
-    id: RequestId,
     deadline: Instant,
     response_memory: Mutex<Option<Reservation>>,
     /// Bytes passed to [`Call::reserve`], and the reservation for those above [`SMALL_BYTES`].
     memory: Mutex<(usize, Option<Reservation>)>,
+}
+
+impl Deref for Call {
+    type Target = Requester;
+
+    fn deref(&self) -> &Requester {
+        &self.0.requester
+    }
 }
 
 impl Call {
@@ -60,13 +62,13 @@ impl Call {
     ) -> Self {
         let host = || ctx.head.headers.get("host")?.as_bytes().try_into().ok();
         Self(Arc::new(CallState {
-            service: ctx.service.clone(),
+            requester: Requester {
+                grpc_path: Some(method.path),
+                ..ctx.requester.clone()
+            },
             method,
-            principal: ctx.principal.clone(),
             authority: ctx.head.uri.authority().cloned().or_else(host),
             quota_guard: ctx.quota_guard.take(),
-            remote_addr: ctx.remote_addr,
-            id: ctx.id.clone(),
             deadline: ctx.started + timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE),
             memory: Mutex::default(),
             response_memory: Mutex::default(),
@@ -79,22 +81,17 @@ impl Call {
         call.ok_or_else(|| Status::internal("the request was not admitted"))
     }
 
-    /// Returns the state that the calls on this worker share.
-    pub(super) fn service(&self) -> &Arc<HttpService> {
-        &self.0.service
-    }
-
     pub(super) fn sender(&self) -> &RequestSender {
-        &self.0.service.sender
+        &self.service.sender
     }
 
     pub(super) fn feeds(&self) -> &Feeds {
-        &self.0.service.feeds
+        &self.service.feeds
     }
 
     /// Returns the token that is cancelled when the router begins to shut down.
     pub(super) fn shutdown(&self) -> &CancellationToken {
-        &self.0.service.shutdown
+        &self.service.shutdown
     }
 
     pub(super) fn method(&self) -> &'static Method {
@@ -107,7 +104,7 @@ impl Call {
     }
 
     pub(super) fn caller(&self) -> PrincipalId {
-        self.0.principal.id()
+        self.principal.id()
     }
 
     /// Returns the deadline for an operation that starts now. In a stream or a call that waits for
@@ -121,7 +118,7 @@ impl Call {
 
     /// Returns the header of a response at `revision`.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
-        let membership = &self.0.service.membership;
+        let membership = &self.service.membership;
         Some(ResponseHeader {
             cluster_id: membership.cluster_id().0,
             member_id: membership.member_id(),
@@ -130,48 +127,10 @@ impl Call {
         })
     }
 
-    /// Returns the client's identity, for authorization and the audit log.
-    pub(super) fn requester(&self) -> Requester<'_> {
-        Requester {
-            principal: &self.0.principal,
-            method: self.0.method.path,
-            from: self.0.remote_addr,
-            request_id: &self.0.id,
-        }
-    }
-
-    /// Checks that the principal may perform `action` on a key. A denial is audited.
-    pub(super) fn authorize_key(&self, action: AccessAction, key: &[u8]) -> Result<(), Status> {
-        Ok(self.requester().authorize(action, AccessTarget::Key(key))?)
-    }
-
-    /// Like [`Self::authorize_key`], for a span. An empty span (`None`) is always allowed.
-    pub(super) fn authorize_span(
-        &self,
-        action: AccessAction,
-        span: Option<&Span>,
-    ) -> Result<(), Status> {
-        let authorize = |span| self.requester().authorize(action, AccessTarget::Span(span));
-        Ok(span.map_or(Ok(()), authorize)?)
-    }
-
-    /// Checks that the principal is an admin.
-    pub(super) fn authorize_admin(&self) -> Result<(), Status> {
-        let requester = self.requester();
-        Ok(requester.authorize(AccessAction::Administer, AccessTarget::Cluster)?)
-    }
-
-    /// Writes the start of a range delete to the audit log.
-    pub(super) fn audit_range_delete(&self, span: &Span) {
-        self.requester().audit_range_delete(span);
-    }
-
     /// Fails if the principal would no longer be admitted.
-    pub(super) fn revalidate(&self) -> Result<(), Status> {
-        let result = self.0.service.authorizer.revalidate(&self.0.principal);
-        let result = result.map_err(Problem::from);
-        result
-            .inspect_err(|problem| self.0.service.record_rejection(problem))
+    pub(super) fn check_credential(&self) -> Result<(), Status> {
+        self.revalidate()
+            .inspect_err(|problem| self.service.record_rejection(problem))
             .map_err(status::not_admitted)
     }
 
@@ -194,20 +153,9 @@ impl Call {
     /// Charges and counts the bytes of a request.
     pub(super) fn record_received(&self, bytes: usize) {
         self.charge_bytes(bytes);
-        self.0
-            .service
+        self.service
             .metrics
             .record_request_bytes(self.0.method.op, bytes);
-    }
-
-    /// Returns the principal's share of a resource.
-    pub(super) fn share(&self, budget: &Budget) -> Budget {
-        budget.share(self.caller())
-    }
-
-    /// Returns the principal's share of the memory for bodies.
-    pub(super) fn memory(&self) -> Budget {
-        self.share(&self.0.service.budget)
     }
 
     /// Reserves `bytes` more memory until the call ends. The first [`SMALL_BYTES`] are free.
@@ -239,31 +187,15 @@ impl Call {
         std::mem::replace(&mut self.0.response_memory.lock(), memory)
     }
 
-    /// Reserves one of the principal's slots for concurrent scans.
-    pub(super) fn reserve_scan(&self) -> Result<Reservation, Status> {
-        Ok(self.0.service.reserve_scan(self.caller())?)
-    }
-
     /// Raises the call's reserved memory to at least `bytes`.
     pub(super) fn reserve_total(&self, bytes: usize) -> Result<(), Status> {
         let reserved = self.0.memory.lock().0;
         self.reserve(bytes.saturating_sub(reserved))
     }
 
-    /// Reserves one of the principal's slots for concurrent watches.
-    pub(super) fn reserve_watch(&self) -> Result<Reservation, Status> {
-        Ok(self.0.service.reserve_watch(self.caller())?)
-    }
-
-    /// Reserves one of a tenant's slots for concurrent transactions.
-    pub(super) fn reserve_txn(&self) -> Result<Option<Reservation>, Status> {
-        let service = &self.0.service;
-        Ok(service.reserve_in_flight(self.caller(), &service.txns, 1)?)
-    }
-
     /// Converts `problem`, and counts it if the memory budget or a quota caused it.
     pub(super) fn reject(&self, problem: Problem) -> Status {
-        self.0.service.record_rejection(&problem);
+        self.service.record_rejection(&problem);
         problem.into()
     }
 }

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::types::limits::{MAX_KEY_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_KEY_BYTES, MAX_TXN_ITEMS};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, HeaderValue, Response, Version};
@@ -33,14 +33,13 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 use self::call::Call;
-pub(super) use self::cluster::ETCD_VERSION;
 use self::methods::{Handler, Kind, Method, Reply};
 use self::streams::{Frames, ResponseStream, Supervisor};
-use super::problem::Problem;
-use super::transport::body::{self, Body, ReceivedBody};
-use super::transport::timeout_io::ConnState;
-use super::{BodyReadLimits, RequestBody, RequestContext};
 use crate::metrics::RequestOp;
+use crate::problem::Problem;
+use crate::request::{RequestBody, RequestContext};
+use crate::transport::body::{Body, ReceivedBody};
+use crate::transport::timeout_io::ConnState;
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
@@ -243,7 +242,7 @@ async fn admit(
     ctx.check_origin()?;
     if method.kind != Kind::Public {
         normalize_token(&mut ctx.head.headers);
-        ctx.admit(conn_state).await?;
+        ctx.admit(conn_state, DEFAULT_DEADLINE).await?;
     }
     // The host check protects plaintext listeners from browsers, which use HTTP/2 only with TLS.
     // gRPC is exempt, because its clients often send another endpoint's name or a placeholder as
@@ -284,18 +283,13 @@ async fn read_body(
         (_, Protocol::Grpc) => limits.bytes + ENVELOPE_BYTES,
         (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
     };
-    let RequestBody::Unread(body) = &mut ctx.body else {
-        return Ok(ReceivedBody::empty());
-    };
-    let received = body::read(body, BodyReadLimits { bytes, ..limits }, &call.memory()).await;
-    ctx.body = received
-        .as_ref()
-        .map_or(RequestBody::Failed, |_| RequestBody::Read);
+
+    let received = ctx.receive(bytes).await;
     let received = received.map_err(|problem| call.reject(problem))?;
-    call.record_received(received.bytes.len());
+    call.charge_bytes(received.bytes.len());
     // The credential may have been revoked while the body was arriving.
     if method.kind != Kind::Public {
-        call.revalidate()?;
+        call.check_credential()?;
     }
     Ok(received)
 }

@@ -20,12 +20,13 @@ use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::http2;
-use super::incoming_body::IncomingBody;
-use super::timeout_io::{ClientInfo, ConnState, ConnTimeouts, TimeoutSocket};
+use super::{handler, http2};
 use crate::auth::conn_quota::ConnOwner;
-use crate::http::{ConnError, HttpService, MAX_HEAD_BYTES};
 use crate::metrics::RejectionReason;
+use crate::request::Service;
+use crate::transport::incoming_body::IncomingBody;
+use crate::transport::timeout_io::{ClientInfo, ConnState, ConnTimeouts, TimeoutSocket};
+use crate::transport::{ConnError, MAX_HEAD_BYTES};
 
 /// Maximum bytes that an HTTP/1 connection buffers in each direction.
 const MAX_BUFFER_BYTES: usize = 128 * 1024;
@@ -49,7 +50,7 @@ pub(crate) struct ConnConfig {
 /// `services` has one entry per worker: its runtime and its service.
 pub(crate) async fn serve(
     listener: Listener,
-    services: impl IntoIterator<Item = (Handle, HttpService)>,
+    services: impl IntoIterator<Item = (Handle, Service)>,
     config: ConnConfig,
     shutdown: CancellationToken,
 ) {
@@ -139,7 +140,7 @@ fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_conne
 /// State shared by the connections of one worker.
 #[derive(Clone)]
 struct ListenerShared {
-    service: Arc<HttpService>,
+    service: Arc<Service>,
     timeouts: ConnTimeouts,
     /// Closes connections gracefully after their in-flight responses.
     shutdown: CancellationToken,
@@ -212,7 +213,8 @@ async fn serve_http1(
 ) -> hyper::Result<()> {
     let service = service_fn(|request: Request<Incoming>| {
         let (head, body) = request.into_parts();
-        let serving = shared.service.serve(
+        let serving = handler::serve(
+            &shared.service,
             head,
             IncomingBody::from_http1(body),
             conn_state,

@@ -17,7 +17,7 @@ use holdfast_grpc::etcdserverpb::{
 };
 use tonic::Status;
 
-use crate::http::grpc::status;
+use crate::etcd::status;
 
 /// Maximum number of comparisons, and of operations in each branch, like etcd's `--max-txn-ops`. A
 /// nested transaction gets its parent's limit minus the length of the parent's longest list.
@@ -29,7 +29,7 @@ const MAX_TOTAL_OPS: usize = 10_000;
 
 /// Returns the keys that etcd's `key` and `range_end` select, or `None` if no valid key is among
 /// them. An empty `range_end` selects only `key`, and a zero byte all keys from `key` on.
-pub(in crate::http::grpc) fn span(key: &Bytes, range_end: &Bytes) -> Option<Span> {
+pub(in crate::etcd) fn span(key: &Bytes, range_end: &Bytes) -> Option<Span> {
     // Truncation does not change how a bound compares with a valid key. The copy keeps a long-lived
     // span from pinning the request's buffer.
     let bound = |bytes: &Bytes| Bytes::copy_from_slice(&bytes[..bytes.len().min(MAX_BOUND_BYTES)]);

@@ -18,10 +18,10 @@ use tonic::{Code, Status};
 
 use super::methods::{Replies, Reply};
 use super::{Call, Outcome, Protocol, Trailers, gateway, status, wire};
-use crate::http::problem::Problem;
-use crate::http::transport::body::{Body, SMALL_BYTES, attach_guard};
-use crate::http::transport::incoming_body::IncomingBody;
-use crate::http::transport::timeout_io::{ConnState, IdleExemption};
+use crate::problem::Problem;
+use crate::transport::body::{Body, SMALL_BYTES, attach_guard};
+use crate::transport::incoming_body::IncomingBody;
+use crate::transport::timeout_io::{ConnState, IdleExemption};
 
 /// Memory in bytes that is charged for each long-lived call. This bounds their number.
 const CALL_BYTES: usize = 8 * 1024;
@@ -76,7 +76,7 @@ impl Supervisor {
 async fn interruption(call: Call, expiry: Option<Instant>) -> Status {
     let shutdown = call.shutdown().child_token();
     loop {
-        let next_check = clock::now() + call.service().keepalive_interval;
+        let next_check = clock::now() + call.service.keepalive_interval;
         let due = expiry.map_or(next_check, |expiry| expiry.min(next_check));
         if clock::timeout_at(due, shutdown.cancelled()).await.is_ok() {
             return status::stopped();
@@ -84,7 +84,7 @@ async fn interruption(call: Call, expiry: Option<Instant>) -> Status {
         if Some(due) == expiry {
             return Status::deadline_exceeded("context deadline exceeded");
         }
-        if let Err(status) = call.revalidate() {
+        if let Err(status) = call.check_credential() {
             return status;
         }
     }
@@ -158,7 +158,7 @@ pub(super) fn throttle(call: Call, frames: Frames) -> Frames {
             if index > 0 {
                 call.throttle().await;
             }
-            call.revalidate().and(frame)
+            call.check_credential().and(frame)
         }
     };
     frames.enumerate().then(admit).boxed()
@@ -219,7 +219,7 @@ impl ResponseStream {
 
     async fn next_chunk(&mut self) -> Result<Option<Bytes>, Status> {
         let result = self.supervisor.run(self.messages.try_next()).await;
-        let result = result.and_then(|message| self.call.revalidate().map(|()| message));
+        let result = result.and_then(|message| self.call.check_credential().map(|()| message));
         let Ok(Some(mut chunk)) = result else {
             self.outcome.code = Some(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
             return result;
@@ -229,7 +229,7 @@ impl ResponseStream {
             chunk = self.append_ready(chunk.into()).await.freeze();
         }
         self.call.charge_bytes(chunk.len());
-        let metrics = &self.call.service().metrics;
+        let metrics = &self.call.service.metrics;
         metrics.record_response_bytes(self.call.method().op, chunk.len());
         Ok(Some(chunk))
     }

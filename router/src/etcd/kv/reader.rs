@@ -17,12 +17,12 @@ use super::request::{Range, single_key};
 use super::selection::{ROW_OVERHEAD_BYTES, Selection};
 use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::RequestError;
-use crate::http::grpc::call::Call;
-use crate::http::problem::{Problem, ProblemCode};
-use crate::http::transport::body::SMALL_BYTES;
+use crate::etcd::call::Call;
 use crate::kv::count::{self, RemainingCount};
 use crate::kv::point::{GetOp, ReadConsistency};
 use crate::kv::scan::{ScanOptions, Scanner};
+use crate::problem::{Problem, ProblemCode};
+use crate::transport::body::SMALL_BYTES;
 
 /// Bytes of keys and values that a request may scan before it needs a scan slot.
 const SMALL_SCAN_BYTES: usize = 64 * 1024;
@@ -153,7 +153,7 @@ impl Reader {
         let owner = self.call.caller();
         let count = match self
             .call
-            .service()
+            .service
             .remaining_counts
             .take(owner, &span, revision)
         {
@@ -173,7 +173,7 @@ impl Reader {
                 revision,
                 count,
             };
-            self.call.service().remaining_counts.insert(remaining_count);
+            self.call.service.remaining_counts.insert(remaining_count);
         }
         Ok(scanned + count)
     }
@@ -184,7 +184,7 @@ impl Reader {
         }
         let (mut total, mut remaining) = (0, Some(span));
         while let Some(span) = remaining {
-            self.call.revalidate()?;
+            self.call.check_credential()?;
             let counted = count::count_next(self.call.sender(), &span, revision, self.deadline);
             let (count, rest) = counted.await.map_err(|error| self.read_error(error))?;
             (total, remaining) = (total + count, rest);
@@ -247,7 +247,7 @@ impl Reader {
             self.acquire_scan_slot().await?;
             max_bytes = MAX_SCAN_PAGE_BYTES;
         }
-        self.call.revalidate()?;
+        self.call.check_credential()?;
         let page = scanner.next_page(self.call.sender(), max_bytes, self.deadline);
         let rows = page.await.map_err(|error| self.read_error(error))?;
         self.scanned_bytes += rows.iter().map(row_bytes).sum::<usize>();
@@ -257,7 +257,7 @@ impl Reader {
     /// Waits for a scan slot, because etcd's clients do not retry a rejection.
     async fn acquire_scan_slot(&mut self) -> Result<(), Status> {
         if self.scan_slot.is_none() && !self.holds_locks {
-            let slots = self.call.share(&self.call.service().scans);
+            let slots = self.call.share(&self.call.service.scans);
             let slot = clock::timeout_at(self.deadline, slots.reserve_when_available(1)).await;
             self.scan_slot = Some(slot.or_else(|_| self.call.reserve_scan())?);
         }

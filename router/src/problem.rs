@@ -2,15 +2,14 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use holdfast_common::http::problem::RETRY_AFTER_SECONDS;
 use holdfast_common::http::query::QueryError;
 use holdfast_common::types::revision::Revision;
 use http::header::{ALLOW, ETAG, HeaderValue};
 use http::{Response, StatusCode};
 
-use super::codec::etag;
-use super::codec::request_id::RequestId;
-use super::transport::body::Body;
+use crate::auth::authorizer::AuthError;
 use crate::dispatch::retry;
 use crate::dispatch::sender::RequestError;
 
@@ -180,24 +179,23 @@ impl Problem {
     }
 
     /// Serializes the problem as a JSON object.
-    pub(crate) fn to_json(&self, request_id: &RequestId) -> Vec<u8> {
-        self.code
-            .describe()
-            .to_json(&self.detail, request_id.as_str())
+    pub(crate) fn to_json(&self, request_id: &str) -> Vec<u8> {
+        self.code.describe().to_json(&self.detail, request_id)
     }
 
     /// Converts the problem into an HTTP response.
-    pub(crate) fn into_response(self, request_id: &RequestId) -> Response<Body> {
-        let (kind, id) = (self.code.describe(), request_id.as_str());
-        let mut response = kind.to_response(&self.detail, id, self.retry_after_seconds);
+    pub(crate) fn into_response(self, request_id: &str) -> Response<Bytes> {
+        let kind = self.code.describe();
+        let mut response = kind.to_response(&self.detail, request_id, self.retry_after_seconds);
         let headers = response.headers_mut();
         if let Some(allow) = self.allow {
             headers.insert(ALLOW, HeaderValue::from_static(allow));
         }
         if let Some(revision) = self.current_revision {
-            headers.insert(ETAG, etag::header(revision));
+            let etag = HeaderValue::try_from(format!("\"{revision}\""));
+            headers.extend(etag.ok().map(|etag| (ETAG, etag)));
         }
-        response.map(Body::full)
+        response
     }
 }
 
@@ -207,10 +205,38 @@ impl From<RequestError> for Problem {
     }
 }
 
+impl From<AuthError> for Problem {
+    fn from(error: AuthError) -> Self {
+        let detail = error.to_string();
+        match error {
+            AuthError::Denied(denied) if denied.is_unauthenticated() => {
+                Self::new(ProblemCode::Unauthenticated, detail)
+            }
+            AuthError::Denied(_) => Self::new(ProblemCode::Forbidden, detail),
+            AuthError::RulesNotLoaded | AuthError::RulesStale => {
+                Self::new(ProblemCode::Unavailable, detail)
+            }
+            AuthError::QuotaExceeded(exceeded) => Self {
+                retry_after_seconds: exceeded.retry_after.as_secs().saturating_add(1),
+                ..Self::new(ProblemCode::LimitExceeded, detail)
+            },
+        }
+    }
+}
+
 impl From<QueryError> for Problem {
     fn from(error: QueryError) -> Self {
         Self::new(ProblemCode::InvalidParameter, error.0)
     }
+}
+
+/// Rejects a value that is longer than `limit` bytes.
+pub(crate) fn check_value_limit(value: &[u8], limit: usize) -> Result<(), Problem> {
+    if value.len() > limit {
+        let detail = format!("value exceeds the limit of {limit} bytes");
+        return Err(Problem::new(ProblemCode::ValueTooLarge, detail));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -237,12 +263,10 @@ mod tests {
     #[test]
     fn unavailable_and_outcome_unknown_are_distinct() {
         let problem = |code| Problem::from(RequestError::new(code, AttemptFailure::NotReady));
-        let unavailable =
-            problem(retry::FailureCode::Unavailable).into_response(&RequestId::from_static("r-1"));
+        let unavailable = problem(retry::FailureCode::Unavailable).into_response("r-1");
         assert_eq!(unavailable.status(), 503);
         assert_eq!(unavailable.headers()[RETRY_AFTER], "1");
-        let unknown = problem(retry::FailureCode::OutcomeUnknown)
-            .into_response(&RequestId::from_static("r-1"));
+        let unknown = problem(retry::FailureCode::OutcomeUnknown).into_response("r-1");
         assert_eq!(unknown.status(), 504);
         assert!(!unknown.headers().contains_key(RETRY_AFTER));
         assert_eq!(problem(retry::FailureCode::Overloaded).code.status(), 429);
@@ -252,8 +276,7 @@ mod tests {
 
     #[test]
     fn json_has_rfc_9457_and_extension_members() {
-        let json = Problem::new(ProblemCode::InvalidKey, "a \"quoted\" word")
-            .to_json(&RequestId::from_static("r-1"));
+        let json = Problem::new(ProblemCode::InvalidKey, "a \"quoted\" word").to_json("r-1");
         let json: serde_json::Value = serde_json::from_slice(&json).expect("valid JSON");
         let expected = serde_json::json!({
             "type": "urn:holdfast:problem:invalid_key",
@@ -269,14 +292,14 @@ mod tests {
 
     #[test]
     fn responses_carry_status_specific_headers() {
-        let id = RequestId::from_static("r-1");
-        let not_allowed = Problem::method_not_allowed("GET, PUT").into_response(&id);
+        let id = "r-1";
+        let not_allowed = Problem::method_not_allowed("GET, PUT").into_response(id);
         assert_eq!(not_allowed.headers()[ALLOW], "GET, PUT");
         assert_eq!(
             not_allowed.headers()[CONTENT_TYPE],
             "application/problem+json"
         );
-        let failed = Problem::precondition_failed(Some(Revision(7))).into_response(&id);
+        let failed = Problem::precondition_failed(Some(Revision(7))).into_response(id);
         assert_eq!(
             (failed.status().as_u16(), &failed.headers()[ETAG]),
             (412, &HeaderValue::from_static("\"7\""))

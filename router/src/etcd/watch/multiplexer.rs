@@ -24,10 +24,10 @@ use tonic::Status;
 use super::to_event;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
-use crate::http::grpc::call::Call;
-use crate::http::grpc::{kv, status};
-use crate::http::problem::Problem;
+use crate::etcd::call::Call;
+use crate::etcd::{kv, status};
 use crate::metrics::WatchGaugeGuard;
+use crate::problem::Problem;
 use crate::watch::{Feed, WatchFilter, Watcher};
 
 /// The watch ID in a response that rejects a new watch, and in a progress response for the whole
@@ -219,7 +219,7 @@ impl Multiplexer {
             feed: watcher.feed(),
             wait: None,
             _permit: permit,
-            _gauge: self.call.service().metrics.track_watch(),
+            _gauge: self.call.service.metrics.track_watch(),
         };
         self.watches.insert(id, state);
         // The new watch may start after the barrier's revision, so restart a pending barrier.
@@ -243,6 +243,7 @@ impl Multiplexer {
             .call
             .authorize_span(AccessAction::Read, Some(&span))
             .and_then(|()| self.call.reserve_watch())
+            .map_err(Status::from)
             .map_err(|it| format!("rpc error: code = {:?} desc = {}", it.code(), it.message()))?;
         let id = match request.watch_id {
             0 => {
@@ -346,7 +347,7 @@ impl Multiplexer {
             state.is_idle = false;
             self.call.replace_response_memory(chunk.memory);
             self.call
-                .service()
+                .service
                 .metrics
                 .record_watch_events(events.len() as u64);
             self.responses.push_back(WatchResponse {

@@ -22,7 +22,7 @@ use super::reader::{Parts, Reader};
 use super::request::{Comparison, Delete, Op, Put, Transaction, single_key};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
-use crate::http::grpc::status;
+use crate::etcd::status;
 use crate::routing::directory::remaining_span;
 use crate::txn::LockedSpans;
 

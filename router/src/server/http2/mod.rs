@@ -22,10 +22,12 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use http::Request;
 
-use super::incoming_body::IncomingBody;
-use super::timeout_io::{ConnState, TimeoutSocket};
-use crate::http::codec::request_id::X_REQUEST_ID;
-use crate::http::{ConnError, HttpService, MAX_HEAD_BYTES};
+use super::handler;
+use crate::request::Service;
+use crate::request::id::X_REQUEST_ID;
+use crate::transport::incoming_body::IncomingBody;
+use crate::transport::timeout_io::{ConnState, TimeoutSocket};
+use crate::transport::{ConnError, MAX_HEAD_BYTES};
 
 /// Maximum number of concurrent streams per connection. A gRPC client uses one connection for all
 /// its watches, lock waits and other calls.
@@ -46,7 +48,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 /// State shared by the requests of one connection.
 pub(crate) struct Http2Connection<'a> {
     /// Service that handles the requests.
-    pub service: &'a Arc<HttpService>,
+    pub service: &'a Arc<Service>,
     /// Client identity and request counters.
     pub conn_state: &'a Arc<ConnState>,
     /// Maximum time to write one chunk of a long response.
@@ -116,7 +118,8 @@ impl Http2Connection<'_> {
     ) -> impl Future<Output = ()> {
         let (head, body) = request.into_parts();
         let body = IncomingBody::from_http2(body, &head.headers);
-        let mut serving = Box::pin(self.service.serve(head, body, self.conn_state, received_at));
+        let serving = handler::serve(self.service, head, body, self.conn_state, received_at);
+        let mut serving = Box::pin(serving);
         async move {
             let mut response = tokio::select! {
                 biased;

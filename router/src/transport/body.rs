@@ -12,15 +12,20 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::security::budget::{Budget, Reservation};
+use http::Response;
+use http::header::{CONTENT_TYPE, HeaderValue};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
 use super::incoming_body::IncomingBody;
 use crate::auth::quota::QuotaGuard;
-use crate::http::problem::{Problem, ProblemCode};
+use crate::problem::{Problem, ProblemCode};
 
 /// Bodies up to this many bytes are not charged to the memory budget. The connection limit bounds
 /// their total.
 pub(crate) const SMALL_BYTES: usize = 16 * 1024;
+
+/// Content type of JSON bodies.
+pub(crate) const JSON: &str = "application/json";
 
 /// Limits for reading a request body.
 #[derive(Clone, Copy, Debug)]
@@ -34,22 +39,12 @@ pub(crate) struct BodyReadLimits {
 }
 
 /// A request body and its memory reservation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ReceivedBody {
     /// Contents of the body.
     pub bytes: Bytes,
     /// Held while the request is served. `None` for small bodies.
     pub reservation: Option<Reservation>,
-}
-
-impl ReceivedBody {
-    /// Returns an empty body.
-    pub(crate) fn empty() -> Self {
-        Self {
-            bytes: Bytes::new(),
-            reservation: None,
-        }
-    }
 }
 
 /// Reads a request body. If the declared length exceeds the size limit or the free memory budget,
@@ -64,7 +59,7 @@ pub(crate) async fn read(
         .declared_len
         .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     if declared_len == Some(0) || body.is_end_stream() {
-        return Ok(ReceivedBody::empty());
+        return Ok(ReceivedBody::default());
     }
     if declared_len.is_some_and(|bytes| bytes > limits.bytes) {
         return Err(too_large(limits.bytes));
@@ -256,6 +251,14 @@ impl Body {
         chunks: impl Stream<Item = Result<Bytes, BodyAborted>> + Send + 'static,
     ) -> Self {
         Self::Stream(chunks.boxed())
+    }
+
+    /// Returns a 200 response with this body.
+    pub(crate) fn respond(self, content_type: &'static str) -> Response<Self> {
+        let mut response = Response::new(self);
+        let content_type = HeaderValue::from_static(content_type);
+        response.headers_mut().insert(CONTENT_TYPE, content_type);
+        response
     }
 
     /// Returns true if the body is streamed or large, so that writing it may take a while.

@@ -51,7 +51,7 @@ impl lease_server::Lease for Services {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let (call, id) = (Call::of(&request)?, lease_id(request.get_ref().id));
-        authorize_write(&call)?;
+        call.authorize_any_write()?;
         let _slot = call.reserve_txn()?;
         lease::revoke(call.sender(), call.caller(), id, call.deadline()).await?;
         // The header is read afterwards, so that its revision includes the deletes. If that fails,
@@ -65,7 +65,7 @@ impl lease_server::Lease for Services {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let call = Call::of(&request)?;
-        authorize_write(&call)?;
+        call.authorize_any_write()?;
         let responses = request.into_inner().map(move |request| {
             let call = call.clone();
             async move { keep_alive(&call, request?.id).await }
@@ -130,7 +130,7 @@ pub(super) async fn grant(
     call: &Call,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
-    authorize_write(call)?;
+    call.authorize_any_write()?;
     let (id, ttl) = (lease_id(request.id), request.ttl.max(MIN_TTL_SECONDS));
     let seconds = ttl.cast_unsigned();
     if seconds > MAX_LEASE_TTL_SECONDS {
@@ -157,13 +157,6 @@ async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Stat
     let (header, lease) = try_join(header(call), renewal.map(if_found)).await?;
     let ttl = lease.map_or(0, |lease| lease.ttl_seconds.cast_signed());
     Ok(LeaseKeepAliveResponse { header, id, ttl })
-}
-
-/// Checks that the principal may write at least one key.
-fn authorize_write(call: &Call) -> Result<(), Status> {
-    let credential = call.requester().principal.credential();
-    let prefix = credential.and_then(|credential| credential.prefixes.first());
-    call.authorize_key(AccessAction::Write, prefix.map_or(&[], Vec::as_slice))
 }
 
 async fn header(call: &Call) -> Result<Option<ResponseHeader>, RequestError> {

@@ -1,0 +1,143 @@
+//! The state that the requests on one worker thread share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_common::env::clock;
+use holdfast_common::security::budget::Budget;
+use tokio_util::sync::CancellationToken;
+
+use super::id::RequestIdGenerator;
+use super::page_size::ForegroundLoad;
+use crate::auth::authorizer::Authorizer;
+use crate::auth::conn_quota::ConnQuota;
+use crate::config::Limits;
+use crate::dispatch::sender::RequestSender;
+use crate::kv::count::RemainingCountCache;
+use crate::membership::Membership;
+use crate::metrics::{RejectionReason, RenderMetrics, RouterMetrics};
+use crate::problem::{Problem, ProblemCode};
+use crate::routing::directory::RoutingTable;
+use crate::transport::body::BodyReadLimits;
+use crate::txn::MAX_IN_FLIGHT_TXNS;
+use crate::watch::Feeds;
+
+/// Maximum number of in-flight operations of all tenants. It equals a store's request limit per
+/// connection, and each tenant gets only a share, so no tenant can exhaust that limit.
+const MAX_IN_FLIGHT_OPS: usize = 65_536;
+
+/// Maximum number of concurrent exports. Each one holds back the compact revision.
+pub(crate) const MAX_EXPORTS: usize = 16;
+
+/// Maximum time without data on a watch response.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// State shared by all requests on one worker.
+pub(crate) struct Service {
+    pub sender: RequestSender,
+    pub routing: Arc<RoutingTable>,
+    pub metrics: Arc<RouterMetrics>,
+    pub render_metrics: RenderMetrics,
+    pub authorizer: Arc<Authorizer>,
+    pub conn_quota: Arc<ConnQuota>,
+    pub request_ids: RequestIdGenerator,
+    pub read_limits: BodyReadLimits,
+    /// Memory for request and response bodies. The router rejects a request that does not fit
+    /// instead of queuing it. Only watches and other gRPC response streams wait for memory.
+    pub budget: Budget,
+    pub operations: Budget,
+    pub txns: Budget,
+    pub scans: Budget,
+    pub remaining_counts: Arc<RemainingCountCache>,
+    pub foreground_load: Arc<ForegroundLoad>,
+    pub exports: Budget,
+    pub watches: Budget,
+    pub feeds: Feeds,
+    pub keepalive_interval: Duration,
+    pub idempotency_window_ms: u64,
+    pub shutdown: CancellationToken,
+    pub membership: Arc<Membership>,
+}
+
+impl Service {
+    /// Creates the service.
+    pub(crate) fn new(
+        sender: RequestSender,
+        routing: Arc<RoutingTable>,
+        metrics: Arc<RouterMetrics>,
+        render_metrics: RenderMetrics,
+        authorizer: Arc<Authorizer>,
+        limits: &Limits,
+        membership: Arc<Membership>,
+    ) -> Self {
+        Self {
+            feeds: Feeds::new(sender.clone_handle()),
+            sender,
+            routing,
+            metrics,
+            render_metrics,
+            authorizer,
+            conn_quota: ConnQuota::new(
+                limits.max_connections,
+                limits.max_connections_per_principal,
+            ),
+            request_ids: RequestIdGenerator::new(),
+            read_limits: BodyReadLimits {
+                bytes: limits.max_value_bytes,
+                idle: Duration::from_millis(limits.body_idle_timeout_ms),
+                total: Duration::from_millis(limits.body_timeout_ms),
+            },
+            budget: Budget::new(limits.max_body_bytes_in_flight),
+            operations: Budget::new(MAX_IN_FLIGHT_OPS),
+            txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
+            scans: Budget::new(limits.max_scans),
+            remaining_counts: Arc::default(),
+            foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
+            exports: Budget::new(MAX_EXPORTS),
+            watches: Budget::new(limits.max_watches),
+            // Send keepalives before an idle watch response would hit the idle timeout.
+            keepalive_interval: KEEPALIVE_INTERVAL
+                .min(Duration::from_millis(limits.idle_timeout_ms) / 3),
+            idempotency_window_ms: limits.idempotency_window_ms,
+            shutdown: membership.shutdown.clone(),
+            membership,
+        }
+    }
+
+    /// Returns the service for worker number `worker`. Limits are shared across all workers.
+    pub(crate) fn for_worker(&self, worker: usize) -> Self {
+        let sender = self.sender.for_worker(worker);
+        Self {
+            feeds: Feeds::new(sender.clone_handle()),
+            sender,
+            routing: self.routing.clone(),
+            metrics: self.metrics.clone(),
+            render_metrics: self.render_metrics.clone(),
+            authorizer: self.authorizer.clone(),
+            conn_quota: self.conn_quota.clone(),
+            request_ids: RequestIdGenerator::new(),
+            read_limits: self.read_limits,
+            budget: self.budget.clone(),
+            operations: self.operations.clone(),
+            txns: self.txns.clone(),
+            scans: self.scans.clone(),
+            remaining_counts: self.remaining_counts.clone(),
+            foreground_load: self.foreground_load.clone(),
+            exports: self.exports.clone(),
+            watches: self.watches.clone(),
+            keepalive_interval: self.keepalive_interval,
+            idempotency_window_ms: self.idempotency_window_ms,
+            shutdown: self.shutdown.clone(),
+            membership: self.membership.clone(),
+        }
+    }
+
+    /// Counts `problem` as a rejection if the memory budget or a quota caused it.
+    pub(crate) fn record_rejection(&self, problem: &Problem) {
+        if *problem == Problem::memory_exhausted() {
+            self.metrics.record_rejection(RejectionReason::Memory);
+        } else if problem.code == ProblemCode::LimitExceeded {
+            self.metrics.record_rejection(RejectionReason::Quota);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Passes each request to the HTTP API or the etcd API, which share the router's port.
+
+use std::sync::Arc;
+
+use holdfast_common::env::clock::Instant;
+use http::Response;
+use http::request::Parts;
+
+use crate::diagnostics::{Recording, timeline};
+use crate::etcd;
+use crate::http::resource::Resource;
+use crate::problem::Problem;
+use crate::request::{RequestContext, Service};
+use crate::transport::body::Body;
+use crate::transport::incoming_body::IncomingBody;
+use crate::transport::timeout_io::ConnState;
+
+/// Serves a request that arrived at `started`. Not an `async fn`, whose future would store the
+/// arguments twice; there is one such future per in-flight request.
+pub(super) fn serve<'a>(
+    service: &'a Arc<Service>,
+    head: Parts,
+    body: Option<IncomingBody>,
+    conn_state: &'a Arc<ConnState>,
+    started: Instant,
+) -> impl Future<Output = Response<Body>> + use<'a> {
+    let response_guard = conn_state.begin_request();
+    let mut ctx = RequestContext::new(service, head, body, conn_state, started);
+    async move {
+        let timeline = ctx.recording.as_ref().map(Recording::timeline);
+        let result = timeline::scope(timeline, dispatch(&mut ctx, conn_state)).await;
+        ctx.drain_small_body().await;
+        // A short response counts as written immediately. With a long one, the request stays in
+        // flight until it is written.
+        ctx.finish(result, conn_state)
+            .map(|body| body.with_guard(response_guard))
+    }
+}
+
+async fn dispatch(
+    ctx: &mut RequestContext<'_>,
+    conn_state: &Arc<ConnState>,
+) -> Result<Response<Body>, Problem> {
+    // The path takes precedence, because a client may store a value with gRPC's content type.
+    let resource = Resource::from_path(ctx.head.uri.path());
+    if matches!(resource, Resource::Unknown)
+        && let Some(protocol) = etcd::Protocol::of(&ctx.head)
+    {
+        return Ok(Box::pin(etcd::handle(ctx, conn_state, protocol)).await);
+    }
+    crate::http::handle(ctx, conn_state, resource).await
+}
