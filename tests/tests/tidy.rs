@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const CRATES: [&str; 10] = [
+const CRATES: [&str; 11] = [
     "common",
+    "common/api",
     "common/grpc",
     "placement",
     "store",

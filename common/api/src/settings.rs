@@ -1,0 +1,122 @@
+//! Live cluster settings: read with `GET /v1/config`, and changed by sending a JSON merge patch to
+//! `PATCH /v1/config`.
+//!
+//! The placement driver also stores these types in its Raft log and snapshots, in a positional
+//! encoding. Adding, removing or reordering a field therefore changes the disk format.
+
+use serde::{Deserialize, Serialize};
+
+/// Settings that can be changed while the cluster runs. Sizes are in bytes, and the name of a
+/// duration gives its unit.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Settings {
+    /// Number of voting replicas per range, 1 to 7. An even number tolerates no more failures than
+    /// the odd number below it.
+    pub replication_factor: u8,
+    /// Size above which a range is split. At least 1 MiB.
+    pub split_bytes: u64,
+    /// Size below which a range is merged with a neighbor, provided that the result is below half
+    /// of `split_bytes`. 0 disables merging.
+    pub merge_bytes: u64,
+    /// Maximum combined request rate, per second, at which two ranges are merged.
+    pub merge_ops_per_second: u64,
+    /// Minimum time for which the bounds of both ranges must be unchanged before they are merged.
+    pub merge_after_ms: u64,
+    /// Interval between store heartbeats, 100 ms to 60 s.
+    pub heartbeat_interval_ms: u64,
+    /// Time without a heartbeat after which a store is suspect and receives no new leaders.
+    pub store_suspect_after_ms: u64,
+    /// Time without a heartbeat after which a store is down and receives no leaders or replicas.
+    pub store_down_after_ms: u64,
+    /// Time that a store can be down before its replicas are replaced.
+    pub store_replace_after_ms: u64,
+    /// Maximum number of running operators.
+    pub max_operators: u32,
+    /// Maximum number of running operators that move data to or from one store.
+    pub max_operators_per_store: u32,
+    /// Operations per second above which a range is split. At least 10.
+    pub split_operations_per_second: u64,
+    /// Bytes read and written per second above which a range is split. At least 64 KiB.
+    pub split_bytes_per_second: u64,
+    /// Time for which a range must exceed a load threshold before it is split.
+    pub split_load_after_ms: u64,
+    /// Per-store rate limit for sending data of moving replicas, in bytes per second: 64 KiB to 1
+    /// TiB.
+    pub move_bytes_per_second: u64,
+    /// Time for which past revisions stay available to reads and watches, 10 s to 30 days.
+    pub history_retention_seconds: u64,
+    /// Store labels such as `zone=a`, most preferred first. A range's leader is placed on a store
+    /// with the first label that matches any of its voters.
+    pub leader_preference: Vec<String>,
+    /// Enables or disables each scheduler.
+    pub schedulers: Schedulers,
+}
+
+/// On/off switch for each scheduler.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Schedulers {
+    /// Adds and removes replicas to maintain the replication factor, and enforces placement rules.
+    pub repair: bool,
+    /// Splits ranges that exceed `split_bytes`.
+    pub split: bool,
+    /// Merges adjacent small, cold ranges.
+    pub merge: bool,
+    /// Balances replicas across stores.
+    pub balance: bool,
+    /// Balances leaders across stores.
+    pub balance_leaders: bool,
+    /// Splits ranges under high load.
+    pub split_by_load: bool,
+    /// Balances load across stores by moving hot ranges.
+    pub hot: bool,
+}
+
+impl Schedulers {
+    /// All schedulers disabled.
+    pub const OFF: Self = Self {
+        repair: false,
+        split: false,
+        merge: false,
+        balance: false,
+        balance_leaders: false,
+        split_by_load: false,
+        hot: false,
+    };
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            replication_factor: 3,
+            split_bytes: 96 << 20,
+            merge_bytes: 16 << 20,
+            merge_ops_per_second: 2,
+            merge_after_ms: 600_000,
+            heartbeat_interval_ms: 1_000,
+            store_suspect_after_ms: 5_000,
+            store_down_after_ms: 30_000,
+            store_replace_after_ms: 600_000,
+            max_operators: 64,
+            max_operators_per_store: 8,
+            split_operations_per_second: 32_000,
+            split_bytes_per_second: 64 << 20,
+            split_load_after_ms: 10_000,
+            move_bytes_per_second: 64 << 20,
+            history_retention_seconds: 600,
+            leader_preference: Vec::new(),
+            schedulers: Schedulers {
+                repair: true,
+                split: true,
+                merge: true,
+                balance: true,
+                balance_leaders: true,
+                split_by_load: true,
+                hot: true,
+            },
+        }
+    }
+}
