@@ -379,7 +379,7 @@ mod tests {
 
     use super::*;
     use crate::cluster::lag::LagTracker;
-    use crate::operator::bootstrap::SYSTEM_RANGE;
+    use crate::operator::SYSTEM_RANGE;
     use crate::tests::mock_cluster::{MockCluster, ROUTER};
 
     fn health_of(cluster: &MockCluster) -> (&'static str, Vec<String>) {

@@ -1,20 +1,18 @@
 //! Tracks stores that claim to belong to the cluster but are unknown to the placement driver, which
 //! means that it has lost its state. Performs no I/O.
 //!
-//! Removed stores stay in the state and get [`Error::UnknownStore`]. If an ID was never allocated,
+//! Removed stores stay in the state and get `Error::UnknownStore`. If an ID was never allocated,
 //! or belongs to another store, the placement driver has no record of what happened, and the store
-//! may hold the only copy of some data. Such a store gets [`Error::StateLost`] and keeps serving.
+//! may hold the only copy of some data. Such a store gets `Error::StateLost` and keeps serving.
 //!
 //! No new store may join while an unknown store is active. It could get an ID that is already in
 //! use, and could be assigned to create the first range a second time.
 
 use std::collections::BTreeMap;
 
-use holdfast_common::proto::placement::Error;
 use holdfast_common::types::ids::StoreId;
 
 use super::view::Millis;
-use crate::fsm::state::{ClusterState, StoreRecord};
 
 /// Time after its last contact for which an unknown store counts as active. The heartbeat interval
 /// can be up to a minute.
@@ -55,24 +53,10 @@ impl UnknownStores {
     }
 }
 
-impl ClusterState {
-    /// Returns the error for a store that is not among the live stores. `is_same_store`
-    /// distinguishes it from another store with the same ID.
-    pub(crate) fn unregistered_store_error(
-        &self,
-        id: StoreId,
-        is_same_store: impl FnOnce(&StoreRecord) -> bool,
-    ) -> Error {
-        if self.stores.get(&id).is_some_and(is_same_store) {
-            Error::UnknownStore(id)
-        } else {
-            Error::StateLost(id)
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use holdfast_common::proto::placement::Error;
+
     use super::*;
     use crate::fsm::command::{Command, PlacementResult};
     use crate::tests::mock_cluster::{MockCluster, register};

@@ -29,11 +29,12 @@ use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
 use crate::cluster::lag::LagTracker;
 use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::execution::step::next_command;
+use crate::execution::{self, OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
 use crate::metrics;
-use crate::operator::progress::{OperatorProgress, check_progress};
-use crate::operator::{Operator, OperatorStatus, bootstrap};
+use crate::operator::{Operator, OperatorStatus};
 use crate::schedule::controller::{ReviewedProposal, SchedulerPass};
 use crate::schedule::{decision, interval, store_load};
 
@@ -400,7 +401,7 @@ fn on_operator_ended(
 
 /// Assigns creation of an initial range to another store if the original has left the cluster.
 async fn reassign_initial_range(member: &Member, leader: &LeaderState) -> Result<(), Error> {
-    let Some(intent) = member.with_view(leader, bootstrap::reassign) else {
+    let Some(intent) = member.with_view(leader, execution::reassign_initial_range) else {
         return Ok(());
     };
     let (reason, now_ms) = (intent.reason.clone(), clock::wall_ms());
@@ -517,9 +518,7 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
             let action = operator
                 .current_step()
                 .filter(|action| !action.creates_empty_range());
-            let Some((store, step)) =
-                action.and_then(|action| action.next_command(operator.range(), view))
-            else {
+            let Some((store, step)) = action.and_then(|_| next_command(operator, view)) else {
                 continue;
             };
             // The store's first heartbeat may reveal that the step comes from rolled-back state.

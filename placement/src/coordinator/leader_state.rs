@@ -23,10 +23,11 @@ use crate::api::LiveStateCache;
 use crate::cluster::heartbeat_chunks::HeartbeatChunks;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
-use crate::operator::presplit::PresplitJobs;
+use crate::execution::step::next_command;
 use crate::schedule::OperatorController;
 use crate::schedule::decision::DecisionLog;
 use crate::schedule::drain_progress::DrainTracker;
+use crate::schedule::presplit::PresplitJobs;
 use crate::stats::heatmap::Heatmap;
 use crate::stats::scrape::history::StatsHistory;
 use crate::stats::slow_requests::SlowRequests;
@@ -285,11 +286,7 @@ impl LeaderState {
     /// Returns the operator steps and replica repairs that `store` should execute now.
     fn due_steps(&self, store: StoreId, view: &ClusterView<'_>) -> Vec<Step> {
         let running = view.state.operators.running();
-        let due = running.filter_map(|operator| {
-            operator
-                .current_step()?
-                .next_command(operator.range(), view)
-        });
+        let due = running.filter_map(|operator| next_command(operator, view));
         let planned = due.filter(|(to, _)| *to == store).map(|(_, step)| step);
         let scheduling = self.scheduling.lock();
         planned

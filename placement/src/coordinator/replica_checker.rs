@@ -23,7 +23,8 @@ use holdfast_common::types::range::{Descriptor, Role};
 
 use crate::cluster::reports::StoreReport;
 use crate::cluster::view::{ClusterView, Millis, StoreHealth};
-use crate::operator::step::{change_voters_command, voter_ids};
+use crate::execution::step::change_voters_command;
+use crate::operator::step::voter_ids;
 
 /// Time for which an anomaly must persist before it is repaired. Reports of different stores are
 /// taken at different times, so they can disagree briefly.

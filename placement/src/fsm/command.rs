@@ -17,16 +17,15 @@ use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::member_slot::MemberSlot;
+use super::plan::{self, IdAllocator, bootstrap};
 use super::rollback::ClusterConfig;
 use super::rules::{Rule, RuleError, Rules};
 use super::settings::Settings;
 use super::state::{
     BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, StoreIntent, StoreRecord,
 };
-use crate::operator::plan::{self, IdAllocator};
-use crate::operator::recover::is_irrevocable;
 use crate::operator::{
-    Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, bootstrap,
+    FIRST_RANGE, Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, SYSTEM_RANGE,
 };
 
 /// Maximum number of IDs per allocation.
@@ -511,6 +510,39 @@ impl ClusterState {
         allowed
     }
 
+    /// Marks a store as lost. Its replicas stay in the map until they are replaced. Its name and
+    /// data directory are released immediately, so a process that starts with them is a new store.
+    fn mark_store_lost(
+        &mut self,
+        id: StoreId,
+        directory_id: u64,
+        changes: &mut StateChanges,
+    ) -> bool {
+        let store = self.stores.get_mut(&id);
+        let Some(store) =
+            store.filter(|store| store.is_alive() && store.directory_id == directory_id)
+        else {
+            return false;
+        };
+        store.intent = StoreIntent::Lost;
+        changes.stores.push(id);
+        true
+    }
+
+    /// Returns the error for a store that is not among the live stores. `is_same_store`
+    /// distinguishes it from another store with the same ID.
+    pub(crate) fn unregistered_store_error(
+        &self,
+        id: StoreId,
+        is_same_store: impl FnOnce(&StoreRecord) -> bool,
+    ) -> Error {
+        if self.stores.get(&id).is_some_and(is_same_store) {
+            Error::UnknownStore(id)
+        } else {
+            Error::StateLost(id)
+        }
+    }
+
     /// Marks an earlier store with the name of the adoptable store `id` as lost. A name is reused
     /// only after its store has left the cluster, and a rollback can lose the record of that.
     fn retire_predecessor(&mut self, id: StoreId, name: &str, changes: &mut StateChanges) {
@@ -572,7 +604,7 @@ impl ClusterState {
             return;
         }
         changes.scheduling = true;
-        for range in [bootstrap::FIRST_RANGE, bootstrap::SYSTEM_RANGE] {
+        for range in [FIRST_RANGE, SYSTEM_RANGE] {
             // The range's replica gets the next ID.
             self.next_ids.range_or_replica = range.0 + 1;
             let intent = bootstrap::intent(range, on, "first store registered".to_owned());
@@ -621,7 +653,7 @@ impl ClusterState {
         now_ms: u64,
     ) -> Result<OperatorId, PlanError> {
         let running = self.operators.len_for_limit();
-        let is_limited = !is_irrevocable(&intent.kind);
+        let is_limited = !intent.kind.is_irrevocable();
         if is_limited && running >= self.settings.max_operators as usize {
             return Err(PlanError::TooManyOperators(running));
         }

@@ -16,7 +16,6 @@ use tokio::sync::watch;
 
 use super::command::StateChanges;
 use super::state::ClusterState;
-use crate::cluster::reports::StoreReports;
 
 /// Capacity of the ring buffer.
 const MAX_CHANGES: usize = 16_384;
@@ -234,14 +233,19 @@ pub struct MapPage {
 }
 
 impl MapPage {
-    /// Returns the event, with the current routes of its ranges.
-    pub fn into_event(self, state: &ClusterState, reports: &StoreReports) -> MapEvent {
+    /// Returns the event, with the current routes of its ranges. `leader` looks up the store that
+    /// leads a range.
+    pub fn into_event(
+        self,
+        state: &ClusterState,
+        leader: impl Fn(RangeId) -> Option<StoreId>,
+    ) -> MapEvent {
         let mut event = self.event;
         for id in self.ranges {
             match state.map.get(id) {
                 Some(descriptor) => event.ranges.push(RangeRoute {
                     descriptor: descriptor.clone(),
-                    leader: reports.leader(id).map(|leader| leader.store),
+                    leader: leader(id),
                 }),
                 None => event.removed_ranges.push(id),
             }
@@ -298,7 +302,9 @@ mod tests {
     fn resolve(pages: Vec<MapPage>, cluster: &MockCluster) -> Vec<MapEvent> {
         pages
             .into_iter()
-            .map(|page| page.into_event(&cluster.state, &cluster.reports))
+            .map(|page| {
+                page.into_event(&cluster.state, |id| Some(cluster.reports.leader(id)?.store))
+            })
             .collect()
     }
 

@@ -10,7 +10,6 @@ use super::rules::Rules;
 use super::settings::Settings;
 use super::state::{ClusterState, IdCounters, RestoreRecord};
 use crate::operator::OperatorStatus;
-use crate::operator::recover::is_irrevocable;
 
 /// IDs skipped beyond those that a store has seen. Other stores may have seen later ones.
 const SKIPPED_IDS: IdWatermarks = IdWatermarks {
@@ -102,7 +101,7 @@ impl ClusterState {
 
         // These operators were planned for an old range map, possibly with IDs that are in use.
         let running = self.operators.running();
-        let outdated = running.filter(|operator| !is_irrevocable(&operator.intent.kind));
+        let outdated = running.filter(|operator| !operator.intent.kind.is_irrevocable());
         for id in outdated.map(|operator| operator.id).collect::<Vec<_>>() {
             let reason = "the placement driver's disk was rolled back".to_owned();
             self.operators

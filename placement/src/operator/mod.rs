@@ -1,30 +1,48 @@
 //! Operators: planned changes to a range, each a sequence of steps (as in TiKV's PD). Performs no
 //! I/O.
 //!
-//! An operator is planned when it starts ([`plan`]), as part of the replicated state. Its IDs are
-//! therefore allocated atomically with it, and a new placement leader resumes where the previous
-//! one stopped. Each [`OperatorStep`] defines the command to send to a store and the condition that
-//! shows completion ([`step`]); sending a command never counts as completing it. [`progress`] uses
-//! the stores' reports to decide whether an operator waits, advances or ends.
+//! An operator is [planned](crate::fsm::plan) when it starts, as part of the replicated state. Its
+//! IDs are therefore allocated atomically with it, and a new placement leader resumes where the
+//! previous one stopped. The leader [executes](crate::execution) one step at a time.
+//!
+//! # Example
+//! A range has voters 11, 12 and 13 on stores 1, 2 and 3. `MoveReplica { from: 1, to: 4 }`
+//! allocates replica ID 14 and plans five steps:
+//!
+//! ```text
+//! step                  sent to   done when                         voters     learners
+//! CreateReplica 14      store 4   store 4 reports the replica       11 12 13
+//! AddLearner 14         leader    the map lists it                  11 12 13   14
+//! CatchUp 14            -         the leader reports a small lag    11 12 13   14
+//! ChangeVoters +14 -11  leader    the map shows the final voters    12 13 14
+//! DestroyReplica 11     store 1   store 1 no longer reports it      12 13 14
+//! ```
+//!
+//! The replica is created first because no Raft message creates one. It catches up as a learner so
+//! that no quorum waits for its snapshot. One joint change swaps the voters, so the range never has
+//! fewer than three. If replica 11 is the leader, `ChangeVoters` first transfers leadership.
+//!
+//! An operator that ends early is not undone. The repair scheduler removes a leftover learner, and
+//! the replica checker completes a joint configuration and destroys orphan replicas.
 
-pub mod bootstrap;
-pub mod plan;
-pub mod presplit;
-pub mod progress;
-pub mod recover;
 pub mod step;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use holdfast_common::proto::recovery::LogEnd;
 use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
-use holdfast_common::types::key::Key;
-use holdfast_common::types::range::{Descriptor, Replica, Role};
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use serde::{Deserialize, Serialize};
 
-pub use self::plan::PlanError;
-pub use self::recover::RecoverySpec;
-use self::recover::is_irrevocable;
 pub use self::step::OperatorStep;
+
+/// ID of the first user range.
+pub const FIRST_RANGE: RangeId = RangeId(1);
+
+/// ID of the system range. It is fixed, so that a recreated system range is a later generation of
+/// the old one even if the placement driver has lost its state.
+pub const SYSTEM_RANGE: RangeId = RangeId(3);
 
 /// Number of finished operators retained.
 pub const MAX_HISTORY: usize = 500;
@@ -133,7 +151,30 @@ pub struct ReplicaMove {
     pub to: StoreId,
 }
 
+/// Parameters of an unsafe recovery.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoverySpec {
+    /// The most up-to-date survivor. It has no ID if no replica survived; the range is then
+    /// recreated empty on the given store.
+    pub survivor: Replica,
+    /// End of the survivor's Raft log.
+    pub log_end: LogEnd,
+    /// The stores that are permanently lost.
+    pub lost_stores: Vec<StoreId>,
+    /// The part of its span that the range keeps.
+    pub span: Span,
+    /// The highest epoch of any survivor or of the range map. Its bounds version is at least that
+    /// of the range that owns the following keys.
+    pub max_epoch: Epoch,
+}
+
 impl OperatorKind {
+    /// Returns true if the operator must run to completion, because its command may have been
+    /// executed without being reported yet.
+    pub fn is_irrevocable(&self) -> bool {
+        matches!(self, Self::CreateFirst { .. } | Self::Recover(_))
+    }
+
     /// Returns the name used in the admin API and in metrics.
     pub fn name(&self) -> &'static str {
         match self {
@@ -161,6 +202,29 @@ impl OperatorKind {
         "recover",
         "scatter",
     ];
+}
+
+/// The reason why an operator was not started.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum PlanError {
+    /// The range is not in the range map.
+    #[error("range {0} not found")]
+    NoSuchRange(RangeId),
+    /// The store is not a cluster member.
+    #[error("store {0} not found")]
+    NoSuchStore(StoreId),
+    /// Another operator is running on the range.
+    #[error("operator {1} is already running on range {0}")]
+    RangeBusy(RangeId, OperatorId),
+    /// The limit on running operators is reached.
+    #[error("operator limit reached: {0} operators are running")]
+    TooManyOperators(usize),
+    /// The change does not apply to the system range.
+    #[error("range {0} is the system range (the sequencer), which cannot be split or merged")]
+    SystemRange(RangeId),
+    /// The state of the range or store does not allow the change.
+    #[error("{0}")]
+    Conflict(String),
 }
 
 /// The status of an operator.
@@ -246,6 +310,14 @@ impl Operator {
         range
     }
 
+    /// Returns the store and epoch that a recovery operator has chosen.
+    pub(crate) fn chosen_survivor(&self) -> Option<(StoreId, Epoch)> {
+        self.steps.iter().find_map(|step| match step {
+            OperatorStep::Recover { store, request } => Some((*store, request.epoch)),
+            _ => None,
+        })
+    }
+
     /// Returns the stores that the operator moves data to or from.
     pub fn affected_stores(&self) -> impl Iterator<Item = StoreId> {
         self.steps.iter().filter_map(|step| match step {
@@ -283,7 +355,7 @@ impl Operators {
     pub fn len_for_limit(&self) -> usize {
         let limited = self
             .running()
-            .filter(|operator| !is_irrevocable(&operator.intent.kind));
+            .filter(|operator| !operator.intent.kind.is_irrevocable());
         limited.count()
     }
 
@@ -340,6 +412,3 @@ impl Operators {
         true
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -18,8 +18,7 @@ use holdfast_common::types::range::{Descriptor, Replica};
 
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
-use crate::fsm::command::{Command, PlacementResult, StateChanges, unexpected_result};
-use crate::fsm::state::{ClusterState, StoreIntent};
+use crate::fsm::command::{Command, PlacementResult, unexpected_result};
 
 /// Time within which a store must respond to count towards a quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -148,33 +147,13 @@ fn is_needed_for_quorum(
     has_voter && 2 * others.count() <= range.voters().count()
 }
 
-impl ClusterState {
-    /// Marks a store as lost. Its replicas stay in the map until they are replaced. Its name and
-    /// data directory are released immediately, so a process that starts with them is a new store.
-    pub(crate) fn mark_store_lost(
-        &mut self,
-        id: StoreId,
-        directory_id: u64,
-        changes: &mut StateChanges,
-    ) -> bool {
-        let store = self.stores.get_mut(&id);
-        let Some(store) =
-            store.filter(|store| store.is_alive() && store.directory_id == directory_id)
-        else {
-            return false;
-        };
-        store.intent = StoreIntent::Lost;
-        changes.stores.push(id);
-        true
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use holdfast_common::proto::placement::{RegisterRequest, RegisterResponse};
     use holdfast_common::types::ids::ClusterId;
 
     use super::*;
+    use crate::fsm::state::StoreIntent;
     use crate::schedule::Scheduler;
     use crate::schedule::repair::RepairReplicas;
     use crate::tests::mock_cluster::{MockCluster, register};

@@ -17,9 +17,7 @@ use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 
 use crate::cluster::view::{ClusterView, StoreHealth};
-use crate::operator::RecoverySpec;
-use crate::operator::bootstrap::SYSTEM_RANGE;
-use crate::operator::recover::chosen_survivor;
+use crate::operator::{Operator, RecoverySpec, SYSTEM_RANGE};
 
 /// Generations that a sequencer skips if its last one is unknown. Stores have no trace of a
 /// generation in which they applied no write.
@@ -195,7 +193,7 @@ pub fn plan_sequencer(
         .state
         .operators
         .on_range(SYSTEM_RANGE)
-        .and_then(chosen_survivor)
+        .and_then(Operator::chosen_survivor)
         .is_some();
     if is_recovering
         || matches!(
@@ -371,7 +369,9 @@ fn check_in_progress(
     view: &ClusterView<'_>,
 ) -> Option<RecoveryDecision> {
     let operator = view.state.operators.on_range(range.id)?;
-    let (store, _) = chosen_survivor(operator).filter(|(store, _)| !lost.contains(store))?;
+    let (store, _) = operator
+        .chosen_survivor()
+        .filter(|(store, _)| !lost.contains(store))?;
     Some(RecoveryDecision::Blocked(format!(
         "operator {} is already recovering it on store {store}",
         operator.id

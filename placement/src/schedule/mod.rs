@@ -17,6 +17,7 @@ mod hot;
 pub mod interval;
 mod merge;
 pub mod precheck;
+pub mod presplit;
 pub(crate) mod repair;
 mod rules;
 mod scatter;

@@ -14,8 +14,7 @@ use super::{MAX_PROPOSALS, Proposal, Scheduler, StoreScore, limit_proposals};
 use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
 use crate::fsm::settings::Settings;
 use crate::fsm::state::{StoreIntent, StoreRecord};
-use crate::operator::OperatorKind;
-use crate::operator::bootstrap::SYSTEM_RANGE;
+use crate::operator::{OperatorKind, SYSTEM_RANGE};
 
 /// The smallest number of voters that tolerates a failure.
 const FAULT_TOLERANT_VOTERS: usize = 3;

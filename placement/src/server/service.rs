@@ -630,8 +630,11 @@ async fn stream_map_changes(
         // An ordinary update has one page, and must not wait behind other watchers' full maps.
         let is_bulk = pages.len() > 1;
         for page in pages {
-            let build =
-                || member.with_view(leader, |view| page.into_event(view.state, view.reports));
+            let build = || {
+                member.with_view(leader, |view| {
+                    page.into_event(view.state, |id| Some(view.reports.leader(id)?.store))
+                })
+            };
             let event = if is_bulk {
                 leader.bulk_work.run(build).await
             } else {

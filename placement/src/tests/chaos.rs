@@ -18,8 +18,9 @@ use super::mock_cluster::MockCluster;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::coordinator::replica_checker::ReplicaChecker;
+use crate::execution::step::next_command;
+use crate::execution::{OperatorProgress, check_progress};
 use crate::fsm::command::Command;
-use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus};
 use crate::schedule::OperatorController;
 
@@ -235,11 +236,7 @@ impl ChaosTest {
             self.leader_since,
         );
         let operators = view.state.operators.running();
-        let planned = operators.filter_map(|operator| {
-            operator
-                .current_step()?
-                .next_command(operator.range(), &view)
-        });
+        let planned = operators.filter_map(|operator| next_command(operator, &view));
         let corrections = (1..=STORES).flat_map(|store| {
             self.checker
                 .pending_steps(StoreId(store))

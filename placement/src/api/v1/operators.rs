@@ -15,7 +15,6 @@ use crate::api::query::Query;
 use crate::api::{LeaderContext, json, query};
 use crate::coordinator::event_loop;
 use crate::fsm::command::{Command, PlacementResult};
-use crate::operator::recover::is_irrevocable;
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError};
 
 /// Maximum time to wait for an operator to end.
@@ -77,7 +76,7 @@ pub(crate) async fn cancel(
             operator.status.name()
         )));
     }
-    if is_irrevocable(&operator.intent.kind) {
+    if operator.intent.kind.is_irrevocable() {
         return Err(Problem::conflict(format!(
             "operator {id} cannot be cancelled: its change may already have been applied"
         )));

@@ -17,8 +17,9 @@ use super::operators::{self, start_and_respond};
 use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{LeaderContext, query};
-use crate::operator::presplit::PresplitProgress;
-use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus, presplit};
+use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus};
+use crate::schedule::presplit;
+use crate::schedule::presplit::PresplitProgress;
 use crate::schedule::scatter;
 
 /// Maximum number of keys per request.

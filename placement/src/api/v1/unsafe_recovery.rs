@@ -26,8 +26,7 @@ use crate::api::problem::Problem;
 use crate::api::query::Query;
 use crate::api::{LeaderContext, json, query};
 use crate::cluster::view::StoreHealth;
-use crate::operator::bootstrap::SYSTEM_RANGE;
-use crate::operator::{OperatorIntent, OperatorKind};
+use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE};
 use crate::recovery::unsafe_recovery::{
     RangeAssessment, RecoveryDecision, SurvivorReports, affected_ranges, assess, check_lost_stores,
     plan_empty_ranges, plan_sequencer,

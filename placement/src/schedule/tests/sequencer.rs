@@ -6,7 +6,7 @@ use super::convergence::set_intent;
 use crate::cluster::view::RangeHealth;
 use crate::fsm::command::Command;
 use crate::fsm::state::StoreIntent;
-use crate::operator::bootstrap::{FIRST_RANGE, SYSTEM_RANGE};
+use crate::operator::{FIRST_RANGE, SYSTEM_RANGE};
 use crate::schedule::precheck::plan_evacuation;
 use crate::tests::mock_cluster::{MockCluster, register};
 

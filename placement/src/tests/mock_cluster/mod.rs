@@ -13,12 +13,13 @@ use holdfast_common::types::range::Descriptor;
 pub(crate) use self::stores::MockStores;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
+use crate::execution::step::next_command;
+use crate::execution::{OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult, StateChanges};
 use crate::fsm::state::{ClusterState, MemberRecord};
-use crate::operator::bootstrap::{FIRST_RANGE, SYSTEM_RANGE};
-use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::{
-    Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, RecoverySpec,
+    FIRST_RANGE, Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, RecoverySpec,
+    SYSTEM_RANGE,
 };
 use crate::schedule::OperatorController;
 
@@ -220,9 +221,7 @@ impl MockCluster {
             }
         }
         for operator in self.state.operators.running().cloned().collect::<Vec<_>>() {
-            let command = operator
-                .current_step()
-                .and_then(|step| step.next_command(operator.range(), &self.view()));
+            let command = next_command(&operator, &self.view());
             if let Some((store, step)) = command {
                 trace.push(format!("store {store}: {}", describe(&step)));
                 self.stores.execute(store, step);

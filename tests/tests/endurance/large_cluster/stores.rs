@@ -19,7 +19,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_placement::fsm::command::MAX_ID_BLOCK;
-use holdfast_placement::operator::bootstrap::SYSTEM_RANGE;
+use holdfast_placement::operator::SYSTEM_RANGE;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;

@@ -4,38 +4,17 @@
 //! state, so every member produces the same plan. State that only the placement leader has (range
 //! leaders, store liveness) is consulted when the steps are executed.
 
+pub mod bootstrap;
+mod recover;
+
 use holdfast_common::proto::placement::VoterChange;
-use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
-use serde::{Deserialize, Serialize};
 
-use super::step::voter_ids;
-use super::{OperatorKind, OperatorStep, ReplicaMove, bootstrap, recover};
 use crate::fsm::state::{ClusterState, StoreIntent};
-
-/// The reason why an operator was not started.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum PlanError {
-    /// The range is not in the range map.
-    #[error("range {0} not found")]
-    NoSuchRange(RangeId),
-    /// The store is not a cluster member.
-    #[error("store {0} not found")]
-    NoSuchStore(StoreId),
-    /// Another operator is running on the range.
-    #[error("operator {1} is already running on range {0}")]
-    RangeBusy(RangeId, OperatorId),
-    /// The limit on running operators is reached.
-    #[error("operator limit reached: {0} operators are running")]
-    TooManyOperators(usize),
-    /// The change does not apply to the system range.
-    #[error("range {0} is the system range (the sequencer), which cannot be split or merged")]
-    SystemRange(RangeId),
-    /// The state of the range or store does not allow the change.
-    #[error("{0}")]
-    Conflict(String),
-}
+use crate::operator::step::voter_ids;
+use crate::operator::{OperatorKind, OperatorStep, PlanError, ReplicaMove};
 
 /// Allocates the IDs that a plan needs.
 pub trait IdAllocator {

@@ -1,7 +1,18 @@
-//! Operator progress check: decides whether an operator waits, advances or ends.
+//! Execution of operators: decides from the stores' reports which command to send, and whether an
+//! operator waits, advances or ends. Performs no I/O.
+//!
+//! Sending a command never counts as completing a step. Only the range map and the reports do, so
+//! commands may be lost or repeated, and a new placement leader needs no record of what was sent.
 
-use super::{Operator, OperatorStatus};
+pub mod step;
+#[cfg(test)]
+mod tests;
+
+use holdfast_common::types::range::Descriptor;
+
 use crate::cluster::view::{ClusterView, Millis};
+use crate::fsm::plan::bootstrap;
+use crate::operator::{Operator, OperatorIntent, OperatorStatus};
 
 /// Time for which a step waits for a store that seems to have stopped. The store may have just
 /// restarted and not sent a heartbeat yet.
@@ -30,19 +41,17 @@ pub fn check_progress(
     let Some(step) = operator.current_step() else {
         return OperatorProgress::Wait;
     };
-    if step.is_done(operator.range(), view) {
+    let range = operator.range();
+    if step::is_done(step, range, view) {
         return OperatorProgress::Advance;
     }
     let elapsed = view.now.saturating_sub(step_started);
-    let outage = || {
-        step.outage_reason(operator.range(), view)
-            .filter(|_| elapsed >= OUTAGE_GRACE_MS)
-    };
-    if let Some(reason) = step.failure_reason(operator.range(), view).or_else(outage) {
+    let outage = || step::outage_reason(step, range, view).filter(|_| elapsed >= OUTAGE_GRACE_MS);
+    if let Some(reason) = step::failure_reason(step, range, view).or_else(outage) {
         return OperatorProgress::End(OperatorStatus::Failed(format!("{}: {reason}", step.name())));
     }
     let timeout = step.timeout();
-    match timeout.map(|timeout| timeout + step.transfer_allowance(operator.range(), view)) {
+    match timeout.map(|timeout| timeout + step::transfer_allowance(step, range, view)) {
         Some(timeout) if u128::from(elapsed) > timeout.as_millis() => {
             OperatorProgress::End(OperatorStatus::TimedOut(format!(
                 "{} timed out after {} s",
@@ -52,4 +61,14 @@ pub fn check_progress(
         }
         _ => OperatorProgress::Wait,
     }
+}
+
+/// Returns the intent to create an initial range on another store, if the chosen store left the
+/// cluster without reporting it.
+pub fn reassign_initial_range(view: &ClusterView<'_>) -> Option<OperatorIntent> {
+    let (range, departed) = bootstrap::abandoned_range(view.state)?;
+    let descriptor = Descriptor::unknown(range);
+    let on = view.candidates(&descriptor).next()?.id;
+    let reason = format!("store {departed} left the cluster without reporting range {range}");
+    Some(bootstrap::intent(range, on, reason))
 }

@@ -5,33 +5,14 @@
 //! cancelled. Only a recovery that declares the chosen survivor's store lost can supersede it, in a
 //! later generation.
 
-use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
+use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::proto::sequencer::MAX_GENERATION;
-use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
-use holdfast_common::types::key::Span;
-use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
-use serde::{Deserialize, Serialize};
+use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::plan::IdAllocator;
-use super::{Operator, OperatorKind, OperatorStep, PlanError};
+use super::IdAllocator;
 use crate::fsm::state::ClusterState;
-
-/// Parameters of an unsafe recovery.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RecoverySpec {
-    /// The most up-to-date survivor. It has no ID if no replica survived; the range is then
-    /// recreated empty on the given store.
-    pub survivor: Replica,
-    /// End of the survivor's Raft log.
-    pub log_end: LogEnd,
-    /// The stores that are permanently lost.
-    pub lost_stores: Vec<StoreId>,
-    /// The part of its span that the range keeps.
-    pub span: Span,
-    /// The highest epoch of any survivor or of the range map. Its bounds version is at least that
-    /// of the range that owns the following keys.
-    pub max_epoch: Epoch,
-}
+use crate::operator::{OperatorStep, PlanError, RecoverySpec};
 
 /// Plans a recovery. It supersedes any operator running on the range, except a recovery from
 /// another survivor whose store is not lost.
@@ -65,7 +46,7 @@ pub(super) fn plan(
     }
     let mut max_epoch = descriptor.epoch.max(recovery.max_epoch);
     if let Some(previous) = state.operators.on_range(range)
-        && let Some((store, epoch)) = chosen_survivor(previous)
+        && let Some((store, epoch)) = previous.chosen_survivor()
     {
         if !recovery.lost_stores.contains(&store) {
             return Err(PlanError::RangeBusy(range, previous.id));
@@ -93,21 +74,4 @@ pub(super) fn plan(
         store: to.store,
         request: Box::new(request),
     }])
-}
-
-/// Returns the store and epoch that a recovery operator has chosen.
-pub(crate) fn chosen_survivor(operator: &Operator) -> Option<(StoreId, Epoch)> {
-    operator.steps.iter().find_map(|step| match step {
-        OperatorStep::Recover { store, request } => Some((*store, request.epoch)),
-        _ => None,
-    })
-}
-
-/// Returns true if an operator must run to completion, because its command may have been executed
-/// without being reported yet.
-pub fn is_irrevocable(kind: &OperatorKind) -> bool {
-    matches!(
-        kind,
-        OperatorKind::CreateFirst { .. } | OperatorKind::Recover(_)
-    )
 }

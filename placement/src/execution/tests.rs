@@ -1,13 +1,13 @@
 //! End-to-end operator tests, which check the sequence of commands sent to the stores.
 
 use holdfast_common::proto::placement::{Step, StoreStopping, VoterChange};
-use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::Role;
 
 use crate::cluster::view::StoreHealth;
+use crate::execution::{OperatorProgress, check_progress};
 use crate::fsm::command::Command;
-use crate::operator::progress::{OperatorProgress, check_progress};
 use crate::operator::*;
 use crate::tests::mock_cluster::MockCluster;
 
@@ -414,12 +414,15 @@ fn removed_leader_transfers_to_least_lagging_voter() {
     for _ in 0..10 {
         cluster.heartbeats();
     }
-    let command = OperatorStep::ChangeVoters(VoterChange {
-        from: Vec::new(),
-        promote: Vec::new(),
-        remove: vec![leader],
-    })
-    .next_command(RangeId(1), &cluster.view());
+    let command = super::step::change_voters_command(
+        RangeId(1),
+        &VoterChange {
+            from: Vec::new(),
+            promote: Vec::new(),
+            remove: vec![leader],
+        },
+        &cluster.view(),
+    );
     let to_store_3 = Step::TransferLeader {
         range: RangeId(1),
         to: ReplicaId(4),

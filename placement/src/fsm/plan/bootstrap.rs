@@ -28,17 +28,11 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
-use super::plan::IdAllocator;
-use super::{Operator, OperatorIntent, OperatorKind, OperatorStep, PlanError};
-use crate::cluster::view::ClusterView;
+use super::IdAllocator;
 use crate::fsm::state::{ClusterState, StoreRecord};
-
-/// ID of the first user range.
-pub const FIRST_RANGE: RangeId = RangeId(1);
-
-/// ID of the system range. It is fixed, so that a recreated system range is a later generation of
-/// the old one even if the placement driver has lost its state.
-pub const SYSTEM_RANGE: RangeId = RangeId(3);
+use crate::operator::{
+    Operator, OperatorIntent, OperatorKind, OperatorStep, PlanError, SYSTEM_RANGE,
+};
 
 /// The operator's source, as shown in the operator list.
 const SOURCE: &str = "bootstrap";
@@ -60,20 +54,14 @@ pub fn intent(range: RangeId, on: StoreId, reason: String) -> OperatorIntent {
     }
 }
 
-/// Returns the intent to create an initial range on another store, if the chosen store left the
-/// cluster without reporting it.
-pub fn reassign(view: &ClusterView<'_>) -> Option<OperatorIntent> {
-    let running = view.state.operators.running();
-    let mut running = running.filter(|operator| may_create(view.state, operator.range()));
-    let (range, departed) = running.find_map(|operator| {
-        let target =
-            bootstrap_target(operator).filter(|target| !is_member(view.state, target.store))?;
+/// Returns an initial range whose store left the cluster without reporting it, and that store.
+pub fn abandoned_range(state: &ClusterState) -> Option<(RangeId, StoreId)> {
+    let running = state.operators.running();
+    let mut running = running.filter(|operator| may_create(state, operator.range()));
+    running.find_map(|operator| {
+        let target = bootstrap_target(operator).filter(|target| !is_member(state, target.store))?;
         Some((operator.range(), target.store))
-    })?;
-    let descriptor = Descriptor::unknown(range);
-    let on = view.candidates(&descriptor).next()?.id;
-    let reason = format!("store {departed} left the cluster without reporting range {range}");
-    Some(intent(range, on, reason))
+    })
 }
 
 /// Returns true if the range map may accept a reported range. It accepts an initial range only from
@@ -180,6 +168,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::execution::reassign_initial_range;
     use crate::fsm::command::{Command, PlacementResult};
     use crate::operator::OperatorStatus;
     use crate::tests::mock_cluster::{MockCluster, register};
@@ -241,7 +230,7 @@ mod tests {
         let mut cluster = bootstrapping_cluster(3);
         cluster.run();
         assert_eq!(
-            reassign(&cluster.view()),
+            reassign_initial_range(&cluster.view()),
             None,
             "the store may have created the range and may come back"
         );
@@ -252,15 +241,16 @@ mod tests {
         );
 
         mark_lost(&mut cluster, 1);
-        let intent = reassign(&cluster.view()).expect("reassign to another store");
+        let intent = reassign_initial_range(&cluster.view()).expect("reassign to another store");
         assert_eq!((intent.range, &intent.kind), (RANGE, &create_on(2)));
         let operator = cluster.start(1, intent.kind).expect("start the operator");
-        let intent = reassign(&cluster.view()).expect("reassign the system range too");
+        let intent =
+            reassign_initial_range(&cluster.view()).expect("reassign the system range too");
         cluster
             .start(SYSTEM_RANGE.0, intent.kind)
             .expect("start the operator");
         assert_eq!(
-            reassign(&cluster.view()),
+            reassign_initial_range(&cluster.view()),
             None,
             "only one store is asked at a time"
         );
@@ -291,7 +281,7 @@ mod tests {
         cluster.apply(late_report());
         cluster.state.was_rolled_back = true;
         mark_lost(&mut cluster, 1);
-        assert_eq!(reassign(&cluster.view()), None);
+        assert_eq!(reassign_initial_range(&cluster.view()), None);
         assert!(cluster.start(SYSTEM_RANGE.0, create_on(2)).is_err());
     }
 
@@ -320,7 +310,7 @@ mod tests {
         cluster.run();
         cluster.apply(late_report());
         assert!(cluster.state.map.has_replica_on(StoreId(1)));
-        assert_eq!(reassign(&cluster.view()), None);
+        assert_eq!(reassign_initial_range(&cluster.view()), None);
     }
 
     #[test]

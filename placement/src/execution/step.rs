@@ -1,0 +1,326 @@
+//! For each operator step: the command to send to a store, and the conditions under which the step
+//! is done or has failed.
+
+use std::time::Duration;
+
+use holdfast_common::proto::placement::{Step, VoterChange};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::range::{Descriptor, Replica, Role};
+
+use crate::cluster::view::{ClusterView, Millis, StoreHealth};
+use crate::operator::step::voter_ids;
+use crate::operator::{Operator, OperatorStep, SYSTEM_RANGE};
+
+/// Maximum lag, in log entries, at which a learner is promoted. It catches up on the rest during
+/// the membership change.
+const MAX_PROMOTION_LAG: u64 = 256;
+
+/// Time within which the right half of a split must be reported, counted from the first report of
+/// the left half's new bounds.
+const SPLIT_REPORT_TIMEOUT_MS: Millis = 15_000;
+
+/// Returns the extra time allowed for snapshot transfer. Assumes that the store receives
+/// `max_operators_per_store` ranges of this size at once.
+pub(super) fn transfer_allowance(
+    step: &OperatorStep,
+    range: RangeId,
+    view: &ClusterView<'_>,
+) -> Duration {
+    let OperatorStep::CatchUp { .. } = step else {
+        return Duration::ZERO;
+    };
+    let settings = &view.state.settings;
+    let size = view
+        .reports
+        .leader_stats(range)
+        .map_or(0, |stats| stats.replica_bytes());
+    let bytes = size.saturating_mul(settings.max_operators_per_store.into());
+    Duration::from_secs(bytes / settings.move_bytes_per_second.max(1))
+}
+
+/// Returns true if the range map and the reports show that the step is done.
+pub(super) fn is_done(step: &OperatorStep, range: RangeId, view: &ClusterView<'_>) -> bool {
+    let descriptor = view.state.map.get(range);
+    let member = |id| descriptor.and_then(|descriptor| descriptor.replica(id));
+    let is_voter = |id| member(id).is_some_and(|replica| replica.role == Role::Voter);
+    match step {
+        OperatorStep::CreateFirst { .. } => descriptor.is_some(),
+        OperatorStep::CreateReplica { replica } => {
+            member(replica.id).is_some() || view.reports.has_replica(replica.store, replica.id)
+        }
+        OperatorStep::AddLearner { replica } => member(replica.id).is_some(),
+        OperatorStep::CatchUp { replica } => {
+            is_voter(replica.id) || is_caught_up(range, replica.id, view)
+        }
+        OperatorStep::ChangeVoters(change) => {
+            change.promote.iter().all(|id| is_voter(*id))
+                && change.remove.iter().all(|id| member(*id).is_none())
+                && descriptor.is_some_and(|descriptor| !descriptor.is_joint())
+        }
+        OperatorStep::TransferLeader { to } => view
+            .leader(range)
+            .is_some_and(|leader| leader.replica == to.id),
+        OperatorStep::Split { bounds, right, .. } => {
+            descriptor.is_some_and(|left| left.epoch.bounds > *bounds)
+                && view.state.map.get(*right).is_some()
+        }
+        OperatorStep::Merge { .. } => descriptor.is_none(),
+        // If the store does not respond, the replica checker destroys the replica once the
+        // store is back.
+        OperatorStep::DestroyReplica { replica } => match view.store_health(replica.store) {
+            StoreHealth::Up => view.reports.lacks_replica(replica.store, replica.id),
+            StoreHealth::Suspect => view.is_unresponsive(replica.store),
+            StoreHealth::Down => true,
+        },
+        // If the range is not in the map, the left neighbor's log may have ended with their
+        // merge, so the range was recovered as part of the neighbor. A range created from
+        // scratch has yet to appear.
+        OperatorStep::Recover { request, .. } => match descriptor {
+            Some(_) => member(request.to).is_some(),
+            None => request.from.is_some(),
+        },
+    }
+}
+
+/// Returns the command for the current step and the store to send it to, if any.
+pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(StoreId, Step)> {
+    let range = operator.range();
+    let to_leader = |step| view.leader(range).map(|leader| (leader.store, step));
+    match operator.current_step()? {
+        OperatorStep::CreateFirst { replica } if range == SYSTEM_RANGE => Some((
+            replica.store,
+            Step::CreateSystem {
+                range,
+                replica: replica.id,
+            },
+        )),
+        OperatorStep::CreateFirst { replica } => Some((
+            replica.store,
+            Step::CreateFirst {
+                range,
+                replica: replica.id,
+            },
+        )),
+        OperatorStep::CreateReplica { replica } => Some((
+            replica.store,
+            Step::CreateReplica {
+                range,
+                replica: replica.id,
+            },
+        )),
+        OperatorStep::AddLearner { replica } => to_leader(Step::AddLearner {
+            range,
+            replica: *replica,
+        }),
+        OperatorStep::CatchUp { .. } => None,
+        OperatorStep::ChangeVoters(change) => change_voters_command(range, change, view),
+        OperatorStep::TransferLeader { to } => to_leader(Step::TransferLeader { range, to: to.id }),
+        OperatorStep::Split {
+            bounds,
+            at,
+            right,
+            replicas,
+        } => {
+            let (bounds, at, right, replicas) = (*bounds, at.clone(), *right, replicas.clone());
+            to_leader(Step::Split {
+                range,
+                bounds,
+                at,
+                right,
+                replicas,
+            })
+        }
+        OperatorStep::DestroyReplica { replica } => Some((
+            replica.store,
+            Step::DestroyReplica {
+                range,
+                replica: replica.id,
+            },
+        )),
+        OperatorStep::Merge { bounds } => to_leader(Step::Merge {
+            range,
+            bounds: *bounds,
+        }),
+        OperatorStep::Recover { store, request } => Some((
+            *store,
+            Step::Recover {
+                range,
+                request: request.clone(),
+            },
+        )),
+    }
+}
+
+/// Returns a failure reason if the step waits for stores that are not running.
+///
+/// A leader transfer is cheap to repeat, so a few missed heartbeats end it. Other steps wait
+/// until a store is down or has reported a shutdown.
+pub(super) fn outage_reason(
+    step: &OperatorStep,
+    range: RangeId,
+    view: &ClusterView<'_>,
+) -> Option<String> {
+    let descriptor = view.state.map.get(range)?;
+    let is_out = |replica: &Replica| {
+        view.reports.is_stopped(replica.store)
+            || view.store_health(replica.store) == StoreHealth::Down
+            || (matches!(step, OperatorStep::TransferLeader { .. })
+                && view.is_unresponsive(replica.store))
+    };
+    let mut replicas = descriptor.replicas.iter().filter(|replica| is_out(replica));
+    let missing = match step {
+        OperatorStep::CreateReplica { replica }
+        | OperatorStep::AddLearner { replica }
+        | OperatorStep::CatchUp { replica }
+        | OperatorStep::TransferLeader { to: replica } => is_out(replica).then_some(replica),
+        OperatorStep::ChangeVoters(change) if !descriptor.is_joint() => {
+            replicas.find(|replica| change.promote.contains(&replica.id))
+        }
+        OperatorStep::Merge { bounds } if descriptor.epoch.bounds == *bounds => replicas.next(),
+        OperatorStep::ChangeVoters(_) | OperatorStep::Split { .. } => None,
+        // These steps need no quorum or must not be abandoned.
+        OperatorStep::Merge { .. }
+        | OperatorStep::CreateFirst { .. }
+        | OperatorStep::DestroyReplica { .. }
+        | OperatorStep::Recover { .. } => return None,
+    };
+    match missing {
+        Some(replica) => Some(format!("store {} has stopped responding", replica.store)),
+        None => view
+            .lacks_quorum(range, is_out)
+            .then(|| format!("range {range} has no quorum")),
+    }
+}
+
+/// Returns the reason why the step cannot succeed, if there is one. Further retries would only
+/// delay a better operator.
+pub(super) fn failure_reason(
+    step: &OperatorStep,
+    range: RangeId,
+    view: &ClusterView<'_>,
+) -> Option<String> {
+    match step {
+        OperatorStep::CreateReplica { replica }
+        | OperatorStep::AddLearner { replica }
+        | OperatorStep::CatchUp { replica }
+            if view.store_health(replica.store) == StoreHealth::Down =>
+        {
+            Some(format!("store {} is down", replica.store))
+        }
+        // Repairs of user ranges may be waiting for this operator.
+        OperatorStep::CatchUp { replica }
+            if view.state.map.is_system(range) && view.is_voter_down(range, replica) =>
+        {
+            Some(format!("the leader cannot reach store {}", replica.store))
+        }
+        // A full store rejects every snapshot that the leader builds.
+        OperatorStep::CreateReplica { replica }
+        | OperatorStep::AddLearner { replica }
+        | OperatorStep::CatchUp { replica }
+            if view.is_full(replica.store) =>
+        {
+            Some(format!("the disk of store {} is full", replica.store))
+        }
+        OperatorStep::TransferLeader { to } if view.store_health(to.store) == StoreHealth::Down => {
+            Some(format!("store {} is down", to.store))
+        }
+        OperatorStep::Split { bounds, right, .. } => {
+            split_failure_reason(range, *bounds, *right, view)
+        }
+        OperatorStep::Merge { bounds } => {
+            merge_failure_reason(view.state.map.get(range)?, *bounds, view)
+        }
+        OperatorStep::ChangeVoters(change) => view
+            .state
+            .map
+            .get(range)
+            .filter(|descriptor| !descriptor.is_joint() && voter_ids(descriptor) != change.from)
+            .map(|_| "the voters changed after the operator was planned".to_owned()),
+        _ => None,
+    }
+}
+
+/// Returns a failure reason if something other than this split changed the range's bounds. A
+/// cancelled split may have completed anyway, or the leader may have split without the placement
+/// driver.
+fn split_failure_reason(
+    range: RangeId,
+    bounds: u64,
+    right: RangeId,
+    view: &ClusterView<'_>,
+) -> Option<String> {
+    let (version, since) = view.reports.bounds_version(range)?;
+    let is_overdue = version > bounds && view.now.saturating_sub(since) >= SPLIT_REPORT_TIMEOUT_MS;
+    (is_overdue && view.state.map.get(right).is_none())
+        .then(|| format!("the range's bounds changed: version is {version}, expected {bounds}"))
+}
+
+/// Returns the reason why a range cannot be merged, if there is one. Freezing increments the bounds
+/// version once, and unfreezing increments it again.
+fn merge_failure_reason(range: &Descriptor, bounds: u64, view: &ClusterView<'_>) -> Option<String> {
+    if range.epoch.bounds > bounds + 1 {
+        return Some("the merge was rolled back because not all replicas caught up".to_owned());
+    }
+    let mut replicas = range.replicas.iter();
+    let down = replicas.find(|replica| view.store_health(replica.store) == StoreHealth::Down);
+    down.filter(|_| range.epoch.bounds == bounds)
+        .map(|replica| format!("store {} is down", replica.store))
+}
+
+/// Returns the command for a voter change. While the leader is among the replicas to remove,
+/// returns a leader transfer to a remaining voter instead.
+pub fn change_voters_command(
+    range: RangeId,
+    change: &VoterChange,
+    view: &ClusterView<'_>,
+) -> Option<(StoreId, Step)> {
+    let leader = view.leader(range)?;
+    if !change.remove.contains(&leader.replica) {
+        let change = change.clone();
+        return Some((leader.store, Step::ChangeVoters { range, change }));
+    }
+    let successor = pick_successor(view.state.map.get(range)?, &change.remove, view)?;
+    Some((
+        leader.store,
+        Step::TransferLeader {
+            range,
+            to: successor,
+        },
+    ))
+}
+
+/// Picks the leader for after `leaving` is removed: the remaining voter with the least lag on a
+/// store that is up.
+fn pick_successor(
+    descriptor: &Descriptor,
+    leaving: &[ReplicaId],
+    view: &ClusterView<'_>,
+) -> Option<ReplicaId> {
+    let remaining = descriptor
+        .replicas
+        .iter()
+        .filter(|replica| replica.role == Role::Voter && !leaving.contains(&replica.id));
+    let healthy = remaining.filter(|replica| view.store_health(replica.store) == StoreHealth::Up);
+    let lag = |replica: &&Replica| {
+        let progress = view
+            .progress(descriptor.id, replica.id)
+            .filter(|progress| progress.live);
+        (
+            progress
+                .and_then(|progress| progress.lag_entries)
+                .unwrap_or(u64::MAX),
+            replica.id,
+        )
+    };
+    healthy.min_by_key(lag).map(|replica| replica.id)
+}
+
+fn is_caught_up(range: RangeId, replica: ReplicaId, view: &ClusterView<'_>) -> bool {
+    let progress = view.progress(range, replica);
+    progress.is_some_and(|progress| {
+        progress.live
+            && progress
+                .lag_entries
+                .is_some_and(|lag| lag <= MAX_PROMOTION_LAG)
+    })
+}

@@ -1,3 +1,0 @@
-//! Tests of operator planning and execution.
-
-mod traces;
