@@ -1,7 +1,6 @@
 //! A local cluster that a test starts and stops through `holdfast up`.
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,7 +17,7 @@ use crate::{Admin, Client};
 static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// Blocks until no other cluster is running in this process.
-pub(crate) fn lock_cluster() -> MutexGuard<'static, ()> {
+fn lock_cluster() -> MutexGuard<'static, ()> {
     CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -33,6 +32,8 @@ pub struct ClusterOptions {
     pub placements: u16,
     /// Number of routers.
     pub routers: u16,
+    /// Use TLS and require credentials. [`TlsCluster`](crate::TlsCluster) has the clients for this.
+    pub tls: bool,
     /// Value of the `FAILPOINTS` environment variable for all processes.
     pub failpoints: &'static str,
     /// Additional environment variables for all processes.
@@ -46,6 +47,7 @@ impl Default for ClusterOptions {
             zones: &[],
             placements: 1,
             routers: 1,
+            tls: false,
             failpoints: "",
             environment: &[],
         }
@@ -83,6 +85,7 @@ struct ClusterFile {
 pub struct Cluster {
     options: ClusterOptions,
     program: PathBuf,
+    /// Zero until the launcher has chosen the ports. Restarts use the same ones.
     base_port: u16,
     dir: tempfile::TempDir,
     launcher: Option<Child>,
@@ -133,11 +136,10 @@ impl Cluster {
                 .status()?;
             ensure!(status.success(), "failed to unpack {}", archive.display());
         }
-        let base_port = free_ports()?;
         let mut cluster = Self {
             options,
             program: program.into(),
-            base_port,
+            base_port: 0,
             dir,
             launcher: None,
             _guard: guard,
@@ -167,6 +169,7 @@ impl Cluster {
             )
             .args(["--placements", &self.options.placements.to_string()])
             .args(["--routers", &self.options.routers.to_string()])
+            .args(self.options.tls.then_some("--tls"))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(std::fs::File::create(self.dir().join("launcher.log"))?)
@@ -178,6 +181,8 @@ impl Cluster {
         self.launcher = Some(launcher);
         for line in BufReader::new(stdout).lines() {
             if line?.contains("Ctrl-C stops it") {
+                let router = reqwest::Url::parse(&self.member("router-1")?.http)?;
+                self.base_port = router.port().context("the router has no port")?;
                 return Ok(());
             }
         }
@@ -348,7 +353,8 @@ impl Cluster {
         for path in logs.chain([self.dir().join("launcher.log")]) {
             let text = std::fs::read_to_string(&path).unwrap_or_default();
             for line in text.lines().filter(|line| {
-                line.contains("ERROR")
+                line.contains(" ERROR ")
+                    || line.contains("\"ERROR\"")
                     || line.contains("panicked at")
                     || line.starts_with("holdfast: not")
             }) {
@@ -403,19 +409,4 @@ fn send_signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
 fn is_alive(pid: u32) -> bool {
     // An unreaped zombie has an empty command line.
     std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
-}
-
-/// Returns the first port of a free block that is large enough for a cluster and below the
-/// ephemeral port range.
-pub(crate) fn free_ports() -> anyhow::Result<u16> {
-    for _ in 0..200 {
-        let base = rand::random_range(100..320) * 100;
-        let listeners: Vec<_> = (base..base + 95)
-            .map_while(|port| TcpListener::bind(("127.0.0.1", port)).ok())
-            .collect();
-        if listeners.len() == 95 {
-            return Ok(base);
-        }
-    }
-    bail!("no free block of ports found")
 }

@@ -1,19 +1,17 @@
-//! A test cluster with TLS and authentication. Each member is a separate process and uses a
-//! certificate from `holdfast cert`.
+//! A test cluster with TLS and authentication, started by `holdfast up --tls`.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::MutexGuard;
+use std::fs;
+use std::ops::Deref;
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use reqwest::{Certificate, Identity};
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::admin::Admin;
-use crate::cluster::{free_ports, lock_cluster};
+use crate::cluster::{Cluster, ClusterOptions};
 
 /// Role and name of each member.
 const MEMBERS: [(&str, &str); 6] = [
@@ -28,157 +26,74 @@ const MEMBERS: [(&str, &str); 6] = [
 /// A generous timeout for every wait.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A running TLS cluster. Dropping it stops the cluster and removes its directory.
+/// Verbose, so that any log statement that leaks a secret is triggered.
+const LOG_FILTER: &str = "debug,openraft=debug,openraft::raft=debug,fjall=debug,lsm_tree=debug";
+
+/// A running [`Cluster`] with TLS, and the credentials for it.
 pub struct TlsCluster {
-    program: PathBuf,
-    dir: tempfile::TempDir,
-    /// HTTP and RPC port of each member, in the order of [`MEMBERS`].
-    ports: Vec<(u16, u16)>,
-    processes: Vec<Child>,
+    cluster: Cluster,
     /// Uses an admin certificate and opens a new connection for each request.
     admin: reqwest::Client,
-    _guard: MutexGuard<'static, ()>,
+}
+
+impl Deref for TlsCluster {
+    type Target = Cluster;
+
+    fn deref(&self) -> &Cluster {
+        &self.cluster
+    }
 }
 
 impl TlsCluster {
     /// Starts a cluster with `program` and waits until all members are ready.
-    pub async fn start(program: &str) -> anyhow::Result<Self> {
-        let guard = lock_cluster();
-        let dir = tempfile::Builder::new()
-            .prefix("holdfast-test-")
-            .tempdir()?;
-        let pki = dir.path().join("pki");
-        let cert = |args: &[&str]| run_cert_command(program, &pki, args);
-        cert(&["create-ca", "--out", "."])?;
-        for (role, name) in MEMBERS {
-            cert(&["create-node", "--role", role, "--name", name])?;
-        }
-        cert(&["create-client", "--name", "ops", "--admin"])?;
+    pub fn start(program: &str) -> anyhow::Result<Self> {
+        let options = ClusterOptions {
+            routers: 2,
+            tls: true,
+            environment: &[("HOLDFAST_LOG", LOG_FILTER)],
+            ..ClusterOptions::default()
+        };
+        let cluster = Cluster::start(program, options)?;
+
+        let read = |name| fs::read(cluster.dir().join("pki").join(name));
+        let identity = [read("admin.pem")?, read("admin-key.pem")?].concat();
         let admin = reqwest::Client::builder()
             .use_rustls_tls()
-            .add_root_certificate(Certificate::from_pem(&fs::read(pki.join("ca.pem"))?)?)
-            .identity(Identity::from_pem(
-                &[
-                    fs::read(pki.join("ops.pem"))?,
-                    fs::read(pki.join("ops-key.pem"))?,
-                ]
-                .concat(),
-            )?)
+            .add_root_certificate(Certificate::from_pem(&read("ca.pem")?)?)
+            .identity(Identity::from_pem(&identity)?)
             .pool_max_idle_per_host(0)
             .timeout(TIMEOUT)
             .no_proxy()
             .build()?;
-        let base = free_ports()?;
-        let ports = (base..).step_by(2).take(MEMBERS.len());
-        let ports = ports.map(|port| (port, port + 1)).collect();
-        let mut cluster = Self {
-            program: program.into(),
-            ports,
-            dir,
-            processes: Vec::new(),
-            admin,
-            _guard: guard,
+        Ok(Self { cluster, admin })
+    }
+
+    /// Restarts a killed member and waits until it is ready.
+    pub async fn restart(&self, name: &str) -> anyhow::Result<()> {
+        self.start_member(name).await?;
+        let url = format!("{}/ready", self.url(name)?);
+        let is_ready = async || {
+            let response = self.admin.get(&url).send().await;
+            Ok(response.is_ok_and(|response| response.status().is_success()))
         };
-        for index in 0..MEMBERS.len() {
-            let process = cluster.spawn(index)?;
-            cluster.processes.push(process);
-        }
-        for (_, name) in MEMBERS {
-            cluster.wait_ready(name).await?;
-        }
-        Ok(cluster)
-    }
-
-    fn spawn(&self, index: usize) -> anyhow::Result<Child> {
-        let (role, name) = MEMBERS[index];
-        let (http, rpc) = self.ports[index];
-        let address = |port| format!("127.0.0.1:{port}");
-        let placement = address(self.ports[0].1);
-        let mut command = Command::new(&self.program);
-        command.arg(role).args(["--http", &address(http)]);
-        for (flag, file) in [("--tls-ca", "ca"), ("--tls-cert", name)] {
-            command
-                .arg(flag)
-                .arg(self.pki().join(format!("{file}.pem")));
-        }
-        command
-            .arg("--tls-key")
-            .arg(self.pki().join(format!("{name}-key.pem")));
-        if role != "router" {
-            command.args(["--name", name, "--rpc", &address(rpc), "--data-dir"]);
-            command.arg(self.data_dir(name));
-        }
-        match role {
-            "placement" => {
-                // Like a startup script that bootstraps whenever it finds no data.
-                if !self.data_dir(name).exists() {
-                    command.arg("--bootstrap");
-                }
-                command.args(["--members", &format!("{name}={placement}"), "--auth"])
-            }
-            "store" => command.args(["--placement", &placement]),
-            _ => command.args(["--placement", &placement, "--auth"]),
-        };
-        // Log verbosely, so that any log statement that leaks a secret is triggered.
-        command.env(
-            "HOLDFAST_LOG",
-            "debug,openraft=debug,openraft::raft=debug,fjall=debug,lsm_tree=debug",
-        );
-        let log = File::create(self.log(name))?;
-        let command = command
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        Ok(command.spawn()?)
-    }
-
-    async fn wait_ready(&self, name: &str) -> anyhow::Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let response = self
-                .admin
-                .get(format!("{}/ready", self.url(name)?))
-                .send()
-                .await;
-            if response.is_ok_and(|response| response.status().is_success()) {
-                return Ok(());
-            }
-            let log = fs::read_to_string(self.log(name))?;
-            ensure!(Instant::now() < deadline, "{name} is not ready:\n{log}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    }
-
-    /// Sends SIGKILL to a member.
-    pub fn kill(&mut self, name: &str) -> anyhow::Result<()> {
-        let process = &mut self.processes[member_index(name)?];
-        process.kill()?;
-        process.wait()?;
-        Ok(())
-    }
-
-    /// Restarts a killed member with an empty log file and waits until it is ready. The placement
-    /// member bootstraps a new cluster if its data directory is missing.
-    pub async fn restart(&mut self, name: &str) -> anyhow::Result<()> {
-        let index = member_index(name)?;
-        self.processes[index] = self.spawn(index)?;
-        self.wait_ready(name).await
+        self.admin()?
+            .wait_until(&format!("{name} is ready"), TIMEOUT, is_ready)
+            .await
     }
 
     /// Returns a member's data directory.
     pub fn data_dir(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.dir().join(name)
     }
 
     /// Returns a member's HTTPS base URL.
     pub fn url(&self, name: &str) -> anyhow::Result<String> {
-        let (http, _) = self.ports[member_index(name)?];
-        Ok(format!("https://127.0.0.1:{http}"))
+        Ok(self.member(name)?.http)
     }
 
     /// Returns the certificate directory.
     pub fn pki(&self) -> PathBuf {
-        self.dir.path().join("pki")
+        self.dir().join("pki")
     }
 
     /// Returns the CA certificate in PEM format.
@@ -187,7 +102,7 @@ impl TlsCluster {
     }
 
     fn log(&self, name: &str) -> PathBuf {
-        self.dir.path().join(format!("{name}.log"))
+        self.dir().join(format!("logs/{name}.log"))
     }
 
     /// Returns an admin API client that uses the admin certificate.
@@ -241,7 +156,14 @@ impl TlsCluster {
 
     /// Runs `holdfast cert` in the certificate directory.
     pub fn cert_command(&self, args: &[&str]) -> anyhow::Result<()> {
-        run_cert_command(&self.program.to_string_lossy(), &self.pki(), args)
+        let output = Command::new(self.program())
+            .arg("cert")
+            .args(args)
+            .current_dir(self.pki())
+            .output()?;
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "{args:?}: {stderr}");
+        Ok(())
     }
 
     /// Issues every member a new certificate, valid for `days`, and waits until each has reloaded
@@ -288,57 +210,4 @@ impl TlsCluster {
             .context("certificate expiry metric not found")?
             .to_owned())
     }
-
-    /// Fails if any member has panicked or logged an error.
-    pub fn assert_no_errors(&self) -> anyhow::Result<()> {
-        for (name, log) in self.logs()? {
-            let error_line = log
-                .lines()
-                .find(|line| line.contains(" ERROR ") || line.contains("panicked at"));
-            ensure!(error_line.is_none(), "{name}: {error_line:?}");
-        }
-        Ok(())
-    }
-}
-
-impl Drop for TlsCluster {
-    fn drop(&mut self) {
-        let all = || {
-            self.processes
-                .iter()
-                .filter_map(|child| i32::try_from(child.id()).ok())
-        };
-        for pid in all().filter_map(Pid::from_raw) {
-            // Ignore errors: the process may already have exited.
-            let _ = kill_process(pid, Signal::TERM);
-        }
-        let deadline = Instant::now() + TIMEOUT;
-        for process in &mut self.processes {
-            while process.try_wait().is_ok_and(|status| status.is_none()) {
-                if Instant::now() > deadline {
-                    let _ = process.kill();
-                }
-                std::thread::sleep(Duration::from_millis(10));
-            }
-        }
-    }
-}
-
-/// Returns the index of a member in [`MEMBERS`].
-fn member_index(name: &str) -> anyhow::Result<usize> {
-    let index = MEMBERS.iter().position(|(_, member)| *member == name);
-    index.with_context(|| format!("no member {name}"))
-}
-
-/// Runs `holdfast cert` in the certificate directory.
-fn run_cert_command(program: &str, pki: &Path, args: &[&str]) -> anyhow::Result<()> {
-    fs::create_dir_all(pki)?;
-    let output = Command::new(program)
-        .arg("cert")
-        .args(args)
-        .current_dir(pki)
-        .output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{args:?}: {stderr}");
-    Ok(())
 }

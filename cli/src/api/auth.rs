@@ -95,6 +95,16 @@ impl AuthArgs {
         }
     }
 
+    /// Authenticates with a client certificate. All three files are PEM.
+    pub(crate) fn from_certificate(ca: PathBuf, cert: PathBuf, key: PathBuf) -> Self {
+        Self {
+            ca: Some(ca),
+            cert: Some(cert),
+            key: Some(key),
+            ..Self::default()
+        }
+    }
+
     /// Returns only the TLS settings.
     pub(crate) fn without_token(&self) -> Self {
         Self {

@@ -14,7 +14,7 @@ pub(super) struct PemPair {
 }
 
 /// Returns the certificate and key paths for `name`.
-pub(super) fn paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
+pub(crate) fn paths(dir: &Path, name: &str) -> (PathBuf, PathBuf) {
     (
         dir.join(format!("{name}.pem")),
         dir.join(format!("{name}-key.pem")),

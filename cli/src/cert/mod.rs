@@ -9,7 +9,7 @@ mod files;
 mod revoke;
 mod show;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_common::env::clock;
@@ -20,6 +20,7 @@ use holdfast_common::types::ids::ClusterId;
 use rustls::pki_types::ServerName;
 
 use self::authority::{CertAuthority, CertRequest};
+pub(crate) use self::files::paths;
 use crate::exit::{CliError, CliResult};
 use crate::output::{self, OutputFormat};
 
@@ -156,15 +157,8 @@ pub(crate) fn run(command: CertCommand) -> CliResult {
     match command {
         CertCommand::CreateCa(args) => create_ca(&args),
         CertCommand::CreateNode(args) => {
-            let hosts = ["localhost", "127.0.0.1", "::1"].map(str::to_owned);
-            let hosts = hosts.into_iter().chain(args.hosts).collect();
-            sign(
-                args.role.into(),
-                &args.name,
-                hosts,
-                &args.signing,
-                &args.validity,
-            )
+            let kind = args.role.into();
+            create(kind, &args.name, args.hosts, &args.signing, &args.validity)
         }
         CertCommand::CreateClient(args) => {
             let kind = if args.admin {
@@ -172,7 +166,7 @@ pub(crate) fn run(command: CertCommand) -> CliResult {
             } else {
                 IdentityKind::Client
             };
-            sign(kind, &args.name, Vec::new(), &args.signing, &args.validity)
+            create(kind, &args.name, Vec::new(), &args.signing, &args.validity)
         }
         CertCommand::Revoke(args) => revoke::run(args),
         CertCommand::Show { file, output } => show::run(&file, output),
@@ -189,34 +183,61 @@ fn create_ca(args: &CaArgs) -> CliResult {
     ))
 }
 
-fn sign(
+/// Creates the CA of a new local cluster in `dir`.
+pub(crate) fn create_local_ca(dir: &Path) -> CliResult {
+    let pair = CertAuthority::create(ClusterId(clock::random_id()), CA_DAYS)?;
+    files::write(dir, "ca", &pair, false)
+}
+
+/// Issues or replaces a certificate of a local cluster, next to its CA in `dir`.
+pub(crate) fn issue_local(dir: &Path, role: Role, name: &str) -> CliResult {
+    let pair = sign(dir, IdentityKind::Node(role), name, Vec::new(), None)?.1;
+    files::write(dir, name, &pair, true)
+}
+
+fn create(
     kind: IdentityKind,
     name: &str,
     hosts: Vec<String>,
     signing: &SigningArgs,
     validity: &ValidityArgs,
 ) -> CliResult {
+    let (identity, pair) = sign(&signing.ca, kind, name, hosts, validity.days)?;
+    files::write(&signing.out, name, &pair, validity.force)?;
+    output::line(format_args!(
+        "created certificate for {identity} in {}",
+        signing.out.display()
+    ))
+}
+
+/// Signs a certificate with the CA in `ca_dir`. That of a server is also valid for localhost.
+fn sign(
+    ca_dir: &Path,
+    kind: IdentityKind,
+    name: &str,
+    mut hosts: Vec<String>,
+    days: Option<i64>,
+) -> CliResult<(CertIdentity, files::PemPair)> {
     // With --force, these names would overwrite the CA's files, which cannot be recovered.
     if matches!(name, "ca" | "ca-key" | "crl") {
         return Err(CliError::usage(format!(
             "the name {name} is reserved for the CA's files: choose another name"
         )));
     }
-    let authority = CertAuthority::read(&signing.ca)?;
+
+    let is_server = matches!(kind, IdentityKind::Node(role) if role != Role::Admin);
+    if is_server {
+        hosts.splice(..0, ["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    }
+
+    let authority = CertAuthority::read(ca_dir)?;
     let identity = CertIdentity::new(authority.cluster(), kind, name).map_err(CliError::usage)?;
-    let is_server = !hosts.is_empty();
     let pair = authority.sign(&CertRequest {
         identity: &identity,
         hosts,
-        days: validity
-            .days
-            .unwrap_or(if is_server { NODE_DAYS } else { CLIENT_DAYS }),
+        days: days.unwrap_or(if is_server { NODE_DAYS } else { CLIENT_DAYS }),
     })?;
-    files::write(&signing.out, name, &pair, validity.force)?;
-    output::line(format_args!(
-        "created certificate for {identity} in {}",
-        signing.out.display()
-    ))
+    Ok((identity, pair))
 }
 
 #[cfg(test)]
@@ -240,7 +261,7 @@ mod tests {
         create_ca(&ca_args).unwrap();
         let signing = SigningArgs { ca, out };
         let sign = |name| {
-            sign(
+            create(
                 IdentityKind::Client,
                 name,
                 Vec::new(),

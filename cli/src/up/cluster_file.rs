@@ -84,6 +84,12 @@ impl ClusterFile {
             .collect()
     }
 
+    /// Returns true if the cluster ran with `--tls`.
+    pub(super) fn uses_tls(&self) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.http.starts_with("https:"))
+    }
+
     /// Returns the number of members with this role.
     pub(super) fn count(&self, role: MemberRole) -> u16 {
         u16::try_from(

@@ -12,7 +12,7 @@ use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use axum::{Extension, Json, Router};
 use holdfast_common::security::csrf;
 use holdfast_common::security::csrf::AllowedHosts;
 use serde::{Deserialize, Serialize};
@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::cluster_file::{MemberEntry, ProcessState as MemberState};
 use super::decommission::delete_store;
 use super::log;
+use super::ready::ReadinessProbe;
 
 /// An action for the launcher to execute.
 #[derive(Debug, PartialEq, Eq)]
@@ -95,12 +96,14 @@ type LauncherHandle = State<mpsc::Sender<ControlRequest>>;
 pub(super) async fn serve(
     port: u16,
     launcher: mpsc::Sender<ControlRequest>,
+    probe: ReadinessProbe,
 ) -> std::io::Result<()> {
     let listener = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).await?;
     let routes = routes(
         AllowedHosts::new(listener.local_addr()?, false, ""),
         launcher,
-    );
+    )
+    .layer(Extension(probe));
     tokio::spawn(async move {
         if let Err(error) = axum::serve(listener, routes).await {
             log(format_args!("control API failed: {error}"));
@@ -174,8 +177,12 @@ async fn start(State(launcher): LauncherHandle, Path(id): Path<String>) -> Respo
 
 /// Runs in its own task so that it survives a client disconnect. Otherwise the store could be
 /// decommissioned but never stopped.
-async fn delete(State(launcher): LauncherHandle, Path(id): Path<String>) -> Response {
-    let result = tokio::spawn(async move { delete_store(&launcher, &id).await }).await;
+async fn delete(
+    State(launcher): LauncherHandle,
+    Extension(probe): Extension<ReadinessProbe>,
+    Path(id): Path<String>,
+) -> Response {
+    let result = tokio::spawn(async move { delete_store(&launcher, &probe, &id).await }).await;
     member_response(result.unwrap_or_else(|error| Err(ControlError::Failed(error.to_string()))))
 }
 

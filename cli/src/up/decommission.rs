@@ -7,14 +7,14 @@
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use reqwest::{Client, StatusCode};
+use reqwest::StatusCode;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::cluster_file::{MemberEntry, ProcessState};
 use super::control::{ControlAction, ControlError, ControlRequest, submit};
 use super::plan::MemberRole;
-use super::ready::{ReadinessProbe, auth_headers};
+use super::ready::ReadinessProbe;
 
 /// Maximum time to wait for a store to be decommissioned.
 const DECOMMISSION_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -26,6 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// entry.
 pub(super) async fn delete_store(
     launcher: &mpsc::Sender<ControlRequest>,
+    probe: &ReadinessProbe,
     name: &str,
 ) -> Result<Vec<MemberEntry>, ControlError> {
     let members = submit(launcher, ControlAction::List).await?;
@@ -36,7 +37,11 @@ pub(super) async fn delete_store(
             "{name} is not a store: only stores can be deleted, other members can be stopped"
         )));
     }
-    let result = clock::timeout(DECOMMISSION_TIMEOUT, wait_until_removed(launcher, name)).await;
+    let result = clock::timeout(
+        DECOMMISSION_TIMEOUT,
+        wait_until_removed(launcher, probe, name),
+    )
+    .await;
     result.map_err(|_| {
         ControlError::Failed(format!(
             "{name} still holds data after {DECOMMISSION_TIMEOUT:?}"
@@ -59,21 +64,15 @@ enum DecommissionStatus {
 /// Requests decommissioning until the cluster has no store with this name.
 async fn wait_until_removed(
     launcher: &mpsc::Sender<ControlRequest>,
+    probe: &ReadinessProbe,
     name: &str,
 ) -> Result<(), ControlError> {
-    let credentials = auth_headers().map_err(|error| ControlError::Failed(error.to_string()))?;
-    let client = Client::builder()
-        .default_headers(credentials)
-        .no_proxy()
-        .build();
-    let client = client.map_err(|error| ControlError::Failed(error.to_string()))?;
-    let probe = ReadinessProbe::new().map_err(|error| ControlError::Failed(error.to_string()))?;
     loop {
         for member in submit(launcher, ControlAction::List).await? {
             if member.role != MemberRole::Placement || member.state != ProcessState::Running {
                 continue;
             }
-            match request_decommission(&client, &probe, &member.http, name).await {
+            match request_decommission(probe, &member.http, name).await {
                 DecommissionStatus::Removed => return Ok(()),
                 DecommissionStatus::Rejected(reason) => return Err(ControlError::Conflict(reason)),
                 DecommissionStatus::Retry => {}
@@ -86,7 +85,6 @@ async fn wait_until_removed(
 /// Requests decommissioning of the store that currently has this name. The ID is looked up each
 /// time: a rebuilt store has a new ID, and its directory must not be deleted while it holds data.
 async fn request_decommission(
-    client: &Client,
     probe: &ReadinessProbe,
     placement: &str,
     name: &str,
@@ -103,7 +101,8 @@ async fn request_decommission(
         return DecommissionStatus::Removed;
     };
     let url = format!("{placement}/v1/stores/{id}/decommission?wait=true");
-    let Ok(response) = client.post(url).send().await else {
+    let request = probe.client.post(url).timeout(DECOMMISSION_TIMEOUT);
+    let Ok(response) = request.send().await else {
         return DecommissionStatus::Retry;
     };
     let status = response.status();

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ use super::member::MemberExit;
 use super::members::MemberSet;
 use super::plan::{self, MemberRole, MemberSpec};
 use super::ready::ReadinessProbe;
-use super::{UpArgs, log};
+use super::{UpArgs, log, pki};
+use crate::api::AuthArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 
 /// Maximum time for the cluster to start accepting writes.
@@ -94,12 +96,16 @@ impl Launcher {
         std::fs::create_dir_all(dir).map_err(dir_error)?;
         let dir = dir.canonicalize().map_err(dir_error)?;
         let lock = lock_data_dir(&dir)?;
-        let previous = ClusterFile::read(&dir)?;
-        if let Some(previous) = &previous {
-            args.placements =
-                resolve_placement_count(args.placements, previous.count(MemberRole::Placement))?;
+
+        // The previous run overrides flags that would drop voters or turn authentication off.
+        let previous = ClusterFile::read(&dir)?.unwrap_or_default();
+        args.placements =
+            resolve_placement_count(args.placements, previous.count(MemberRole::Placement))?;
+        args.tls |= previous.uses_tls();
+        if args.base_port == 0 {
+            args.base_port = free_base_port()?;
         }
-        let previous = previous.unwrap_or_default();
+
         let plan_members = |bootstrap| {
             plan::members(
                 &args,
@@ -109,12 +115,19 @@ impl Launcher {
                 &previous.removed_stores,
             )
         };
-        let specs = plan_members(!is_bootstrapped(&plan_members(false)));
+        let is_new = !is_bootstrapped(&plan_members(false));
+        let specs = plan_members(is_new);
+        let auth = if args.tls {
+            pki::issue_all(&dir, &specs, is_new)?
+        } else {
+            AuthArgs::from_environment()
+        };
+
         let (control, requests) = mpsc::channel(MAX_PENDING_REQUESTS);
         Ok(Self {
             args,
             members: MemberSet::new(program, dir, specs, previous.removed_stores),
-            probe: ReadinessProbe::new()?,
+            probe: ReadinessProbe::new(&auth)?,
             restarts: RestartQueue::default(),
             requests,
             control,
@@ -127,13 +140,14 @@ impl Launcher {
     /// control requests.
     async fn supervise(&mut self) -> CliResult {
         let port = self.args.base_port + plan::CONTROL_PORT_OFFSET;
-        let served = control::serve(port, self.control.clone()).await;
+        let served = control::serve(port, self.control.clone(), self.probe.clone()).await;
         served.map_err(|error| {
             CliError::usage(format!(
                 "cannot listen on port {port}: {error}: if another cluster is running, choose \
                  different ports with --base-port"
             ))
         })?;
+
         let started = clock::timeout(STARTUP_TIMEOUT, self.start()).await;
         started.map_err(|_| {
             CliError::new(
@@ -146,6 +160,7 @@ impl Launcher {
         })??;
         // A closed stdout must not stop the cluster.
         let _ = self.print_banner();
+
         loop {
             tokio::select! {
                 exit = self.members.next_exit() => self.on_member_exit(exit?),
@@ -199,6 +214,7 @@ impl Launcher {
                 }
             }
         }
+
         for router in self.members.with_role(MemberRole::Router) {
             self.members
                 .unless_member_exits(probe.wait_serving(&router.http))
@@ -255,6 +271,7 @@ impl Launcher {
             self.members.with_role(MemberRole::Router),
             self.members.with_role(MemberRole::Placement),
         );
+
         let mut out = std::io::stdout().lock();
         writeln!(
             out,
@@ -266,23 +283,29 @@ impl Launcher {
         for router in &routers {
             writeln!(out, "  router   {}", router.http)?;
         }
-        let endpoint = routers[0].http.trim_start_matches("http://");
-        writeln!(out, "  etcd     etcdctl --endpoints {endpoint}")?;
+
+        // With TLS, every client needs the CA and the admin certificate.
+        let dir = self.members.dir().display().to_string();
+        let dir = escape::single_line(dir);
+        let (mut flags, mut variables) = (String::new(), String::new());
+        if self.args.tls {
+            let file = |name| format!("{dir}/{}/{name}.pem", plan::PKI_DIR);
+            let [ca, cert, key] = ["ca", "admin", "admin-key"].map(file);
+            flags = format!(" --cacert {ca} --cert {cert} --key {key}");
+            variables = format!(" HOLDFAST_CA={ca} HOLDFAST_CERT={cert} HOLDFAST_CERT_KEY={key}");
+        }
+
+        let (router, placement) = (&routers[0].http, &placements[0].http);
+        let endpoint = router.trim_start_matches("http://");
+        writeln!(out, "  etcd     etcdctl{flags} --endpoints {endpoint}")?;
         for member in &placements {
             writeln!(out, "  console  {}", member.http)?;
         }
-        writeln!(
-            out,
-            "  cli      export HOLDFAST_ROUTER={} HOLDFAST_PLACEMENT={}",
-            routers[0].http, placements[0].http
-        )?;
-        let dir = self.members.dir().display().to_string();
-        writeln!(out, "  data     {}", escape::single_line(dir))?;
-        writeln!(
-            out,
-            "  try      curl -X PUT -d hello {}/v1/kv/greeting",
-            routers[0].http
-        )?;
+        let addresses = format!("HOLDFAST_ROUTER={router} HOLDFAST_PLACEMENT={placement}");
+        writeln!(out, "  cli      export {addresses}{variables}")?;
+        writeln!(out, "  data     {dir}")?;
+        let put = format!("curl{flags} -X PUT -d hello {router}/v1/kv/greeting");
+        writeln!(out, "  try      {put}")?;
         writeln!(out, "Ctrl-C stops it.")
     }
 
@@ -300,6 +323,10 @@ impl Launcher {
 
     async fn add_store(&mut self, name: String) -> Result<String, ControlError> {
         let spec = self.plan_store(&name)?;
+        if self.args.tls {
+            pki::issue(self.members.dir(), &spec)
+                .map_err(|error| ControlError::Conflict(error.to_string()))?;
+        }
         self.members.add(spec.clone());
         self.members.start(&spec).map_err(internal_error)?;
         self.wait_for_store_id(&spec).await;
@@ -465,6 +492,18 @@ impl Launcher {
     }
 }
 
+/// Finds a base port whose whole block of ports is free.
+///
+/// The blocks are below Linux's ephemeral ports, so that no outgoing connection takes the port of a
+/// stopped member. They are tried at random, because other launchers may be searching too.
+fn free_base_port() -> CliResult<u16> {
+    let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    (0..1_000)
+        .map(|_| 10_000 + clock::random_below(220) as u16 * 100)
+        .find(|&base| (base..base + plan::PORT_COUNT).all(is_free))
+        .ok_or_else(|| CliError::usage("no free ports from 10000 to 31999: set --base-port"))
+}
+
 /// Takes an exclusive lock on the data directory.
 fn lock_data_dir(dir: &Path) -> CliResult<File> {
     let file = File::options()
@@ -612,6 +651,24 @@ mod tests {
         );
         launcher.on_member_exit(exit);
         assert!(!launcher.restarts.cancel(ROUTER));
+    }
+
+    #[tokio::test]
+    async fn tls_stays_on_without_the_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        for tls in [true, false] {
+            let args = UpArgs {
+                data_dir: dir.path().to_owned(),
+                tls,
+                ..UpArgs::default()
+            };
+            let launcher = Launcher::new(args, "/bin/true".into()).unwrap();
+            launcher.members.file().write(dir.path()).unwrap();
+            let command = &launcher.members.spec(ROUTER).unwrap().command;
+            assert!(command.contains(&"--auth".into()), "{command:?}");
+            // A child that another test forks shares the lock until it calls `exec`.
+            launcher._lock.unlock().unwrap();
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! * [`launcher`] runs the main loop, and [`ready`] waits until the cluster accepts writes.
 //! * [`plan`] assigns names and ports, and [`bootstrap`] decides whether to bootstrap.
+//! * [`pki`] issues the certificates for `--tls`.
 //! * [`member`] spawns one child process. [`members`] tracks all of them and publishes their state
 //!   in [`cluster_file`].
 //! * [`control`] serves the control API. The launcher executes its requests, except for the
@@ -14,6 +15,7 @@ mod decommission;
 mod launcher;
 mod member;
 mod members;
+mod pki;
 mod plan;
 mod ready;
 
@@ -52,14 +54,13 @@ pub(crate) struct UpArgs {
     )]
     routers: u16,
     /// Base port: routers start at P, the launcher's control API is at P+9, placement members start
-    /// at P+10, stores at P+20 and RPC at P+50
-    #[arg(
-        long,
-        value_name = "P",
-        default_value_t = 7400,
-        value_parser = clap::value_parser!(u16).range(1024..=65000),
-    )]
+    /// at P+10, stores at P+20 and RPC at P+50; 0 chooses free ports
+    #[arg(long, value_name = "P", default_value_t = 7400, value_parser = parse_base_port)]
     base_port: u16,
+    /// Use TLS and require credentials, now and at later starts; certificates are created in
+    /// DIR/pki
+    #[arg(long)]
+    tls: bool,
     /// Use a temporary data directory that is deleted on exit
     #[arg(long, conflicts_with = "data_dir")]
     ephemeral: bool,
@@ -77,9 +78,17 @@ impl Default for UpArgs {
             placements: 1,
             routers: 1,
             base_port: 7400,
+            tls: false,
             ephemeral: false,
             restart: false,
         }
+    }
+}
+
+fn parse_base_port(text: &str) -> Result<u16, &'static str> {
+    match text.parse() {
+        Ok(port @ (0 | 1024..=65000)) => Ok(port),
+        _ => Err("must be from 1024 to 65000, or 0 to choose free ports"),
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::UpArgs;
+use crate::cert;
 
 /// Role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +36,27 @@ pub(super) struct MemberSpec {
     pub(super) command: Vec<OsString>,
 }
 
+impl MemberSpec {
+    /// Adds the flags for TLS and authentication, if the cluster uses them.
+    fn with_tls(mut self, args: &UpArgs, dir: &Path) -> Self {
+        if !args.tls {
+            return self;
+        }
+
+        let pki = dir.join(PKI_DIR);
+        let (ca, _) = cert::paths(&pki, "ca");
+        let (cert, key) = cert::paths(&pki, &self.name);
+        for (flag, file) in [("--tls-ca", ca), ("--tls-cert", cert), ("--tls-key", key)] {
+            self.command.extend([flag.into(), file.into()]);
+        }
+        if self.role != MemberRole::Store {
+            self.command.push("--auth".into());
+        }
+        self.http = self.http.replacen("http", "https", 1);
+        self
+    }
+}
+
 /// Flag that makes a placement member bootstrap the cluster.
 pub(super) const BOOTSTRAP_FLAG: &str = "--bootstrap";
 
@@ -43,6 +65,12 @@ pub(super) const CONTROL_PORT_OFFSET: u16 = 9;
 
 /// Maximum number of stores that the port layout allows.
 pub(super) const MAX_STORES: u16 = 30;
+
+/// Number of consecutive ports, from the base port, that the largest cluster uses.
+pub(super) const PORT_COUNT: u16 = 60 + MAX_STORES;
+
+/// Directory of the certificates, within the data directory.
+pub(super) const PKI_DIR: &str = "pki";
 
 /// Returns the members in start order.
 ///
@@ -74,7 +102,7 @@ pub(super) fn members(
     let stores = stores
         .into_iter()
         .map(|(number, name)| store(args, dir, number, &name));
-    let routers = (1..=args.routers).map(|n| router(args, n, &placement_rpc));
+    let routers = (1..=args.routers).map(|n| router(args, dir, n, &placement_rpc));
     placements.chain(stores).chain(routers).collect()
 }
 
@@ -100,6 +128,7 @@ fn placement(
     let http = address(args.base_port + 9 + number);
     let own_rpc = address(args.base_port + 49 + number);
     let data_dir = dir.join(&name);
+
     let mut command = role_command("placement", &name, &data_dir, &http, &own_rpc);
     command.extend(["--members".into(), members.join(",").into()]);
     command.extend([
@@ -109,6 +138,7 @@ fn placement(
     if bootstrap && number == 1 {
         command.push(BOOTSTRAP_FLAG.into());
     }
+
     MemberSpec {
         role: MemberRole::Placement,
         name,
@@ -118,6 +148,7 @@ fn placement(
         data_dir: Some(data_dir),
         command,
     }
+    .with_tls(args, dir)
 }
 
 /// Returns the spec of a store. `number` determines its ports and `name` its directory.
@@ -132,6 +163,7 @@ pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> Membe
     if let Some(zone) = args.zones.iter().cycle().nth(index) {
         command.extend(["--label".into(), format!("zone={zone}").into()]);
     }
+
     MemberSpec {
         role: MemberRole::Store,
         name: name.to_owned(),
@@ -141,9 +173,10 @@ pub(super) fn store(args: &UpArgs, dir: &Path, number: u16, name: &str) -> Membe
         data_dir: Some(data_dir),
         command,
     }
+    .with_tls(args, dir)
 }
 
-fn router(args: &UpArgs, number: u16, placement: &[String]) -> MemberSpec {
+fn router(args: &UpArgs, dir: &Path, number: u16, placement: &[String]) -> MemberSpec {
     let http = address(args.base_port + number - 1);
     let argv = [
         "router",
@@ -153,6 +186,7 @@ fn router(args: &UpArgs, number: u16, placement: &[String]) -> MemberSpec {
         &placement.join(","),
     ];
     let command = argv.iter().map(OsString::from).collect();
+
     MemberSpec {
         role: MemberRole::Router,
         name: format!("router-{number}"),
@@ -162,6 +196,7 @@ fn router(args: &UpArgs, number: u16, placement: &[String]) -> MemberSpec {
         data_dir: None,
         command,
     }
+    .with_tls(args, dir)
 }
 
 fn role_command(role: &str, name: &str, data_dir: &Path, http: &str, rpc: &str) -> Vec<OsString> {

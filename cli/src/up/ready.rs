@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use reqwest::Client;
-use reqwest::header::HeaderMap;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -13,12 +12,6 @@ use crate::exit::CliResult;
 
 /// Interval between polls of a starting member.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
-
-/// Returns the launcher's credentials for a cluster that requires authentication: an admin token
-/// from the same environment variables that other commands use.
-pub(super) fn auth_headers() -> CliResult<HeaderMap> {
-    AuthArgs::from_environment().headers()
-}
 
 /// A page of `GET /v1/stores`.
 #[derive(Deserialize)]
@@ -48,19 +41,21 @@ impl StorePage {
 /// Polls members over HTTP.
 #[derive(Clone)]
 pub(super) struct ReadinessProbe {
-    client: Client,
+    pub(super) client: Client,
 }
 
 impl ReadinessProbe {
     /// Creates a probe with a one-second request timeout.
-    pub(super) fn new() -> CliResult<Self> {
-        let client = Client::builder()
-            .default_headers(auth_headers()?)
+    pub(super) fn new(auth: &AuthArgs) -> CliResult<Self> {
+        let mut client = Client::builder()
+            .default_headers(auth.headers()?)
             .timeout(Duration::from_secs(1))
-            .no_proxy()
-            .build();
+            .no_proxy();
+        if let Some(tls) = auth.tls_config()? {
+            client = client.use_preconfigured_tls(tls);
+        }
         Ok(Self {
-            client: client.map_err(anyhow::Error::from)?,
+            client: client.build().map_err(anyhow::Error::from)?,
         })
     }
 
@@ -205,7 +200,7 @@ mod tests {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let reject = || async { StatusCode::UNAUTHORIZED };
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(reject)).await });
-        let probe = ReadinessProbe::new().unwrap();
+        let probe = ReadinessProbe::new(&AuthArgs::default()).unwrap();
         let result = clock::timeout(Duration::from_secs(60), probe.wait_replicated(&url, 1, 1));
         assert!(result.await.is_ok());
     }

@@ -328,7 +328,7 @@ impl AuthChecker<'_> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permissions_hold_during_splits_and_logs_have_no_secrets() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     let http = reqwest::Client::builder()
         .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
         .no_proxy()
@@ -444,7 +444,7 @@ fn assert_no_secret_logged(cluster: &TlsCluster, tokens: &[String]) -> anyhow::R
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn http2_and_http1_are_negotiated_over_tls() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     let ca = Certificate::from_pem(&cluster.ca()?)?;
     let client = || {
         reqwest::Client::builder()

@@ -97,7 +97,7 @@ async fn write_and_read(login: RouterLogin, stop: Arc<AtomicBool>) -> anyhow::Re
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     // The first token must be an admin token.
     cluster.create_token("root", "admin").await?;
     let (_, valid) = cluster.create_token("keeper", "read-write").await?;
@@ -173,7 +173,7 @@ async fn tokens_are_revoked_and_certificates_rotated_under_load() -> anyhow::Res
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_certificate_loses_its_connections_and_streams() -> anyhow::Result<()> {
-    let cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     cluster.cert_command(&["create-client", "--name", "stolen", "--admin"])?;
     let read = |name| std::fs::read(cluster.pki().join(name));
     let pem = [read("stolen.pem")?, read("stolen-key.pem")?].concat();

@@ -138,7 +138,7 @@ async fn sole_placement_member_relearns_ids_ranges_stores_and_settings() -> anyh
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_token_stays_revoked() -> anyhow::Result<()> {
-    let mut cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     let admin = cluster.admin()?;
     cluster.create_token("root", "admin").await?;
     let (id, revoked) = cluster.create_token("revoked", "admin").await?;

@@ -2,9 +2,9 @@
 //! name refers to the store that currently has it.
 
 use anyhow::{Context, ensure};
-use holdfast_tests::{Cluster, ClusterOptions};
+use holdfast_tests::{Cluster, ClusterOptions, TlsCluster};
 
-use crate::start_cluster;
+use crate::{PROGRAM, start_cluster};
 
 fn stores(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let members = cluster.members()?.into_iter();
@@ -54,5 +54,22 @@ async fn cluster_restarts_without_removed_stores() -> anyhow::Result<()> {
     ensure!(stores(&cluster)? == ["node5", "store-1", "store-3"]);
     let read = cluster.client().get("k").await?;
     ensure!(read.status == 200 && read.body == b"kept", "{read:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_cluster_adds_and_deletes_stores() -> anyhow::Result<()> {
+    let cluster = TlsCluster::start(PROGRAM)?;
+    let ca = cluster.ca()?;
+    for name in ["ca", "admin", "store-1-key"] {
+        let error = cluster.add_store(name).await.err().context(name)?;
+        ensure!(error.to_string().contains("is reserved"), "{error}");
+    }
+    ensure!(cluster.ca()? == ca);
+
+    cluster.add_store("node4").await?;
+    ensure!(cluster.member("node4")?.id.is_some(), "did not register");
+    let (status, response) = cluster.admin()?.post("/api/control/delete/node4").await?;
+    ensure!(status == 200, "{response}");
     Ok(())
 }

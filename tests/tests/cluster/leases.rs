@@ -197,7 +197,7 @@ async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenants_use_only_their_own_leases() -> Result<()> {
-    let cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     let http = reqwest::Client::builder()
         .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
         .no_proxy()

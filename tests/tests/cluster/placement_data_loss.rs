@@ -41,7 +41,7 @@ async fn wait_until_healthy(admin: &Admin, ranges: usize) -> anyhow::Result<()> 
 /// ranges and tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result<()> {
-    let mut cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     let admin = cluster.admin()?;
     admin.wait_settled(3, MINUTE).await?;
     let (_, token) = cluster.create_token("root", "admin").await?;
@@ -57,9 +57,18 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         .await?;
 
     let (dir, backup_dir) = (cluster.data_dir(PLACEMENT), cluster.data_dir("aside"));
+    let pid = cluster.member(PLACEMENT)?.pid.context("not running")?;
+    let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
     cluster.kill(PLACEMENT)?;
     std::fs::rename(&dir, &backup_dir)?;
-    cluster.restart(PLACEMENT).await?;
+
+    // Repeat the first command line, like a script that bootstraps whenever it finds no data.
+    ensure!(command_line.contains("--bootstrap"), "{command_line}");
+    let mut empty_member = Command::new(cluster.program())
+        .args(command_line.split_terminator('\0').skip(1))
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()?;
     let has_noticed = async || {
         let Ok(status) = admin.cluster().await else {
             return Ok(false);
@@ -90,7 +99,8 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         ensure!(read.value == value.as_bytes(), "{n}: {read:?}");
     }
 
-    cluster.kill(PLACEMENT)?;
+    empty_member.kill()?;
+    empty_member.wait()?;
     std::fs::remove_dir_all(&dir)?;
     std::fs::rename(&backup_dir, &dir)?;
     cluster.restart(PLACEMENT).await?;

@@ -31,7 +31,7 @@ pub(super) fn with<T>(name: &'static str, value: &str, message: T) -> Request<T>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<()> {
-    let cluster = TlsCluster::start(PROGRAM).await?;
+    let cluster = TlsCluster::start(PROGRAM)?;
     let (_, root) = cluster.create_token("root", "admin").await?;
     let (_, token) = cluster
         .create_token_for("app", "read-write", &["a/"])
@@ -110,7 +110,7 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
     );
 
     let pem = |name| fs::read(cluster.pki().join(name));
-    let tls = tls.identity(Identity::from_pem(pem("ops.pem")?, pem("ops-key.pem")?));
+    let tls = tls.identity(Identity::from_pem(pem("admin.pem")?, pem("admin-key.pem")?));
     let mut operator = KvClient::new(endpoint.tls_config(tls)?.connect().await?);
     assert_eq!(operator.range(range("\0", "\0")).await?.get_ref().count, 1);
 
