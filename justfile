@@ -75,10 +75,10 @@ live-checks: (faults "--smoke")
 
 # A simulation uses one core, so two run at once.
 [private]
-simulations: (with-background "sim-seeds-and-planted" "sim-crash-points")
+simulations: (with-background "sim-seeds-and-directed" "sim-crash-points")
 
 [private]
-sim-seeds-and-planted: (sim "--seeds" "20") sim-planted
+sim-seeds-and-directed: (sim "--seeds" "20") sim-directed
 
 [private]
 build-holdfast:
@@ -149,31 +149,19 @@ sim *args:
 # Crash simulated processes at each crash point, and again during recovery
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
-# Run the directed schedules, and check that the simulation detects each planted bug
-sim-planted: (planted "syncs-skipped") (planted "syncs-skipped" "--power-loss-only") \
-    (planted "applied-apart" "--from" "3") (planted "wiped-id-reused" "--wipe-store") \
-    (planted "forgetting-hidden") (planted "rollback-ignored" "--from" "2") \
-    (sim "--directed" "--seeds" "2") (directed "merge-fence-ignored") \
-    (directed "locks-ignored") (directed "revisions-prefetched") \
-    (directed "sealed-term-unchecked") (directed "sealed-bounds-unchecked") \
-    (directed "secondaries-overtake") (directed "unallocated-ignored") \
-    (directed "snapshot-passes-locks") (directed "secondary-new-revision") \
-    (directed "get-ignores-pending") (sim "--directed" "--leases" "--seeds" "1") \
-    (directed "span-locks-admit-inserts" "--leases") \
-    (directed "ended-lease-attaches" "--leases") (directed "lease-ttl-shortened" "--leases")
+# Run the simulation's directed schedules
+sim-directed: (sim "--directed" "--seeds" "2") (sim "--directed" "--leases" "--seeds" "1")
 
-[private]
-directed bug *args: (planted bug "--directed" args)
-
-[private]
-planted bug *args: (sim "--seeds" "40" "--planted" bug args)
+# Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.
+[doc("Check that the tests catch each bug in tests/mutants, or some: `just mutants locks-ignored`")]
+mutants *args:
+    python3 -B tests/mutants/run.py {{args}}
 
 # Fuzz the decoders with libFuzzer for this many seconds per target: `just fuzz 600 range`
 fuzz seconds="60" target="":
     bash fuzz/run.sh {{seconds}} {{target}}
 
-# Strings that are compiled only with failpoints or the simulation. The names of planted bugs are
-# not among them: an unoptimized build keeps those as unused arguments.
+# Strings that are compiled only with failpoints or the simulation.
 test_only_strings := "answer-lost|step:log-written|not a valid simulation address"
 
 # Check that the release binary contains no test hooks, serves requests, and can be packaged

@@ -109,6 +109,16 @@ impl SimCluster {
         Some([127, 0, 0, 20 + number].into())
     }
 
+    /// Returns the IP address of the router at this index of [`Self::router_urls`].
+    pub(crate) fn router_ip(index: u8) -> IpAddr {
+        [127, 0, 0, 31 + index].into()
+    }
+
+    /// Returns every IP address that a placement member, store or router can have.
+    pub(crate) fn server_ips() -> impl Iterator<Item = IpAddr> {
+        (11..=30 + ROUTERS).map(|octet| [127, 0, 0, octet].into())
+    }
+
     /// Returns the index of the machine with this name.
     pub(crate) fn find(&self, name: &str) -> Option<usize> {
         self.machines

@@ -1,4 +1,4 @@
-//! Directed schedules: interleavings around revision allocation that random faults rarely produce.
+//! Directed schedules: interleavings that random faults rarely produce.
 //!
 //! Most schedules hold back the sequencer's responses to one store, so that a sealed batch has its
 //! revisions but is not proposed while other operations run. The schedules assert nothing about the
@@ -12,6 +12,7 @@ use anyhow::Context;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_tests::Admin;
 use holdfast_tests::coordination::{CoordinationClient, LEASED, SET, SPLIT_KEYS};
+use holdfast_tests::history::Outcome;
 use holdfast_tests::replica_check::make_leader;
 use holdfast_tests::workload::{Recorder, round_key};
 use serde_json::json;
@@ -24,7 +25,10 @@ use crate::cluster::SimCluster;
 /// below every timeout.
 const STEP: Duration = Duration::from_millis(60);
 
-/// Number of times each schedule runs, in case background work disturbs one run.
+/// Time in which the network resends the packets that a brief partition dropped.
+const RETRANSMISSION: Duration = Duration::from_millis(400);
+
+/// Number of times the schedules for revisions run, in case background work disturbs one run.
 const REPEATS: usize = 2;
 
 /// Number of merges under load, and of the clients that write during each.
@@ -35,6 +39,7 @@ const MERGE_WRITERS: usize = 6;
 struct Schedules<'a> {
     admin: &'a Admin,
     world: Arc<SimWorld>,
+    /// A client of the first router.
     recorder: Recorder,
     client: CoordinationClient,
     /// The operations in progress.
@@ -62,7 +67,7 @@ fn key(prefix: &str) -> String {
     round_key(prefix, "directed", 1, 0)
 }
 
-/// Runs the schedules for revisions, or those for `leases`, on an otherwise idle cluster.
+/// Runs the schedules for reads and writes, or those for `leases`, on an otherwise idle cluster.
 pub(crate) async fn run(
     admin: &Admin,
     world: Arc<SimWorld>,
@@ -107,7 +112,9 @@ pub(crate) async fn run(
     for _ in 0..MERGES {
         schedules.write_during_merge().await?;
     }
-    Ok(())
+    schedules.retry_applied_write().await;
+    schedules.write_across_split().await?;
+    schedules.read_from_deposed_leader().await
 }
 
 impl Schedules<'_> {
@@ -174,6 +181,60 @@ impl Schedules<'_> {
         stop.cancel();
         self.release().await;
         Ok(())
+    }
+
+    /// The router resends a write whose response was lost. It must not be applied again.
+    async fn retry_applied_write(&mut self) {
+        let router = SimCluster::router_ip(0);
+        self.warm_up().await;
+        self.world.network().partition(self.right.ip, router);
+        self.put(&[RIGHT]).await;
+        self.world.network().reset(self.right.ip, router);
+        self.world.network().heal();
+        self.release().await;
+    }
+
+    /// A delayed write reaches a range that has since lost the key. The range must not apply it,
+    /// because the new owner has yet to apply a write with a lower revision.
+    async fn write_across_split(&mut self) -> anyhow::Result<()> {
+        let mut second = self.recorder.clone().fork();
+        second.put(&[&key(RIGHT)]).await;
+        self.world
+            .network()
+            .partition(SimCluster::router_ip(1), self.right.ip);
+        self.operations.spawn(async move {
+            second.put(&[&key(RIGHT)]).await;
+        });
+        tokio::time::sleep(STEP).await;
+
+        self.admin.split(SPLIT_KEY).await?;
+        make_leader(self.admin, &self.admin.range_of(RIGHT).await?, self.left.id).await?;
+        self.hold_put(self.left, &[RIGHT]).await;
+        self.world.network().heal();
+        tokio::time::sleep(RETRANSMISSION).await;
+        self.release().await;
+        self.merge(BOUNDARY).await
+    }
+
+    /// A leader that only the first router can reach must serve no reads once it is replaced.
+    async fn read_from_deposed_leader(&mut self) -> anyhow::Result<()> {
+        self.warm_up().await;
+        let isolated = [self.right.ip, SimCluster::router_ip(0)];
+        for other in SimCluster::server_ips().filter(|ip| !isolated.contains(ip)) {
+            for ip in isolated {
+                self.world.network().partition(ip, other);
+                self.world.network().partition(other, ip);
+            }
+        }
+
+        let mut second = self.recorder.clone().fork();
+        let write =
+            async { while !matches!(second.put(&[&key(RIGHT)]).await, Outcome::Applied(_)) {} };
+        let written = tokio::time::timeout(Duration::from_secs(30), write).await;
+        self.read().await;
+        self.world.network().heal();
+        self.release().await;
+        written.context("the isolated leader was not replaced")
     }
 
     /// A new leader must allow for a keep-alive that only the previous leader has seen.
@@ -265,13 +326,17 @@ impl Schedules<'_> {
             .await
     }
 
-    /// Starts a write whose first batch on `store` is held after its allocation.
-    async fn hold_put(&mut self, store: Store, prefixes: &[&str]) {
-        // This gives both leaders a lease, and the router their addresses.
+    /// Gives both leaders a lease, and the first router their addresses.
+    async fn warm_up(&mut self) {
         self.recorder.put(&[&key(LEFT), &key(RIGHT)]).await;
         self.recorder.get(&key(RIGHT)).await;
         // The router removes the transaction's record in the background.
         tokio::time::sleep(STEP).await;
+    }
+
+    /// Starts a write whose first batch on `store` is held after its allocation.
+    async fn hold_put(&mut self, store: Store, prefixes: &[&str]) {
+        self.warm_up().await;
         self.permit(store, 0);
         self.put(prefixes).await;
     }

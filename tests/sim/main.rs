@@ -39,15 +39,12 @@ struct Args {
     /// First seed to run
     #[arg(long, value_name = "SEED", default_value_t = 1)]
     from: u64,
-    /// Enable this planted bug, and succeed only if it is detected
-    #[arg(long, value_name = "BUG")]
-    planted: Option<String>,
     /// Crash processes at this crash point, and then at others while they recover
     #[arg(long, value_name = "STEP", value_parser = parse_step)]
     crash_at: Option<CrashPoint>,
     /// Crash processes at least N times at every crash point, using at most --seeds runs per crash
     /// point
-    #[arg(long, value_name = "N", conflicts_with_all = ["seed", "planted", "crash_at"])]
+    #[arg(long, value_name = "N", conflicts_with_all = ["seed", "crash_at"])]
     crash_points: Option<usize>,
     /// Run the directed schedules instead of random clients and faults
     #[arg(long)]
@@ -59,7 +56,7 @@ struct Args {
     #[arg(long)]
     power_loss_only: bool,
     /// Erase one store's disks after the other faults end; the store must detect this and exit. For
-    /// use with planted bugs
+    /// use with `just mutants`
     #[arg(long)]
     wipe_store: bool,
     /// Log filter for the simulated machines, in RUST_LOG syntax
@@ -156,14 +153,12 @@ fn run_single_seed(seed: u64, args: &Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs all seeds, then repeats the first to check determinism. With a planted bug, stops as soon
-/// as the bug is detected.
+/// Runs all seeds, then repeats the first to check determinism.
 fn run_seeds(args: &Args) -> anyhow::Result<()> {
     let started = Instant::now();
-    let (mut failed_seeds, mut first_fingerprint, mut seeds_run) = (Vec::new(), None, 0);
+    let (mut failed_seeds, mut first_fingerprint) = (Vec::new(), None);
     for seed in (args.from..args.from + args.seeds).chain([args.from]) {
         let output = child_command(seed, args)?.stderr(Stdio::piped()).output()?;
-        seeds_run = seeds_run.max(seed + 1 - args.from);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         print!("seed {seed}: {stdout}");
         let fingerprint = stdout.split(' ').next().unwrap_or_default().to_owned();
@@ -180,27 +175,19 @@ fn run_seeds(args: &Args) -> anyhow::Result<()> {
         if !output.status.success() {
             print!("{}", String::from_utf8_lossy(&output.stderr));
             failed_seeds.push(seed);
-            if args.planted.is_some() {
-                break;
-            }
         }
     }
     println!(
-        "{seeds_run} seeds in {:.0} s; failed seeds: {failed_seeds:?}",
+        "{} seeds in {:.0} s; failed seeds: {failed_seeds:?}",
+        args.seeds,
         started.elapsed().as_secs_f64()
     );
-    match &args.planted {
-        Some(bug) => ensure!(
-            !failed_seeds.is_empty(),
-            "planted bug {bug} was not detected"
-        ),
-        None => ensure!(
-            failed_seeds.is_empty(),
-            "replay with: just sim --seed {} {}",
-            failed_seeds[0],
-            fault_flags(args).join(" ")
-        ),
-    }
+    ensure!(
+        failed_seeds.is_empty(),
+        "replay with: just sim --seed {} {}",
+        failed_seeds[0],
+        fault_flags(args).join(" ")
+    );
     Ok(())
 }
 
@@ -291,9 +278,6 @@ fn child_command(seed: u64, args: &Args) -> anyhow::Result<Command> {
         command.args(["--log", filter]);
     }
     command.args(fault_flags(args));
-    if let Some(bug) = &args.planted {
-        command.env("FAILPOINTS", format!("{bug}=return"));
-    }
     Ok(command)
 }
 

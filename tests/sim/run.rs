@@ -2,12 +2,13 @@
 
 use std::panic;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::ensure;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::crash_points::InjectedCrash;
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::cluster::SimCluster;
@@ -23,7 +24,7 @@ const MAX_RUN_MS: u64 = 300_000;
 pub(crate) struct RunReport {
     /// Descriptions of the injected faults, in order.
     pub(crate) faults: Vec<String>,
-    /// Invariant violations.
+    /// Invariant violations, each prefixed with the name of its check.
     pub(crate) violations: Vec<String>,
     /// A one-line summary of statistics.
     pub(crate) stats: String,
@@ -49,6 +50,7 @@ pub(crate) fn run_seed(
     let clients = scenario.clients(seed, placements);
     let mut cluster = SimCluster::start(seed, world, root_dir, placements, clients)?;
     options.arm_bootstrap_crash(&cluster);
+
     let mut schedule = None;
     while scenario.phase() != SimPhase::Finished {
         ensure!(
@@ -68,23 +70,31 @@ pub(crate) fn run_seed(
             }
         }
     }
+
     let results = scenario.results.lock();
-    let mut violations = serializability::violations(&results);
-    violations.extend(results.coordination.violations());
-    violations.extend(rollback::violations(&cluster));
+    let mut violations = Vec::new();
+    let mut report = |check: &str, found: Vec<String>| {
+        violations.extend(
+            found
+                .iter()
+                .map(|violation| format!("{check}: {violation}")),
+        );
+    };
+    report("serializability", serializability::violations(&results));
+    report("coordination", results.coordination.violations());
+    report("rollback", rollback::violations(&cluster).collect());
     // A wiped store exits and stays down, so its ranges cannot regain all their replicas in time.
     if !options.wipe_store {
-        violations.extend(liveness::violations(&results));
-        violations.extend(tiling::violations(&results));
-        violations.extend(replica_consistency::violations(&mut cluster, &results)?);
-        violations.extend(cluster.unexpected_exits.iter().cloned());
+        report("recovery", liveness::violations(&results));
+        report("coverage", Vec::from_iter(tiling::violations(&results)));
+        report(
+            "replicas",
+            replica_consistency::violations(&mut cluster, &results)?,
+        );
+        report("exit", cluster.unexpected_exits.clone());
     }
-    violations.extend(
-        panics
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
-            .drain(..),
-    );
+    report("panic", panics.lock().clone());
+
     let history = serde_json::to_vec(&results.recording.history)?;
     let delivered = cluster.world.network().delivered();
     let (mut faults, counts) = schedule
@@ -132,9 +142,7 @@ fn record_panics() -> Arc<Mutex<Vec<String>>> {
         if info.payload().is::<InjectedCrash>() {
             return; // An injected crash, not a bug.
         }
-        if let Ok(mut recorded) = recorded.lock() {
-            recorded.push(info.to_string());
-        }
+        recorded.lock().push(info.to_string());
         previous_hook(info);
     }));
     panics

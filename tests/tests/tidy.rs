@@ -174,6 +174,26 @@ fn all_dependencies_are_published_crates() {
 }
 
 #[test]
+fn every_mutant_applies() {
+    let patches: Vec<_> = fs::read_dir(Path::new(ROOT).join("tests/mutants"))
+        .expect("read tests/mutants")
+        .map(|entry| entry.expect("read directory entry").path())
+        .filter(|path| path.extension() == Some("patch".as_ref()))
+        .collect();
+    assert!(!patches.is_empty());
+    for patch in patches {
+        let output = Command::new("git")
+            .args(["apply", "--check"])
+            .arg(&patch)
+            .current_dir(ROOT)
+            .output()
+            .expect("run git");
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{}: {error}", patch.display());
+    }
+}
+
+#[test]
 fn every_readme_guarantee_links_to_a_test() {
     let read = |path: &str| fs::read_to_string(Path::new(ROOT).join(path)).expect(path);
     let readme = read("README.md");

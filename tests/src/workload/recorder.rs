@@ -92,7 +92,7 @@ impl Recorder {
     }
 
     /// Switches to the next router and returns a clone that also uses it.
-    pub(crate) fn fork(&mut self) -> Self {
+    pub fn fork(&mut self) -> Self {
         self.next_router();
         self.clone()
     }

@@ -2,7 +2,7 @@
 //! while clients record a history, which the checkers then verify. Prints the faults and the
 //! results. On a failure, exits with status 1 and keeps the histories, logs and data.
 
-mod planted;
+mod directed;
 mod round;
 
 use std::path::{Path, PathBuf};
@@ -15,9 +15,6 @@ use holdfast_tests::nemesis::{Fault, Partition, ScheduledFault, Victim, schedule
 use holdfast_tests::netns_cluster::{NetnsCluster, NetnsOptions, network};
 use holdfast_tests::workload::ClockMode;
 use round::{FaultReport, Round};
-
-/// The `holdfast` binary under test.
-const PROGRAM: &str = env!("CARGO_BIN_EXE_holdfast-under-test");
 
 /// Duration of the faults in one round, after which the cluster must recover.
 const ROUND_DURATION: Duration = Duration::from_secs(75);
@@ -40,16 +37,18 @@ struct Args {
     /// Binary of another version; members switch between the two versions at every restart
     #[arg(long, value_name = "PROGRAM")]
     mixed_version: Option<PathBuf>,
-    /// Number of worker threads of each store and router, except in runs with a planted bug
-    #[arg(long, conflicts_with = "planted")]
+    /// Number of worker threads of each store and router
+    #[arg(long)]
     threads: Option<usize>,
-    /// Run the short CI test instead: a fixed list of faults, then planted bugs that must be
-    /// detected
+    /// Run the short CI test instead: a fixed list of faults
     #[arg(long)]
     smoke: bool,
-    /// Enable this planted bug, and succeed only if it is detected
-    #[arg(long, value_enum)]
-    planted: Option<planted::PlantedBug>,
+    /// Run one round of this scenario instead
+    #[arg(long, value_enum, conflicts_with = "smoke")]
+    directed: Option<directed::Scenario>,
+    /// The `holdfast` binary to test
+    #[arg(long, default_value = env!("CARGO_BIN_EXE_holdfast-under-test"))]
+    program: PathBuf,
     /// Keep the data even if the run passes
     #[arg(long)]
     keep: bool,
@@ -80,11 +79,11 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
         .seed
         .unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
-    if let Some(bug) = args.planted {
-        return planted::detect(bug, seed).await;
+    if let Some(scenario) = args.directed {
+        return directed::run(scenario, args, seed).await;
     }
     if args.smoke {
-        return Ok(run_smoke_test(args, seed).await? && planted::detect_all(seed).await?);
+        return run_smoke_test(args, seed).await;
     }
     let dir = create_run_dir(&format!("{seed}"))?;
     let options = NetnsOptions {
@@ -93,7 +92,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
         threads: args.threads,
         ..NetnsOptions::default()
     };
-    let mut cluster = NetnsCluster::start(Path::new(PROGRAM), &dir, options).await?;
+    let mut cluster = NetnsCluster::start(&args.program, &dir, options).await?;
     let (started, mut total, mut number) = (Instant::now(), FaultReport::default(), 0);
     while started.elapsed() < Duration::from_secs(60 * args.minutes) {
         number += 1;
@@ -175,7 +174,7 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         threads: args.threads,
         ..NetnsOptions::default()
     };
-    let mut cluster = NetnsCluster::start(Path::new(PROGRAM), &dir, options).await?;
+    let mut cluster = NetnsCluster::start(&args.program, &dir, options).await?;
     let started = Instant::now();
     let round = Round {
         number: 1,

@@ -48,9 +48,7 @@ pub(crate) struct FaultReport {
     admin_ops: AdminOpCounts,
     writable_after: Duration,
     replicated_after: Duration,
-    /// Number of violations that the history checkers found.
-    violations: usize,
-    /// All failures, including those violations.
+    /// All failures, including the violations that the history checkers found.
     pub(crate) failures: Vec<String>,
 }
 
@@ -167,10 +165,10 @@ impl Round<'_> {
         report.snapshots = history.snapshots.len();
         report.watch_events = history.watches.iter().flat_map(Watch::changes).count();
         report.statuses = statuses;
-        report.violations = violations.len();
-        report
-            .failures
-            .extend(violations.into_iter().chain(unexpected));
+        let violations = violations
+            .iter()
+            .map(|violation| format!("serializability: {violation}"));
+        report.failures.extend(violations.chain(unexpected));
         if !report.failures.is_empty() {
             save_history(&history, cluster, self.number)?;
         }
@@ -187,11 +185,6 @@ fn save_history(history: &History, cluster: &NetnsCluster, round: u64) -> anyhow
 }
 
 impl FaultReport {
-    /// Returns true if the history checkers found a violation.
-    pub(crate) fn has_violations(&self) -> bool {
-        self.violations > 0
-    }
-
     /// Adds the results of another round.
     pub(crate) fn merge(&mut self, other: FaultReport) {
         self.rounds += other.rounds;
@@ -210,7 +203,6 @@ impl FaultReport {
         }
         self.writable_after = self.writable_after.max(other.writable_after);
         self.replicated_after = self.replicated_after.max(other.replicated_after);
-        self.violations += other.violations;
         self.failures.extend(other.failures);
     }
 }
