@@ -28,15 +28,18 @@ impl Host {
         self: &Arc<Self>,
         request: MergeRequest,
     ) -> Result<(), StepError> {
+        // The source repeats its request until it gets a response, so a duplicate must succeed.
         if self.is_already_merged(&request) {
             return Ok(());
         }
+
         let target = self
             .merge_target(&request)
             .ok_or(StepError::NoSuchRange(request.source))?;
         if !target.is_leader() {
             return Err(StepError::NotLeader(target.range));
         }
+
         // The range that ends at the source's start key may have merged it long ago and split those
         // keys off again since.
         if request.freeze_index.is_some() && self.replica(request.source).is_none() {
@@ -44,6 +47,7 @@ impl Host {
                 "this store has no replica of the merge source".to_owned(),
             ));
         }
+
         let merge = clock::timeout(STEP_TIMEOUT, target.commit_merge(&request));
         let result = merge.await;
         result.unwrap_or_else(|_| Err(StepError::Busy("the merge timed out".to_owned())))
@@ -95,10 +99,12 @@ impl Host {
         ) {
             return Ok(());
         }
+
         let merging_error = || Err(StepError::Busy("the range is being merged".to_owned()));
         let Some(descriptor) = replica.descriptor() else {
             return Ok(());
         };
+
         let is_transfer = matches!(step, Step::TransferLeader { .. });
         match replica.shared.merge_state() {
             MergeState::Frozen { .. } => return merging_error(),
@@ -110,6 +116,8 @@ impl Host {
             _ if is_transfer => return Ok(()),
             _ => {}
         }
+
+        // This range may also be the target of its right neighbor's merge.
         let is_right_neighbor = |other: &Replica| {
             other
                 .descriptor()
@@ -140,13 +148,19 @@ impl Host {
 
 impl Replica {
     async fn commit_merge(self: &Arc<Self>, request: &MergeRequest) -> Result<(), StepError> {
+        // The source asks before it freezes, so that it does not stop serving for a merge that this
+        // range cannot commit, for example for lack of a quorum.
         let Some(frozen) = request.freeze_index else {
             self.check_can_merge(request)?;
             let confirmed = self.read_index().await;
             return confirmed.map_err(|error| StepError::Busy(error.to_string()));
         };
+
         let _guard = self.begin_step()?;
         self.remove_learners().await?;
+
+        // The command carries the epoch that was checked. Apply rejects it if a split or a
+        // membership change comes first.
         let term = self.leader_status().term;
         let descriptor = self.check_can_merge(request)?;
         let command = CommitMerge {
@@ -159,6 +173,7 @@ impl Replica {
             .propose_in_term::<MergeResult>(term, &Command::CommitMerge(command), || {})
             .await?;
         result.map_err(|rejected| StepError::Busy(rejected.to_string()))?;
+
         metrics::record_merge_commit();
         tracing::info!(range = %self.range, source = %request.source, "merged the right neighbor \
             into this range");

@@ -55,6 +55,8 @@ impl Replica {
             }
             None => {}
         }
+
+        // Do not wait for the learner to catch up. Its promotion checks that.
         let added = self
             .raft
             .add_learner(
@@ -89,6 +91,7 @@ impl Replica {
                     change
                 }
             };
+
             // The decision is valid only for the configuration it was based on.
             let unchanged = Precondition::LastMembershipLogId {
                 last_membership_log_id: *latest.log_id(),
@@ -99,6 +102,7 @@ impl Replica {
                 .await;
             let changed = changed.map_err(|error| step_error(self.range, error))?;
             failpoint::reached(CrashPoint::ConfChangeCommitted);
+
             latest = match changed.membership {
                 Some(membership) => {
                     Arc::new(StoredMembership::new(Some(changed.log_id), membership))
@@ -168,6 +172,7 @@ fn next_action(
     let [voters] = membership.get_joint_config().as_slice() else {
         return Ok(ConfChangeAction::LeaveJoint);
     };
+
     if let Some(unknown) = requested
         .promote
         .iter()
@@ -177,6 +182,8 @@ fn next_action(
             "replica {unknown} is not a learner of the range"
         )));
     }
+
+    // Leave out what is already done, so that a repeated step succeeds.
     let added: BTreeSet<_> = requested
         .promote
         .iter()
@@ -193,6 +200,8 @@ fn next_action(
     if added.is_empty() && dropped.is_empty() && learners.is_empty() {
         return Ok(ConfChangeAction::Done);
     }
+
+    // A late step must not undo a newer change.
     if !voters.iter().eq(&requested.from) {
         return Err(rejected(format!(
             "the change was planned for different voters; the current voters are {voters:?}"
@@ -204,6 +213,7 @@ fn next_action(
     if dropped.contains(&leader) {
         return Ok(ConfChangeAction::TransferLeader);
     }
+
     let mut changes = Vec::new();
     if !added.is_empty() {
         changes.push(ChangeMembers::AddVoterIds(added));

@@ -40,6 +40,7 @@ impl Host {
     /// Fails if the step was not executed, or only in part.
     pub(crate) async fn execute_step(self: &Arc<Self>, step: Step) -> Result<(), StepError> {
         self.check_ids(&step)?;
+
         match step {
             Step::CreateFirst { range, replica } => {
                 self.create_initial(range, replica, Span::everything())
@@ -79,6 +80,7 @@ impl Replica {
         if !self.is_leader() {
             return Err(StepError::NotLeader(self.range));
         }
+
         match step {
             Step::Split { .. } | Step::Merge { .. } if self.is_system() => Err(
                 StepError::Rejected("the system range cannot be split or merged".to_owned()),

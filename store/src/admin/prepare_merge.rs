@@ -40,6 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 impl Replica {
     /// Merges this range into its left neighbor and returns once the merge has committed.
     pub(super) async fn merge(self: &Arc<Self>, bounds: u64) -> Result<(), StepError> {
+        // The merge continues if the caller stops waiting, or the range would stay frozen.
         let task = tokio::spawn(self.clone().drive_merge(Some(bounds)));
         let result = task.await;
         // Make the monitor task recheck the state that the merge left behind.
@@ -56,6 +57,7 @@ impl Replica {
         {
             return;
         }
+
         let replica = self.clone();
         tokio::spawn(async move {
             if let Err(error) = replica.clone().drive_merge(None).await {
@@ -97,6 +99,9 @@ impl Replica {
                 descriptor.epoch.bounds
             )));
         }
+
+        // A frozen range serves no requests, so freeze only if every replica and the target are
+        // ready to finish the merge.
         let lagging = self.peers().into_iter().find(|peer| {
             let is_caught_up = peer.lag.is_some_and(|lag| lag <= MAX_LAG);
             let is_replicating = is_caught_up && !self.is_replication_paused(peer.id);
@@ -109,11 +114,16 @@ impl Replica {
             )));
         }
         self.send_to_target(None).await?;
+
+        // The freeze fixes the state that the target inherits.
         let started = clock::now();
         let (frozen, result) = self
             .propose_in_term::<MergeResult>(term, &Command::Freeze { bounds }, || {})
             .await?;
         result.map_err(|error| StepError::Rejected(error.to_string()))?;
+
+        // Each store merges its own replica of this range, and may have to do so after the other
+        // replicas are gone. So every replica needs the freeze in its log; a quorum is not enough.
         if clock::timeout(FREEZE_TIMEOUT, self.wait_replicated_to_all(frozen)).await != Ok(true) {
             self.rollback_merge(term, "a replica did not receive the freeze in time")
                 .await?;
@@ -121,11 +131,15 @@ impl Replica {
                 "a replica did not keep up, so the merge was rolled back".to_owned(),
             ));
         }
+
+        // The yield rules out a rollback, also by a later leader. Only then may the target take the
+        // keys. The freeze has incremented the bounds version.
         let yield_command = Command::Yield { bounds: bounds + 1 };
         let (_, result) = self
             .propose_in_term::<MergeResult>(term, &yield_command, || {})
             .await?;
         result.map_err(|error| StepError::Busy(error.to_string()))?;
+
         self.await_commit_merge(frozen).await?;
         tracing::info!(
             range = %self.range,
@@ -187,6 +201,7 @@ impl Replica {
             }
             clock::sleep(clock::jittered(RETRY_DELAY)).await;
         }
+
         // The target's local replica may not have applied the merge yet.
         let _ = clock::timeout(COMMIT_TIMEOUT, self.stopped()).await;
         Ok(())
@@ -205,6 +220,7 @@ impl Replica {
             stores: store_ids(&descriptor),
             freeze_index: frozen,
         };
+
         let mut last_error = StepError::Busy("the left neighbor has no leader".to_owned());
         let mut order = request.stores.clone();
         order.sort_by_key(|store| *store != self.ctx.store);

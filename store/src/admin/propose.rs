@@ -33,6 +33,9 @@ impl Replica {
     ) -> Result<(u64, A), StepError> {
         self.wake(WakeCause::Step);
         self.ensure_lease().await;
+
+        // `ForwardToLeader` means that nothing was appended. After any other error, another leader
+        // may still commit the entry.
         let (sender, receiver) = oneshot::channel();
         let callback = Callback::new(move |result: ClientWriteResult<TypeConfig>| {
             if matches!(result, Ok(_) | Err(ClientWriteError::ForwardToLeader(_))) {
@@ -40,6 +43,8 @@ impl Replica {
             }
             let _ = sender.send(result);
         });
+
+        // The caller's checks hold only for `term`, even if this replica is elected again.
         let leader = LeaderId::new(term, self.id).to_committed();
         let sent = self
             .raft
@@ -48,6 +53,7 @@ impl Replica {
             .responder(callback)
             .await;
         sent.map_err(|fatal| step_error(self.range, RaftError::Fatal(fatal)))?;
+
         match receiver.await {
             Err(_) => Err(StepError::Busy("the replica is stopping".to_owned())),
             Ok(Err(error)) => Err(step_error(self.range, RaftError::APIError(error))),

@@ -52,6 +52,9 @@ impl Replica {
         if descriptor.epoch.bounds > request.bounds {
             return self.check_already_split(request.right);
         }
+
+        // The command carries the size estimates, so that all replicas record the same sizes
+        // without scanning during apply.
         let point = self.find_split_point(&descriptor, request.at).await?;
         let (at, emergency) = (point.at.clone(), request.emergency);
         let (size_bytes, keys) = {
@@ -67,6 +70,7 @@ impl Replica {
             right_size,
             right_keys,
         };
+
         // Without a quorum the outcome can take a long time, and other steps must be able to run
         // meanwhile.
         match clock::timeout(STEP_TIMEOUT, self.propose_split(split)).await {
@@ -77,6 +81,7 @@ impl Replica {
                 ));
             }
         }
+
         metrics::record_split(emergency);
         tracing::info!(range = %self.range, right = %request.right, %at, emergency, "range split");
         Ok(())
@@ -122,6 +127,9 @@ impl Replica {
         if !status.is_leader {
             return Err(StepError::NotLeader(self.range));
         }
+
+        // Raise the fence before proposing. Once the entry commits, the right range can accept
+        // writes on other stores, even if this leader has not applied the split.
         let term = status.term;
         if !self
             .split_fence
@@ -131,6 +139,7 @@ impl Replica {
                 "the outcome of another split is not known yet".to_owned(),
             ));
         }
+
         let replica = self.clone();
         // Lower the fence only on a definite outcome. It must stay if the caller stops waiting or
         // no outcome arrives. The proposal is tied to this term, because the fence would not hold

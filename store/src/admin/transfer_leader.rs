@@ -42,6 +42,7 @@ impl Replica {
                 self.range
             )));
         }
+
         // Require a fresh response, because a replica killed a moment ago still counts as live.
         let is_alive = self.ping(to, self.ctx.hibernation.heartbeat_interval).await;
         let peer = self.peers().into_iter().find(|peer| peer.id == to);
@@ -51,6 +52,7 @@ impl Replica {
                  stopping, or has a full or slow disk"
             )));
         }
+
         // Even a few entries can take long, because the follower shares catch-up capacity with all
         // lagging replicas on its store. Skip the wait if the local disk is slow: the core may be
         // blocked on it and miss the responses, and staying leader is no better.
@@ -60,6 +62,7 @@ impl Replica {
                 "replica {to} is still catching up"
             )));
         }
+
         self.force_transfer_leader(to).await
     }
 

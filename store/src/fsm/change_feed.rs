@@ -19,6 +19,18 @@ use tokio::sync::Notify;
 const MAX_BLOCK_LEN: usize = 128;
 
 /// All subscriptions of a store.
+///
+/// For example, for one subscription that is added when revision 10 has been published:
+///
+/// ```text
+/// event                          buffer     complete after  result
+/// publish a@14                   a@14       10
+/// publish b@12, a secondary      b@12 a@14  10
+/// read after 10 through 13       b@12 a@14  10              b@12
+/// read after 13 through 15       a@14       13              a@14
+/// publish c@17, memory is full              17
+/// read after 15 through 20                  17              None: read from disk
+/// ```
 #[derive(Default)]
 pub(crate) struct Subscriptions {
     by_id: BTreeMap<SubscriptionId, Subscription>,
@@ -146,6 +158,7 @@ impl Subscriptions {
                 continue;
             };
             subscription.notify(FeedNotice::Changed(change.revision));
+
             // Half of the memory is reserved for subscriptions within their equal share.
             let limit = match subscription.bytes + change.size() <= equal_share {
                 true => self.max_bytes,
@@ -154,6 +167,7 @@ impl Subscriptions {
             if self.bytes + change.size() > limit {
                 self.bytes -= subscription.discard(change.revision);
             }
+
             if change.revision > subscription.complete_after {
                 let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
                 let order = (change.revision, change.key.clone());
@@ -169,12 +183,15 @@ impl Subscriptions {
     /// exceeds the size limit. Returns `None` if the buffer may lack published changes.
     pub(crate) fn read(&mut self, request: &FeedRequest, spans: &[&Span]) -> Option<FeedPage> {
         let subscription = self.by_id.get_mut(&request.subscription?)?;
+
+        // The router has the changes up to `after`, so its request also acknowledges them.
         self.bytes -= subscription.discard(request.after);
         if subscription.complete_after > request.after
             || !spans.iter().all(|span| subscription.span.covers(span))
         {
             return None;
         }
+
         let (mut page, mut bytes) = (FeedPage::empty(request.through), 0);
         for change in subscription.changes.values() {
             if change.revision > page.through {

@@ -189,6 +189,7 @@ impl RangeRow {
                 reader.corruption(format!("unsupported version {version}, expected {VERSION}"))
             );
         }
+
         let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
         let (last_revision, size_bytes, keys) =
             (Revision(reader.u64()?), reader.u64()?, reader.u64()?);
@@ -196,6 +197,7 @@ impl RangeRow {
         if bounds > MAX_BOUNDS_VERSION {
             return Err(reader.corruption(format!("bounds version {bounds} is out of range")));
         }
+
         let span = reader.span()?;
         let membership = read_membership(&mut reader)?;
         let session_floors = sessions::read_session_metas(&mut reader)?;
@@ -206,6 +208,7 @@ impl RangeRow {
         };
         let sequencer = span.is_system().then(|| reader.message()).transpose()?;
         reader.finish()?;
+
         Ok(Self {
             replica,
             applied,

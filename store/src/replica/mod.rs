@@ -195,6 +195,7 @@ impl Replica {
             stopped: CancellationToken::new(),
             ctx,
         });
+
         tokio::spawn(monitor::run(replica.clone()));
         replica
     }
@@ -296,6 +297,7 @@ impl Replica {
             }
             Err(RaftError::Fatal(_)) => return Err(stopping_error()),
         };
+
         match linearizer
             .try_await_ready(&self.raft, Some(self.ctx.lease_config.duration))
             .await
@@ -360,6 +362,7 @@ impl Replica {
         else {
             return Vec::new();
         };
+
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
         let (now, nodes) = (clock::now(), metrics.membership_config.membership());
         // A leader that has just woken has no heartbeat responses yet.
@@ -370,6 +373,7 @@ impl Replica {
                 .get_node(id)
                 .is_some_and(|node| self.is_store_alive(node.store, now))
         };
+
         replication
             .iter()
             .filter(|(id, _)| **id != self.id)
@@ -495,7 +499,6 @@ impl Replica {
     }
 
     /// Returns true if the failure detector considers `store` alive.
-    /// Returns true if `store` is known to be alive.
     fn is_store_alive(&self, store: StoreId, now: Instant) -> bool {
         matches!(
             self.ctx.hibernation.liveness.status(store, now),

@@ -26,6 +26,7 @@ pub(super) async fn run(replica: Arc<Replica>) {
         let current = role_and_term(&state);
         record_metrics(previous, current);
         previous = current;
+
         let leader_and_term = leader_and_term(&state);
         replica.observe_leader(leader_and_term);
         let is_leader = is_leader(&replica, &state);
@@ -37,13 +38,16 @@ pub(super) async fn run(replica: Arc<Replica>) {
             }
             on_leadership_changed(&replica, is_leader);
         }
+
         if replica.leader_status().voter_status == VoterStatus::Sole {
             // A sole voter cannot have granted a lease to another replica before a restart.
             replica.allow_elections();
         }
+
         replica.ctx.dirty_ranges.mark(replica.range);
         replica.wake_if_changed();
         replica.resume_merge();
+
         tokio::select! {
             biased;
             () = replica.stopped.cancelled() => return,

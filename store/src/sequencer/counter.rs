@@ -20,6 +20,18 @@ const MAX_IDLE_INTERVAL_MS: u64 = 60_000;
 const MAX_FUTURE_MS: u64 = 1_000;
 
 /// The revision counter and the sequencer clock of one term.
+///
+/// Only the ceiling is replicated, not each allocation:
+///
+/// ```text
+/// event          log entry           current    ceiling    allocated
+/// a term starts                      500        500
+/// allocate 3     Reserve(1,000,503)  503        1,000,503  501 to 503
+/// allocate 2                         505        1,000,503  504 and 505
+/// a term starts                      1,000,503  1,000,503
+/// ```
+///
+/// The new leader cannot know how far its predecessor counted, so it skips to the ceiling.
 #[derive(Debug)]
 pub(super) struct Counter {
     pub term: u64,
@@ -88,12 +100,15 @@ impl Counter {
         if state.index.last().is_none() {
             return Err(SequencerOp::Tick(self.sample(wall_ms)));
         }
+
+        // The next leader starts at the committed ceiling, and would reuse any revision above it.
         let last = self.ahead(count.into());
         if last > state.ceiling {
             return Err(SequencerOp::Reserve(
                 self.ahead(u64::from(count) + RESERVED_REVISIONS),
             ));
         }
+
         (self.current, self.changed_ms, self.has_allocated) = (last, self.clock_ms, true);
         Ok(self.bounds(state))
     }
@@ -139,13 +154,16 @@ impl Counter {
 
     /// Returns the periodic operation that is due, if any.
     pub(super) fn due(&self, state: &SequencerState, wall_ms: u64) -> Option<SequencerOp> {
+        // Reserve early, so that allocations rarely wait for a log entry.
         if self.has_allocated && self.ahead(RESERVED_REVISIONS / 2) > state.ceiling {
             return Some(SequencerOp::Reserve(self.ahead(RESERVED_REVISIONS)));
         }
+
         let since = |ms| self.clock_ms.saturating_sub(ms);
         let needs_sample = state.index.last().is_none_or(|last| {
             last.revision < self.current && since(last.clock_ms) >= SAMPLE_INTERVAL_MS
         });
+
         // A restart loses the time since the last entry. The interval starts short in each term and
         // doubles, so that the clock advances even if restarts are frequent.
         let interval_ms = (state.retention_ms / 60)

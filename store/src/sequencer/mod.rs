@@ -131,7 +131,9 @@ impl Sequencer {
     }
 
     async fn execute(&self, replica: Arc<Replica>, request: Request) -> Response {
+        // A deposed leader's counter is below revisions that its successor has already allocated.
         let leader = self.confirm(replica).await?;
+
         let op = match request {
             Request::Current => return leader.bounds(),
             Request::Allocate(count) => loop {
@@ -187,6 +189,7 @@ impl Sequencer {
             Request::DiscardHistory(target) => SequencerOp::DiscardHistory(target),
             Request::InvalidateHistory => SequencerOp::InvalidateHistory,
         };
+
         let _permit = self.proposals.acquire().await;
         leader.commit(op).await?;
         leader.bounds()
@@ -262,6 +265,8 @@ impl Leader<'_> {
         let (state, applied_at) = applied
             .filter(|_| is_current)
             .ok_or(Rejection::NotLeader(None))?;
+
+        // Another leader may have allocated since the last term here, so restart at the ceiling.
         slot.take_if(|(replica, counter)| {
             counter.term != self.term || replica.as_ptr() != Arc::as_ptr(&self.replica)
         });

@@ -28,6 +28,9 @@ pub(super) fn freeze(state: &mut RangeState, index: u64, bounds: u64) -> ApplyOu
         if !has_voters_only(&state.descriptor) {
             return Err(MergeRejection::NonVoters);
         }
+
+        // The new bounds version identifies this freeze, so a late unfreeze or yield of an earlier
+        // attempt is rejected.
         state.merge = MergeState::Frozen {
             freeze_index: index,
         };
@@ -88,10 +91,15 @@ pub(crate) fn commit_merge(
     let (left, right) = (&state.descriptor, &source.descriptor);
     let span = left.span.join(&right.span)?;
     let range = state.identity.range;
+
+    // The bounds version must exceed those of both ranges, so that the new descriptor supersedes
+    // both in every range map.
     let mut descriptor = Descriptor::clone(left);
     descriptor.span = span;
     descriptor.epoch.bounds = left.epoch.bounds.max(right.epoch.bounds) + 1;
     state.descriptor = Arc::new(descriptor);
+
+    // Retries and unfinished transactions for the source's keys now come to this range.
     state.last_revision = state.last_revision.max(source.last_revision);
     state.size_bytes = state.size_bytes.saturating_add(source.size_bytes);
     state.keys = state.keys.saturating_add(source.keys);
@@ -104,6 +112,8 @@ pub(crate) fn commit_merge(
         let key = keys::outcomes(source.identity.range, entry);
         rows.delete(key);
     }
+
+    // Outcome rows are keyed by range and log index, so the source's move into this entry's row.
     let mut released = Vec::new();
     if state.sessions.merge(&source.sessions, index, &mut released) {
         state.transactions.raise_floor_to_committed();
@@ -114,6 +124,7 @@ pub(crate) fn commit_merge(
     if let Some(row) = state.sessions.row(index) {
         rows.put(keys::outcomes(range, index), row);
     }
+
     Some(ApplyOutput {
         rows,
         result: CommandResult::Merge(Ok(())),

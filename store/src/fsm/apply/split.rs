@@ -61,6 +61,8 @@ fn try_split(
     split: &Split,
     rows: &mut WriteBatch,
 ) -> Result<SplitChild, SplitRejection> {
+    // Another entry may have changed the range since the leader planned the split. All checks come
+    // first, because a rejected split must change nothing.
     let parent = &state.descriptor;
     if split.bounds != parent.epoch.bounds {
         return Err(SplitRejection::StaleBounds {
@@ -91,6 +93,9 @@ fn try_split(
         split.right_size.min(state.size_bytes),
         split.right_keys.min(state.keys),
     );
+
+    // Idempotency keys, locks and decisions follow their user keys. Sessions do not record keys, so
+    // both halves keep all outcomes: a retry may arrive at either.
     let idempotency = state
         .idempotency
         .split_off(left.start(), split.at.as_bytes(), rows);
@@ -129,9 +134,11 @@ fn try_split(
 
 /// Returns the child's replicas: the parent's stores and roles, with the new replica IDs.
 fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, SplitRejection> {
+    // The child starts with a single voter set, which cannot represent a joint configuration.
     if parent.is_joint() {
         return Err(SplitRejection::JointConfig);
     }
+
     let reject = |reason: &str| SplitRejection::InvalidReplicas(reason.to_owned());
     if !split.right.is_some() || split.right == parent.id {
         return Err(reject("the right half needs a new range ID"));
@@ -144,6 +151,7 @@ fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, Sp
     if ids.len() != parent.replicas.len() {
         return Err(reject("one replica ID is needed for each member"));
     }
+
     let child = parent.replicas.iter().map(|replica| {
         let id = *ids.get(&replica.store)?;
         Some(Replica {
@@ -155,6 +163,7 @@ fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, Sp
     let mut child = child
         .collect::<Option<Vec<_>>>()
         .ok_or_else(|| reject("a member's store has no replica ID"))?;
+
     if !child.iter().any(|replica| replica.role == Role::Voter) {
         return Err(reject("the range has no voters"));
     }

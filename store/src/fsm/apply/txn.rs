@@ -42,6 +42,9 @@ impl<'a> ApplyContext<'a> {
         if let Err(rejection) = self.check_records(state, &local, reader)? {
             return Ok(Err(rejection));
         }
+
+        // The conditions on secondary keys were evaluated when those keys were locked, and the
+        // locks have kept the result valid.
         let mut conditions_met = prepared.is_none_or(|prepared| prepared.conditions_met);
         for (key, condition) in txn
             .conditions
@@ -54,6 +57,7 @@ impl<'a> ApplyContext<'a> {
             Ok(records) => records,
             Err(error) => return Ok(Err(error)),
         };
+
         let remaining = prepared.map_or_else(Vec::new, |prepared| {
             txn.secondary_actions(&prepared.first_locked_key, conditions_met)
         });
@@ -63,6 +67,7 @@ impl<'a> ApplyContext<'a> {
         {
             return Ok(Err(error));
         }
+
         // Nothing is modified above this line, and nothing is rejected below it.
         let revision = self.revision;
         for (position, Action { key, kind }) in (0..).zip(txn.branch(conditions_met)) {
@@ -90,6 +95,9 @@ impl<'a> ApplyContext<'a> {
                 (ActionKind::Get, _) | (_, None) => {}
             }
         }
+
+        // The decision is in the same batch as the writes, so a router that resolves a lock gets an
+        // answer that agrees with them.
         if let Some(PreparedTxn { txn, .. }) = prepared {
             state.transactions.record_commit(
                 &write.key,
@@ -100,6 +108,7 @@ impl<'a> ApplyContext<'a> {
                 &mut self.metadata_rows,
             );
         }
+
         Ok(Ok(WriteOutcome::Committed(Box::new(CommittedTxn {
             conditions_met,
             revision,
@@ -116,10 +125,12 @@ impl<'a> ApplyContext<'a> {
         txn: &Txn,
         prepared: Option<&PreparedTxn>,
     ) -> Result<(), kv::Error> {
+        // A split may have moved some keys since the router grouped them.
         let mut local = txn.keys().filter(|key| is_local(write, key));
         if !local.all(|key| self.descriptor.span.contains(key.as_ref())) {
             return Err(kv::Error::CrossRange);
         }
+
         // The router must lock a key that gets a lease, as if it were in another range.
         let needs_lock = |action: &Action| {
             matches!(action.kind, ActionKind::Put { lease, .. } if lease.is_some())
@@ -128,6 +139,8 @@ impl<'a> ApplyContext<'a> {
         if txn.actions().any(needs_lock) {
             return Err(kv::Error::CrossRange);
         }
+
+        // Another router may have aborted the transaction and released its locks.
         if let Some(prepared) = prepared {
             state.transactions.check_not_aborted(prepared.txn)?;
         }

@@ -36,6 +36,10 @@ impl ApplyContext<'_> {
         if let Err(rejection) = self.check_records(state, &keys, reader)? {
             return Ok(Err(rejection));
         }
+
+        // Evaluate in the entry that takes the locks, so that the results stay valid until the
+        // commit. The keys are locked even if a condition fails, because the other branch depends
+        // on that.
         let mut conditions_met = true;
         for (key, condition) in &request.conditions {
             conditions_met &= condition_holds(condition, self.lookup(key, reader)?.as_ref());
@@ -49,6 +53,8 @@ impl ApplyContext<'_> {
             }
             records.push(record);
         }
+
+        // Lock last, so that a rejected request holds nothing.
         for (key, lock) in locks {
             state.transactions.lock(&key, lock, &mut self.metadata_rows);
         }

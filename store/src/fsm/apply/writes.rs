@@ -54,6 +54,7 @@ pub(super) fn apply(
             effects: Vec::new(),
         });
     }
+
     let index = log_id.index;
     let mut ctx = ApplyContext {
         index,
@@ -65,6 +66,8 @@ pub(super) fn apply(
         descriptor: state.descriptor.clone(),
     };
     state.idempotency.expire(ctx.now_ms, &mut ctx.metadata_rows);
+
+    // A write's revision follows from its position, so one that changes nothing leaves a gap.
     let mut results = WriteResults::with_capacity(writes.len());
     for write in writes {
         if ctx.rows.bytes() >= MAX_APPLY_BYTES {
@@ -76,6 +79,8 @@ pub(super) fn apply(
         ctx.revision = ctx.revision.next();
     }
 
+    // The outcomes go into the same batch as the records. After a crash, a write is either absent
+    // or recognized as a duplicate.
     let mut rows = ctx.rows.into_batch();
     rows.append(ctx.metadata_rows);
     for released in ctx
@@ -105,11 +110,13 @@ fn check_header(state: &RangeState, log_id: LogId, header: &BatchHeader) -> Resu
             "the term changed before the write was proposed".to_owned(),
         ));
     }
+
     // The merge target inherits the source's state as of the freeze. A source replica that has
     // applied more of the log must have the same state, or the target's replicas would diverge.
     if state.merge != MergeState::Normal {
         return Err(kv::Error::NotReady("the range is being merged".to_owned()));
     }
+
     if header.bounds != state.descriptor.epoch.bounds {
         return Err(kv::Error::StaleEpoch {
             current: vec![Descriptor::clone(&state.descriptor)],
@@ -142,11 +149,16 @@ impl<'a> ApplyContext<'a> {
         write: &'a Write,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
+        // A split may have been applied while the write was queued. The batch was then sealed under
+        // the new bounds, so its header does not reveal that.
         if !self.descriptor.span.contains(write.key.as_ref()) {
             return Ok(Err(kv::Error::StaleEpoch {
                 current: vec![Descriptor::clone(&self.descriptor)],
             }));
         }
+
+        // Look for a duplicate before checking locks and conditions. A retry must get the original
+        // outcome, whatever has happened to the key since.
         let write_id = WriteId {
             session: write.session,
             sequence: write.sequence,
@@ -163,6 +175,7 @@ impl<'a> ApplyContext<'a> {
             SessionAdmission::Retired => return Ok(Err(kv::Error::SequenceRetired)),
             SessionAdmission::New => {}
         }
+
         let result = match (decided_outcome(state, write), &write.idempotency_key) {
             (Some(outcome), _) => Ok(outcome),
             (None, None) => self.execute(state, write, reader)?,
@@ -170,6 +183,8 @@ impl<'a> ApplyContext<'a> {
                 self.apply_idempotent(state, write, idempotency_key, reader)?
             }
         };
+
+        // An error means that the write was not applied, so a retry is evaluated again.
         if let Ok(outcome) = &result {
             let cached = without_reads(outcome);
             state
@@ -213,6 +228,7 @@ impl<'a> ApplyContext<'a> {
             }
             idempotency::IdempotencyAdmission::New => {}
         }
+
         let result = self.execute(state, write, reader)?;
         if let Ok(outcome) = &result {
             state.idempotency.record(
@@ -264,6 +280,9 @@ impl<'a> ApplyContext<'a> {
         let failed = WriteOutcome::ConditionFailed(current.map(|current| current.header.revision));
         let is_overdue = current.is_some_and(|current| current.header.is_expired(self.now_ms));
         let is_secondary = matches!(write.condition, Condition::Locked(..));
+
+        // Check the locks here even though the leader has a lock queue. Only the log order decides
+        // which of a lock and a write came first.
         let mut order = (self.revision, 0);
         match (&write.condition, state.transactions.lock_on(key.as_ref())) {
             // The transaction saw the record before it expired, so its expiry time is ignored.
@@ -279,16 +298,22 @@ impl<'a> ApplyContext<'a> {
                     // record's revision.
                     return Ok(Ok(failed));
                 }
+
+                // All writes of a transaction have its revision, so a snapshot sees all or none.
                 order = (*committed, *position);
             }
+            // The lock is gone, so the key was already finished.
             (Condition::Locked(..), _) => return Ok(Ok(failed)),
             (_, Some(lock)) => return Ok(Err(lock.conflict_error(key))),
+            // The expiry is a change with its own revision. The leader proposes it, and then this
+            // write again.
             _ if is_overdue && write.mutation != Mutation::Expire => {
                 return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
             }
             (condition, None) if !condition_holds(condition, current) => return Ok(Ok(failed)),
             (_, None) => {}
         }
+
         let (revision, _) = order;
         Ok(Ok(match (&write.mutation, current) {
             (
@@ -383,11 +408,13 @@ impl<'a> ApplyContext<'a> {
         if ttl_ms != 0 {
             header.expires_ms = self.now_ms.saturating_add(ttl_ms);
         }
+
         if let Some(previous) = previous {
             header.create_revision = previous.header.create_revision;
             header.version = previous.header.version.saturating_add(1);
             subtract_size(state, key, previous);
         }
+
         let new = StoredRecord::new(header, value);
         add_size(state, key, &new);
         self.rows

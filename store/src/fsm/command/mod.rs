@@ -289,6 +289,7 @@ impl Write {
         );
         put_bytes_u16(buffer, self.key.as_bytes());
         condition::put(buffer, condition);
+
         match &self.mutation {
             Mutation::Put {
                 value,
@@ -321,6 +322,7 @@ impl Write {
         let (condition, mutation) = (reader.u8()?, reader.u8()?);
         let key = read_key(reader)?;
         let condition = condition::read(reader, condition)?;
+
         let (has_idempotency_key, has_done_below) = (
             mutation & FLAG_IDEMPOTENCY_KEY != 0,
             mutation & FLAG_DONE_BELOW != 0,
@@ -348,6 +350,7 @@ impl Write {
             })),
             other => return Err(reader.corruption(format!("unknown mutation code {other}"))),
         };
+
         let idempotency_key = if has_idempotency_key {
             let (id, window_ms) = (reader.bytes_u16()?, reader.u64()?);
             let done_below = if has_done_below { reader.u64()? } else { 0 };
@@ -359,6 +362,7 @@ impl Write {
         } else {
             None
         };
+
         Ok(Self {
             session,
             sequence,
@@ -440,6 +444,7 @@ impl Command {
                 reader.corruption(format!("unsupported version {version}, expected {VERSION}"))
             );
         }
+
         let command = match reader.u8()? {
             KIND_WRITES => read_writes(&mut reader)?,
             KIND_SPLIT => Self::Split(Split::read(&mut reader)?),

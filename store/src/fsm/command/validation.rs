@@ -64,6 +64,7 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
             idempotency_key.bytes.len()
         ));
     }
+
     match (&write.mutation, &write.condition) {
         (Mutation::Txn(txn), _) => check_txn(write, txn),
         (Mutation::Step(step), _) => check_step(write, step),
@@ -129,6 +130,7 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
             "too many conditions and actions in the transaction: {items}"
         ));
     }
+
     let condition_allowed = matches!(write.condition, Condition::None | Condition::Prepared(_));
     if !condition_allowed || !has_anchor {
         return Err(
@@ -136,12 +138,15 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
                 .to_owned(),
         );
     }
+
     check_conditions(&txn.conditions)?;
     check_txn_size(
         txn.keys(),
         &txn.conditions,
         txn.actions().map(action_bytes).sum(),
     )?;
+
+    // A key can change only once per revision.
     for branch in [&txn.then, &txn.otherwise] {
         let mut keys = HashSet::new();
         if !branch.iter().all(|action| keys.insert(&action.key)) {

@@ -179,6 +179,8 @@ impl IdempotencyTable {
             None if self.clients.is_done(&scoped_key.id) => return IdempotencyAdmission::Reused,
             None => {}
         }
+
+        // Make room before the write is applied, because its outcome must then be recorded.
         let (owner, size) = (scoped_key.owner(), scoped_key.memory_size());
         loop {
             let held = self.owners.get(&owner).map_or(0, |owned| owned.bytes);
@@ -268,6 +270,7 @@ impl IdempotencyTable {
         let right = left.split_off(&scoped_key(at, &[]));
         *self = Self::from_records(left);
         let mut right = Self::from_records(right);
+
         // The markers of all clients share one copy of each start key.
         let start_keys = [start, at].map(Bytes::copy_from_slice);
         for (prefix, floor, scoped_keys) in original.clients.floors() {

@@ -126,7 +126,11 @@ impl SequencerState {
         self.holds.retain(|_, hold| {
             hold.expires_ms > now_ms && (!hold.owner.is_tenant() || hold.revision >= tenant_limit)
         });
+
         let result = self.apply_op(command.op);
+
+        // Stores keep history for lagging watches after reads have lost access to it, so `retained`
+        // can trail `compact`. Neither advances past a hold.
         let expired = self.index.revision_before(now_ms, self.retention_ms);
         let requested = self
             .index
@@ -203,12 +207,14 @@ impl SequencerState {
         if revision < oldest {
             return Err(Error::Compacted(oldest));
         }
+
         let is_own = |other: &ActiveHold| other.owner == owner;
         let held = self.holds.values().filter(|other| is_own(other)).count();
         let is_renewal = self.holds.get(&id).is_some_and(is_own);
         if !is_renewal && fair_share::available(owner, MAX_HOLDS, self.holds.len(), held) == 0 {
             return Err(Error::TooManyHolds);
         }
+
         let expires_ms = self.clock_ms.saturating_add(ttl_ms.min(MAX_HOLD_TTL_MS));
         self.holds.insert(
             id,

@@ -46,6 +46,17 @@ pub const MAX_SESSIONS: usize = 256;
 pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 
 /// A range's sessions and their cached write outcomes.
+///
+/// For example, with one session and one write per entry:
+///
+/// ```text
+/// index  sequence  finished below  admission  floor  cached  outcome rows
+/// 10     1         1               New        1      1       10
+/// 11     2         1               New        1      1, 2    10, 11
+/// 12     1         1               Duplicate  1      1, 2    10, 11
+/// 13     3         2               New        2      2, 3    11, 13
+/// 14     1         1               Retired    2      2, 3    11, 13
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
@@ -126,6 +137,7 @@ impl SessionTable {
         if write.sequence == u64::MAX {
             return SessionAdmission::Retired; // No floor could ever exceed it.
         }
+
         if self.is_full_for(write.session) {
             self.evict_for_new_session(now_ms, released);
         }
@@ -134,6 +146,8 @@ impl SessionTable {
             .entry(write.session)
             .or_insert_with(|| Session::new(index, now_ms));
         session.last_used_ms = now_ms;
+
+        // The floor only rises, so a delayed write cannot make a finished one look new again.
         let floor = write.finished_below.min(write.sequence);
         session.advance_floor(floor, &mut self.entries, released);
         match session.outcomes.get(&write.sequence) {
@@ -224,6 +238,7 @@ impl SessionTable {
                 self.entries.add(index, id, sequence);
             }
         }
+
         let over_limit = self.sessions.len() > MAX_SESSIONS;
         // A merge entry has no timestamp. With `u64::MAX`, the earliest last use is evicted first.
         while self.sessions.len() > MAX_SESSIONS && self.evict_lru_session(u64::MAX, released) {}

@@ -228,6 +228,7 @@ impl SnapshotReader {
                 Corruption::new(CONTEXT, format!("block too large: {length} bytes")).into(),
             );
         }
+
         // The length is not verified yet, so the buffer grows only as data is read.
         let mut payload = Vec::with_capacity(length.min(BLOCK_BYTES));
         self.file
@@ -237,6 +238,7 @@ impl SnapshotReader {
         if payload.len() < length {
             return Err(Corruption::truncated(CONTEXT).into());
         }
+
         if checksum(self.blocks, kind, &payload) != expected_checksum {
             return Err(Corruption::new(
                 CONTEXT,

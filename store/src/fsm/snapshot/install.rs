@@ -47,6 +47,9 @@ pub(crate) async fn install(
     let (header, rows) = blocking(move || SnapshotReader::open(&owned_path)).await??;
     check_header(&header, identity, meta)?;
     failpoint::reached(CrashPoint::SnapshotReceived);
+
+    // All replicas of a store share one keyspace, so the install would overwrite the rows of any
+    // other replica in the span.
     let merged_sources = host
         .stop_merged_sources(identity.replica, &header.row)
         .await?;
@@ -57,6 +60,7 @@ pub(crate) async fn install(
         );
         return Err(io::Error::new(io::ErrorKind::ResourceBusy, reason));
     }
+
     // Reads below this revision must fail before the rows that lack that history become visible.
     engine.advance_gc_revision(header.gc_revision).await?;
     let replacement = build_replacement(identity, header, rows, old_span, &merged_sources);
@@ -65,6 +69,7 @@ pub(crate) async fn install(
     for (range, _) in merged_sources {
         host.after_merge(range);
     }
+
     // The file is no longer needed. If removal fails or the store crashes first, the next startup
     // removes it.
     let staged = path.to_owned();

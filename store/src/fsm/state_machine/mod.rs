@@ -243,6 +243,8 @@ impl RangeStateMachine {
             keys::range_row(self.identity.range),
             self.encode_range_row(log_id)?,
         );
+
+        // Write first. A reader that finds a lock released must also find the record.
         self.engine.write(rows);
         self.publish(log_id);
         Ok(())
@@ -282,6 +284,9 @@ impl RangeStateMachine {
             failpoint::reached(CrashPoint::EntryApplied);
             let elapsed = started.elapsed();
             metrics::record_apply_duration(elapsed);
+
+            // Responding ends the sealed batch, which lets waiting reads proceed. The rows are
+            // visible by now.
             if let Some(responder) = responder {
                 let result =
                     result.map_or_else(ApplyResult::default, |result| result.into_apply_result());
@@ -334,6 +339,7 @@ impl RangeStateMachine {
             // Other ranges may have filled the overlay during the prefetch.
             self.engine.admit().await;
         }
+
         // Nothing may be awaited below, while the in-memory state is ahead of the rows.
         let state = self
             .state
@@ -344,6 +350,7 @@ impl RangeStateMachine {
         let applied =
             apply::apply_with_changes(state, log_id, command, &self.engine, changes.as_mut())
                 .map_err(io::Error::other)?;
+
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.
         match changes {
@@ -424,6 +431,9 @@ impl RangeStateMachine {
             self.host.descriptor_changed(self.identity.range);
             return Ok(());
         }
+
+        // This replica may apply the split long after the others. By then the child may have been
+        // removed from this store, and a destroyed replica must never return.
         let replica = child
             .replica()
             .filter(|replica| !self.host.is_tombstoned(*replica));
@@ -439,6 +449,8 @@ impl RangeStateMachine {
             return self.split_without_child(log_id, &child).await;
         };
         failpoint::reached(CrashPoint::SplitPrepared);
+
+        // Every store derives the same initial state, so the child needs no Raft snapshot.
         let created = initial_log_id();
         let membership = StoredMembership::new(
             Some(created),
@@ -453,6 +465,8 @@ impl RangeStateMachine {
         }
         self.write_and_publish(log_id, rows)?;
         failpoint::reached(CrashPoint::SplitApplied);
+
+        // Start the child last, because it loads its state from those rows.
         self.host.descriptor_changed(self.identity.range);
         self.host.after_split(child);
         Ok(())
@@ -478,6 +492,8 @@ impl RangeStateMachine {
     /// Completes a merge. One batch removes the source range and extends this range's bounds. The
     /// records stay in place.
     async fn commit_merge(&mut self, log_id: LogId, commit: &CommitMerge) -> io::Result<()> {
+        // The source's local replica may lag. It must reach the freeze first, so that every store
+        // merges the same state.
         let source = self.host.before_merge(commit).await?;
         let state = self
             .state
@@ -491,6 +507,8 @@ impl RangeStateMachine {
                     self.identity.range, commit.source
                 ))
             })?;
+
+        // The source may have had its leader elsewhere, so watches must read its changes from disk.
         self.shared.record_unpublished(source.last_revision);
         self.write_and_publish(log_id, applied.rows)?;
         failpoint::reached(CrashPoint::MergeCommitted);

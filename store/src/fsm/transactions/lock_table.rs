@@ -63,6 +63,23 @@ impl Lock {
 ///
 /// A clone is a cheap, immutable snapshot. An entry that changes locks copies only the chunks that
 /// it modifies, once each.
+///
+/// Locks are disjoint, so only the last one that starts at or before a key can cover it:
+///
+/// ```text
+/// first key  covers  holder  revision  blocks reads
+/// b          b       T1      40        yes
+/// d          d       T1      40        no: T1 only reads d
+/// m          [m, p)  T2      45        yes
+///
+/// request      finds  result
+/// put c        b      proceeds
+/// put d        d      conflicts with T1
+/// GET d        d      proceeds
+/// put n        m      conflicts with T2, even if n does not exist
+/// GET b at 40  b      proceeds, because T1 can only commit above 40
+/// GET b at 41  b      waits for T1
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct LockTable(Arc<Vec<Chunk>>);
 

@@ -352,6 +352,7 @@ impl TxnTable {
             watermarks,
             ..Self::default()
         };
+
         for stored in locks {
             let (key, row) = stored?;
             let key = keys::locked_key(&key).and_then(|key| Key::new(key).ok());
@@ -361,6 +362,7 @@ impl TxnTable {
             let lock = format::read_lock(&key, Bytes::copy_from_slice(&row))?;
             table.locks.insert(key, lock);
         }
+
         for stored in decisions {
             let (key, row) = stored?;
             let decision_key = keys::decode_decision_key(&key);
@@ -371,6 +373,7 @@ impl TxnTable {
             let (decision, _) = format::read_decision(row)?;
             table.decisions.insert(decision_key, decision);
         }
+
         table.sizes = table.compute_sizes();
         Ok(table)
     }

@@ -100,6 +100,7 @@ impl ActivityTracker {
         if counters(&self.last_sample) != counters(&sample) || sample.has_pending {
             self.last_active = now;
         }
+
         if (self.last_sample.last_index, self.last_sample.applied)
             != (sample.last_index, sample.applied)
         {
@@ -112,6 +113,7 @@ impl ActivityTracker {
         if self.last_sample.reads != sample.reads {
             self.last_read = Some(now);
         }
+
         let interval = now.saturating_duration_since(self.sampled_at);
         let made_progress = self.last_sample.applied != sample.applied
             || sample.quorum_ack_age.is_some_and(|age| age < interval);
@@ -120,6 +122,7 @@ impl ActivityTracker {
         } else {
             self.stuck_since.get_or_insert(now);
         }
+
         self.last_sample = sample;
         self.sampled_at = now;
     }

@@ -39,6 +39,7 @@ impl Replica {
         if !self.is_hibernated() {
             return None;
         }
+
         let (now, lease_config) = (clock::now(), self.ctx.effective_lease_config());
         let is_valid = |since: &Instant| {
             now.saturating_duration_since(*since) + lease_config.margin < lease_config.duration
@@ -55,6 +56,7 @@ impl Replica {
             });
             is_recorded.then_some(since)
         });
+
         if since.is_none() {
             let is_first = !std::mem::replace(&mut self.fortifiers.0.lock().is_requested, true);
             if is_first {

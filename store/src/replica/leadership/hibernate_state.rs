@@ -344,11 +344,14 @@ impl Replica {
         ) else {
             return false;
         };
+
+        // Without an election timer, only the failure detector can notice the loss of the leader.
         let now = clock::now();
         hibernation.liveness.watch(store, now);
         if hibernation.liveness.status(store, now) == LivenessStatus::Unknown {
             hibernation.liveness.record_alive(store, incarnation, now);
         }
+
         // A follower that serves stale reads needs heartbeats to stay fresh.
         let was_read = self
             .hibernation
@@ -362,6 +365,7 @@ impl Replica {
         if was_read || !agrees() {
             return false;
         }
+
         if let Some(state) = self.hibernate_state() {
             return !state.is_leader
                 && state.term == expected.term
@@ -378,6 +382,9 @@ impl Replica {
         if !self.enter_hibernation(state) {
             return false;
         }
+
+        // Check again now that the flag is set. A change that began earlier did not wake the
+        // replica.
         if !agrees() {
             self.wake(WakeCause::HibernateRejected);
             return false;
@@ -457,11 +464,13 @@ impl Replica {
             }
             inner.last_wake_request = Some(now);
         }
+
         let store = hibernate_state.depends_on.first().map(|(store, _)| *store);
         let store = store.filter(|store| self.is_store_alive(*store, now));
         let Some(address) = store.and_then(|store| self.ctx.addresses.get(store)) else {
             return;
         };
+
         let route = Route {
             range: self.range,
             from: self.id,
@@ -489,6 +498,7 @@ impl Replica {
         let metrics = self.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters = membership.get_joint_config();
+
         let others = membership.nodes().filter(|(id, _)| **id != self.id);
         let others = others.map(|(id, node)| {
             liveness.watch(node.store, now);
@@ -511,6 +521,7 @@ impl Replica {
             }
         });
         let others = others.collect();
+
         LeaderView {
             is_leader: metrics.state.is_leader() && metrics.current_leader == Some(self.id),
             term: metrics.current_term,

@@ -90,6 +90,7 @@ pub(crate) fn plan_hibernation(leader: &LeaderView) -> Result<HibernatePlan, Hib
     if !leader.has_stable_config {
         return Err(HibernateBlocker::ConfigChanging);
     }
+
     let (unreachable, reachable): (Vec<&MemberView>, Vec<&MemberView>) =
         leader.others.iter().partition(|other| other.is_suspected);
     // A paused follower catches up once it has disk space, whether or not its leader hibernates. So
@@ -102,12 +103,14 @@ pub(crate) fn plan_hibernation(leader: &LeaderView) -> Result<HibernatePlan, Hib
     if !reachable.iter().all(is_ready) {
         return Err(HibernateBlocker::FollowerLagging);
     }
+
     let count_voters =
         |members: &[&MemberView]| members.iter().filter(|member| member.is_voter).count();
     // The leader is a voter too, so a tie is a quorum.
     if count_voters(&reachable) < count_voters(&unreachable) {
         return Err(HibernateBlocker::NoQuorum);
     }
+
     Ok(HibernatePlan {
         term: leader.term,
         followers: reachable

@@ -108,6 +108,7 @@ fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
     for store in replica.peer_stores() {
         hibernation.liveness.watch(store, now);
     }
+
     let is_overloaded = hibernation.active_replicas.is_overloaded();
     let (priority, rank) = match replica.leader_store_and_rank() {
         Some((store, rank)) => {
@@ -134,6 +135,7 @@ fn campaign_task(replica: &Replica, now: Instant) -> Option<WakeTask> {
                 .then_some((WakePriority::Leaderless, 0))?
         }
     };
+
     (!replica.in_vote_embargo(now) && replica.can_campaign_again(now)).then_some(WakeTask {
         rank,
         cause: None,

@@ -68,11 +68,13 @@ fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<
     let mut lasts: Vec<&[u8]> = sample.iter().map(|(_, last)| last.as_ref()).collect();
     firsts.sort_unstable();
     lasts.sort_unstable();
+
     // Splitting just after a popular key may be better than splitting before it.
     let after_top = top.map(next_key);
     let mut candidates: Vec<&[u8]> = firsts.clone();
     candidates.dedup();
     candidates.extend(after_top.as_deref());
+
     let inside = |candidate: &&[u8]| *candidate > span.start().as_ref() && span.contains(candidate);
     let splits = candidates.into_iter().filter(inside).map(|candidate| {
         let left = lasts.partition_point(|last| *last < candidate);
@@ -88,9 +90,11 @@ fn best_split(sample: &[KeyBounds], top: Option<&Bytes>, span: &Span) -> Option<
             right,
         )
     });
+
     let (busier, _, candidate, left, right) = splits.min()?;
     let is_worth_it = percent(busier, sample.len()) <= MAX_BUSIER_PERCENT;
     is_worth_it.then_some(())?;
+
     let mut at = Key::new(Bytes::copy_from_slice(candidate)).ok()?;
     if candidate.len() > MAX_AUTO_SPLIT_KEY_BYTES {
         let sampled = firsts.iter().chain(&lasts).copied();

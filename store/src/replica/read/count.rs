@@ -51,12 +51,14 @@ async fn count(
     let (span, revision) = (request.span, request.revision);
     replica.resolve(request.target, &span, revision).await?;
     replica.load.record_read(span.start(), span.start(), 0);
+
     // All changes up to `revision` are applied, so the span has the same keys at `unchanged_since`.
     // With that as the cache key, later counts hit until the range changes.
     let unchanged_since = replica.shared.read().last_revision.min(revision);
     if let Some(response) = replica.counts.lock().get(&span, unchanged_since) {
         return Ok(response);
     }
+
     let _permit = clock::timeout_at(deadline, replica.ctx.count_reads.acquire())
         .await
         .map_err(|_| Error::NotReady("too many counts are running".to_owned()))?;
@@ -70,6 +72,7 @@ async fn count(
         }
     })
     .await??;
+
     if cost >= MIN_CACHED_COST {
         let mut cache = replica.counts.lock();
         cache.insert(span, unchanged_since, response.clone());

@@ -32,6 +32,7 @@ pub(crate) async fn get_at(
     if revision.next() < engine.gc_revision() {
         return Err(Error::Compacted(engine.gc_revision()));
     }
+
     // An unchanged record needs no engine snapshot, which would force a commit.
     let newest = engine.get(RecordKey::new(key.as_bytes()).as_ref());
     if let Some(stored) = newest.map_err(|error| replica.engine_failed(error))? {
@@ -40,6 +41,7 @@ pub(crate) async fn get_at(
             return Ok(Some(record));
         }
     }
+
     let (span, key) = (Span::single(key), key.clone());
     let read = move |view: &EngineSnapshot| history::record_at(view, key.as_bytes(), revision);
     // History rows are not prefetched, and a disk read on this thread would stall other ranges.

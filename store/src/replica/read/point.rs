@@ -130,6 +130,8 @@ fn try_get(replica: &Replica, request: &GetRequest) -> Result<Option<GetResponse
     {
         return Ok(None);
     }
+
+    // An expired record needs a committed delete, which the slow path waits for.
     let record = latest_record(replica, &request.key)?;
     let is_live = !record.as_ref().is_some_and(is_overdue);
     Ok(is_live.then_some(GetResponse {
@@ -167,6 +169,7 @@ async fn get_unexpired(
         {
             return Ok(read);
         }
+
         match replica.expire(vec![request.key.clone()]).await.pop() {
             Some(Ok(WriteOutcome::Deleted(_))) => return Ok(read),
             Some(Err(Error::Locked(lock))) => {
@@ -188,13 +191,18 @@ async fn get_on_leader(
     revision: Revision,
     reply: &Reply,
 ) -> Result<CompletedRead, Error> {
+    // Read the term first. If it is unchanged at the end, the confirmation applies to it.
     let (key, term) = (&request.key, replica.term());
     let path = replica.confirm_leadership().await?;
+
+    // A sealed write may already have a revision below one that a client has seen elsewhere.
     replica.wait_for_sealed(term, Some(key), revision).await?;
+
     // A transaction that locks the key later also gets its revision later, so the read precedes it.
     if let Some(lock) = blocking_lock(replica, request, revision)? {
         replica.wait_for_release(term, lock).await?;
     }
+
     reply.wait_for_capacity().await;
     let started = clock::now();
     let record = match revision {
@@ -205,6 +213,9 @@ async fn get_on_leader(
             record
         }
     };
+
+    // The waits cover only this leader's writes. If the key or the leadership has moved meanwhile,
+    // the record may lack a write that precedes the read.
     replica.admit_key(request.target, key.as_ref())?;
     replica.check_leads_in(term)?;
     let response = GetResponse {
@@ -226,6 +237,8 @@ async fn get_stale(
     let mut staleness_ms = super::staleness_ms(replica).await;
     reply.wait_for_capacity().await;
     let started = clock::now();
+
+    // The lock's transaction may have committed at any time, however current this replica is.
     if blocking_lock(replica, request, Revision::MAX)?.is_some() {
         staleness_ms = UNKNOWN_STALENESS_MS;
     }

@@ -50,6 +50,9 @@ impl Replica {
             LeaseState::Expired if !self.is_serving_leader() => return Err(self.not_leader()),
             LeaseState::Expired => {}
         }
+
+        // A round in flight may have reached the followers before this read arrived, so it proves
+        // nothing for the read.
         let (sender, confirmed) = oneshot::channel();
         {
             let mut batch = self.read_index_queue.0.lock();

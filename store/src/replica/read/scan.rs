@@ -94,6 +94,7 @@ pub(crate) async fn scan(
     let (rows, resume_key) = match request.consistency {
         Consistency::Snapshot(revision) => scan_snapshot(replica, request, revision).await?,
         Consistency::Stale => {
+            // Check on both sides of the read, because a lock may be released or taken during it.
             let has_lock = || {
                 replica
                     .first_lock_before(span, Revision::MAX, false)
@@ -112,6 +113,7 @@ pub(crate) async fn scan(
             ));
         }
     };
+
     Ok(ScanResponse {
         rows,
         resume_key,
@@ -125,9 +127,12 @@ async fn scan_snapshot(
     revision: Revision,
 ) -> Result<(Vec<Row>, Option<Bytes>), Error> {
     let (span, reverse) = (&request.span, request.reverse);
+
+    // Wait for the batches first, because they may take locks below `revision`.
     replica
         .wait_for_batches(request.target, span, revision)
         .await?;
+
     // Locks that are taken from now on have higher revisions.
     let mut has_waited = false;
     while let Some((key, lock)) = replica.first_lock_before(span, revision, reverse) {
@@ -145,6 +150,7 @@ async fn scan_snapshot(
                 return Ok((rows, resume.or(Some(end))));
             }
         }
+
         replica.wait_for_locks(&locked, revision).await?;
         has_waited = true;
     }
@@ -165,12 +171,14 @@ async fn read_page(
             .await
             .map_err(|_| Error::NotReady("too many scans are running".to_owned()))?;
         let view = open_view(replica).await?;
+
         // Check after opening the view, to catch any earlier change of bounds. A follower may also
         // be installing a Raft snapshot whose bounds it has not published yet.
         replica.admit_span(request.target, &request.span)?;
         if request.consistency != Consistency::Stale && !replica.is_leader() {
             return Err(replica.not_leader());
         }
+
         let deleted = deleted_keys(replica, &view, span, revision)?;
         let failed = |error| read_failed(replica, error);
         let records =
@@ -183,6 +191,7 @@ async fn read_page(
         {
             return Ok(page.finish());
         }
+
         // The scan that holds the mutex may be waiting for this permit.
         drop(permit);
         long_scan_guard = Some(replica.ctx.long_scan_mutex.lock().await);

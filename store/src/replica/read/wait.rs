@@ -119,6 +119,8 @@ impl Replica {
         key: Option<&Key>,
         revision: Revision,
     ) -> Result<(), Error> {
+        // Batches that are sealed later get later revisions. Ignoring them keeps a stream of writes
+        // from starving the read.
         let last = self.writes.lock().sealed.last();
         let is_blocked = || {
             self.writes
@@ -153,12 +155,16 @@ impl Replica {
     ) -> Result<Option<T>, Error> {
         let mut deadline = None;
         loop {
+            // Register before checking, so that no notification is missed.
             let progress = self.write_progress.notified();
             let remaining = obstacle();
+
+            // Check the leadership second: a batch also disappears when its entry is discarded.
             self.check_leads_in(term)?;
             if remaining.is_none() {
                 return Ok(None);
             }
+
             let deadline = *deadline.get_or_insert_with(|| clock::now() + timeout);
             if clock::now() >= deadline || clock::timeout_at(deadline, progress).await.is_err() {
                 return Ok(remaining);

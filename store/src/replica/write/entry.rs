@@ -52,6 +52,9 @@ impl InFlightEntry {
     /// Proposes the batch with the revisions from `first_revision` on.
     pub(super) fn propose(mut self, first_revision: Revision) {
         let (replica, id, now) = (self.replica.clone(), self.id, clock::now());
+
+        // The allocation may have outlasted a deadline. Until the append, a write can still be
+        // rejected as not applied.
         for (_, expired) in self
             .batch
             .extract_if(.., |(_, pending)| pending.is_expired(now))
@@ -63,12 +66,16 @@ impl InFlightEntry {
         };
         metrics::record_proposal(self.batch.len(), now - first.arrived);
         self.proposed = now;
+
+        // Reads below `first_revision` no longer have to wait for this batch.
         replica
             .writes
             .lock()
             .sealed
             .set_revision(id, first_revision);
         replica.write_progress.notify_waiters();
+
+        // The term and bounds are those at sealing. Apply rejects the batch if either has changed.
         let header = BatchHeader {
             first_revision,
             term: self.term,
@@ -78,6 +85,7 @@ impl InFlightEntry {
         let writes = self.batch.iter().map(|(_, pending)| &pending.write);
         let entry = EncodedCommand(encode_writes(header, writes));
         let callback = Callback::timed(move |result, committed| self.complete(result, committed));
+
         // The core's queue always has capacity, since each range has at most two entries in flight.
         // If it were full or the core has stopped, the callback is dropped, which responds to the
         // writes. Without `unconstrained`, tokio's cooperative scheduling could postpone the send.
@@ -118,6 +126,7 @@ impl InFlightEntry {
                     let error = self.replica.not_leader();
                     return self.reject(&error);
                 }
+
                 // The writes are sealed again later, and get new revisions.
                 metrics::record_proposal_result(ProposalResult::Rejected);
                 let proposals = &mut self.replica.writes.lock().proposals;
@@ -134,6 +143,7 @@ impl InFlightEntry {
                 | ClientWriteError::PreconditionFailed(_),
             ) => {}
         }
+
         self.finish();
     }
 
@@ -158,6 +168,7 @@ impl InFlightEntry {
                 return;
             }
         };
+
         self.record_outcomes(&outcomes, now);
         let (mut retries, mut overdue) = (Vec::new(), BTreeSet::new());
         let (replica, proposed, writes_in_entry) =
@@ -184,6 +195,8 @@ impl InFlightEntry {
                 commit_us: (now - proposed).as_micros() as u64,
             });
         }
+
+        // A deferred write is sealed again, so it gets a revision above those of the deletes.
         if !retries.is_empty() {
             let deletes = overdue.into_iter().map(|key| PendingWrite::expire(key).0);
             let writes = deletes.map(|delete| (delete.size(), delete)).chain(retries);
@@ -234,6 +247,9 @@ impl Drop for InFlightEntry {
         for (_, pending) in self.batch.drain(..) {
             pending.reject(&Error::OutcomeUnknown);
         }
+
+        // Every batch ends here, so no error path can leave reads waiting or an in-flight slot
+        // taken.
         {
             let mut writes = self.replica.writes.lock();
             writes.sealed.finish(self.id, is_outcome_known);

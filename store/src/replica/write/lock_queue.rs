@@ -41,6 +41,16 @@ pub(super) type Dequeued = (PendingWrite, Result<(), Error>);
 type Wait = (TxnId, Instant);
 
 /// One leader's waiting writes.
+///
+/// For example, while transaction T1 holds a lock on `a`:
+///
+/// ```text
+/// event              result
+/// T2 locks a and b   waits for T1
+/// put b              waits behind T2, although b is not locked
+/// put c              admitted
+/// T1 unlocks a       T2 is admitted and claims a and b; the put of b now waits for T2
+/// ```
 #[derive(Default)]
 pub(super) struct LockQueue {
     /// In arrival order.
@@ -97,6 +107,8 @@ impl LockQueue {
         let Some(blocker) = self.blocker(&pending.write, locks) else {
             return Some(self.admit(pending));
         };
+
+        // A transaction that locks its ranges in parallel must not wait, because it could deadlock.
         let may_wait = match &pending.write.mutation {
             Mutation::Step(TxnStep::Lock(lock)) => lock.wait,
             Mutation::Expire => false,
@@ -106,6 +118,8 @@ impl LockQueue {
             let blocker = Box::new(Arc::unwrap_or_clone(blocker));
             return Some((pending, Err(Error::Locked(blocker))));
         }
+
+        // The timeout restarts with each new holder. It detects abandoned locks, not long queues.
         let (txn, since) = wait
             .filter(|(txn, _)| *txn == blocker.txn)
             .unwrap_or((blocker.txn, now));
@@ -114,9 +128,12 @@ impl LockQueue {
             // Only apply can tell, and it returns either that outcome or `Locked`.
             return Some((pending, Ok(())));
         }
+
         if self.key_count >= MAX_WAITING_KEYS {
             return Some((pending, Err(super::QUEUE_FULL)));
         }
+
+        // Later writes to any of these keys queue behind this one, so they cannot starve it.
         for span in spans(&pending.write) {
             self.key_count += 1;
             self.needed.insert(&span, blocker.clone());
@@ -126,6 +143,8 @@ impl LockQueue {
     }
 
     fn admit(&mut self, mut pending: PendingWrite) -> Dequeued {
+        // The lock table shows a lock only once it is applied. Until then, the claim holds back
+        // writes that apply would reject.
         if let Mutation::Step(TxnStep::Lock(lock)) = &pending.write.mutation {
             let claim = pending.claim.insert(Arc::new(LockInfo {
                 key: pending.write.key.clone(),
@@ -146,6 +165,7 @@ impl LockQueue {
         if is_uncontended || validation::releases_locks(write) {
             return None;
         }
+
         if let Err(Error::Locked(holder)) = locks.check_write(write) {
             return Some(holder.into());
         }

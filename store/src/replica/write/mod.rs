@@ -79,6 +79,8 @@ impl Replica {
     /// lock. Rejects it immediately if the queue is full.
     pub(crate) fn enqueue(self: &Arc<Self>, pending: PendingWrite) {
         let mut writes = self.writes.lock();
+
+        // A write waits for locks before it is sealed, because reads would wait with a sealed one.
         let dequeued = writes.lock_queue.offer(pending, &self.shared.read().locks);
         if let Some(dequeued) = dequeued {
             writes.push(dequeued);
@@ -105,11 +107,13 @@ impl Replica {
     /// Seals queued writes up to the in-flight limit and requests their revisions. Rejects them
     /// instead if this replica cannot commit them.
     pub(crate) fn propose(self: &Arc<Self>) {
+        // Appends would keep the followers from electing a leader with a working disk.
         if self.rejects_writes_for_log_stall() {
             return self.reject_pending(&Error::NotReady(
                 "the range leader's Raft log disk is stalled".to_owned(),
             ));
         }
+
         while self.writes.lock().proposals.can_take_entry() {
             // Read the term and the bounds before requesting revisions. The revisions then exceed
             // those of all reads that an earlier leader or owner of the keys has served.
@@ -122,11 +126,15 @@ impl Replica {
         }
     }
 
+    /// Closes the next batch to new writes, and proposes it once it has revisions.
     fn seal(self: &Arc<Self>, term: u64, bounds: u64) {
         let mut writes = self.writes.lock();
         let Some(batch) = writes.proposals.take_entry() else {
             return;
         };
+
+        // Record the batch before it gets revisions. A read at a later revision then finds it and
+        // waits, which is why a snapshot never changes.
         let keys = batch.iter().flat_map(|(_, pending)| pending.write.keys());
         let now = clock::now();
         let entry = InFlightEntry {
@@ -139,7 +147,9 @@ impl Replica {
             proposed: now,
         };
         let count = entry.batch.len() as u32;
+
         // The lock is still held, so batches get their revisions and are proposed in sealing order.
+        // Otherwise a key could change at a revision below that of its record.
         self.ctx
             .sequencer
             .allocate(count, move |allocated| match allocated {

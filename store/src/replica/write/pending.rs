@@ -23,6 +23,16 @@ use crate::metrics::{self, Op, OpResult};
 const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
 
 /// A write that is waiting for its outcome.
+///
+/// Its stage determines what reads and the router can assume:
+///
+/// ```text
+/// stage           reads wait for it  if the leader is deposed
+/// lock queue      no                 not applied
+/// proposal queue  no                 not applied
+/// sealed          yes                not applied
+/// in the log      yes                outcome unknown, unless this replica still applies it
+/// ```
 pub(crate) struct PendingWrite {
     /// The write to propose.
     pub write: Write,
@@ -120,6 +130,7 @@ impl PendingWrite {
         if value_bytes == 0 || reply.has_capacity() || !reservation.try_grow(value_bytes) {
             return failpoint::send_response(reply, timing.encode_after(&result));
         }
+
         let deadline = self.deadline;
         tokio::spawn(async move {
             reply.wait_for_capacity().await;

@@ -19,6 +19,16 @@ pub(crate) const MAX_IN_FLIGHT: u8 = 2;
 pub(crate) struct QueueFull<T>(pub T);
 
 /// FIFO queue of pending items, each with its size in an entry.
+///
+/// The leader takes an entry whenever it can, so no write waits for a batch to fill:
+///
+/// ```text
+/// event           queued  in flight
+/// a arrives               [a]
+/// b arrives               [a] [b]
+/// c, d, e arrive  c d e   [a] [b]
+/// [a] completes           [b] [c d e]
+/// ```
 #[derive(Debug)]
 pub(crate) struct ProposalQueue<T> {
     pending: VecDeque<(usize, T)>,

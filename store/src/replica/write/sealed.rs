@@ -20,6 +20,23 @@ struct SealedBatch {
 }
 
 /// One replica's sealed batches.
+///
+/// For example, with two batches in flight:
+///
+/// ```text
+/// batch  keys  first revision
+/// 7      a, b  100             proposed
+/// 8      c     unknown         waiting for the sequencer
+///
+/// read         waits for
+/// GET a        7
+/// GET d        nothing
+/// GET a at 99  nothing: batch 7 follows that snapshot
+/// scan at 99   8, until it turns out to have a higher revision
+/// scan at 100  7, and 8 as above
+/// ```
+///
+/// None of these reads waits for batch 9, which requests its revisions after they arrived.
 #[derive(Debug, Default)]
 pub(crate) struct SealedBatches {
     batches: Vec<SealedBatch>,
