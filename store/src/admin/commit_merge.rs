@@ -9,8 +9,7 @@ use holdfast_common::proto::placement::{Step, StepError, VoterChange};
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
-use super::STEP_TIMEOUT;
-use crate::fsm::apply::MergeResult;
+use super::{STEP_TIMEOUT, busy};
 use crate::fsm::apply::merge::has_voters_only;
 use crate::fsm::command::{Command, CommitMerge};
 use crate::fsm::state::MergeState;
@@ -43,14 +42,12 @@ impl Host {
         // The range that ends at the source's start key may have merged it long ago and split those
         // keys off again since.
         if request.freeze_index.is_some() && self.replica(request.source).is_none() {
-            return Err(StepError::Busy(
-                "this store has no replica of the merge source".to_owned(),
-            ));
+            return Err(busy("this store has no replica of the merge source"));
         }
 
         let merge = clock::timeout(STEP_TIMEOUT, target.commit_merge(&request));
         let result = merge.await;
-        result.unwrap_or_else(|_| Err(StepError::Busy("the merge timed out".to_owned())))
+        result.unwrap_or_else(|_| Err(busy("the merge timed out")))
     }
 
     /// Returns true if another local replica contains the source's start key at a later bounds
@@ -60,25 +57,19 @@ impl Host {
         let is_later = |range: &Descriptor| {
             range.span.contains(&request.start) && range.epoch.bounds > request.bounds
         };
-        self.find_other_replica(request, is_later).is_some()
+        self.find_replica(|range| range.id != request.source && is_later(range))
+            .is_some()
     }
 
     /// Returns the local replica that ends at the source's start key.
     fn merge_target(&self, request: &MergeRequest) -> Option<Arc<Replica>> {
-        self.find_other_replica(request, |range| range.span.ends_at(&request.start))
+        self.find_replica(|range| range.id != request.source && range.span.ends_at(&request.start))
     }
 
-    fn find_other_replica(
-        &self,
-        request: &MergeRequest,
-        predicate: impl Fn(&Descriptor) -> bool,
-    ) -> Option<Arc<Replica>> {
-        let replicas = self.replicas();
-        let mut others = replicas
+    fn find_replica(&self, predicate: impl Fn(&Descriptor) -> bool) -> Option<Arc<Replica>> {
+        self.replicas()
             .iter()
-            .filter(|other| other.range != request.source);
-        others
-            .find(|other| other.descriptor().is_some_and(|range| predicate(&range)))
+            .find(|replica| replica.descriptor().is_some_and(|range| predicate(&range)))
             .cloned()
     }
 
@@ -100,7 +91,7 @@ impl Host {
             return Ok(());
         }
 
-        let merging_error = || Err(StepError::Busy("the range is being merged".to_owned()));
+        let merging_error = || Err(busy("the range is being merged"));
         let Some(descriptor) = replica.descriptor() else {
             return Ok(());
         };
@@ -118,16 +109,7 @@ impl Host {
         }
 
         // This range may also be the target of its right neighbor's merge.
-        let is_right_neighbor = |other: &Replica| {
-            other
-                .descriptor()
-                .is_some_and(|range| descriptor.span.ends_at(range.span.start()))
-        };
-        let right = self
-            .replicas()
-            .iter()
-            .find(|other| is_right_neighbor(other))
-            .cloned();
+        let right = self.find_replica(|range| descriptor.span.ends_at(range.span.start()));
         match right.map(|right| right.shared.merge_state()) {
             None | Some(MergeState::Normal) => Ok(()),
             Some(_) => merging_error(),
@@ -139,10 +121,7 @@ impl Host {
         let is_colocated = |left: &Descriptor| {
             left.span.ends_at(range.span.start()) && store_ids(left) == store_ids(range)
         };
-        let others = self.replicas();
-        others
-            .iter()
-            .any(|other| other.descriptor().is_some_and(|left| is_colocated(&left)))
+        self.find_replica(is_colocated).is_some()
     }
 }
 
@@ -153,7 +132,7 @@ impl Replica {
         let Some(frozen) = request.freeze_index else {
             self.check_can_merge(request)?;
             let confirmed = self.read_index().await;
-            return confirmed.map_err(|error| StepError::Busy(error.to_string()));
+            return confirmed.map_err(busy);
         };
 
         let _guard = self.begin_step()?;
@@ -169,10 +148,8 @@ impl Replica {
             source: request.source,
             freeze_index: frozen,
         };
-        let (_, result) = self
-            .propose_in_term::<MergeResult>(term, &Command::CommitMerge(command), || {})
+        self.propose_merge(term, Command::CommitMerge(command))
             .await?;
-        result.map_err(|rejected| StepError::Busy(rejected.to_string()))?;
 
         metrics::record_merge_commit();
         tracing::info!(range = %self.range, source = %request.source, "merged the right neighbor \
@@ -203,18 +180,15 @@ impl Replica {
     /// Checks that this range's applied state allows merging the source, and returns its
     /// descriptor.
     fn check_can_merge(&self, request: &MergeRequest) -> Result<Arc<Descriptor>, StepError> {
-        let busy = |reason: &str| Err(StepError::Busy(reason.to_owned()));
-        let Some(descriptor) = self.descriptor() else {
-            return Err(StepError::NoSuchRange(self.range));
-        };
+        let descriptor = self.step_descriptor()?;
         if !descriptor.span.ends_at(&request.start) {
-            return busy("the left neighbor's bounds have changed");
+            return Err(busy("the left neighbor's bounds have changed"));
         }
         if self.shared.merge_state() != MergeState::Normal {
-            return busy("the left neighbor is itself being merged");
+            return Err(busy("the left neighbor is itself being merged"));
         }
         if !has_voters_only(&descriptor) || store_ids(&descriptor) != request.stores {
-            return busy("the left neighbor is not on the same stores");
+            return Err(busy("the left neighbor is not on the same stores"));
         }
         Ok(descriptor)
     }

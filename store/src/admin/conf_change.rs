@@ -16,7 +16,7 @@ use holdfast_raft::types::{Membership, Node, StoredMembership};
 use openraft::ChangeMembers;
 use openraft::raft::Precondition;
 
-use super::step_error;
+use super::{busy, rejected, step_error};
 use crate::replica::Replica;
 
 /// Maximum lag, in entries, of a learner that is promoted. A quorum that needs it has to wait until
@@ -49,24 +49,14 @@ impl Replica {
                 )));
             }
             None if membership.get_joint_config().len() > 1 => {
-                return Err(StepError::Busy(
-                    "a membership change is in progress".to_owned(),
-                ));
+                return Err(busy("a membership change is in progress"));
             }
             None => {}
         }
 
         // Do not wait for the learner to catch up. Its promotion checks that.
-        let added = self
-            .raft
-            .add_learner(
-                member.id,
-                Node {
-                    store: member.store,
-                },
-                false,
-            )
-            .await;
+        let Member { id, store, .. } = member;
+        let added = self.raft.add_learner(id, Node { store }, false).await;
         added.map_err(|error| step_error(self.range, error))?;
         failpoint::reached(CrashPoint::ConfChangeCommitted);
         Ok(())
@@ -121,7 +111,7 @@ impl Replica {
                 .is_some_and(|peer| peer.live && peer.lag.is_some_and(|lag| lag <= MAX_LEARNER_LAG))
         };
         match promote.iter().filter(|id| **id != self.id).find(is_lagging) {
-            Some(id) => Err(StepError::Busy(format!("replica {id} is not caught up"))),
+            Some(id) => Err(busy(format!("replica {id} is not caught up"))),
             None => Ok(()),
         }
     }
@@ -145,7 +135,7 @@ impl Replica {
             return Ok(());
         }
         let count = remaining.len();
-        Err(StepError::Busy(format!(
+        Err(busy(format!(
             "only {live} of the {count} remaining voters are live"
         )))
     }
@@ -156,9 +146,7 @@ impl Replica {
         remove: &[ReplicaId],
     ) -> Result<(), StepError> {
         let to = self.best_successor(remove);
-        let to = to.ok_or_else(|| {
-            StepError::Busy("no remaining voter can take over leadership".to_owned())
-        })?;
+        let to = to.ok_or_else(|| busy("no remaining voter can take over leadership"))?;
         self.transfer_leader(to).await?;
         Err(StepError::NotLeader(self.range))
     }
@@ -208,7 +196,7 @@ fn next_action(
         )));
     }
     if voters.iter().chain(&added).all(|id| dropped.contains(id)) {
-        return Err(rejected("the change would remove all voters".to_owned()));
+        return Err(rejected("the change would remove all voters"));
     }
     if dropped.contains(&leader) {
         return Ok(ConfChangeAction::TransferLeader);
@@ -239,10 +227,6 @@ fn remaining_voters(
     voters.extend(&requested.promote);
     voters.retain(|id| !requested.remove.contains(id));
     Some(voters)
-}
-
-fn rejected(reason: String) -> StepError {
-    StepError::Rejected(reason)
 }
 
 #[cfg(test)]

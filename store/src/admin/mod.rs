@@ -21,6 +21,7 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::range::Descriptor;
 use holdfast_raft::types::TypeConfig;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardReason, RaftError};
 pub(crate) use split::SplitOrder;
@@ -53,10 +54,7 @@ impl Host {
                 self.create_uninitialized(range, replica).await
             }
             Step::DestroyReplica { range, replica } => self.destroy(range, replica).await,
-            Step::Recover {
-                range,
-                request: order,
-            } => self.recover(range, *order).await,
+            Step::Recover { range, request } => self.recover(range, *request).await,
             Step::Fence { range, replica } => self.fence(range, replica).await,
             leader_step => {
                 let replica = self
@@ -65,9 +63,7 @@ impl Host {
                 self.check_merge_allows(&replica, &leader_step)?;
                 let execution = clock::timeout(STEP_TIMEOUT, replica.execute_step(leader_step));
                 execution.await.unwrap_or_else(|_| {
-                    Err(StepError::Busy(
-                        "the operator step timed out and will be retried".to_owned(),
-                    ))
+                    Err(busy("the operator step timed out and will be retried"))
                 })
             }
         }
@@ -82,9 +78,9 @@ impl Replica {
         }
 
         match step {
-            Step::Split { .. } | Step::Merge { .. } if self.is_system() => Err(
-                StepError::Rejected("the system range cannot be split or merged".to_owned()),
-            ),
+            Step::Split { .. } | Step::Merge { .. } if self.is_system() => {
+                Err(rejected("the system range cannot be split or merged"))
+            }
             // These outlive the caller's timeout and acquire the step guard themselves.
             Step::Merge { bounds, .. } => self.merge(bounds).await,
             Step::Split {
@@ -120,25 +116,35 @@ impl Replica {
             | Step::CreateReplica { .. }
             | Step::DestroyReplica { .. }
             | Step::Recover { .. }
-            | Step::Fence { .. } => Err(StepError::Rejected(
-                "this step is not addressed to a range leader".to_owned(),
-            )),
+            | Step::Fence { .. } => Err(rejected("this step is not addressed to a range leader")),
         }
     }
 
     /// Wakes the replica and excludes other steps until the guard is dropped. Returns `Busy` if a
     /// step is already running.
     pub(crate) fn begin_step(&self) -> Result<StepGuard<'_>, StepError> {
-        if self.step_in_progress.swap(true, Ordering::SeqCst) {
-            return Err(StepError::Busy("another step is in progress".to_owned()));
-        }
+        let guard = StepGuard::acquire(&self.step_in_progress, "another step is in progress")?;
         self.wake(WakeCause::Step);
-        Ok(StepGuard(&self.step_in_progress))
+        Ok(guard)
+    }
+
+    fn step_descriptor(&self) -> Result<Arc<Descriptor>, StepError> {
+        self.descriptor().ok_or(StepError::NoSuchRange(self.range))
     }
 }
 
-/// Guard for the exclusive right to run a step on a replica.
+/// Guard for the exclusive right to run a step, or to drive a merge, on a replica.
 pub(crate) struct StepGuard<'a>(&'a AtomicBool);
+
+impl<'a> StepGuard<'a> {
+    /// Sets `in_progress`. If it is already set, returns `Busy` with the reason `conflict`.
+    fn acquire(in_progress: &'a AtomicBool, conflict: &str) -> Result<Self, StepError> {
+        if in_progress.swap(true, Ordering::SeqCst) {
+            return Err(busy(conflict));
+        }
+        Ok(Self(in_progress))
+    }
+}
 
 impl Drop for StepGuard<'_> {
     fn drop(&mut self) {
@@ -146,12 +152,19 @@ impl Drop for StepGuard<'_> {
     }
 }
 
+fn busy(reason: impl ToString) -> StepError {
+    StepError::Busy(reason.to_string())
+}
+
+fn rejected(reason: impl ToString) -> StepError {
+    StepError::Rejected(reason.to_string())
+}
+
 /// Converts an openraft error to a step error.
 fn step_error(
     range: RangeId,
     error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>,
 ) -> StepError {
-    let busy = |reason: &str| StepError::Busy(reason.to_owned());
     match error {
         RaftError::Fatal(_) => busy("the replica is stopping"),
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => match forward.reason {
@@ -170,7 +183,7 @@ fn step_error(
             | ChangeMembershipError::UncommittedLeaderLog(_) => {
                 busy("a membership change is in progress")
             }
-            other => StepError::Rejected(other.to_string()),
+            other => rejected(other),
         },
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -19,6 +19,7 @@ use holdfast_raft::types::LogId;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::commit_merge::store_ids;
+use super::{StepGuard, busy, rejected};
 use crate::fsm::apply::MergeResult;
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
@@ -45,7 +46,7 @@ impl Replica {
         let result = task.await;
         // Make the monitor task recheck the state that the merge left behind.
         self.merge_changed.notify_one();
-        result.unwrap_or_else(|_| Err(StepError::Busy("the merge was interrupted".to_owned())))
+        result.unwrap_or_else(|_| Err(busy("the merge was interrupted")))
     }
 
     /// Resumes an unfinished merge if this replica is the leader. Called whenever leadership or the
@@ -71,7 +72,7 @@ impl Replica {
     /// Drives a merge. `from_bounds` is the bounds version from which to start a new one, or `None`
     /// to only resume.
     async fn drive_merge(self: Arc<Self>, from_bounds: Option<u64>) -> Result<(), StepError> {
-        let _guard = MergeGuard::acquire(&self.merge_in_progress)?;
+        let _guard = StepGuard::acquire(&self.merge_in_progress, "a merge is already in progress")?;
         let term = self.leader_status().term;
         match (self.shared.merge_state(), from_bounds) {
             (MergeState::Normal, Some(bounds)) => self.begin_merge(bounds, term).await,
@@ -79,22 +80,17 @@ impl Replica {
             // An earlier leader started the merge, or this one abandoned it. The other replicas'
             // progress is unknown.
             (MergeState::Frozen { .. }, _) => self.rollback_merge(term, "the leader changed").await,
-            (
-                MergeState::Yielded {
-                    freeze_index: frozen,
-                },
-                _,
-            ) => self.await_commit_merge(frozen).await,
+            (MergeState::Yielded { freeze_index }, _) => {
+                self.await_commit_merge(freeze_index).await
+            }
         }
     }
 
     async fn begin_merge(self: &Arc<Self>, bounds: u64, term: u64) -> Result<(), StepError> {
         let _guard = self.begin_step()?;
-        let descriptor = self
-            .descriptor()
-            .ok_or(StepError::NoSuchRange(self.range))?;
+        let descriptor = self.step_descriptor()?;
         if descriptor.epoch.bounds != bounds {
-            return Err(StepError::Rejected(format!(
+            return Err(rejected(format!(
                 "the bounds version is {}, but the merge was planned for {bounds}",
                 descriptor.epoch.bounds
             )));
@@ -108,7 +104,7 @@ impl Replica {
             !(peer.live && is_replicating)
         });
         if let Some(peer) = lagging {
-            return Err(StepError::Busy(format!(
+            return Err(busy(format!(
                 "replica {} is not live, is lagging, or is on a store whose disk is almost full",
                 peer.id
             )));
@@ -120,25 +116,22 @@ impl Replica {
         let (frozen, result) = self
             .propose_in_term::<MergeResult>(term, &Command::Freeze { bounds }, || {})
             .await?;
-        result.map_err(|error| StepError::Rejected(error.to_string()))?;
+        result.map_err(rejected)?;
 
         // Each store merges its own replica of this range, and may have to do so after the other
         // replicas are gone. So every replica needs the freeze in its log; a quorum is not enough.
         if clock::timeout(FREEZE_TIMEOUT, self.wait_replicated_to_all(frozen)).await != Ok(true) {
             self.rollback_merge(term, "a replica did not receive the freeze in time")
                 .await?;
-            return Err(StepError::Busy(
-                "a replica did not keep up, so the merge was rolled back".to_owned(),
+            return Err(busy(
+                "a replica did not keep up, so the merge was rolled back",
             ));
         }
 
         // The yield rules out a rollback, also by a later leader. Only then may the target take the
         // keys. The freeze has incremented the bounds version.
         let yield_command = Command::Yield { bounds: bounds + 1 };
-        let (_, result) = self
-            .propose_in_term::<MergeResult>(term, &yield_command, || {})
-            .await?;
-        result.map_err(|error| StepError::Busy(error.to_string()))?;
+        self.propose_merge(term, yield_command).await?;
 
         self.await_commit_merge(frozen).await?;
         tracing::info!(
@@ -172,16 +165,11 @@ impl Replica {
     }
 
     async fn rollback_merge(&self, term: u64, reason: &str) -> Result<(), StepError> {
-        let descriptor = self
-            .descriptor()
-            .ok_or(StepError::NoSuchRange(self.range))?;
+        let descriptor = self.step_descriptor()?;
         let command = Command::Unfreeze {
             bounds: descriptor.epoch.bounds,
         };
-        let (_, result) = self
-            .propose_in_term::<MergeResult>(term, &command, || {})
-            .await?;
-        result.map_err(|error| StepError::Busy(error.to_string()))?;
+        self.propose_merge(term, command).await?;
         metrics::record_merge_rollback();
         tracing::warn!(range = %self.range, reason, "merge rolled back");
         Ok(())
@@ -210,9 +198,7 @@ impl Replica {
     /// Sends the merge request to the left neighbor's leader by trying each store, since both
     /// ranges are on the same stores.
     async fn send_to_target(&self, frozen: Option<u64>) -> Result<(), StepError> {
-        let descriptor = self
-            .descriptor()
-            .ok_or(StepError::NoSuchRange(self.range))?;
+        let descriptor = self.step_descriptor()?;
         let request = MergeRequest {
             source: self.range,
             bounds: descriptor.epoch.bounds,
@@ -221,7 +207,7 @@ impl Replica {
             freeze_index: frozen,
         };
 
-        let mut last_error = StepError::Busy("the left neighbor has no leader".to_owned());
+        let mut last_error = busy("the left neighbor has no leader");
         let mut order = request.stores.clone();
         order.sort_by_key(|store| *store != self.ctx.store);
         for store in order {
@@ -235,7 +221,7 @@ impl Replica {
     }
 
     async fn send_to_store(&self, store: StoreId, request: &MergeRequest) -> Result<(), StepError> {
-        let unreachable = || StepError::Busy(format!("store {store} is unreachable"));
+        let unreachable = || busy(format!("store {store} is unreachable"));
         let address = self.ctx.addresses.get(store).ok_or_else(unreachable)?;
         let deadline = clock::now() + COMMIT_TIMEOUT;
         let call = self.ctx.client.call(
@@ -246,7 +232,7 @@ impl Replica {
             deadline,
         );
         let result = call.await.map_err(|_| unreachable())?;
-        proto::decode(&result).map_err(|error| StepError::Busy(error.to_string()))?
+        proto::decode(&result).map_err(busy)?
     }
 }
 
@@ -264,24 +250,6 @@ fn all_have(
         let matched = matched.get(&id).cloned().flatten();
         matched.is_some_and(|matched| matched.index >= index)
     })
-}
-
-/// Guard held by the single task that drives a range's merge.
-struct MergeGuard<'a>(&'a AtomicBool);
-
-impl<'a> MergeGuard<'a> {
-    fn acquire(in_progress: &'a AtomicBool) -> Result<Self, StepError> {
-        if in_progress.swap(true, Ordering::AcqRel) {
-            return Err(StepError::Busy("a merge is already in progress".to_owned()));
-        }
-        Ok(Self(in_progress))
-    }
-}
-
-impl Drop for MergeGuard<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Release);
-    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use openraft::vote::RaftLeaderId;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use super::step_error;
+use super::{busy, step_error};
+use crate::fsm::apply::MergeResult;
 use crate::fsm::command::Command;
 use crate::metrics::WakeCause;
 use crate::replica::Replica;
@@ -55,15 +56,19 @@ impl Replica {
         sent.map_err(|fatal| step_error(self.range, RaftError::Fatal(fatal)))?;
 
         match receiver.await {
-            Err(_) => Err(StepError::Busy("the replica is stopping".to_owned())),
+            Err(_) => Err(busy("the replica is stopping")),
             Ok(Err(error)) => Err(step_error(self.range, RaftError::APIError(error))),
             Ok(Ok(response)) => match proto::decode(response.data.0.encoded()) {
                 Ok(result) => Ok((response.log_id.index, result)),
-                Err(error) => Err(StepError::Busy(format!(
-                    "failed to decode the apply result: {error}"
-                ))),
+                Err(error) => Err(busy(format!("failed to decode the apply result: {error}"))),
             },
         }
+    }
+
+    /// Proposes a merge command that follows the freeze. If apply rejects it, returns `Busy`.
+    pub(super) async fn propose_merge(&self, term: u64, command: Command) -> Result<(), StepError> {
+        let (_, result): (_, MergeResult) = self.propose_in_term(term, &command, || {}).await?;
+        result.map_err(busy)
     }
 
     /// Renews the heartbeat lease if it has expired. openraft appends only under that lease, and a

@@ -8,7 +8,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Descriptor;
 
-use super::STEP_TIMEOUT;
+use super::{STEP_TIMEOUT, busy, rejected};
 use crate::fsm::apply::SplitResult;
 use crate::fsm::command::{Command, Split};
 use crate::metrics;
@@ -41,14 +41,12 @@ impl Replica {
     pub(crate) async fn split(self: &Arc<Self>, request: SplitOrder) -> Result<(), StepError> {
         let task = tokio::spawn(self.clone().execute_split(request));
         let result = task.await;
-        result.unwrap_or_else(|_| Err(StepError::Busy("the split was interrupted".to_owned())))
+        result.unwrap_or_else(|_| Err(busy("the split was interrupted")))
     }
 
     async fn execute_split(self: Arc<Self>, request: SplitOrder) -> Result<(), StepError> {
         let _guard = self.begin_step()?;
-        let descriptor = self
-            .descriptor()
-            .ok_or(StepError::NoSuchRange(self.range))?;
+        let descriptor = self.step_descriptor()?;
         if descriptor.epoch.bounds > request.bounds {
             return self.check_already_split(request.right);
         }
@@ -73,14 +71,8 @@ impl Replica {
 
         // Without a quorum the outcome can take a long time, and other steps must be able to run
         // meanwhile.
-        match clock::timeout(STEP_TIMEOUT, self.propose_split(split)).await {
-            Ok(proposed) => proposed?,
-            Err(_) => {
-                return Err(StepError::Busy(
-                    "the outcome of the split is not known yet".to_owned(),
-                ));
-            }
-        }
+        let proposed = clock::timeout(STEP_TIMEOUT, self.propose_split(split)).await;
+        proposed.map_err(|_| busy("the outcome of the split is not known yet"))??;
 
         metrics::record_split(emergency);
         tracing::info!(range = %self.range, right = %request.right, %at, emergency, "range split");
@@ -96,7 +88,7 @@ impl Replica {
         if self.ctx.ranges.contains(right) {
             return Ok(());
         }
-        Err(StepError::Busy(format!(
+        Err(busy(format!(
             "the bounds have changed and range {right} is not on this store"
         )))
     }
@@ -109,17 +101,17 @@ impl Replica {
     ) -> Result<SplitPoint, StepError> {
         let on_engine_error = |error: engine::Error| {
             self.engine_failed(error);
-            StepError::Busy("the store has failed".to_owned())
+            busy("the store has failed")
         };
         let view = self.ctx.engine.snapshot().await.map_err(on_engine_error)?;
         let span = descriptor.span.clone();
         let point = blocking::run(move || split_point(&view, &span, at.as_ref()));
-        let point = point.await.map_err(|_| {
-            StepError::Busy("the search for a split key was interrupted".to_owned())
-        })?;
+        let point = point
+            .await
+            .map_err(|_| busy("the search for a split key was interrupted"))?;
         point
             .map_err(on_engine_error)?
-            .ok_or_else(|| StepError::Rejected("no valid split key inside the range".to_owned()))
+            .ok_or_else(|| rejected("no valid split key inside the range"))
     }
 
     async fn propose_split(self: &Arc<Self>, split: Split) -> Result<(), StepError> {
@@ -135,9 +127,7 @@ impl Replica {
             .split_fence
             .raise(term, self.applied_term(), split.at.clone())
         {
-            return Err(StepError::Busy(
-                "the outcome of another split is not known yet".to_owned(),
-            ));
+            return Err(busy("the outcome of another split is not known yet"));
         }
 
         let replica = self.clone();
@@ -148,7 +138,7 @@ impl Replica {
         let (_, result) = self
             .propose_in_term::<SplitResult>(term, &Command::Split(split), lower)
             .await?;
-        result.map_err(|error| StepError::Rejected(error.to_string()))
+        result.map_err(rejected)
     }
 }
 

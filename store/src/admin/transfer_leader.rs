@@ -17,6 +17,7 @@ use holdfast_raft::types::TypeConfig;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 
+use super::{busy, rejected};
 use crate::replica::leadership::policy;
 use crate::replica::{PeerProgress, Replica};
 
@@ -37,7 +38,7 @@ impl Replica {
             return Ok(());
         }
         if !self.membership().voter_ids().any(|voter| voter == to) {
-            return Err(StepError::Rejected(format!(
+            return Err(rejected(format!(
                 "replica {to} is not a voter of range {}",
                 self.range
             )));
@@ -47,7 +48,7 @@ impl Replica {
         let is_alive = self.ping(to, self.ctx.hibernation.heartbeat_interval).await;
         let peer = self.peers().into_iter().find(|peer| peer.id == to);
         if !is_alive || !peer.is_some_and(|peer| self.can_take_over(&peer)) {
-            return Err(StepError::Busy(format!(
+            return Err(busy(format!(
                 "replica {to} cannot take over: it is not live, is lagging, has just restarted, is \
                  stopping, or has a full or slow disk"
             )));
@@ -58,9 +59,7 @@ impl Replica {
         // blocked on it and miss the responses, and staying leader is no better.
         let timeout = CATCH_UP_HEARTBEATS * self.ctx.hibernation.heartbeat_interval;
         if !self.ctx.slow_disks.is_local_slow() && !self.wait_until_caught_up(to, timeout).await {
-            return Err(StepError::Busy(format!(
-                "replica {to} is still catching up"
-            )));
+            return Err(busy(format!("replica {to} is still catching up")));
         }
 
         self.force_transfer_leader(to).await
@@ -139,8 +138,8 @@ impl Replica {
         let task = tokio::spawn(self.clone().drive_transfer(to));
         match clock::timeout(2 * self.ctx.lease_config.duration, task).await {
             Ok(Ok(Ok(()))) => Ok(()),
-            Ok(_) => Err(StepError::Busy("the replica is stopping".to_owned())),
-            Err(_) => Err(StepError::Busy(format!("replica {to} did not take over"))),
+            Ok(_) => Err(busy("the replica is stopping")),
+            Err(_) => Err(busy(format!("replica {to} did not take over"))),
         }
     }
 

@@ -183,12 +183,7 @@ impl RangeRow {
     /// Decodes a stored row.
     pub fn decode(row: Bytes) -> Result<Self, Corruption> {
         let mut reader = Reader::new(row, OBJECT);
-        let version = reader.u8()?;
-        if version != VERSION {
-            return Err(
-                reader.corruption(format!("unsupported version {version}, expected {VERSION}"))
-            );
-        }
+        reader.version(VERSION)?;
 
         let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
         let (last_revision, size_bytes, keys) =
@@ -265,7 +260,7 @@ impl RangeRow {
         range: RangeId,
         store: StoreId,
         sessions: SessionTable,
-        tokens: IdempotencyTable,
+        idempotency: IdempotencyTable,
         transactions: TxnTable,
     ) -> RangeState {
         RangeState {
@@ -280,7 +275,7 @@ impl RangeRow {
             keys: self.keys,
             sessions,
             merge: self.merge,
-            idempotency: tokens,
+            idempotency,
             transactions,
             sequencer: self.sequencer,
         }
@@ -324,14 +319,7 @@ pub fn membership_of(replicas: &[Replica]) -> Membership {
         .collect();
     let nodes: BTreeMap<ReplicaId, Node> = replicas
         .iter()
-        .map(|replica| {
-            (
-                replica.id,
-                Node {
-                    store: replica.store,
-                },
-            )
-        })
+        .map(|&Replica { id, store, .. }| (id, Node { store }))
         .collect();
     // Fails only if a voter is missing from the nodes or there is no voter.
     checked_membership(vec![voters], nodes).unwrap_or_default()
@@ -355,10 +343,8 @@ fn read_log_id(reader: &mut Reader) -> Result<Option<LogId>, Corruption> {
 fn put_merge(row: &mut BytesMut, merge: MergeState) {
     let (tag, entry) = match merge {
         MergeState::Normal => (0, 0),
-        MergeState::Frozen { freeze_index: at } => (1, at),
-        MergeState::Yielded {
-            freeze_index: frozen,
-        } => (2, frozen),
+        MergeState::Frozen { freeze_index } => (1, freeze_index),
+        MergeState::Yielded { freeze_index } => (2, freeze_index),
     };
     row.put_u8(tag);
     row.put_u64_le(entry);
@@ -367,10 +353,8 @@ fn put_merge(row: &mut BytesMut, merge: MergeState) {
 fn read_merge(reader: &mut Reader) -> Result<MergeState, Corruption> {
     match (reader.u8()?, reader.u64()?) {
         (0, 0) => Ok(MergeState::Normal),
-        (1, at) => Ok(MergeState::Frozen { freeze_index: at }),
-        (2, frozen) => Ok(MergeState::Yielded {
-            freeze_index: frozen,
-        }),
+        (1, freeze_index) => Ok(MergeState::Frozen { freeze_index }),
+        (2, freeze_index) => Ok(MergeState::Yielded { freeze_index }),
         (tag, entry) => {
             Err(reader.corruption(format!("invalid merge state: tag {tag}, log index {entry}")))
         }

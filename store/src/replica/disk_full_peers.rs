@@ -104,18 +104,10 @@ fn compute_impact(
     let is_missing = |voter: &&ReplicaId| full.contains(voter) || unavailable.contains(voter);
     let has_quorum =
         |voters: &BTreeSet<ReplicaId>| 2 * voters.iter().filter(is_missing).count() < voters.len();
-    if full.is_empty() {
-        DiskFullImpact::default()
-    } else if configs.iter().all(has_quorum) {
-        DiskFullImpact {
-            paused: full,
-            quorum_disk_full: false,
-        }
-    } else {
-        DiskFullImpact {
-            paused: Vec::new(),
-            quorum_disk_full: true,
-        }
+    let quorum_disk_full = !full.is_empty() && !configs.iter().all(has_quorum);
+    DiskFullImpact {
+        paused: if quorum_disk_full { Vec::new() } else { full },
+        quorum_disk_full,
     }
 }
 

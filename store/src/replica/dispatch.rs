@@ -3,10 +3,12 @@
 
 use holdfast_common::proto::kv::{self, LeaderHint, TargetRange};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::range::Descriptor;
 
 use super::Replica;
 use super::admission::{self, AdmissionError};
 use super::leadership::wake;
+use crate::fsm::applied_state::AppliedState;
 use crate::fsm::state::MergeState;
 use crate::fsm::transactions::LockTable;
 
@@ -53,42 +55,44 @@ impl Replica {
     ) -> Result<Option<LockTable>, kv::Error> {
         // Check the fence before the bounds. By the time it is lowered, the bounds have changed.
         let is_fenced = self.split_fence.blocks_key(key, || self.applied_term());
-        let admitted = {
-            let view = self.shared.read();
-            let Some(descriptor) = &view.descriptor else {
-                return Err(kv::Error::NoSuchRange);
-            };
-            // A stale epoch is reported as such, even during a merge.
-            if view.merge != MergeState::Normal && target.bounds == descriptor.epoch.bounds {
-                return Err(merging_error());
-            }
-            let admitted = view.has_locks.then(|| view.locks.clone());
-            admission::check_key(descriptor, target, key).map(|()| admitted)
-        };
-        match admitted {
-            Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, key)),
-            Ok(admitted) => Ok(admitted),
-            Err(error) => Err(self.to_kv_error(error, key)),
-        }
+        self.admit(target, key, is_fenced, |descriptor, view| {
+            admission::check_key(descriptor, target, key)?;
+            Ok(view.has_locks.then(|| view.locks.clone()))
+        })
     }
 
     /// Checks that this replica may serve a scan of `span` now.
     pub(crate) fn admit_span(&self, target: TargetRange, span: &Span) -> Result<(), kv::Error> {
         let is_fenced = self.split_fence.blocks_span(span, || self.applied_term());
-        let admitted = {
-            let view = self.shared.read();
-            let Some(descriptor) = &view.descriptor else {
-                return Err(kv::Error::NoSuchRange);
-            };
-            if view.merge != MergeState::Normal && target.bounds == descriptor.epoch.bounds {
-                return Err(merging_error());
-            }
+        self.admit(target, span.start(), is_fenced, |descriptor, _| {
             admission::check_span(descriptor, target, span)
+        })
+    }
+
+    /// Admits a request that starts at `key` if `check` accepts it and no split or merge blocks it.
+    fn admit<T>(
+        &self,
+        target: TargetRange,
+        key: &[u8],
+        is_fenced: bool,
+        check: impl FnOnce(&Descriptor, &AppliedState) -> Result<T, AdmissionError>,
+    ) -> Result<T, kv::Error> {
+        let view = self.shared.read();
+        let Some(descriptor) = &view.descriptor else {
+            return Err(kv::Error::NoSuchRange);
         };
+
+        // The target of a merge may already serve these keys, even if this leader has its lease.
+        // A stale epoch is still reported as such.
+        if view.merge != MergeState::Normal && target.bounds == descriptor.epoch.bounds {
+            return Err(kv::Error::NotReady("the range is being merged".to_owned()));
+        }
+        let admitted = check(descriptor, &view);
+        drop(view);
+
         match admitted {
-            Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, span.start())),
-            Ok(()) => Ok(()),
-            Err(error) => Err(self.to_kv_error(error, span.start())),
+            Ok(_) if is_fenced => Err(self.to_kv_error(AdmissionError::Splitting, key)),
+            admitted => admitted.map_err(|error| self.to_kv_error(error, key)),
         }
     }
 
@@ -103,8 +107,4 @@ impl Replica {
             AdmissionError::Splitting => kv::Error::NotReady("the range is being split".to_owned()),
         }
     }
-}
-
-fn merging_error() -> kv::Error {
-    kv::Error::NotReady("the range is being merged".to_owned())
 }

@@ -153,22 +153,13 @@ impl Replica {
         group: RaftGroup,
         vote_embargo_until: Option<Instant>,
     ) -> Arc<Self> {
-        let RaftGroup {
-            raft,
-            shared,
-            machine_tracker,
-            heartbeat_gate,
-            paused_followers,
-            purge_watermark,
-            fortification,
-        } = group;
         let replica = Arc::new(Self {
             range,
             id,
-            metrics: raft.metrics(),
-            raft: Arc::new(raft),
-            shared,
-            machine_tracker,
+            metrics: group.raft.metrics(),
+            raft: Arc::new(group.raft),
+            shared: group.shared,
+            machine_tracker: group.machine_tracker,
             vote_embargo_until,
             split_fence: SplitFence::default(),
             read_index_queue: ReadIndexQueue::default(),
@@ -185,11 +176,11 @@ impl Replica {
             hibernation: ReplicaHibernation::active(&ctx.hibernation.active_replicas),
             campaign_gate: CampaignGate::default(),
             timers: Mutex::default(),
-            heartbeat_gate,
-            paused_followers,
+            heartbeat_gate: group.heartbeat_gate,
+            paused_followers: group.paused_followers,
             quorum_disk_full: AtomicBool::new(false),
-            purge_watermark,
-            fortification,
+            purge_watermark: group.purge_watermark,
+            fortification: group.fortification,
             fortifiers: Fortifiers::default(),
             failover: Mutex::new(FailoverState::new(clock::now())),
             stopped: CancellationToken::new(),
@@ -265,18 +256,13 @@ impl Replica {
 
     /// Returns the lease state for linearizable reads that have already arrived.
     pub(crate) fn lease(&self) -> LeaseState {
-        let status = self.leader_status();
+        let mut status = self.leader_status();
         let lease_config = self.ctx.effective_lease_config();
         match lease::check(&status, &lease_config) {
+            // A hibernated leader has no periodic heartbeats, and relies on fortification instead.
             LeaseState::Expired => {
-                let quorum_ack_age = self.fortified_ack_age(&status);
-                lease::check(
-                    &LeaderStatus {
-                        quorum_ack_age,
-                        ..status
-                    },
-                    &lease_config,
-                )
+                status.quorum_ack_age = self.fortified_ack_age(&status);
+                lease::check(&status, &lease_config)
             }
             state => state,
         }
@@ -285,18 +271,8 @@ impl Replica {
     /// Performs a ReadIndex round: confirms leadership with a quorum, then waits until the commit
     /// index at that time is applied.
     pub(crate) async fn read_index(&self) -> Result<(), kv::Error> {
-        let linearizer = match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-            Ok(linearizer) => linearizer,
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                return Err(self.not_leader());
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                return Err(kv::Error::NotReady(
-                    "the range leader cannot reach a quorum".to_owned(),
-                ));
-            }
-            Err(RaftError::Fatal(_)) => return Err(stopping_error()),
-        };
+        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
+        let linearizer = linearizer.map_err(|error| self.quorum_error(error))?;
 
         match linearizer
             .try_await_ready(&self.raft, Some(self.ctx.lease_config.duration))
@@ -307,6 +283,20 @@ impl Replica {
                 "the leader has not applied all committed entries yet".to_owned(),
             )),
             Err(_) => Err(stopping_error()),
+        }
+    }
+
+    /// Converts the error of a round that should have confirmed the leadership.
+    fn quorum_error(
+        &self,
+        error: RaftError<TypeConfig, LinearizableReadError<TypeConfig>>,
+    ) -> kv::Error {
+        match error {
+            RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => self.not_leader(),
+            RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)) => {
+                kv::Error::NotReady("the range leader cannot reach a quorum".to_owned())
+            }
+            RaftError::Fatal(_) => stopping_error(),
         }
     }
 
@@ -457,10 +447,7 @@ impl Replica {
     /// catches up immediately.
     pub(crate) fn resume_replication_to(&self, store: StoreId) {
         let membership = self.stored_membership();
-        let others = membership
-            .membership()
-            .nodes()
-            .filter(|(id, _)| **id != self.id);
+        let others = membership.nodes().filter(|(id, _)| **id != self.id);
         let targets: Vec<_> = others
             .filter(|(_, node)| node.store == store)
             .map(|(id, _)| *id)
@@ -476,26 +463,19 @@ impl Replica {
     /// Returns the stores of the group's other replicas.
     pub(crate) fn peer_stores(&self) -> Vec<StoreId> {
         let membership = self.stored_membership();
-        let others = membership
-            .membership()
-            .nodes()
-            .filter(|(id, _)| **id != self.id);
+        let others = membership.nodes().filter(|(id, _)| **id != self.id);
         others.map(|(_, node)| node.store).collect()
     }
 
     /// Returns the leader's store, if known.
     pub(crate) fn leader_store(&self) -> Option<StoreId> {
-        let membership = self.stored_membership();
-        Some(membership.membership().get_node(&self.leader()?)?.store)
+        self.store_of(self.leader()?)
     }
 
     /// Returns the store of a member of the group.
     pub(crate) fn store_of(&self, replica: ReplicaId) -> Option<StoreId> {
         let membership = self.stored_membership();
-        membership
-            .membership()
-            .get_node(&replica)
-            .map(|node| node.store)
+        Some(membership.membership().get_node(&replica)?.store)
     }
 
     /// Returns true if the failure detector considers `store` alive.

@@ -30,6 +30,16 @@ impl Reader {
         self.remaining.try_get_u8().map_err(|_| self.truncated())
     }
 
+    /// Reads a format version byte, and fails unless it is `expected`.
+    pub(crate) fn version(&mut self, expected: u8) -> Result<(), Corruption> {
+        let version = self.u8()?;
+        if version != expected {
+            let reason = format!("unsupported version {version}, expected {expected}");
+            return Err(self.corruption(reason));
+        }
+        Ok(())
+    }
+
     pub(crate) fn bool(&mut self) -> Result<bool, Corruption> {
         match self.u8()? {
             0 => Ok(false),

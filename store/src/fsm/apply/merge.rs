@@ -17,7 +17,7 @@ use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
 /// Prepares a merge: the range stops serving requests.
-pub(super) fn freeze(state: &mut RangeState, index: u64, bounds: u64) -> ApplyOutput {
+pub(super) fn freeze(state: &mut RangeState, freeze_index: u64, bounds: u64) -> ApplyOutput {
     let result = check_bounds(state, bounds).and_then(|()| {
         if state.merge != MergeState::Normal {
             return Err(MergeRejection::Merging);
@@ -31,13 +31,11 @@ pub(super) fn freeze(state: &mut RangeState, index: u64, bounds: u64) -> ApplyOu
 
         // The new bounds version identifies this freeze, so a late unfreeze or yield of an earlier
         // attempt is rejected.
-        state.merge = MergeState::Frozen {
-            freeze_index: index,
-        };
+        state.merge = MergeState::Frozen { freeze_index };
         bump_bounds_version(state);
         Ok(())
     });
-    merge_output(result)
+    CommandResult::Merge(result).into()
 }
 
 /// Rolls back a prepared merge, unless the range has already yielded.
@@ -46,17 +44,14 @@ pub(super) fn unfreeze(state: &mut RangeState, bounds: u64) -> ApplyOutput {
         state.merge = MergeState::Normal;
         bump_bounds_version(state);
     });
-    merge_output(result)
+    CommandResult::Merge(result).into()
 }
 
 /// Makes a prepared merge irrevocable, unless it has already been rolled back.
 pub(super) fn yield_range(state: &mut RangeState, bounds: u64) -> ApplyOutput {
-    let result = freeze_index(state, bounds).map(|index| {
-        state.merge = MergeState::Yielded {
-            freeze_index: index,
-        }
-    });
-    merge_output(result)
+    let result = freeze_index(state, bounds)
+        .map(|freeze_index| state.merge = MergeState::Yielded { freeze_index });
+    CommandResult::Merge(result).into()
 }
 
 /// Checks that the target range's epoch matches the command and that it is not being merged itself.
@@ -132,15 +127,6 @@ pub(crate) fn commit_merge(
     })
 }
 
-/// Returns the output of a merge command that changes only the range row.
-pub(crate) fn merge_output(result: Result<(), MergeRejection>) -> ApplyOutput {
-    ApplyOutput {
-        rows: WriteBatch::with_capacity(1),
-        result: CommandResult::Merge(result),
-        effects: Vec::new(),
-    }
-}
-
 fn check_bounds(state: &RangeState, expected: u64) -> Result<(), MergeRejection> {
     match state.descriptor.epoch.bounds {
         current if current == expected => Ok(()),
@@ -153,9 +139,7 @@ fn check_bounds(state: &RangeState, expected: u64) -> Result<(), MergeRejection>
 fn freeze_index(state: &RangeState, bounds: u64) -> Result<u64, MergeRejection> {
     check_bounds(state, bounds)?;
     match state.merge {
-        MergeState::Frozen {
-            freeze_index: index,
-        } => Ok(index),
+        MergeState::Frozen { freeze_index } => Ok(freeze_index),
         MergeState::Normal => Err(MergeRejection::NotFrozen),
         MergeState::Yielded { .. } => Err(MergeRejection::Merging),
     }

@@ -24,7 +24,6 @@ use holdfast_raft::types::LogId;
 pub use result::{
     CommandResult, MergeRejection, MergeResult, SplitRejection, SplitResult, WriteResults,
 };
-pub(crate) use split::outcomes_row as split_outcomes_row;
 pub use split::{INITIAL_LOG_INDEX, SplitChild};
 
 use super::command::{Command, CommitMerge};
@@ -54,6 +53,17 @@ pub struct ApplyOutput {
     pub result: CommandResult,
     /// Side effects outside the range's own rows, for the caller to execute.
     pub effects: Vec<ApplyEffect>,
+}
+
+impl From<CommandResult> for ApplyOutput {
+    /// Returns the output of an entry that changes only the range row.
+    fn from(result: CommandResult) -> Self {
+        Self {
+            rows: WriteBatch::with_capacity(1),
+            result,
+            effects: Vec::new(),
+        }
+    }
 }
 
 /// A side effect of an entry that the state machine must execute.
@@ -99,38 +109,30 @@ pub(crate) fn apply_with_changes(
         Command::CommitMerge(commit) => Ok(match merge::check_commit_merge(state, commit) {
             Ok(()) => ApplyOutput {
                 effects: vec![ApplyEffect::CommitMerge(*commit)],
-                ..merge::merge_output(Ok(()))
+                ..CommandResult::Merge(Ok(())).into()
             },
-            Err(rejection) => merge::merge_output(Err(rejection)),
+            Err(rejection) => CommandResult::Merge(Err(rejection)).into(),
         }),
         Command::Sequencer(command) => {
             let sequencer = state.sequencer.as_mut().map(Arc::make_mut);
             let result = sequencer.map_or(Ok(()), |sequencer| sequencer.apply(command));
-            Ok(ApplyOutput {
-                rows: WriteBatch::with_capacity(1),
-                result: CommandResult::Sequencer(result),
-                effects: Vec::new(),
-            })
+            Ok(CommandResult::Sequencer(result).into())
         }
         Command::Leases(command) => {
-            let is_valid =
-                state.descriptor.span.is_system() && command.term == log_id.leader_id.term;
+            if !state.descriptor.span.is_system() || command.term != log_id.leader_id.term {
+                return Ok(CommandResult::Leases(false).into());
+            }
             Ok(ApplyOutput {
-                rows: match is_valid {
-                    true => command.rows(),
-                    false => WriteBatch::default(),
-                },
-                result: CommandResult::Leases(is_valid),
-                effects: Vec::new(),
+                rows: command.rows(),
+                ..CommandResult::Leases(true).into()
             })
         }
         Command::ConsistencyCheck {
             check_id,
             history_from,
         } => Ok(ApplyOutput {
-            rows: WriteBatch::with_capacity(1),
-            result: CommandResult::ConsistencyCheck,
             effects: vec![ApplyEffect::ConsistencyCheck(*check_id, *history_from)],
+            ..CommandResult::ConsistencyCheck.into()
         }),
     }
 }

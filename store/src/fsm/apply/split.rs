@@ -19,7 +19,6 @@ use super::{ApplyEffect, ApplyOutput, CommandResult, SplitRejection};
 use crate::fsm::command::Split;
 use crate::fsm::state::{MergeState, RangeState, ReplicaIdentity};
 use crate::storage::engine::WriteBatch;
-use crate::storage::keys;
 
 /// Log index, in term 0, that a newly created range treats as already applied (like TiKV's
 /// `RAFT_INIT_LOG_INDEX`). The indexes before it stand in for a group's bootstrap entries. Any
@@ -89,10 +88,8 @@ fn try_split(
         },
         replicas,
     });
-    let (right_size, right_keys) = (
-        split.right_size.min(state.size_bytes),
-        split.right_keys.min(state.keys),
-    );
+    let right_size = split.right_size.min(state.size_bytes);
+    let right_keys = split.right_keys.min(state.keys);
 
     // Idempotency keys, locks and decisions follow their user keys. Sessions do not record keys, so
     // both halves keep all outcomes: a retry may arrive at either.
@@ -174,12 +171,4 @@ fn child_replicas(parent: &Descriptor, split: &Split) -> Result<Vec<Replica>, Sp
         ));
     }
     Ok(child)
-}
-
-/// Returns the child's outcome row, which must be written in the batch that creates the child.
-pub(crate) fn outcomes_row(
-    child: &RangeState,
-) -> Option<([u8; keys::OUTCOMES_KEY_BYTES], bytes::Bytes)> {
-    let row = child.sessions.combined_row()?;
-    Some((keys::outcomes(child.identity.range, INITIAL_LOG_INDEX), row))
 }

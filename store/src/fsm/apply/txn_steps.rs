@@ -8,11 +8,10 @@ use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::txn::{LockKeys, LockKeysResponse, SecondaryActions, TxnId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_TXN_BYTES;
-use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 
 use super::txn::WriteResult;
-use super::writes::{ApplyContext, condition_holds};
+use super::writes::{ApplyContext, condition_holds, stale_epoch};
 use super::{ApplyError, RowReader};
 use crate::fsm::state::RangeState;
 use crate::fsm::transactions::{Lock, format};
@@ -77,9 +76,7 @@ impl ApplyContext<'_> {
             || !request.spans.iter().all(|span| owned.covers(span))
         {
             // The router must regroup the keys by range.
-            return Err(kv::Error::StaleEpoch {
-                current: vec![Descriptor::clone(&self.descriptor)],
-            });
+            return Err(stale_epoch(&self.descriptor));
         }
         state.transactions.locks().check_lock(request)?;
         state.transactions.check_lock_capacity(near, locks)

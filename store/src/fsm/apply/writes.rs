@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_common::proto::history::Change;
-use holdfast_common::proto::kv::{
-    self, CommittedTxn, Condition, IdempotencyKey, Mutation, WriteOutcome,
-};
+use holdfast_common::proto::kv::{self, Condition, IdempotencyKey, Mutation, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
@@ -18,10 +16,9 @@ use super::record_buffer::{ChangeOrder, RecordBuffer, StoredRecord};
 use super::txn_steps::decide;
 use super::{ApplyError, ApplyOutput, CommandResult, RowReader, WriteResults};
 use crate::fsm::command::{BatchHeader, Write};
-use crate::fsm::idempotency;
-use crate::fsm::sessions::{SessionAdmission, WriteId};
+use crate::fsm::idempotency::IdempotencyAdmission;
+use crate::fsm::sessions::{SessionAdmission, WriteId, cached_commit};
 use crate::fsm::state::{MergeState, RangeState};
-use crate::fsm::transactions::TxnDecision;
 use crate::storage::engine::WriteBatch;
 use crate::storage::history::UndoKind;
 use crate::storage::keys;
@@ -48,11 +45,7 @@ pub(super) fn apply(
     changes: Option<&mut Vec<Change>>,
 ) -> Result<ApplyOutput, ApplyError> {
     if let Err(error) = check_header(state, log_id, header) {
-        return Ok(ApplyOutput {
-            rows: WriteBatch::default(),
-            result: CommandResult::Writes(vec![Err(error); writes.len()]),
-            effects: Vec::new(),
-        });
+        return Ok(CommandResult::Writes(vec![Err(error); writes.len()]).into());
     }
 
     let index = log_id.index;
@@ -118,11 +111,15 @@ fn check_header(state: &RangeState, log_id: LogId, header: &BatchHeader) -> Resu
     }
 
     if header.bounds != state.descriptor.epoch.bounds {
-        return Err(kv::Error::StaleEpoch {
-            current: vec![Descriptor::clone(&state.descriptor)],
-        });
+        return Err(stale_epoch(&state.descriptor));
     }
     Ok(())
+}
+
+/// Returns the error that makes a router update its route and retry.
+pub(super) fn stale_epoch(descriptor: &Descriptor) -> kv::Error {
+    let current = vec![descriptor.clone()];
+    kv::Error::StaleEpoch { current }
 }
 
 /// Working state for applying one entry of writes.
@@ -152,9 +149,7 @@ impl<'a> ApplyContext<'a> {
         // A split may have been applied while the write was queued. The batch was then sealed under
         // the new bounds, so its header does not reveal that.
         if !self.descriptor.span.contains(write.key.as_ref()) {
-            return Ok(Err(kv::Error::StaleEpoch {
-                current: vec![Descriptor::clone(&self.descriptor)],
-            }));
+            return Ok(Err(stale_epoch(&self.descriptor)));
         }
 
         // Look for a duplicate before checking locks and conditions. A retry must get the original
@@ -212,21 +207,21 @@ impl<'a> ApplyContext<'a> {
         ) {
             // The request committed under another transaction ID, and this attempt holds locks.
             // Abort it: the router releases the locks and then asks for the outcome.
-            idempotency::IdempotencyAdmission::Duplicate(_)
+            IdempotencyAdmission::Duplicate(_)
                 if matches!(write.condition, Condition::Prepared(_)) =>
             {
                 return Ok(Err(state.transactions.aborted_error()));
             }
-            idempotency::IdempotencyAdmission::Duplicate(outcome) => return Ok(Ok(outcome)),
-            idempotency::IdempotencyAdmission::Reused => {
+            IdempotencyAdmission::Duplicate(outcome) => return Ok(Ok(outcome)),
+            IdempotencyAdmission::Reused => {
                 return Ok(Err(kv::Error::IdempotencyKeyReused));
             }
-            idempotency::IdempotencyAdmission::Full => {
+            IdempotencyAdmission::Full => {
                 return Ok(Err(kv::Error::Busy {
                     retry_after_ms: IDEMPOTENCY_FULL_RETRY_MS,
                 }));
             }
-            idempotency::IdempotencyAdmission::New => {}
+            IdempotencyAdmission::New => {}
         }
 
         let result = self.execute(state, write, reader)?;
@@ -471,30 +466,18 @@ fn decided_outcome(state: &RangeState, write: &Write) -> Option<WriteOutcome> {
     let Condition::Prepared(prepared) = &write.condition else {
         return None;
     };
-    let TxnDecision {
-        conditions_met,
-        revision,
-        ..
-    } = state.transactions.decision(&write.key, prepared.txn)?;
-    Some(committed_without_reads(conditions_met, revision))
+    let decision = state.transactions.decision(&write.key, prepared.txn)?;
+    Some(cached_commit(decision.conditions_met, decision.revision))
 }
 
 /// Returns the form of an outcome that is cached: without read results.
 fn without_reads(outcome: &WriteOutcome) -> WriteOutcome {
     match outcome {
         WriteOutcome::Committed(committed) => {
-            committed_without_reads(committed.conditions_met, committed.revision)
+            cached_commit(committed.conditions_met, committed.revision)
         }
         // These steps carry no session or idempotency key, so they are never cached.
         WriteOutcome::Locked(_) | WriteOutcome::Decided(_) => WriteOutcome::WasAbsent,
         other => other.clone(),
     }
-}
-
-fn committed_without_reads(conditions_met: bool, revision: Revision) -> WriteOutcome {
-    WriteOutcome::Committed(Box::new(CommittedTxn {
-        conditions_met,
-        revision,
-        reads: None,
-    }))
 }

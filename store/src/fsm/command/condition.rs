@@ -10,17 +10,40 @@ use super::step::{ID_BYTES, put_id, read_id};
 use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
 use crate::storage::corruption::Corruption;
 
+// Condition codes.
+const NONE: u8 = 0;
+const ABSENT: u8 = 1;
+const EXISTS: u8 = 2;
+const REVISION: u8 = 3;
+const VALUE: u8 = 4;
+const LOCKED: u8 = 5;
+const PREPARED: u8 = 6;
+const COMPARE: u8 = 7;
+
+// Codes of a comparison's relation.
+const RELATION_EQUAL: u8 = 0;
+const RELATION_NOT_EQUAL: u8 = 1;
+const RELATION_LESS: u8 = 2;
+const RELATION_GREATER: u8 = 3;
+
+// Codes of a comparison's operand.
+const OPERAND_REVISION: u8 = 0;
+const OPERAND_CREATE_REVISION: u8 = 1;
+const OPERAND_VERSION: u8 = 2;
+const OPERAND_LEASE: u8 = 3;
+const OPERAND_VALUE: u8 = 4;
+
 /// Returns the condition's code.
 pub(super) fn code(condition: &Condition) -> u8 {
     match condition {
-        Condition::None => 0,
-        Condition::Absent => 1,
-        Condition::Exists => 2,
-        Condition::Revision(_) => 3,
-        Condition::Value(_) => 4,
-        Condition::Locked(..) => 5,
-        Condition::Prepared(_) => 6,
-        Condition::Compare(..) => 7,
+        Condition::None => NONE,
+        Condition::Absent => ABSENT,
+        Condition::Exists => EXISTS,
+        Condition::Revision(_) => REVISION,
+        Condition::Value(_) => VALUE,
+        Condition::Locked(..) => LOCKED,
+        Condition::Prepared(_) => PREPARED,
+        Condition::Compare(..) => COMPARE,
     }
 }
 
@@ -60,13 +83,13 @@ pub(super) fn put(buffer: &mut BytesMut, condition: &Condition) {
 /// Reads the payload of a condition with the given code.
 pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruption> {
     Ok(match code {
-        0 => Condition::None,
-        1 => Condition::Absent,
-        2 => Condition::Exists,
-        3 => Condition::Revision(Revision(reader.u64()?)),
-        4 => Condition::Value(super::read_value(reader)?),
-        5 => Condition::Locked(read_id(reader)?, Revision(reader.u64()?), reader.u32()?),
-        6 => {
+        NONE => Condition::None,
+        ABSENT => Condition::Absent,
+        EXISTS => Condition::Exists,
+        REVISION => Condition::Revision(Revision(reader.u64()?)),
+        VALUE => Condition::Value(super::read_value(reader)?),
+        LOCKED => Condition::Locked(read_id(reader)?, Revision(reader.u64()?), reader.u32()?),
+        PREPARED => {
             let (txn, conditions_met) = (read_id(reader)?, reader.bool()?);
             Condition::Prepared(Box::new(PreparedTxn {
                 txn,
@@ -74,25 +97,25 @@ pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruptio
                 conditions_met,
             }))
         }
-        7 => read_comparison(reader)?,
+        COMPARE => read_comparison(reader)?,
         other => return Err(reader.corruption(format!("unknown condition code {other}"))),
     })
 }
 
 fn put_comparison(buffer: &mut BytesMut, relation: Relation, operand: &Operand) {
     buffer.put_u8(match relation {
-        Relation::Equal => 0,
-        Relation::NotEqual => 1,
-        Relation::Less => 2,
-        Relation::Greater => 3,
+        Relation::Equal => RELATION_EQUAL,
+        Relation::NotEqual => RELATION_NOT_EQUAL,
+        Relation::Less => RELATION_LESS,
+        Relation::Greater => RELATION_GREATER,
     });
     let (field, number) = match operand {
-        Operand::Revision(number) => (0, number),
-        Operand::CreateRevision(number) => (1, number),
-        Operand::Version(number) => (2, number),
-        Operand::Lease(number) => (3, number),
+        Operand::Revision(number) => (OPERAND_REVISION, number),
+        Operand::CreateRevision(number) => (OPERAND_CREATE_REVISION, number),
+        Operand::Version(number) => (OPERAND_VERSION, number),
+        Operand::Lease(number) => (OPERAND_LEASE, number),
         Operand::Value(value) => {
-            buffer.put_u8(4);
+            buffer.put_u8(OPERAND_VALUE);
             return put_bytes_u32(buffer, value);
         }
     };
@@ -102,18 +125,18 @@ fn put_comparison(buffer: &mut BytesMut, relation: Relation, operand: &Operand) 
 
 fn read_comparison(reader: &mut Reader) -> Result<Condition, Corruption> {
     let relation = match reader.u8()? {
-        0 => Relation::Equal,
-        1 => Relation::NotEqual,
-        2 => Relation::Less,
-        3 => Relation::Greater,
+        RELATION_EQUAL => Relation::Equal,
+        RELATION_NOT_EQUAL => Relation::NotEqual,
+        RELATION_LESS => Relation::Less,
+        RELATION_GREATER => Relation::Greater,
         other => return Err(reader.corruption(format!("unknown relation code {other}"))),
     };
     let operand = match reader.u8()? {
-        0 => Operand::Revision(reader.u64()?.cast_signed()),
-        1 => Operand::CreateRevision(reader.u64()?.cast_signed()),
-        2 => Operand::Version(reader.u64()?.cast_signed()),
-        3 => Operand::Lease(reader.u64()?.cast_signed()),
-        4 => Operand::Value(super::read_value(reader)?),
+        OPERAND_REVISION => Operand::Revision(reader.u64()?.cast_signed()),
+        OPERAND_CREATE_REVISION => Operand::CreateRevision(reader.u64()?.cast_signed()),
+        OPERAND_VERSION => Operand::Version(reader.u64()?.cast_signed()),
+        OPERAND_LEASE => Operand::Lease(reader.u64()?.cast_signed()),
+        OPERAND_VALUE => Operand::Value(super::read_value(reader)?),
         other => return Err(reader.corruption(format!("unknown operand code {other}"))),
     };
     Ok(Condition::Compare(relation, operand))

@@ -50,6 +50,8 @@ use crate::storage::codec::{Reader, put_bytes_u16, put_bytes_u32};
 use crate::storage::corruption::Corruption;
 
 const VERSION: u8 = 1;
+
+// Command kinds.
 const KIND_WRITES: u8 = 1;
 const KIND_SPLIT: u8 = 2;
 const KIND_FREEZE: u8 = 3;
@@ -59,7 +61,19 @@ const KIND_COMMIT_MERGE: u8 = 6;
 const KIND_CONSISTENCY_CHECK: u8 = 7;
 const KIND_SEQUENCER: u8 = 8;
 const KIND_LEASES: u8 = 9;
+
+// Mutation codes. They share their byte with the flags below.
+const MUTATION_PUT: u8 = 1;
+const MUTATION_DELETE: u8 = 2;
+const MUTATION_TXN: u8 = 3;
+const MUTATION_STEP: u8 = 4;
+const MUTATION_EXPIRE: u8 = 5;
+const MUTATION_LEASED_PUT: u8 = 6;
+const MUTATION_INGEST: u8 = 7;
+
+/// Encoded size of a batch without its writes.
 const HEADER_BYTES: usize = 38;
+/// Encoded size of a write's fixed fields.
 const WRITE_OVERHEAD_BYTES: usize = 28;
 /// Flag in the mutation byte: the write has an idempotency key.
 const FLAG_IDEMPOTENCY_KEY: u8 = 0x80;
@@ -228,8 +242,8 @@ impl Write {
             Mutation::Step(step) => step::encoded_len(step),
             Mutation::Ingest(record) => 44 + record.value.len(),
         };
-        let idempotency_len = self.idempotency_key.as_ref().map_or(0, |idempotency_len| {
-            10 + idempotency_len.bytes.len() + if idempotency_len.done_below > 0 { 8 } else { 0 }
+        let idempotency_len = self.idempotency_key.as_ref().map_or(0, |key| {
+            10 + key.bytes.len() + if key.done_below > 0 { 8 } else { 0 }
         });
         WRITE_OVERHEAD_BYTES
             + self.key.as_bytes().len()
@@ -255,15 +269,12 @@ impl Write {
         buffer.put_u64_le(self.session.0);
         buffer.put_u64_le(self.sequence);
         buffer.put_u64_le(self.finished_below);
-        self.put_request(
-            buffer,
-            &self.condition,
-            match &self.idempotency_key {
-                None => 0,
-                Some(idempotency_key) if idempotency_key.done_below == 0 => FLAG_IDEMPOTENCY_KEY,
-                Some(_) => FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW,
-            },
-        );
+        let flags = match &self.idempotency_key {
+            None => 0,
+            Some(idempotency_key) if idempotency_key.done_below == 0 => FLAG_IDEMPOTENCY_KEY,
+            Some(_) => FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW,
+        };
+        self.put_request(buffer, &self.condition, flags);
         if let Some(idempotency_key) = &self.idempotency_key {
             put_bytes_u16(buffer, &idempotency_key.bytes);
             buffer.put_u64_le(idempotency_key.window_ms);
@@ -274,19 +285,17 @@ impl Write {
     }
 
     fn put_request(&self, buffer: &mut BytesMut, condition: &Condition, flags: u8) {
+        let mutation = match self.mutation {
+            Mutation::Put { lease, .. } if lease.is_some() => MUTATION_LEASED_PUT,
+            Mutation::Put { .. } => MUTATION_PUT,
+            Mutation::Delete => MUTATION_DELETE,
+            Mutation::Txn(_) => MUTATION_TXN,
+            Mutation::Step(_) => MUTATION_STEP,
+            Mutation::Expire => MUTATION_EXPIRE,
+            Mutation::Ingest(_) => MUTATION_INGEST,
+        };
         buffer.put_u8(condition::code(condition));
-        buffer.put_u8(
-            flags
-                | match self.mutation {
-                    Mutation::Put { lease, .. } if lease.is_some() => 6,
-                    Mutation::Put { .. } => 1,
-                    Mutation::Delete => 2,
-                    Mutation::Txn(_) => 3,
-                    Mutation::Step(_) => 4,
-                    Mutation::Expire => 5,
-                    Mutation::Ingest(_) => 7,
-                },
-        );
+        buffer.put_u8(mutation | flags);
         put_bytes_u16(buffer, self.key.as_bytes());
         condition::put(buffer, condition);
 
@@ -323,24 +332,25 @@ impl Write {
         let key = read_key(reader)?;
         let condition = condition::read(reader, condition)?;
 
-        let (has_idempotency_key, has_done_below) = (
-            mutation & FLAG_IDEMPOTENCY_KEY != 0,
-            mutation & FLAG_DONE_BELOW != 0,
-        );
+        let has_idempotency_key = mutation & FLAG_IDEMPOTENCY_KEY != 0;
+        let has_done_below = mutation & FLAG_DONE_BELOW != 0;
         if has_done_below && !has_idempotency_key {
             return Err(reader.corruption("`done_below` without an idempotency key"));
         }
         let mutation = match mutation & !(FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW) {
-            code @ (1 | 6) => Mutation::Put {
+            code @ (MUTATION_PUT | MUTATION_LEASED_PUT) => Mutation::Put {
                 ttl_ms: reader.u64()?,
                 value: read_value(reader)?,
-                lease: LeaseId(if code == 6 { reader.u64()? } else { 0 }),
+                lease: match code {
+                    MUTATION_LEASED_PUT => LeaseId(reader.u64()?),
+                    _ => LeaseId(0),
+                },
             },
-            2 => Mutation::Delete,
-            3 => Mutation::Txn(Box::new(txn::read(reader)?)),
-            4 => Mutation::Step(step::read(reader)?),
-            5 => Mutation::Expire,
-            7 => Mutation::Ingest(Box::new(Record {
+            MUTATION_DELETE => Mutation::Delete,
+            MUTATION_TXN => Mutation::Txn(Box::new(txn::read(reader)?)),
+            MUTATION_STEP => Mutation::Step(step::read(reader)?),
+            MUTATION_EXPIRE => Mutation::Expire,
+            MUTATION_INGEST => Mutation::Ingest(Box::new(Record {
                 revision: Revision(reader.u64()?),
                 create_revision: Revision(reader.u64()?),
                 version: reader.u64()?,
@@ -352,12 +362,10 @@ impl Write {
         };
 
         let idempotency_key = if has_idempotency_key {
-            let (id, window_ms) = (reader.bytes_u16()?, reader.u64()?);
-            let done_below = if has_done_below { reader.u64()? } else { 0 };
             Some(IdempotencyKey {
-                bytes: id,
-                window_ms,
-                done_below,
+                bytes: reader.bytes_u16()?,
+                window_ms: reader.u64()?,
+                done_below: if has_done_below { reader.u64()? } else { 0 },
             })
         } else {
             None
@@ -438,12 +446,7 @@ impl Command {
     /// Decodes a command. Keys and values are slices of `bytes`.
     pub fn decode(bytes: &Bytes) -> Result<Self, Corruption> {
         let mut reader = Reader::new(bytes.clone(), "command");
-        let version = reader.u8()?;
-        if version != VERSION {
-            return Err(
-                reader.corruption(format!("unsupported version {version}, expected {VERSION}"))
-            );
-        }
+        reader.version(VERSION)?;
 
         let command = match reader.u8()? {
             KIND_WRITES => read_writes(&mut reader)?,

@@ -423,12 +423,7 @@ fn encode(record: &IdempotencyRecord) -> Bytes {
 
 fn decode(row: Bytes) -> Result<IdempotencyRecord, Corruption> {
     let mut reader = Reader::new(row, CONTEXT);
-    let version = reader.u8()?;
-    if version != ROW_VERSION {
-        return Err(reader.corruption(format!(
-            "unsupported version {version}, expected {ROW_VERSION}"
-        )));
-    }
+    reader.version(ROW_VERSION)?;
     let (low, high) = (reader.u64()?, reader.u64()?);
     let (applied_ms, expires_ms) = (reader.u64()?, reader.u64()?);
     let (kind, revision) = (

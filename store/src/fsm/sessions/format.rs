@@ -34,17 +34,10 @@ pub(super) fn encode_row(
 pub(super) fn decode_row(row: Bytes) -> Result<Vec<(SessionId, u64, WriteOutcome)>, Corruption> {
     let mut outcomes = Vec::with_capacity(row.len() / OUTCOME_BYTES);
     let mut reader = Reader::new(row, "outcome row");
-    let version = reader.u8()?;
-    if version != ROW_VERSION {
-        return Err(reader.corruption(format!("unsupported version {version}")));
-    }
+    reader.version(ROW_VERSION)?;
     while !reader.is_empty() {
-        let (session, sequence, kind, revision) = (
-            SessionId(reader.u64()?),
-            reader.u64()?,
-            reader.u8()?,
-            Revision(reader.u64()?),
-        );
+        let (session, sequence) = (SessionId(reader.u64()?), reader.u64()?);
+        let (kind, revision) = (reader.u8()?, Revision(reader.u64()?));
         if sequence == u64::MAX {
             // This sequence number is never admitted, since no floor could exceed it.
             return Err(reader.corruption("invalid sequence number u64::MAX"));
@@ -79,13 +72,6 @@ pub(crate) fn encode_outcome(outcome: &WriteOutcome) -> (u8, Revision) {
 
 /// The inverse of [`encode_outcome`]. Returns `None` for an unknown kind.
 pub(crate) fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcome> {
-    let committed = |conditions_met| {
-        WriteOutcome::Committed(Box::new(CommittedTxn {
-            conditions_met,
-            revision,
-            reads: None,
-        }))
-    };
     Some(match kind {
         1 => WriteOutcome::Created(revision),
         2 => WriteOutcome::Replaced(revision),
@@ -93,10 +79,19 @@ pub(crate) fn decode_outcome(kind: u8, revision: Revision) -> Option<WriteOutcom
         4 => WriteOutcome::WasAbsent,
         5 => WriteOutcome::ConditionFailed(None),
         6 => WriteOutcome::ConditionFailed(Some(revision)),
-        7 => committed(true),
-        8 => committed(false),
+        7 => cached_commit(true, revision),
+        8 => cached_commit(false, revision),
         _ => return None,
     })
+}
+
+/// Returns a transaction's outcome as it is cached: without its reads.
+pub(crate) fn cached_commit(conditions_met: bool, revision: Revision) -> WriteOutcome {
+    WriteOutcome::Committed(Box::new(CommittedTxn {
+        conditions_met,
+        revision,
+        reads: None,
+    }))
 }
 
 /// Returns the encoded size of `count` sessions in the range row.
@@ -111,17 +106,11 @@ pub(crate) fn put_session_metas(
 ) {
     debug_assert!(metas.len() <= MAX_SESSIONS);
     buffer.put_u16_le(metas.len() as u16);
-    for SessionMeta {
-        session,
-        floor,
-        first_index,
-        last_used_ms,
-    } in metas
-    {
-        buffer.put_u64_le(session.0);
-        buffer.put_u64_le(floor);
-        buffer.put_u64_le(first_index);
-        buffer.put_u64_le(last_used_ms);
+    for meta in metas {
+        buffer.put_u64_le(meta.session.0);
+        buffer.put_u64_le(meta.floor);
+        buffer.put_u64_le(meta.first_index);
+        buffer.put_u64_le(meta.last_used_ms);
     }
 }
 
@@ -135,20 +124,15 @@ pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>
     }
     let mut metas = Vec::with_capacity(reader.capacity(count, SESSION_META_BYTES));
     for _ in 0..count {
-        let (session, floor, first_index, last_used_ms) = (
-            SessionId(reader.u64()?),
-            reader.u64()?,
-            reader.u64()?,
-            reader.u64()?,
-        );
+        let session = SessionId(reader.u64()?);
         if !session.is_some() {
             return Err(reader.corruption("invalid session ID 0"));
         }
         metas.push(SessionMeta {
             session,
-            floor,
-            first_index,
-            last_used_ms,
+            floor: reader.u64()?,
+            first_index: reader.u64()?,
+            last_used_ms: reader.u64()?,
         });
     }
     Ok(metas)

@@ -29,7 +29,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 pub(crate) use format::{
-    decode_outcome, encode_outcome, put_session_metas, read_session_metas, session_metas_len,
+    cached_commit, decode_outcome, encode_outcome, put_session_metas, read_session_metas,
+    session_metas_len,
 };
 use format::{decode_row, encode_row};
 use holdfast_common::proto::kv::WriteOutcome;
@@ -262,18 +263,12 @@ impl SessionTable {
         rows: impl IntoIterator<Item = (u64, Bytes)>,
     ) -> Result<Self, Corruption> {
         let mut sessions = Self::default();
-        for SessionMeta {
-            session,
-            floor,
-            first_index,
-            last_used_ms,
-        } in metas
-        {
+        for meta in metas {
             let restored = Session {
-                floor,
-                ..Session::new(first_index, last_used_ms)
+                floor: meta.floor,
+                ..Session::new(meta.first_index, meta.last_used_ms)
             };
-            sessions.sessions.insert(session, restored);
+            sessions.sessions.insert(meta.session, restored);
         }
         for (index, row) in rows {
             sessions.load_row(index, row)?;

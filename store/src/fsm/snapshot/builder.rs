@@ -59,7 +59,12 @@ pub(crate) async fn take(engine: &Engine, range: RangeId) -> io::Result<Option<S
         last_log_id: row.applied,
         last_membership: row.membership.clone(),
     };
-    let spool = SnapshotSpooler::new(view, range, stored, row.span);
+    let spool = SnapshotSpooler {
+        view,
+        range,
+        row: stored,
+        span: row.span,
+    };
     Ok(Some(Snapshot {
         meta,
         snapshot: SnapshotData::Local(Arc::new(spool)),
@@ -68,7 +73,7 @@ pub(crate) async fn take(engine: &Engine, range: RangeId) -> io::Result<Option<S
 
 /// A range's data in an engine snapshot, ready to be written to a file. It pins the engine's memory
 /// as of that snapshot, so spool and drop it promptly. Only the file should wait for the network.
-pub struct SnapshotSpooler {
+struct SnapshotSpooler {
     view: EngineSnapshot,
     range: RangeId,
     /// The encoded range row in that snapshot.
@@ -77,15 +82,6 @@ pub struct SnapshotSpooler {
 }
 
 impl SnapshotSpooler {
-    pub(crate) fn new(view: EngineSnapshot, range: RangeId, row: Bytes, span: Span) -> Self {
-        Self {
-            view,
-            range,
-            row,
-            span,
-        }
-    }
-
     fn write(&self, path: &Path) -> Result<u64, Error> {
         let gc_revision = self.view.gc_revision();
         let mut file = SnapshotWriter::create(path, self.range, gc_revision, &self.row)?;

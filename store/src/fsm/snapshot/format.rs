@@ -196,7 +196,7 @@ impl SnapshotReader {
         let mut start = [0; 12];
         read_exact(&mut reader.file, &mut start)?;
         if start[..8] != *MAGIC || start[8..] != VERSION.to_le_bytes() {
-            return Err(Corruption::new(CONTEXT, "bad magic number or unsupported version").into());
+            return Err(corrupt("bad magic number or unsupported version"));
         }
         let header = reader.read_header()?;
         Ok((header, reader))
@@ -204,7 +204,7 @@ impl SnapshotReader {
 
     fn read_header(&mut self) -> Result<SnapshotHeader, Error> {
         let (HEADER, payload) = self.read_block()? else {
-            return Err(Corruption::new(CONTEXT, "the first block is not a header").into());
+            return Err(corrupt("the first block is not a header"));
         };
         let mut reader = codec::Reader::new(payload.clone(), CONTEXT);
         let range = RangeId(reader.u64()?);
@@ -219,14 +219,9 @@ impl SnapshotReader {
         let mut head = [0; 13];
         read_exact(&mut self.file, &mut head)?;
         let [l0, l1, l2, l3, kind, expected_checksum @ ..] = head;
-        let (length, expected_checksum) = (
-            u32::from_le_bytes([l0, l1, l2, l3]) as usize,
-            u64::from_le_bytes(expected_checksum),
-        );
+        let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         if length > MAX_BLOCK_BYTES {
-            return Err(
-                Corruption::new(CONTEXT, format!("block too large: {length} bytes")).into(),
-            );
+            return Err(corrupt(format!("block too large: {length} bytes")));
         }
 
         // The length is not verified yet, so the buffer grows only as data is read.
@@ -239,12 +234,11 @@ impl SnapshotReader {
             return Err(Corruption::truncated(CONTEXT).into());
         }
 
-        if checksum(self.blocks, kind, &payload) != expected_checksum {
-            return Err(Corruption::new(
-                CONTEXT,
-                format!("checksum mismatch in block {}", self.blocks),
-            )
-            .into());
+        if checksum(self.blocks, kind, &payload) != u64::from_le_bytes(expected_checksum) {
+            return Err(corrupt(format!(
+                "checksum mismatch in block {}",
+                self.blocks
+            )));
         }
         self.blocks += 1;
         Ok((kind, Bytes::from(payload)))
@@ -256,15 +250,13 @@ impl SnapshotReader {
                 (ROWS, payload) => self.block = codec::Reader::new(payload, CONTEXT),
                 (END, payload) => return self.read_end(payload).map(|()| None),
                 (kind, _) => {
-                    return Err(
-                        Corruption::new(CONTEXT, format!("unexpected block kind {kind}")).into(),
-                    );
+                    return Err(corrupt(format!("unexpected block kind {kind}")));
                 }
             }
         }
         let (key, value) = (self.block.bytes_u16()?, self.block.bytes_u32()?);
         if key <= self.last_key {
-            return Err(Corruption::new(CONTEXT, "rows are not in ascending key order").into());
+            return Err(corrupt("rows are not in ascending key order"));
         }
         self.last_key = key.clone();
         self.seen.rows += 1;
@@ -280,12 +272,10 @@ impl SnapshotReader {
         };
         reader.finish()?;
         if totals != self.seen {
-            return Err(
-                Corruption::new(CONTEXT, "totals in the end block do not match the rows").into(),
-            );
+            return Err(corrupt("totals in the end block do not match the rows"));
         }
         if self.file.read(&mut [0])? != 0 {
-            return Err(Corruption::new(CONTEXT, "trailing bytes after the end block").into());
+            return Err(corrupt("trailing bytes after the end block"));
         }
         Ok(())
     }
@@ -316,6 +306,10 @@ pub fn verify(path: &Path) -> Result<(SnapshotHeader, SnapshotTotals), Error> {
         row?;
     }
     Ok((header, reader.seen))
+}
+
+fn corrupt(reason: impl Into<String>) -> Error {
+    Corruption::new(CONTEXT, reason.into()).into()
 }
 
 fn checksum(number: u64, kind: u8, payload: &[u8]) -> u64 {

@@ -15,6 +15,7 @@ use std::path::Path;
 use std::{io, iter};
 
 use bytes::Bytes;
+use holdfast_common::env::blocking;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::RangeId;
@@ -44,7 +45,7 @@ pub(crate) async fn install(
     old_span: Option<Span>,
 ) -> io::Result<()> {
     let owned_path = path.to_owned();
-    let (header, rows) = blocking(move || SnapshotReader::open(&owned_path)).await??;
+    let (header, rows) = blocking::run(move || SnapshotReader::open(&owned_path)).await??;
     check_header(&header, identity, meta)?;
     failpoint::reached(CrashPoint::SnapshotReceived);
 
@@ -73,7 +74,7 @@ pub(crate) async fn install(
     // The file is no longer needed. If removal fails or the store crashes first, the next startup
     // removes it.
     let staged = path.to_owned();
-    if let Err(error) = blocking(move || std::fs::remove_file(staged)).await? {
+    if let Err(error) = blocking::run(move || std::fs::remove_file(staged)).await? {
         tracing::warn!(%error, path = %path.display(), "failed to remove the installed snapshot \
             file");
     }
@@ -159,10 +160,6 @@ fn union(intervals: impl Iterator<Item = Interval>) -> Vec<Interval> {
         adjoins
     });
     intervals
-}
-
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
-    Ok(holdfast_common::env::blocking::run(work).await?)
 }
 
 #[cfg(test)]

@@ -5,8 +5,8 @@ mod builder;
 pub(super) mod format;
 mod install;
 
+pub use builder::RangeSnapshotBuilder;
 pub(crate) use builder::take;
-pub use builder::{RangeSnapshotBuilder, SnapshotSpooler};
 pub use format::{
     Error, SnapshotHeader, SnapshotReader, SnapshotRow, SnapshotTotals, SnapshotWriter,
     read_header, verify,

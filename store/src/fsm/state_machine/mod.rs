@@ -33,7 +33,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 
 pub use self::host::RangeHost;
 use super::applied_state::{AppliedState, SharedAppliedState};
-use super::apply::{ApplyEffect, CommandResult, INITIAL_LOG_INDEX, SplitChild, split_outcomes_row};
+use super::apply::{ApplyEffect, CommandResult, INITIAL_LOG_INDEX, SplitChild};
 use super::command::{Command, CommitMerge};
 use super::idempotency::IdempotencyTable;
 use super::range_row::{EncodedMembership, RangeRow};
@@ -124,20 +124,16 @@ pub(crate) fn load_range_state(
         .rows(&keys::idempotency_keys(&row.span))
         .collect::<Result<_, _>>()?;
     let idempotency = IdempotencyTable::rebuild(idempotency)?;
-    let transactions = load_txn_table(view, &row)?;
+    let transactions = TxnTable::rebuild(
+        row.txn_watermarks,
+        view.rows(&keys::locks(&row.span)),
+        view.rows(&keys::decisions(&row.span)),
+    )?;
     let state = row.into_state(range, store, sessions, idempotency, transactions);
     state
         .validate()
         .map_err(|reason| Corruption::new("range state", reason))?;
     Ok(state)
-}
-
-fn load_txn_table(view: &EngineSnapshot, row: &RangeRow) -> Result<TxnTable, OpenError> {
-    Ok(TxnTable::rebuild(
-        row.txn_watermarks,
-        view.rows(&keys::locks(&row.span)),
-        view.rows(&keys::decisions(&row.span)),
-    )?)
 }
 
 fn is_bulk_delete(command: &Command) -> bool {
@@ -251,10 +247,7 @@ impl RangeStateMachine {
     }
 
     fn encode_range_row(&self, log_id: LogId) -> io::Result<Bytes> {
-        let state = self
-            .state
-            .as_ref()
-            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let state = initialized(self.state.as_ref(), self.identity)?;
         Ok(range_row::encode_with_membership(
             state,
             Some(log_id),
@@ -341,10 +334,7 @@ impl RangeStateMachine {
         }
 
         // Nothing may be awaited below, while the in-memory state is ahead of the rows.
-        let state = self
-            .state
-            .as_mut()
-            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let state = initialized(self.state.as_mut(), self.identity)?;
         let is_watched = is_proposer && self.host.is_watched(&state.descriptor.span);
         let mut changes = is_watched.then(Vec::new);
         let applied =
@@ -367,10 +357,7 @@ impl RangeStateMachine {
         log_id: LogId,
         command: &Command,
     ) -> io::Result<CommandResult> {
-        let state = self
-            .state
-            .as_mut()
-            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let state = initialized(self.state.as_mut(), self.identity)?;
         let applied =
             apply::apply(state, log_id, command, &self.engine).map_err(io::Error::other)?;
         match applied.effects.into_iter().next() {
@@ -393,10 +380,7 @@ impl RangeStateMachine {
     }
 
     fn apply_membership(&mut self, log_id: LogId, membership: Membership) -> io::Result<()> {
-        let state = self
-            .state
-            .as_mut()
-            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let state = initialized(self.state.as_mut(), self.identity)?;
         let mut descriptor = Descriptor::clone(&state.descriptor);
         descriptor.replicas = range_row::replicas(&membership);
         descriptor.epoch.membership = log_id.index;
@@ -434,11 +418,8 @@ impl RangeStateMachine {
 
         // This replica may apply the split long after the others. By then the child may have been
         // removed from this store, and a destroyed replica must never return.
-        let replica = child
-            .replica()
-            .filter(|replica| !self.host.is_tombstoned(*replica));
-        let state = child.state.as_ref().filter(|_| replica.is_some());
-        let created = match state {
+        let state = child.state.as_ref();
+        let created = match state.filter(|state| !self.host.is_tombstoned(state.identity.replica)) {
             Some(state) if self.host.before_split(&child).await? => Some(state),
             _ => None,
         };
@@ -460,8 +441,8 @@ impl RangeStateMachine {
             keys::range_row(child.descriptor.id),
             range_row::encode(state, Some(created), &membership),
         );
-        if let Some((key, outcomes)) = split_outcomes_row(state) {
-            rows.put(key, outcomes);
+        if let Some(outcomes) = state.sessions.combined_row() {
+            rows.put(keys::outcomes(child.descriptor.id, created.index), outcomes);
         }
         self.write_and_publish(log_id, rows)?;
         failpoint::reached(CrashPoint::SplitApplied);
@@ -495,10 +476,7 @@ impl RangeStateMachine {
         // The source's local replica may lag. It must reach the freeze first, so that every store
         // merges the same state.
         let source = self.host.before_merge(commit).await?;
-        let state = self
-            .state
-            .as_mut()
-            .ok_or_else(|| uninitialized_error(self.identity))?;
+        let state = initialized(self.state.as_mut(), self.identity)?;
         let applied =
             apply::merge::commit_merge(state, log_id.index, &source).ok_or_else(|| {
                 let (left, right) = (&state.descriptor.span, &source.descriptor.span);
@@ -578,15 +556,14 @@ impl RaftStateMachine<TypeConfig> for RangeStateMachine {
     }
 }
 
-fn uninitialized_error(identity: ReplicaIdentity) -> io::Error {
-    let ReplicaIdentity {
-        range,
-        replica,
-        store: StoreId(_),
-    } = identity;
-    io::Error::other(format!(
-        "replica {replica} of range {range} cannot apply an entry before its first snapshot"
-    ))
+/// Returns `state`, or an error if the replica is still waiting for its first snapshot.
+fn initialized<T>(state: Option<T>, identity: ReplicaIdentity) -> io::Result<T> {
+    let ReplicaIdentity { range, replica, .. } = identity;
+    state.ok_or_else(|| {
+        io::Error::other(format!(
+            "replica {replica} of range {range} cannot apply an entry before its first snapshot"
+        ))
+    })
 }
 
 #[cfg(test)]

@@ -45,7 +45,8 @@ pub(super) fn encode_lock(lock: &Lock) -> Bytes {
 
 /// Decodes the lock that is stored under `key`. Its anchor and end are slices of `row`.
 pub(crate) fn read_lock(key: &Key, row: Bytes) -> Result<Lock, Corruption> {
-    let mut reader = open_row(row, LOCK)?;
+    let mut reader = Reader::new(row, LOCK);
+    reader.version(VERSION)?;
     let txn = TxnId {
         started_at: TxnTimestamp(reader.u64()?),
         router: reader.u64()?,
@@ -100,7 +101,8 @@ pub(super) fn encode_decision(
 /// Decodes a decision and its remaining actions.
 pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<(u32, Action)>), Corruption> {
     let bytes = row.len();
-    let mut reader = open_row(row, DECISION)?;
+    let mut reader = Reader::new(row, DECISION);
+    reader.version(VERSION)?;
     let decision = TxnDecision {
         conditions_met: reader.bool()?,
         revision: Revision(reader.u64()?),
@@ -112,14 +114,4 @@ pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<(u32, Action
     }
     reader.finish()?;
     Ok((decision, remaining))
-}
-
-fn open_row(row: Bytes, context: &'static str) -> Result<Reader, Corruption> {
-    let mut reader = Reader::new(row, context);
-    match reader.u8()? {
-        VERSION => Ok(reader),
-        version => {
-            Err(reader.corruption(format!("unsupported version {version}, expected {VERSION}")))
-        }
-    }
 }

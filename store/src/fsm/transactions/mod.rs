@@ -110,14 +110,9 @@ impl TxnTable {
     /// Returns the empty table of a new range, in which no transaction that started at or before
     /// `floor` can commit.
     pub fn with_abort_floor(floor: TxnTimestamp) -> Self {
-        let committed = TxnTimestamp(0);
-        Self {
-            watermarks: TxnWatermarks {
-                abort_floor: floor,
-                max_committed: committed,
-            },
-            ..Self::default()
-        }
+        let mut table = Self::default();
+        table.raise_floor(floor);
+        table
     }
 
     /// Returns the lock on `key`, if any.
@@ -229,15 +224,9 @@ impl TxnTable {
         {
             self.unlock(first, rows);
             for (key, half) in [(first, left), (at, right)] {
-                let span = Some(Arc::new(half));
-                self.lock(
-                    key,
-                    Lock {
-                        span,
-                        ..lock.clone()
-                    },
-                    rows,
-                );
+                let mut lock = lock.clone();
+                lock.span = Some(Arc::new(half));
+                self.lock(key, lock, rows);
             }
         }
     }
@@ -277,16 +266,17 @@ impl TxnTable {
 
     /// Raises the abort floor so that `txn` can never commit here.
     pub fn abort(&mut self, txn: TxnId) {
-        self.watermarks.abort_floor = self.watermarks.abort_floor.max(txn.started_at);
+        self.raise_floor(txn.started_at);
     }
 
     /// Raises the abort floor over all committed transactions. Called when a session is evicted,
     /// after which a duplicate of its commits would look new.
     pub fn raise_floor_to_committed(&mut self) {
-        self.watermarks.abort_floor = self
-            .watermarks
-            .abort_floor
-            .max(self.watermarks.max_committed);
+        self.raise_floor(self.watermarks.max_committed);
+    }
+
+    fn raise_floor(&mut self, floor: TxnTimestamp) {
+        self.watermarks.abort_floor = self.watermarks.abort_floor.max(floor);
     }
 
     /// Removes a transaction's decision once all its keys are finished.
@@ -318,16 +308,9 @@ impl TxnTable {
     pub fn merge(&mut self, other: Self) {
         self.locks.merge(&other.locks);
         self.decisions.extend(other.decisions);
-        self.watermarks = TxnWatermarks {
-            abort_floor: self
-                .watermarks
-                .abort_floor
-                .max(other.watermarks.abort_floor),
-            max_committed: self
-                .watermarks
-                .max_committed
-                .max(other.watermarks.max_committed),
-        };
+        self.raise_floor(other.watermarks.abort_floor);
+        let committed = other.watermarks.max_committed;
+        self.watermarks.max_committed = self.watermarks.max_committed.max(committed);
         self.sizes = self.compute_sizes();
     }
 

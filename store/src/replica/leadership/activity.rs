@@ -89,33 +89,27 @@ impl ActivityTracker {
 
     /// Records a sample. Call periodically.
     pub(crate) fn record(&mut self, sample: ActivitySample, now: Instant) {
-        let counters = |sample: &ActivitySample| {
-            (
-                sample.reads,
-                sample.writes,
-                sample.last_index,
-                sample.applied,
-            )
-        };
-        if counters(&self.last_sample) != counters(&sample) || sample.has_pending {
+        let last = self.last_sample;
+        let has_new_requests = (last.reads, last.writes) != (sample.reads, sample.writes);
+        let has_new_entries =
+            (last.last_index, last.applied) != (sample.last_index, sample.applied);
+        if has_new_requests || has_new_entries || sample.has_pending {
             self.last_active = now;
         }
 
-        if (self.last_sample.last_index, self.last_sample.applied)
-            != (sample.last_index, sample.applied)
-        {
+        if has_new_entries {
             self.unannounced = Some(UnannouncedCommit {
                 since: now,
                 due: now + COMMIT_BROADCAST_DELAY,
                 broadcasts: 0,
             });
         }
-        if self.last_sample.reads != sample.reads {
+        if last.reads != sample.reads {
             self.last_read = Some(now);
         }
 
         let interval = now.saturating_duration_since(self.sampled_at);
-        let made_progress = self.last_sample.applied != sample.applied
+        let made_progress = last.applied != sample.applied
             || sample.quorum_ack_age.is_some_and(|age| age < interval);
         if made_progress || !sample.has_pending {
             self.stuck_since = None;

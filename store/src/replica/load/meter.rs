@@ -74,8 +74,7 @@ impl LoadMeter {
         let bytes = bytes as u64;
         self.reads.fetch_add(1, Ordering::Relaxed);
         self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.sampler
-            .add_work(read_units(1, bytes), || (first, last));
+        self.sampler.add_work(read_units(1, bytes), (first, last));
     }
 
     /// Counts the requests of one log entry, each given as its key and its accesses. Returns their
@@ -92,7 +91,7 @@ impl LoadMeter {
             sum.written_bytes += request.written_bytes;
             let units = read_units(request.reads, request.read_bytes)
                 + write_units(request.writes, request.written_bytes);
-            self.sampler.add_work(units, || (key, key));
+            self.sampler.add_work(units, (key, key));
         }
         self.reads.fetch_add(sum.reads, Ordering::Relaxed);
         self.read_bytes.fetch_add(sum.read_bytes, Ordering::Relaxed);
@@ -142,10 +141,10 @@ impl LoadMeter {
 }
 
 impl KeySampler {
-    fn add_work<'a>(&self, units: u64, bounds: impl FnOnce() -> (&'a [u8], &'a [u8])) {
+    fn add_work(&self, units: u64, bounds: (&[u8], &[u8])) {
         let total_work = self.work.fetch_add(units, Ordering::Relaxed) + units;
         if total_work >= self.next_at.load(Ordering::Relaxed) {
-            self.take_sample(total_work, bounds());
+            self.take_sample(total_work, bounds);
         }
     }
 

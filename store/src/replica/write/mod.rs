@@ -22,7 +22,6 @@ use futures::future::join_all;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Error, WriteOutcome};
 use holdfast_common::types::key::Key;
-use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 
 use self::entry::InFlightEntry;
@@ -220,17 +219,8 @@ impl Replica {
             .raft
             .get_read_linearizer(LinearizerOption::new(None, true))
             .await;
-        match renewed {
-            Ok(_) => {}
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                self.reject_pending(&self.not_leader())
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                self.reject_pending(&Error::NotReady(
-                    "the range leader cannot reach a quorum".to_owned(),
-                ));
-            }
-            Err(RaftError::Fatal(_)) => self.reject_pending(&stopping_error()),
+        if let Err(error) = renewed {
+            self.reject_pending(&self.quorum_error(error));
         }
         self.writes.lock().proposals.resume();
         self.propose();
