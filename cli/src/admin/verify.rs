@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use holdfast_store::server::identity;
+use holdfast_raft::identity;
 use holdfast_store::server::verify::{Error, VerifyReport, verify};
 use indicatif::ProgressBar;
 

@@ -87,16 +87,22 @@ pub fn size(dir: &Path) -> io::Result<u64> {
     Ok(total)
 }
 
-/// Reads only the `format` field of an `IDENTITY` file, so that a process can report an unsupported
-/// version even if the other fields have changed. Returns `None` if the field cannot be read.
-pub fn format_version(identity: &[u8]) -> Option<u32> {
-    #[derive(serde::Deserialize)]
-    struct Header {
-        format: u32,
-    }
-    serde_json::from_slice::<Header>(identity)
-        .ok()
-        .map(|header| header.format)
+/// Durably replaces the file `name` in `dir` with what `write` produces. A crash leaves the old or
+/// the new file, and possibly `<name>.new`. Blocks the calling thread.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn replace_file(
+    dir: &Path,
+    name: &str,
+    write: impl FnOnce(&mut File) -> io::Result<()>,
+) -> io::Result<()> {
+    let temporary = dir.join(format!("{name}.new"));
+    let mut file = File::create(&temporary)?;
+    write(&mut file)?;
+    file.sync_all()?;
+    fs::rename(&temporary, dir.join(name))?;
+    File::open(dir)?.sync_all()
 }
 
 #[cfg(test)]

@@ -280,7 +280,7 @@ impl Bootstrapper<'_> {
             Some(_) => MemberSlot::of(member).member_id(adoption::generation(clock::wall_ms())),
             None => member,
         };
-        self.persist_phase(dir, JoinPhase::Founding { cluster, member })?;
+        dir.create_log_and_set_phase(JoinPhase::Founding { cluster, member })?;
         tracing::info!(%cluster, adopted = adopted.is_some(), "bootstrapping cluster");
         Ok((cluster, member))
     }
@@ -338,26 +338,13 @@ impl Bootstrapper<'_> {
             None,
         )
         .await?;
-        self.persist_phase(
-            dir,
-            JoinPhase::Admitted {
-                cluster: joined.cluster,
-                member: joined.member,
-            },
-        )?;
+        dir.create_log_and_set_phase(JoinPhase::Admitted {
+            cluster: joined.cluster,
+            member: joined.member,
+        })?;
         tracing::info!(cluster = %joined.cluster, member = %joined.member, "joined the placement \
             group");
         Ok((joined.cluster, joined.member))
-    }
-
-    /// Creates the Raft log directory, then persists `phase`. With this order, a member that has an
-    /// ID but no log directory must have lost its log.
-    fn persist_phase(&self, dir: &mut DataDir, phase: JoinPhase) -> Result<(), Error> {
-        let raft = dir.raft_dir();
-        std::fs::create_dir_all(&raft)
-            .map_err(|source| identity::Error::Io { path: raft, source })?;
-        dir.set_phase(phase)?;
-        Ok(())
     }
 }
 

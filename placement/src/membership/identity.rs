@@ -1,27 +1,15 @@
 //! The `IDENTITY` file and lock of a placement member's data directory.
 //!
-//! `IDENTITY` holds the member's name, a random nonce generated with the directory, the names of
-//! all members, and the [`JoinPhase`]. A directory is rejected if it has data but no identity,
-//! belongs to another member, has a member list that is not a prefix of `--members`, is locked by
-//! another process, or is a copy. Copies are detected because `IDENTITY` records its own inode. Two
-//! processes with the same identity could vote twice.
+//! Besides the [common fields](holdfast_raft::identity), the file holds the names of all members
+//! and the [`JoinPhase`]. A directory whose member list is not a prefix of `--members` is rejected.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use holdfast_common::env::data_dir::LOCK_FILE;
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, MemberId};
+use holdfast_raft::identity::{self, Identity, QUARANTINE_DIR_PREFIX, RoleFields, io_error};
 use serde::{Deserialize, Serialize};
-
-/// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
-/// misread any file that the previous format wrote.
-const FORMAT: u32 = 3;
-
-const IDENTITY_FILE: &str = "IDENTITY";
-const TEMPORARY_FILE: &str = "IDENTITY.new";
 
 /// Subdirectory of the Raft log.
 const RAFT_DIR: &str = "raft";
@@ -32,56 +20,9 @@ pub(crate) const STATE_DIR: &str = "state";
 /// Reason why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An I/O operation failed.
-    #[error("{path}: {source}", path = path.display())]
-    Io {
-        /// The file or directory.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Another process holds the lock.
-    #[error(
-        "{path} is in use by another process: stop that process or choose another directory",
-        path = .0.display(),
-    )]
-    InUse(PathBuf),
-    /// The directory is not empty but has no `IDENTITY` file.
-    #[error("{path} is not empty but has no IDENTITY file: it is corrupt or not a placement \
-             member's data directory", path = .0.display())]
-    NoIdentity(PathBuf),
-    /// The directory has a format version that this build does not support.
-    #[error(
-        "{path} has data format version {found}, but this build supports only version {FORMAT}: \
-         run the build that wrote the directory, or use it for `holdfast kv export` and load the \
-         result into a new cluster with `holdfast kv import`",
-        path = path.display()
-    )]
-    UnsupportedFormat {
-        /// The `IDENTITY` file.
-        path: PathBuf,
-        /// The version in the file.
-        found: u32,
-    },
-    /// `IDENTITY` cannot be parsed or is for another role.
-    #[error("{path}: {reason}; restore the file", path = path.display())]
-    Unreadable {
-        /// The `IDENTITY` file.
-        path: PathBuf,
-        /// Description of the problem.
-        reason: String,
-    },
-    /// The directory belongs to another member.
-    #[error("{path} belongs to placement member {stored:?}, not {configured:?}: check --name and \
-             --data-dir", path = path.display())]
-    NameMismatch {
-        /// The data directory.
-        path: PathBuf,
-        /// The name in `IDENTITY`.
-        stored: String,
-        /// The configured name.
-        configured: String,
-    },
+    /// The directory is inaccessible, in use or not this member's.
+    #[error(transparent)]
+    Directory(#[from] identity::Error),
     /// The stored member list is not a prefix of `--members`.
     #[error("--members lists {configured:?}, but {path} has {stored:?}: list the same members in \
              the same order everywhere, and append new ones at the end", path = path.display())]
@@ -93,13 +34,6 @@ pub enum Error {
         /// The configured names.
         configured: Vec<String>,
     },
-    /// The directory is a copy of another.
-    #[error(
-        "{path} is a copy of a placement member's data directory, and two members must not share \
-         an identity: start with an empty directory, or remove the \"inode\" line from IDENTITY if \
-         the original is permanently gone", path = .0.display()
-    )]
-    Copied(PathBuf),
     /// The member has joined a cluster, but its Raft log is missing.
     #[error(
         "{path} has an IDENTITY file but no Raft log: restore the log, or remove the member and \
@@ -158,29 +92,30 @@ impl JoinPhase {
     }
 }
 
-/// Contents of `IDENTITY`, stored as JSON.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct MemberIdentityFile {
-    format: u32,
+/// The member's fields in `IDENTITY`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct MemberFields {
     role: String,
-    name: String,
-    /// Random nonce generated when the directory was initialized.
-    directory: u64,
     members: Vec<String>,
     phase: JoinPhase,
-    /// Inode of this file, used to detect copies.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    inode: Option<u64>,
 }
 
-const ROLE: &str = "placement";
+impl RoleFields for MemberFields {
+    const ROLE: &str = "placement";
+    const FORMAT: u32 = 4;
+    const FORMAT_WITHOUT_CHECKSUM: Option<u32> = Some(3);
+
+    fn checksum_input(&self) -> String {
+        // Serializing these field types cannot fail.
+        serde_json::to_string(self).unwrap_or_default()
+    }
+}
 
 /// An exclusively locked data directory. Dropping it releases the lock.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    identity: MemberIdentityFile,
+    identity: Identity<MemberFields>,
     /// Holds the lock.
     _lock: File,
 }
@@ -192,24 +127,26 @@ impl DataDir {
     /// # Errors
     /// Fails on an I/O error, or if the directory is rejected for one of the reasons in [`Error`].
     pub fn claim(path: &Path, name: &str, members: &[String]) -> Result<Self, Error> {
-        fs::create_dir_all(path).map_err(|source| io_error(path, source))?;
-        let lock = lock(path)?;
-        let fresh = || MemberIdentityFile {
-            format: FORMAT,
-            role: ROLE.to_owned(),
-            name: name.to_owned(),
-            directory: clock::random_id(),
+        let lock = identity::lock(path)?;
+        let initial = MemberFields {
+            role: MemberFields::ROLE.to_owned(),
             members: members.to_vec(),
             phase: JoinPhase::New,
-            inode: None,
         };
-        let identity = match read_identity(path)? {
-            Some((identity, inode)) => check_identity(path, fresh(), identity, inode)?,
-            None if is_empty(path)? => write_identity(path, fresh())?,
-            None => return Err(Error::NoIdentity(path.to_owned())),
-        };
+        let identity = Identity::claim(path, name, initial)?;
+
+        // `--members` may list more members. The replicated state tracks those added later.
+        if !members.starts_with(&identity.fields.members) {
+            return Err(Error::MembersMismatch {
+                path: path.to_owned(),
+                stored: identity.fields.members,
+                configured: members.to_vec(),
+            });
+        }
+
+        // Without its log, the member could vote a second time in a term.
         let needs_log = matches!(
-            identity.phase,
+            identity.fields.phase,
             JoinPhase::Founding { .. } | JoinPhase::Admitted { .. }
         );
         if needs_log && !path.join(RAFT_DIR).is_dir() {
@@ -239,7 +176,7 @@ impl DataDir {
 
     /// Returns the persisted phase.
     pub fn phase(&self) -> JoinPhase {
-        self.identity.phase
+        self.identity.fields.phase
     }
 
     /// Moves the log and the snapshot of the removed member `retired` into a subdirectory, and
@@ -248,7 +185,7 @@ impl DataDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn reset(&mut self, retired: MemberId) -> Result<(), Error> {
-        let quarantine = self.join(&format!("quarantine-{retired}"));
+        let quarantine = self.join(&format!("{QUARANTINE_DIR_PREFIX}{retired}"));
         let move_aside = || {
             fs::create_dir_all(&quarantine)?;
             for name in [RAFT_DIR, STATE_DIR] {
@@ -258,9 +195,16 @@ impl DataDir {
             }
             File::open(&self.path)?.sync_all()
         };
-        move_aside().map_err(|source| io_error(&quarantine, source))?;
+        move_aside().map_err(io_error(&quarantine))?;
         self.identity.directory = clock::random_id();
         self.set_phase(JoinPhase::New)
+    }
+
+    /// Creates the Raft log directory, then records `phase`. With this order, a member that has an
+    /// ID but no log directory must have lost its log.
+    pub(super) fn create_log_and_set_phase(&mut self, phase: JoinPhase) -> Result<(), Error> {
+        fs::create_dir_all(self.raft_dir()).map_err(io_error(&self.raft_dir()))?;
+        self.set_phase(phase)
     }
 
     /// Durably records the phase.
@@ -268,117 +212,19 @@ impl DataDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn set_phase(&mut self, phase: JoinPhase) -> Result<(), Error> {
-        self.identity = write_identity(
-            &self.path,
-            MemberIdentityFile {
-                phase,
-                ..self.identity.clone()
-            },
-        )?;
+        let mut identity = self.identity.clone();
+        identity.fields.phase = phase;
+        self.identity = identity.write(&self.path)?;
         Ok(())
-    }
-}
-
-fn lock(dir: &Path) -> Result<File, Error> {
-    let lock_file = data_dir::lock(dir).map_err(|source| io_error(&dir.join(LOCK_FILE), source))?;
-    lock_file.ok_or_else(|| Error::InUse(dir.to_owned()))
-}
-
-/// Returns true if the directory holds no member data. The leftover of an interrupted first write
-/// of `IDENTITY` is ignored.
-fn is_empty(dir: &Path) -> Result<bool, Error> {
-    for entry in fs::read_dir(dir).map_err(|source| io_error(dir, source))? {
-        let name = entry.map_err(|source| io_error(dir, source))?.file_name();
-        if name != LOCK_FILE && name != TEMPORARY_FILE && name != "lost+found" {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-fn read_identity(dir: &Path) -> Result<Option<(MemberIdentityFile, u64)>, Error> {
-    let path = dir.join(IDENTITY_FILE);
-    let text = match fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(io_error(&path, source)),
-    };
-    let inode = fs::metadata(&path)
-        .map_err(|source| io_error(&path, source))?
-        .ino();
-    // Check the version first, because another format may have other fields.
-    if let Some(found) = data_dir::format_version(&text).filter(|found| *found != FORMAT) {
-        return Err(Error::UnsupportedFormat { path, found });
-    }
-    match serde_json::from_slice::<MemberIdentityFile>(&text) {
-        Ok(stored) if stored.role == ROLE => Ok(Some((stored, inode))),
-        Ok(stored) => {
-            let reason = format!("role is {}, expected {ROLE}", stored.role);
-            Err(Error::Unreadable { path, reason })
-        }
-        Err(error) => Err(Error::Unreadable {
-            path,
-            reason: error.to_string(),
-        }),
-    }
-}
-
-fn check_identity(
-    dir: &Path,
-    configured: MemberIdentityFile,
-    stored: MemberIdentityFile,
-    inode: u64,
-) -> Result<MemberIdentityFile, Error> {
-    let path = dir.to_owned();
-    if stored.name != configured.name {
-        return Err(Error::NameMismatch {
-            path,
-            stored: stored.name,
-            configured: configured.name,
-        });
-    }
-    // `--members` may list more members. The replicated state tracks those added later.
-    if !configured.members.starts_with(&stored.members) {
-        return Err(Error::MembersMismatch {
-            path,
-            stored: stored.members,
-            configured: configured.members,
-        });
-    }
-    match stored.inode {
-        Some(recorded_inode) if recorded_inode != inode => Err(Error::Copied(path)),
-        Some(_) => Ok(stored),
-        // An administrator removed the inode to accept the copy, which now becomes the original.
-        None => write_identity(dir, stored),
-    }
-}
-
-/// Atomically replaces `IDENTITY`: a crash leaves either the old or the new file.
-fn write_identity(dir: &Path, mut stored: MemberIdentityFile) -> Result<MemberIdentityFile, Error> {
-    let (path, temporary) = (dir.join(IDENTITY_FILE), dir.join(TEMPORARY_FILE));
-    let replace = || -> io::Result<MemberIdentityFile> {
-        let mut file = File::create(&temporary)?;
-        stored.inode = Some(file.metadata()?.ino());
-        let mut text = serde_json::to_vec_pretty(&stored)?;
-        text.push(b'\n');
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(dir)?.sync_all()?;
-        Ok(stored)
-    };
-    replace().map_err(|source| io_error(&dir.join(IDENTITY_FILE), source))
-}
-
-fn io_error(path: &Path, source: io::Error) -> Error {
-    Error::Io {
-        path: path.to_owned(),
-        source,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt;
+
+    use holdfast_raft::identity::IDENTITY_FILE;
+
     use super::*;
 
     const ADMITTED: JoinPhase = JoinPhase::Admitted {
@@ -400,7 +246,10 @@ mod tests {
         let mut first = claim(dir.path()).unwrap();
         assert_eq!(first.phase(), JoinPhase::New);
         let nonce = first.nonce();
-        assert!(matches!(claim(dir.path()), Err(Error::InUse(_))));
+        assert!(matches!(
+            claim(dir.path()),
+            Err(Error::Directory(identity::Error::InUse(_)))
+        ));
         fs::create_dir(first.raft_dir()).unwrap();
         first.set_phase(ADMITTED).unwrap();
         drop(first);
@@ -414,7 +263,7 @@ mod tests {
         drop(claim(dir.path()).unwrap());
         assert!(matches!(
             DataDir::claim(dir.path(), "a", &members()),
-            Err(Error::NameMismatch { .. })
+            Err(Error::Directory(identity::Error::NameMismatch { .. }))
         ));
         assert!(matches!(
             DataDir::claim(dir.path(), "b", &members()[..1]),
@@ -427,23 +276,26 @@ mod tests {
         ));
         let foreign = tempfile::tempdir().unwrap();
         fs::write(foreign.path().join("something"), "else").unwrap();
-        assert!(matches!(claim(foreign.path()), Err(Error::NoIdentity(_))));
+        assert!(matches!(
+            claim(foreign.path()),
+            Err(Error::Directory(identity::Error::NoIdentity(_)))
+        ));
         fs::write(foreign.path().join(IDENTITY_FILE), "{}").unwrap();
         assert!(matches!(
             claim(foreign.path()),
-            Err(Error::Unreadable { .. })
+            Err(Error::Directory(identity::Error::Corrupt(..)))
         ));
     }
 
     #[test]
     fn a_directory_of_another_format_version_is_rejected() {
-        for version in [FORMAT - 1, FORMAT + 1] {
+        for version in [2, MemberFields::FORMAT + 1] {
             let dir = tempfile::tempdir().unwrap();
             let text = format!(r#"{{"format": {version}, "unknown_field": 1}}"#);
             fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
             let error = claim(dir.path()).unwrap_err();
             assert!(
-                matches!(error, Error::UnsupportedFormat { found, .. } if found == version),
+                matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. }) if found == version),
                 "{error}"
             );
         }
@@ -465,12 +317,76 @@ mod tests {
         drop(claim(original.path()).unwrap());
         let identity = fs::read_to_string(original.path().join(IDENTITY_FILE)).unwrap();
         fs::write(copy.path().join(IDENTITY_FILE), &identity).unwrap();
-        assert!(matches!(claim(copy.path()), Err(Error::Copied(_))));
-        let mut edited: serde_json::Value = serde_json::from_str(&identity).unwrap();
-        edited.as_object_mut().unwrap().remove("inode");
-        fs::write(copy.path().join(IDENTITY_FILE), edited.to_string()).unwrap();
+        assert!(matches!(
+            claim(copy.path()),
+            Err(Error::Directory(identity::Error::Copied(_)))
+        ));
+        let edited: String = identity
+            .lines()
+            .filter(|line| !line.contains("inode"))
+            .collect();
+        fs::write(copy.path().join(IDENTITY_FILE), edited).unwrap();
         claim(copy.path()).unwrap();
         claim(copy.path()).unwrap();
+    }
+
+    #[test]
+    fn identity_of_release_0_1_is_converted_once_unless_it_is_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(IDENTITY_FILE);
+        fs::create_dir(dir.path().join(RAFT_DIR)).unwrap();
+        let inode = File::create(&path).unwrap().metadata().unwrap().ino();
+        let fields = r#""format": 3, "role": "placement", "name": "b", "directory": 5,
+            "members": ["a", "b", "c"], "phase": {"admitted": {"cluster": 7, "member": 2}}"#;
+        let write = |inode| fs::write(&path, format!(r#"{{{fields}, "inode": {inode}}}"#));
+
+        write(inode + 1).unwrap();
+        let error = claim(dir.path()).unwrap_err().to_string();
+        assert!(error.contains("is a copy"), "{error}");
+
+        write(inode).unwrap();
+        drop(claim(dir.path()).unwrap());
+        let converted = fs::read_to_string(&path).unwrap();
+        assert!(converted.contains("checksum"), "{converted}");
+
+        let reopened = claim(dir.path()).unwrap();
+        assert_eq!((reopened.nonce(), reopened.phase()), (5, ADMITTED));
+        assert_eq!(fs::read_to_string(&path).unwrap(), converted);
+    }
+
+    #[test]
+    fn damaged_identity_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(IDENTITY_FILE);
+        claim(dir.path())
+            .unwrap()
+            .create_log_and_set_phase(ADMITTED)
+            .unwrap();
+        let written = fs::read_to_string(&path).unwrap();
+        let claim_with = |text: &[u8]| {
+            fs::write(&path, text).unwrap();
+            claim(dir.path())
+        };
+
+        for offset in 0..written.len() {
+            let mut flipped = written.clone().into_bytes();
+            flipped[offset] ^= 1;
+            assert!(claim_with(&flipped).is_err(), "byte {offset}");
+        }
+
+        let without_checksum = format!("{}}}", written.rsplit_once(',').unwrap().0);
+        for text in [
+            written.replace("\"member\": 2", "\"member\": 3"),
+            written.replace("\"format\": 4", "\"format\": 3"),
+            without_checksum,
+        ] {
+            let error = claim_with(text.as_bytes()).unwrap_err().to_string();
+            assert!(error.contains("is corrupt (checksum mismatch)"), "{error}");
+        }
+
+        let store = claim_with(br#"{"format": 4, "name": "b"}"#).unwrap_err();
+        assert!(store.to_string().contains("does not belong"), "{store}");
+        claim_with(written.as_bytes()).unwrap();
     }
 
     #[test]

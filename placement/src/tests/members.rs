@@ -2,6 +2,7 @@
 
 use holdfast_common::proto::method;
 use holdfast_common::proto::placement::{AllocateIdsRequest, Error as PlacementError, IdBlock};
+use holdfast_raft::identity::Error::NameMismatch;
 
 use super::fake_store::register;
 use super::*;
@@ -234,7 +235,7 @@ async fn foreign_or_incomplete_directory_is_rejected() {
     assert!(
         matches!(
             error,
-            Error::Identity(directory::Error::NameMismatch { .. })
+            Error::Identity(directory::Error::Directory(NameMismatch { .. }))
         ),
         "{error}"
     );

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use holdfast_common::types::key::Span;
+use holdfast_raft::identity::{IDENTITY_FILE, Identity};
 
-pub use super::identity::is_identity;
+use super::identity::StoreFields;
 use crate::lifecycle::local_state;
 use crate::lifecycle::local_state::RecoveryIntent;
 use crate::storage::corruption::Corruption;
@@ -23,4 +24,9 @@ pub fn destroy_intent(record: Bytes) -> Result<Option<Span>, Corruption> {
 /// Fails if the record is corrupt.
 pub fn recovery_intent(record: Bytes) -> Result<RecoveryIntent, Corruption> {
     local_state::decode_recovery_intent(record)
+}
+
+/// Returns true if `text` is a valid `IDENTITY` file of a store.
+pub fn is_identity(text: &[u8]) -> bool {
+    Identity::<StoreFields>::parse(IDENTITY_FILE.as_ref(), text).is_ok()
 }

@@ -1,89 +1,26 @@
 //! Store identity and ownership of the data directory.
 //!
-//! The `IDENTITY` file records the cluster ID, the store ID and a random nonce. The nonce is
-//! written before the first registration, so the placement driver can distinguish a retried
-//! registration (after a lost response) from a second directory that uses the same name.
-//!
-//! Two processes with the same identity could vote twice, so a directory is rejected if:
-//!
-//! - it contains data but no `IDENTITY`;
-//! - it was created under another store name;
-//! - another process is using it;
-//! - it is a copy (`IDENTITY` records its own inode, which differs in a copy);
-//! - the checksum of `IDENTITY` does not match (a flipped bit could yield another store's
-//!   identity);
-//! - it is [quarantined](crate::server::quarantine) because of corruption.
+//! The store's [`IDENTITY` file](holdfast_raft::identity) records its cluster ID and store ID. A
+//! directory that is [quarantined](crate::server::quarantine) is rejected.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use holdfast_common::env::data_dir::LOCK_FILE;
-use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_raft::identity::{self, Identity, RoleFields, io_error, lock};
 use holdfast_raft::rollback::DiskRollback;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::quarantine;
 use super::quarantine::{CorruptionReport, QuarantineMarker};
 
-/// The format version of the data directory, recorded in `IDENTITY`. Raise it when this build would
-/// misread any file that the previous format wrote.
-const FORMAT: u32 = 4;
-
-const IDENTITY_FILE: &str = "IDENTITY";
-
 /// Reason that a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An I/O operation failed.
-    #[error("{path}: {source}", path = path.display())]
-    Io {
-        /// The file or directory being accessed.
-        path: PathBuf,
-        /// The underlying error.
-        source: io::Error,
-    },
-    /// Another process holds the directory lock.
-    #[error(
-        "{} is in use by another process: stop that process or choose another directory",
-        .0.display()
-    )]
-    InUse(PathBuf),
-    /// The directory contains data but no `IDENTITY` file.
-    #[error(
-        "{} contains data but no IDENTITY file: it is not a store data directory, or it is \
-         corrupt; start with an empty directory to join as a new store",
-        .0.display()
-    )]
-    NoIdentity(PathBuf),
-    /// The directory has a format version that this build does not support.
-    #[error(
-        "{path} has data format version {found}, but this build supports only version {FORMAT}: \
-         run the build that wrote the directory, export the data with `holdfast kv export`, and \
-         import it into a new cluster",
-        path = path.display()
-    )]
-    UnsupportedFormat {
-        /// The `IDENTITY` file.
-        path: PathBuf,
-        /// The version in the file.
-        found: u32,
-    },
-    /// The `IDENTITY` file is corrupt.
-    #[error(
-        "{path} is corrupt ({reason}): restore the file, or decommission the store and start with \
-         an empty directory to join as a new store",
-        path = path.display()
-    )]
-    Corrupt {
-        /// The `IDENTITY` file.
-        path: PathBuf,
-        /// Description of the corruption.
-        reason: String,
-    },
+    /// The directory is inaccessible, in use or not this store's.
+    #[error(transparent)]
+    Directory(#[from] identity::Error),
     /// The directory was quarantined because its contents are corrupt.
     #[error(
         "{} is quarantined: {}{}; acknowledged writes may be missing, so the store must not rejoin \
@@ -99,25 +36,6 @@ pub enum Error {
         /// The quarantine marker.
         mark: Box<QuarantineMarker>,
     },
-    /// The directory was created under another store name.
-    #[error("{path} belongs to store {actual:?}, not {expected:?}: use this store's own data \
-             directory", path = path.display())]
-    NameMismatch {
-        /// The data directory.
-        path: PathBuf,
-        /// The name recorded in `IDENTITY`.
-        actual: String,
-        /// The configured name.
-        expected: String,
-    },
-    /// The directory is a copy of another store's directory.
-    #[error(
-        "{} is a copy of a store data directory, and two stores must not share an identity: start \
-         with an empty directory to join as a new store, or, if the original is permanently lost, \
-         remove the \"inode\" line from IDENTITY",
-        .0.display()
-    )]
-    Copied(PathBuf),
     /// The placement driver assigned IDs that differ from those in the directory.
     #[error(
         "store ID mismatch: the data directory has {expected:?}, but the placement driver returned \
@@ -142,42 +60,29 @@ impl Error {
 
     /// Returns true if the error indicates on-disk corruption.
     pub fn is_corruption(&self) -> bool {
-        matches!(self, Self::Quarantined { .. } | Self::Corrupt { .. })
+        matches!(
+            self,
+            Self::Quarantined { .. } | Self::Directory(identity::Error::Corrupt(..))
+        )
     }
 }
 
-/// Contents of the `IDENTITY` file.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct IdentityFile {
-    format: u32,
-    name: String,
-    /// Random nonce, generated when the directory is initialized.
-    directory: u64,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+/// The store's fields in `IDENTITY`. Both are absent before the first registration.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct StoreFields {
+    #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<ClusterId>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     store: Option<StoreId>,
-    /// Inode of the `IDENTITY` file itself.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    inode: Option<u64>,
-    /// Checksum of all other fields except `inode`, which an administrator may remove.
-    checksum: u64,
 }
 
-impl IdentityFile {
-    fn compute_checksum(&self) -> u64 {
-        let Self {
-            format,
-            name,
-            directory,
-            cluster,
-            store,
-            inode: _,
-            checksum: _,
-        } = self;
-        let (cluster, store) = (cluster.map(|id| id.0), store.map(|id| id.0));
-        xxh3_64(format!("{format} {name:?} {directory} {cluster:?} {store:?}").as_bytes())
+impl RoleFields for StoreFields {
+    const ROLE: &str = "store";
+    const FORMAT: u32 = 4;
+
+    fn checksum_input(&self) -> String {
+        let (cluster, store) = (self.cluster.map(|id| id.0), self.store.map(|id| id.0));
+        format!("{cluster:?} {store:?}")
     }
 }
 
@@ -185,7 +90,7 @@ impl IdentityFile {
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    identity: IdentityFile,
+    identity: Identity<StoreFields>,
     /// Holds the directory lock.
     _lock: File,
 }
@@ -196,13 +101,12 @@ impl DataDir {
     /// # Errors
     /// Fails if the directory is in use, quarantined or not this store's, or on an I/O error.
     pub fn acquire(path: &Path, name: &str) -> Result<Self, Error> {
-        fs::create_dir_all(path).map_err(|source| io_error(path, source))?;
         let lock = lock(path)?;
-        if let Some(mut marker) =
-            quarantine::read_marker(path).map_err(|source| io_error(path, source))?
-        {
-            if let (None, Ok(Some((identity, _)))) = (marker.store, read(path)) {
-                marker.store = identity.cluster.zip(identity.store);
+        if let Some(mut marker) = quarantine::read_marker(path).map_err(io_error(path))? {
+            // A marker that cannot be parsed has no IDs, which a rebuild needs.
+            if let (None, Ok(Some(identity))) = (marker.store, Identity::<StoreFields>::read(path))
+            {
+                marker.store = identity.fields.cluster.zip(identity.fields.store);
                 marker.directory = identity.directory;
             }
             return Err(Error::Quarantined {
@@ -210,25 +114,10 @@ impl DataDir {
                 mark: Box::new(marker),
             });
         }
-        let identity = match read(path)? {
-            Some(identity) => validate(path, name, identity)?,
-            None if is_empty(path)? => {
-                let identity = IdentityFile {
-                    format: FORMAT,
-                    name: name.to_owned(),
-                    directory: clock::random_id(),
-                    cluster: None,
-                    store: None,
-                    inode: None,
-                    checksum: 0,
-                };
-                write(path, identity)?
-            }
-            None => return Err(Error::NoIdentity(path.to_owned())),
-        };
+
         Ok(Self {
             path: path.to_owned(),
-            identity,
+            identity: Identity::claim(path, name, StoreFields::default())?,
             _lock: lock,
         })
     }
@@ -237,15 +126,14 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if `path` is not a store directory or is in use.
-    pub fn reopen(path: &Path) -> Result<Self, Error> {
-        let missing = || Error::NoIdentity(path.to_owned());
+    pub fn reopen(path: &Path) -> Result<Self, identity::Error> {
+        let read = || Identity::read(path)?.ok_or(identity::Error::NoIdentity(path.to_owned()));
         // Check first, so that no lock file is created in an unrelated directory.
-        read(path)?.ok_or_else(missing)?;
+        read()?;
         let lock = lock(path)?;
-        let (identity, _) = read(path)?.ok_or_else(missing)?;
         Ok(Self {
             path: path.to_owned(),
-            identity,
+            identity: read()?,
             _lock: lock,
         })
     }
@@ -262,7 +150,7 @@ impl DataDir {
 
     /// Returns the cluster and store IDs, or `None` before the first registration.
     pub fn ids(&self) -> Option<(ClusterId, StoreId)> {
-        self.identity.cluster.zip(self.identity.store)
+        self.identity.fields.cluster.zip(self.identity.fields.store)
     }
 
     /// Quarantines the directory, so that its contents are never used again.
@@ -271,8 +159,7 @@ impl DataDir {
     /// Fails on an I/O error.
     pub fn quarantine(&self, corruption: CorruptionReport) -> Result<QuarantineMarker, Error> {
         let marker = QuarantineMarker::new(corruption, self.ids(), self.nonce());
-        quarantine::write_marker(&self.path, &marker)
-            .map_err(|source| io_error(&self.path, source))?;
+        quarantine::write_marker(&self.path, &marker).map_err(io_error(&self.path))?;
         Ok(marker)
     }
 
@@ -285,13 +172,13 @@ impl DataDir {
         };
         let mut marker = QuarantineMarker::new(report, self.ids(), self.nonce());
         marker.rolled_back = true;
-        quarantine::write_marker(&self.path, &marker).map_err(|source| io_error(&self.path, source))
+        Ok(quarantine::write_marker(&self.path, &marker).map_err(io_error(&self.path))?)
     }
 
     /// Ends the quarantine of a directory and keeps its contents.
     pub(crate) fn lift_quarantine(path: &Path, marker: &QuarantineMarker) -> Result<(), Error> {
         let _lock = lock(path)?;
-        quarantine::remove_marker(path, marker).map_err(|source| io_error(path, source))
+        Ok(quarantine::remove_marker(path, marker).map_err(io_error(path))?)
     }
 
     /// Makes the next start verify all data before using it.
@@ -299,8 +186,7 @@ impl DataDir {
     /// # Errors
     /// Fails on an I/O error.
     pub fn request_verification(&self, reason: &str) -> Result<(), Error> {
-        quarantine::request_verification(&self.path, reason)
-            .map_err(|source| io_error(&self.path, source))
+        Ok(quarantine::request_verification(&self.path, reason).map_err(io_error(&self.path))?)
     }
 
     /// Moves the contents of a quarantined directory into a subdirectory, and returns its path.
@@ -309,9 +195,11 @@ impl DataDir {
     /// Fails if the directory is in use, or on an I/O error.
     pub fn move_to_quarantine(path: &Path, marker: &QuarantineMarker) -> Result<PathBuf, Error> {
         let _lock = lock(path)?;
-        let to_error = |source| io_error(path, source);
-        quarantine::write_marker(path, marker).map_err(to_error)?;
-        quarantine::move_to_quarantine(path, marker, &[LOCK_FILE, "lost+found"]).map_err(to_error)
+        quarantine::write_marker(path, marker).map_err(io_error(path))?;
+        Ok(
+            quarantine::move_to_quarantine(path, marker, &[LOCK_FILE, "lost+found"])
+                .map_err(io_error(path))?,
+        )
     }
 
     /// Durably records the IDs that the placement driver assigned at registration.
@@ -326,124 +214,21 @@ impl DataDir {
                 actual: (cluster, store),
             }),
             None => {
-                let identity = IdentityFile {
-                    cluster: Some(cluster),
-                    store: Some(store),
-                    ..self.identity.clone()
-                };
-                self.identity = write(&self.path, identity)?;
+                let mut identity = self.identity.clone();
+                (identity.fields.cluster, identity.fields.store) = (Some(cluster), Some(store));
+                self.identity = identity.write(&self.path)?;
                 Ok(())
             }
         }
     }
 }
 
-fn lock(dir: &Path) -> Result<File, Error> {
-    let lock_file = data_dir::lock(dir).map_err(|source| io_error(&dir.join(LOCK_FILE), source))?;
-    lock_file.ok_or_else(|| Error::InUse(dir.to_owned()))
-}
-
-/// Returns true if `text` parses as an `IDENTITY` file of the current format.
-pub fn is_identity(text: &[u8]) -> bool {
-    serde_json::from_slice::<IdentityFile>(text).is_ok_and(|identity| identity.format == FORMAT)
-}
-
-/// Returns true if the directory holds no store data. An interrupted first write of `IDENTITY` does
-/// not count as data.
-fn is_empty(dir: &Path) -> Result<bool, Error> {
-    for entry in fs::read_dir(dir).map_err(|source| io_error(dir, source))? {
-        let name = entry.map_err(|source| io_error(dir, source))?.file_name();
-        let is_quarantine_dir = name
-            .to_string_lossy()
-            .starts_with(quarantine::QUARANTINE_DIR_PREFIX);
-        if name != LOCK_FILE
-            && name != temporary_name().as_str()
-            && name != "lost+found"
-            && !is_quarantine_dir
-        {
-            return Ok(false);
-        }
-    }
-    Ok(true)
-}
-
-fn read(dir: &Path) -> Result<Option<(IdentityFile, u64)>, Error> {
-    let path = dir.join(IDENTITY_FILE);
-    let text = match fs::read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(source) => return Err(io_error(&path, source)),
-    };
-    let inode = fs::metadata(&path)
-        .map_err(|source| io_error(&path, source))?
-        .ino();
-    let corrupt = |reason: String| Error::Corrupt {
-        path: path.clone(),
-        reason,
-    };
-    // Check the version first, because another format may have other fields or another checksum.
-    if let Some(found) = data_dir::format_version(&text).filter(|found| *found != FORMAT) {
-        return Err(Error::UnsupportedFormat { path, found });
-    }
-    let identity: IdentityFile =
-        serde_json::from_slice(&text).map_err(|error| corrupt(error.to_string()))?;
-    if identity.checksum != identity.compute_checksum() {
-        return Err(corrupt("checksum mismatch".to_owned()));
-    }
-    Ok(Some((identity, inode)))
-}
-
-fn validate(
-    dir: &Path,
-    name: &str,
-    (identity, inode): (IdentityFile, u64),
-) -> Result<IdentityFile, Error> {
-    if identity.name != name {
-        return Err(Error::NameMismatch {
-            path: dir.to_owned(),
-            actual: identity.name,
-            expected: name.to_owned(),
-        });
-    }
-    match identity.inode {
-        Some(recorded_inode) if recorded_inode != inode => Err(Error::Copied(dir.to_owned())),
-        Some(_) => Ok(identity),
-        // An administrator removed the inode to accept this copy. Record the new inode.
-        None => write(dir, identity),
-    }
-}
-
-/// Replaces `IDENTITY` atomically: a crash leaves either the old or the new file.
-fn write(dir: &Path, mut identity: IdentityFile) -> Result<IdentityFile, Error> {
-    let (path, temporary) = (dir.join(IDENTITY_FILE), dir.join(temporary_name()));
-    let replace = || -> io::Result<IdentityFile> {
-        let mut file = File::create(&temporary)?;
-        identity.inode = Some(file.metadata()?.ino());
-        identity.checksum = identity.compute_checksum();
-        let mut text = serde_json::to_vec_pretty(&identity)?;
-        text.push(b'\n');
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &path)?;
-        File::open(dir)?.sync_all()?;
-        Ok(identity)
-    };
-    replace().map_err(|source| io_error(&dir.join(IDENTITY_FILE), source))
-}
-
-fn temporary_name() -> String {
-    format!("{IDENTITY_FILE}.new")
-}
-
-fn io_error(path: &Path, source: io::Error) -> Error {
-    Error::Io {
-        path: path.to_owned(),
-        source,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
+    use holdfast_raft::identity::IDENTITY_FILE;
+
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId(7);
@@ -481,12 +266,22 @@ mod tests {
     }
 
     #[test]
+    fn identity_of_release_0_1_is_accepted() {
+        let dir = tempfile::tempdir().unwrap();
+        let text = r#"{"format": 4, "name": "store-1", "directory": 385953425515523899,
+            "cluster": 7206375728843053249, "store": 3, "checksum": 10059146430277251170}"#;
+        fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
+        let ids = DataDir::acquire(dir.path(), "store-1").unwrap().ids();
+        assert_eq!(ids, Some((ClusterId(7_206_375_728_843_053_249), STORE)));
+    }
+
+    #[test]
     fn locked_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let _first = DataDir::acquire(dir.path(), "store-1").unwrap();
         assert!(matches!(
             DataDir::acquire(dir.path(), "store-1"),
-            Err(Error::InUse(_))
+            Err(Error::Directory(identity::Error::InUse(_)))
         ));
     }
 
@@ -496,7 +291,7 @@ mod tests {
         fs::create_dir(dir.path().join("data")).unwrap();
         assert!(matches!(
             DataDir::acquire(dir.path(), "store-1"),
-            Err(Error::NoIdentity(_))
+            Err(Error::Directory(identity::Error::NoIdentity(_)))
         ));
     }
 
@@ -506,7 +301,7 @@ mod tests {
         drop(DataDir::acquire(dir.path(), "store-1").unwrap());
         assert!(matches!(
             DataDir::acquire(dir.path(), "store-2"),
-            Err(Error::NameMismatch { .. })
+            Err(Error::Directory(identity::Error::NameMismatch { .. }))
         ));
     }
 
@@ -533,14 +328,14 @@ mod tests {
 
     #[test]
     fn other_format_version_is_rejected_and_left_unchanged() {
-        for version in [FORMAT - 1, FORMAT + 1] {
+        for version in [StoreFields::FORMAT - 1, StoreFields::FORMAT + 1] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join(IDENTITY_FILE);
             let text = format!(r#"{{"format": {version}, "name": "store-1", "unknown_field": 1}}"#);
             fs::write(&path, &text).unwrap();
             let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
             assert!(
-                matches!(error, Error::UnsupportedFormat { found, .. } if found == version),
+                matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. }) if found == version),
                 "{error}"
             );
             assert!(!error.is_corruption());
@@ -564,7 +359,7 @@ mod tests {
                 dir.path(),
                 &quarantine::read_marker(dir.path()).unwrap().unwrap()
             ),
-            Err(Error::InUse(_))
+            Err(Error::Directory(identity::Error::InUse(_)))
         ));
         drop(first);
         let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
@@ -593,7 +388,10 @@ mod tests {
         // Any I/O error will do, such as running out of file descriptors.
         fs::create_dir(dir.path().join("QUARANTINE")).unwrap();
         let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
-        assert!(matches!(error, Error::Io { .. }), "{error}");
+        assert!(
+            matches!(error, Error::Directory(identity::Error::Io(..))),
+            "{error}"
+        );
         fs::remove_dir(dir.path().join("QUARANTINE")).unwrap();
         assert!(DataDir::acquire(dir.path(), "store-1").is_ok());
     }
@@ -609,7 +407,7 @@ mod tests {
         .unwrap();
         assert!(matches!(
             DataDir::acquire(copy.path(), "store-1"),
-            Err(Error::Copied(_))
+            Err(Error::Directory(identity::Error::Copied(_)))
         ));
 
         let text = fs::read_to_string(copy.path().join(IDENTITY_FILE)).unwrap();

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_raft::identity::QUARANTINE_DIR_PREFIX;
 use holdfast_raft::storage::wal;
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
@@ -29,8 +30,6 @@ const FORMAT: u32 = 1;
 
 const MARKER_FILE: &str = "QUARANTINE";
 const VERIFY_REQUEST_FILE: &str = "DOUBT";
-/// Name prefix of the subdirectories that corrupt data is moved to.
-pub(crate) const QUARANTINE_DIR_PREFIX: &str = "quarantine-";
 
 /// Subdirectories of the store's two databases.
 pub(crate) const DATABASES: [&str; 2] = ["raft", "data"];
@@ -92,8 +91,8 @@ pub(crate) fn write_marker(dir: &Path, marker: &QuarantineMarker) -> io::Result<
     if read_marker(dir)?.is_some() {
         return Ok(());
     }
-    let text = serde_json::to_vec_pretty(marker)?;
-    write_atomically(dir, MARKER_FILE, &text)
+    let text = serde_json::to_string_pretty(marker)?;
+    data_dir::replace_file(dir, MARKER_FILE, |file| writeln!(file, "{text}"))
 }
 
 /// Reads the directory's marker, if any. An unparsable marker still counts as a marker.
@@ -131,7 +130,7 @@ fn quarantine_dir(dir: &Path, marker: &QuarantineMarker) -> PathBuf {
 
 /// Makes the next start verify all data before using it.
 pub(crate) fn request_verification(dir: &Path, reason: &str) -> io::Result<()> {
-    write_atomically(dir, VERIFY_REQUEST_FILE, reason.as_bytes())
+    data_dir::replace_file(dir, VERIFY_REQUEST_FILE, |file| writeln!(file, "{reason}"))
 }
 
 /// Returns the reason for a pending verification request, if there is one.
@@ -220,17 +219,6 @@ pub(crate) fn move_to_quarantine(
     sync_dir(&quarantine_dir)?;
     sync_dir(dir)?;
     Ok(quarantine_dir)
-}
-
-/// Writes a file so that a crash never leaves it partially written.
-fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.new"));
-    let mut file = File::create(&temporary)?;
-    file.write_all(content)?;
-    file.write_all(b"\n")?;
-    file.sync_all()?;
-    fs::rename(&temporary, dir.join(name))?;
-    sync_dir(dir)
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {

@@ -16,13 +16,13 @@ use bytes::Bytes;
 use holdfast_common::env::blocking;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
+use holdfast_raft::identity;
 use holdfast_raft::log::{self, LogEngine};
 use holdfast_raft::storage::wal;
 use holdfast_raft::types::{Entry, Payload};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
-use super::identity;
 use super::identity::DataDir;
 use super::quarantine::DATABASES;
 use crate::fsm::command::Command;

@@ -1,0 +1,262 @@
+//! The `IDENTITY` file, which ties a data directory to one store or placement member.
+//!
+//! Two processes with the same identity could vote twice, so a directory is rejected if:
+//!
+//! - it contains data but no `IDENTITY`;
+//! - it was created for another role or under another name;
+//! - another process is using it;
+//! - it is a copy (`IDENTITY` records its own inode, which differs in a copy);
+//! - the checksum does not match (a flipped bit could yield another process's identity).
+//!
+//! The file is JSON. Each role adds its own fields, which are `cluster` and `store` for a store:
+//!
+//! ```text
+//! {"format": 4, "name": "store-1", "directory": 385953425515523899,
+//!  "cluster": 7206375728843053249, "store": 3,
+//!  "inode": 1311, "checksum": 10059146430277251170}
+//! ```
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use holdfast_common::env::data_dir::LOCK_FILE;
+use holdfast_common::env::{clock, data_dir};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Name of the file in the data directory.
+pub const IDENTITY_FILE: &str = "IDENTITY";
+
+/// Name prefix of the subdirectories that hold the data of an earlier identity.
+pub const QUARANTINE_DIR_PREFIX: &str = "quarantine-";
+
+/// Reason that a data directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// An I/O operation on this path failed.
+    #[error("{0}: {1}")]
+    Io(PathBuf, #[source] io::Error),
+    /// Another process holds the directory lock.
+    #[error("{0} is in use by another process: stop that process or choose another directory")]
+    InUse(PathBuf),
+    /// The directory contains data but no `IDENTITY` file.
+    #[error(
+        "{0} contains data but no IDENTITY file: it is not a Holdfast data directory, or it is \
+         corrupt; start with an empty directory to join with a new identity"
+    )]
+    NoIdentity(PathBuf),
+    /// The directory has a format version that this build does not support.
+    #[error(
+        "{path} has data format version {found}, but this build uses version {supported}: run \
+         the build that wrote the directory, export the data with `holdfast kv export`, and \
+         import it into a new cluster"
+    )]
+    UnsupportedFormat {
+        /// The `IDENTITY` file.
+        path: PathBuf,
+        /// The version in the file.
+        found: u32,
+        /// The version that this build writes.
+        supported: u32,
+    },
+    /// The `IDENTITY` file is corrupt, for this reason.
+    #[error(
+        "{0} is corrupt ({1}): restore the file, or decommission the store or remove the \
+         placement member, and start it with an empty directory"
+    )]
+    Corrupt(PathBuf, String),
+    /// The `IDENTITY` file is not for this role.
+    #[error("{0} does not belong to a {1} process: check --data-dir, or restore the file")]
+    WrongRole(PathBuf, &'static str),
+    /// The directory was created under another name.
+    #[error("{path} belongs to {stored:?}, not {configured:?}: check --name and --data-dir")]
+    NameMismatch {
+        /// The data directory.
+        path: PathBuf,
+        /// The name in `IDENTITY`.
+        stored: String,
+        /// The configured name.
+        configured: String,
+    },
+    /// The directory is a copy of another.
+    #[error(
+        "{0} is a copy of a data directory, and two processes must not share an identity: start \
+         with an empty directory, or, if the original is permanently lost, remove the \"inode\" \
+         line from IDENTITY"
+    )]
+    Copied(PathBuf),
+}
+
+/// The fields that a role adds to `IDENTITY`.
+pub trait RoleFields: Serialize + DeserializeOwned {
+    /// The value of the field `role`. A file without that field is a store's.
+    const ROLE: &str;
+
+    /// The format version of the data directory. Raise it when this build would misread any file
+    /// that the previous format wrote.
+    const FORMAT: u32;
+
+    /// An earlier format that differs only in having no checksum. [`Identity::claim`] converts it.
+    const FORMAT_WITHOUT_CHECKSUM: Option<u32> = None;
+
+    /// Returns all fields as input for the checksum. The text is part of the format.
+    fn checksum_input(&self) -> String;
+}
+
+/// The contents of `IDENTITY`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Identity<T> {
+    format: u32,
+    name: String,
+    /// A random nonce. It is written before the process first contacts the cluster, which can thus
+    /// distinguish a retried request from a second directory with the same name.
+    pub directory: u64,
+    /// The role's own fields.
+    #[serde(flatten)]
+    pub fields: T,
+    /// Inode of the file itself. Not the last field, so the file stays valid without this line.
+    inode: Option<u64>,
+    /// Checksum of all other fields except `inode`, which an administrator may remove.
+    checksum: Option<u64>,
+}
+
+/// The fields that can be read in every format.
+#[derive(Deserialize)]
+struct Header {
+    format: u32,
+    role: Option<String>,
+}
+
+impl<T: RoleFields> Identity<T> {
+    /// Verifies that `dir` belongs to the process `name`, or initializes it with `fields` if it is
+    /// empty. The caller must hold the [`lock`].
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or if the directory is rejected. A rejected one is left unchanged.
+    pub fn claim(dir: &Path, name: &str, fields: T) -> Result<Self, Error> {
+        let identity = match Self::read(dir)? {
+            Some(stored) => stored,
+            None if is_empty(dir).map_err(io_error(dir))? => Self {
+                format: T::FORMAT,
+                name: name.to_owned(),
+                directory: clock::random_id(),
+                fields,
+                inode: None,
+                checksum: None,
+            },
+            None => return Err(Error::NoIdentity(dir.to_owned())),
+        };
+        if identity.name != name {
+            return Err(Error::NameMismatch {
+                path: dir.to_owned(),
+                stored: identity.name,
+                configured: name.to_owned(),
+            });
+        }
+
+        let path = dir.join(IDENTITY_FILE);
+        match identity.inode {
+            Some(inode) if inode != fs::metadata(&path).map_err(io_error(&path))?.ino() => {
+                Err(Error::Copied(dir.to_owned()))
+            }
+            Some(_) if identity.format == T::FORMAT => Ok(identity),
+            // The file is new, has the earlier format, or is a copy that an administrator has
+            // accepted as the original.
+            _ => identity.write(dir),
+        }
+    }
+
+    /// Reads the identity of `dir`, if it has one. Accepts any name, and copies.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, or as [`Identity::parse`] does.
+    pub fn read(dir: &Path) -> Result<Option<Self>, Error> {
+        let path = dir.join(IDENTITY_FILE);
+        match fs::read(&path) {
+            Ok(text) => Self::parse(&path, &text).map(Some),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Error::Io(path, error)),
+        }
+    }
+
+    /// Parses the contents of the file at `path`.
+    ///
+    /// # Errors
+    /// Fails if the text is corrupt, or has another format version or role.
+    pub fn parse(path: &Path, text: &[u8]) -> Result<Self, Error> {
+        let malformed = |error: serde_json::Error| Error::Corrupt(path.into(), error.to_string());
+
+        // Check the header first, because another format or role has other fields.
+        let Header { format, role } = serde_json::from_slice(text).map_err(malformed)?;
+        if format != T::FORMAT && Some(format) != T::FORMAT_WITHOUT_CHECKSUM {
+            return Err(Error::UnsupportedFormat {
+                path: path.into(),
+                found: format,
+                supported: T::FORMAT,
+            });
+        }
+        if role.as_deref().unwrap_or("store") != T::ROLE {
+            return Err(Error::WrongRole(path.into(), T::ROLE));
+        }
+
+        // The earlier format must have no checksum, so damage to the version cannot skip the check.
+        let identity: Self = serde_json::from_slice(text).map_err(malformed)?;
+        if identity.checksum != (format == T::FORMAT).then(|| identity.compute_checksum()) {
+            return Err(Error::Corrupt(path.into(), "checksum mismatch".into()));
+        }
+        Ok(identity)
+    }
+
+    /// Durably and atomically replaces the file in `dir`, and returns what it wrote. The caller
+    /// must hold the [`lock`].
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn write(mut self, dir: &Path) -> Result<Self, Error> {
+        self.format = T::FORMAT;
+        self.checksum = Some(self.compute_checksum());
+        data_dir::replace_file(dir, IDENTITY_FILE, |file| {
+            self.inode = Some(file.metadata()?.ino());
+            writeln!(file, "{}", serde_json::to_string_pretty(&self)?)
+        })
+        .map_err(io_error(&dir.join(IDENTITY_FILE)))?;
+        Ok(self)
+    }
+
+    fn compute_checksum(&self) -> u64 {
+        let (name, fields) = (&self.name, self.fields.checksum_input());
+        xxh3_64(format!("{} {name:?} {} {fields}", self.format, self.directory).as_bytes())
+    }
+}
+
+/// Creates `dir` if it is missing, and locks it until the returned file is dropped.
+///
+/// # Errors
+/// Fails if another process holds the lock, or on an I/O error.
+pub fn lock(dir: &Path) -> Result<File, Error> {
+    fs::create_dir_all(dir).map_err(io_error(dir))?;
+    let lock = data_dir::lock(dir).map_err(io_error(&dir.join(LOCK_FILE)))?;
+    lock.ok_or_else(|| Error::InUse(dir.to_owned()))
+}
+
+/// Returns a function that adds `path` to an I/O error.
+pub fn io_error(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |source| Error::Io(path.to_owned(), source)
+}
+
+/// Returns true if the directory holds no data, apart from quarantined data and the leftover of an
+/// interrupted first write of `IDENTITY`.
+fn is_empty(dir: &Path) -> io::Result<bool> {
+    for entry in fs::read_dir(dir)? {
+        match &*entry?.file_name().to_string_lossy() {
+            LOCK_FILE | "IDENTITY.new" | "lost+found" => {}
+            name if name.starts_with(QUARANTINE_DIR_PREFIX) => {}
+            _ => return Ok(false),
+        }
+    }
+    Ok(true)
+}
