@@ -218,6 +218,7 @@ impl Config {
             return Err(ConfigError::Missing("members"));
         }
         self.adopt_cluster_id()?;
+
         let peers = ConfiguredMembers::parse(&self.members)?;
         let listed = peers.address_of(&self.name);
         let listed = listed
@@ -229,6 +230,7 @@ impl Config {
                 self.name
             )));
         }
+
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
             if is_exposed(field, value)? && !secured {
@@ -236,6 +238,7 @@ impl Config {
                 return Err(ConfigError::Exposed { field, value });
             }
         }
+
         if let Some(address) = &self.control {
             check_host_port("control", address)?;
         }

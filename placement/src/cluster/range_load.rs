@@ -50,11 +50,14 @@ impl RangeLoads {
             load,
             is_measured,
         };
+
         if stats.is_measured {
             self.entries.insert(range, new_entry(stats.load(), true));
             return;
         }
+
         match self.entries.get(&range) {
+            // The range was split. Its end key is the start key of the right half.
             Some(entry) if entry.bounds < bounds && is_before(span.end(), &entry.end) => {
                 let half = half(&entry.load);
                 if self.pending_splits.len() >= MAX_PENDING_SPLITS {

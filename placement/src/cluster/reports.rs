@@ -117,6 +117,8 @@ impl StoreReports {
             // Ignore a duplicate or reordered heartbeat.
             return effects;
         }
+
+        // Collect the ranges that the store may no longer lead, before updating its replicas.
         let previous = self.reset_unless_incremental(heartbeat, expected.is_some());
         let led_by_removed = self.led_by(heartbeat.store, &heartbeat.removed_replicas);
         let store = self
@@ -130,6 +132,9 @@ impl StoreReports {
                 capacity: Capacity::default(),
                 replicas: BTreeMap::new(),
             });
+
+        // A gap in the sequence may hide a new or removed replica. Only a full heartbeat makes the
+        // report complete again.
         store.complete = heartbeat.full || (store.complete && expected == Some(heartbeat.sequence));
         (store.sequence, store.last_heartbeat, store.capacity) =
             (heartbeat.sequence, now, heartbeat.capacity);
@@ -147,6 +152,9 @@ impl StoreReports {
         for report in &heartbeat.replicas {
             self.loads.update(report);
         }
+
+        // Derive one claim per range before applying any. A leader that a full heartbeat confirms
+        // then does not appear to change.
         let unclaimed = previous
             .into_iter()
             .chain(led_by_removed)
@@ -172,6 +180,7 @@ impl StoreReports {
                 });
             }
         }
+
         for (range, claim) in claims {
             effects.leader_changes.extend(
                 self.update_leader(range, heartbeat.store, claim)
@@ -179,9 +188,12 @@ impl StoreReports {
             );
             self.update_leaderless(range, heartbeat.full, now);
         }
+
+        // Only the current leader's report counts, so this must follow the claims.
         for report in &heartbeat.replicas {
             self.update_unreachable(report, now);
         }
+
         if self.bounds.len() > 2 * self.leaders.len() + MAX_STALE_BOUNDS {
             let leaders = &self.leaders;
             self.bounds.retain(|range, _| leaders.contains_key(range));

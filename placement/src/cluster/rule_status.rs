@@ -41,6 +41,7 @@ pub(crate) fn evaluate<'a>(
     if statuses.is_empty() {
         return statuses;
     }
+
     // The map has a hole during a split, which must not make a rule appear satisfied.
     let holes = view.state.map.holes();
     let ranges = view
@@ -101,6 +102,7 @@ impl<'a> RuleStatus<'a> {
             .iter()
             .filter(|store| self.rule.allows(store))
             .count();
+
         let is_misplaced = needs_split || allowed < voters.len();
         self.misplaced += usize::from(is_misplaced);
         if is_misplaced || allowed != self.replicas {
@@ -111,6 +113,8 @@ impl<'a> RuleStatus<'a> {
             }
             return;
         }
+
+        // The replicas are in place, so only the leader may still have to move.
         let rank = |store: &StoreRecord| store.preference_rank(&self.rule.leader_preference);
         self.without_preferred_voter += usize::from(voters.iter().all(|store| rank(store) > 0));
         let leader = view
@@ -200,6 +204,7 @@ impl<'a> RuleStatus<'a> {
         if let Some((range, reason)) = self.blocked {
             warnings.push(format!("range {range} cannot be changed: {reason}"));
         }
+
         for label in self.rule.labels() {
             if !view
                 .state
@@ -209,6 +214,7 @@ impl<'a> RuleStatus<'a> {
                 warnings.push(format!("no store has the label {label}"));
             }
         }
+
         if self.replicas == 1 {
             warnings.push("with one replica, the loss of a disk loses the data".into());
         } else if self.replicas < 3 {
@@ -217,6 +223,7 @@ impl<'a> RuleStatus<'a> {
             warnings
                 .push("one zone failure can cause an outage: allow more zones or stores".into());
         }
+
         if let Some(outer) = rules.matching(self.rule.span.start()).nth(1)
             && self.stores.iter().any(|store| !outer.allows(store))
         {

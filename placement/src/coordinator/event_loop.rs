@@ -151,6 +151,7 @@ async fn coordinate(member: &Arc<Member>) {
     member.set_leader_state(Some(leader.clone()));
     metrics::set_leader(true);
     tracing::info!(member = %member.name, "became placement leader");
+
     let conf_change = ConfChangeInFlight::default();
     let (mut ticks, mut last_scheduled, mut last_stats_update) =
         (clock::every(TICK_INTERVAL), None, None);
@@ -162,10 +163,14 @@ async fn coordinate(member: &Arc<Member>) {
             () = leader.woken() => {}
             _ = ticks.tick() => {}
         }
+
         let store_down_after_ms = member.group.shared().state().settings.store_down_after_ms;
         if is_long_pause(wait_started.elapsed(), store_down_after_ms) {
             return;
         }
+
+        // Operators are checked against the map, and the schedulers skip ranges that have an
+        // operator. This order lets one pass react to a report completely.
         let round = async {
             update_range_map(member, &leader).await?;
             advance_operators(member, &leader).await?;
@@ -178,6 +183,7 @@ async fn coordinate(member: &Arc<Member>) {
             // The next pass finds and retries the remaining work.
             tracing::debug!(%error, "failed to commit command");
         }
+
         dispatch_steps(member, &leader);
         let previous = last_stats_update;
         if is_due(&mut last_stats_update, stats_interval) {
@@ -424,12 +430,14 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         scheduling.drain_progress.observe(view);
     };
     scans.run(|| member.with_view(leader, check)).await;
+
     let mut pass = SchedulerPass::default();
     let mut run_next =
         |view: &ClusterView<'_>| leader.scheduling().controller.run_next(&mut pass, view);
     while scans.run(|| member.with_view(leader, &mut run_next)).await {}
     let proposals = pass.reviewed;
     metrics::work_done("schedule", scans.busy);
+
     let is_idle = member
         .group
         .shared()
@@ -439,6 +447,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         .next()
         .is_none();
     let schedule_interval = interval::next_interval(scans.busy, is_idle && proposals.is_empty());
+
     for store in member.with_view(leader, removable_stores) {
         let command = Command::SetStoreIntent {
             store,
@@ -448,6 +457,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
             tracing::info!(%store, "store is empty and was removed from the cluster");
         }
     }
+
     for ReviewedProposal {
         scheduler,
         proposal,
@@ -511,6 +521,7 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
                 .get(*id)
                 .is_some_and(|operator| operator.current_step().is_some())
         });
+
         let mut due = Vec::new();
         for operator in view.state.operators.running() {
             // The address may now belong to another store, which would execute such a step as its
@@ -542,6 +553,7 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
         }
         due
     });
+
     for (id, current, address, store, step) in due {
         let (member, leader) = (member.clone(), leader.clone());
         tokio::spawn(async move {

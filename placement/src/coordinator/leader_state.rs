@@ -202,6 +202,9 @@ impl LeaderState {
         let state = member.group.shared().state();
         let (now, mut reports) = (member.now(), self.reports.lock());
         let accepted = reports.apply_heartbeat(&heartbeat, now);
+
+        // Changing the map takes a Raft command. Leave that to the coordinator, which batches the
+        // changes, so that the response does not wait for a quorum.
         let newer = heartbeat
             .replicas
             .iter()
@@ -210,16 +213,23 @@ impl LeaderState {
             .map(|report| (heartbeat.store, report.replica))
             .collect();
         self.dirty_replicas.lock().extend(dirty_replicas);
+
+        // Fencing comes first, so that the limit drops other steps before it. Every response
+        // repeats the due steps, which makes up for lost messages.
         let view = ClusterView::new(&state, &reports, now, self.since);
         let mut steps = replica_checker::fence_steps(&heartbeat.replicas, &view);
         steps.extend(self.due_steps(heartbeat.store, &view));
         steps.truncate(MAX_STEPS_PER_HEARTBEAT);
+
+        // A sole voter has no peer that could reveal or repair a rollback of its disk, so the
+        // stores keep a copy of its configuration.
         member.update_rollback_check(&view);
         let version = ConfigVersion {
             issuer: member.id,
             number: state.config_version(),
         };
         let needs_backup = heartbeat.seen.config != Some(version) && member.is_sole_voter();
+
         let settings = &state.settings;
         let response = StoreHeartbeatResponse {
             needs_full: accepted.needs_full,
@@ -236,6 +246,7 @@ impl LeaderState {
             ids: state.next_ids.watermarks(),
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
         };
+
         member
             .group
             .shared()

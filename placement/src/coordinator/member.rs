@@ -140,6 +140,7 @@ impl Member {
                 .last_log_index?
                 .checked_sub(matched.map_or(0, |matched| matched.index))
         };
+
         let state = self.group.shared().state();
         let admitted = state.members.iter().filter_map(|(id, member)| {
             let problem = match replica_id(id) {
@@ -150,11 +151,13 @@ impl Member {
             };
             Some((member.name.as_str(), problem))
         });
+
         let count = state.members.len();
         let is_incomplete = count.is_multiple_of(2) && !state.removed_members.is_empty();
         let vacancy = is_incomplete.then(|| {
             format!("the placement driver has only {count} members: replace the removed one")
         });
+
         admitted
             .chain(
                 list.never_joined(&state)

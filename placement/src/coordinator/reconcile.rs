@@ -43,6 +43,7 @@ fn next_change(
         // A previous leader left a joint configuration. Any change completes it.
         return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
     }
+
     let is_present = |id| current.voters.contains(id) || current.learners.contains(id);
     let new = admitted
         .iter()
@@ -53,6 +54,7 @@ fn next_change(
         };
         return Some(ChangeMembers::AddNodes(BTreeMap::from([(*new, node)])));
     }
+
     let removed_from = |members: &BTreeSet<ReplicaId>| -> BTreeSet<ReplicaId> {
         members
             .iter()
@@ -68,6 +70,7 @@ fn next_change(
     if !learners.is_empty() {
         return Some(ChangeMembers::RemoveNodes(learners));
     }
+
     let caught_up = |id: &&ReplicaId| {
         let lag = current
             .lag
@@ -76,6 +79,7 @@ fn next_change(
         lag.is_some_and(|lag| *lag <= MAX_PROMOTION_LAG)
     };
     let ready: BTreeSet<ReplicaId> = current.learners.iter().filter(caught_up).copied().collect();
+
     // Avoid a group of two voters, which stops if either fails. Promote the second voter together
     // with the third.
     let would_make_two_voters = current.voters.len() == 1 && ready.len() == 1 && admitted.len() > 2;

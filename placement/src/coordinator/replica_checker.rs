@@ -69,6 +69,8 @@ impl ReplicaChecker {
             anomalies.extend(create_missing_replicas(range, view));
             anomalies.extend(leave_joint(range, view));
         }
+
+        // An anomaly that has disappeared loses its age, so only a persistent one is repaired.
         let previous = std::mem::take(&mut self.first_seen);
         self.pending.clear();
         for (anomaly, store, step) in anomalies {

@@ -45,11 +45,15 @@ pub fn check_progress(
     if step::is_done(step, range, view) {
         return OperatorProgress::Advance;
     }
+
+    // Check for failure only after completion: a finished step has changed the range, which can
+    // look like a conflicting change.
     let elapsed = view.now.saturating_sub(step_started);
     let outage = || step::outage_reason(step, range, view).filter(|_| elapsed >= OUTAGE_GRACE_MS);
     if let Some(reason) = step::failure_reason(step, range, view).or_else(outage) {
         return OperatorProgress::End(OperatorStatus::Failed(format!("{}: {reason}", step.name())));
     }
+
     let timeout = step.timeout();
     match timeout.map(|timeout| timeout + step::transfer_allowance(step, range, view)) {
         Some(timeout) if u128::from(elapsed) > timeout.as_millis() => {

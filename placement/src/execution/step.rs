@@ -167,6 +167,7 @@ pub(super) fn outage_reason(
             || (matches!(step, OperatorStep::TransferLeader { .. })
                 && view.is_unresponsive(replica.store))
     };
+
     let mut replicas = descriptor.replicas.iter().filter(|replica| is_out(replica));
     let missing = match step {
         OperatorStep::CreateReplica { replica }
@@ -184,6 +185,7 @@ pub(super) fn outage_reason(
         | OperatorStep::DestroyReplica { .. }
         | OperatorStep::Recover { .. } => return None,
     };
+
     match missing {
         Some(replica) => Some(format!("store {} has stopped responding", replica.store)),
         None => view

@@ -68,6 +68,7 @@ impl AccessControl {
     /// # Errors
     /// See [`AccessError`].
     pub fn grant(&mut self, requested: &Credential) -> Result<u64, AccessError> {
+        // A retried command finds the credential that it added.
         let credentials = &self.rules.credentials;
         if let Some(existing) = credentials
             .iter()
@@ -85,11 +86,13 @@ impl AccessControl {
                 Err(AccessError::NameTaken(existing.name.clone()))
             };
         }
+
         validate_credential(requested)?;
         let is_first = credentials.is_empty();
         if is_first && !is_permanent_admin(requested) {
             return Err(AccessError::LastAdmin);
         }
+
         let id = self.insert(Credential {
             id: 0,
             ..requested.clone()
@@ -189,6 +192,7 @@ fn validate_credential(requested: &Credential) -> Result<(), AccessError> {
             "name must be 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes or underscores"
         ));
     }
+
     // The audit log would redact such a name.
     if name
         .split_once(TOKEN_PREFIX)
@@ -198,6 +202,7 @@ fn validate_credential(requested: &Credential) -> Result<(), AccessError> {
             "name looks like a token: shorten it or remove {TOKEN_PREFIX:?}"
         ));
     }
+
     if requested.prefixes.len() > MAX_PREFIXES {
         return invalid(format!(
             "a credential can have at most {MAX_PREFIXES} prefixes"
@@ -213,6 +218,7 @@ fn validate_credential(requested: &Credential) -> Result<(), AccessError> {
             "prefix is too long: {bytes} bytes, maximum is {MAX_PREFIX_BYTES}"
         ));
     }
+
     if requested.permission == Permission::Admin && !requested.prefixes.is_empty() {
         return invalid("an admin credential cannot be restricted to prefixes".to_owned());
     }

@@ -364,6 +364,7 @@ impl ClusterState {
                 remote: actual,
             });
         }
+
         let member = MemberRecord {
             name: join.name.clone(),
             directory_id: join.directory_id,
@@ -376,6 +377,7 @@ impl ClusterState {
             .iter_mut()
             .find(|(_, existing)| existing.name == join.name);
         let member_id = match (existing, join.identity) {
+            // The same directory has announced itself again, or a new one takes a reserved slot.
             (Some((member_id, existing)), claimed_identity)
                 if existing.directory_id == join.directory_id
                     || (existing.is_reserved() && claimed_identity.is_none()) =>
@@ -386,6 +388,8 @@ impl ClusterState {
                 };
                 *member_id
             }
+
+            // The name belongs to another directory, or the member was removed.
             (Some(_), _) | (None, Some(_)) => {
                 return Err(Error::MemberReplaced {
                     name: join.name.clone(),
@@ -397,6 +401,7 @@ impl ClusterState {
                 member_id
             }
         };
+
         Ok(JoinResponse {
             cluster,
             member: member_id,
@@ -463,6 +468,7 @@ impl ClusterState {
             }
             None => self.allocate_store_id(store)?,
         };
+
         let registered = StoreRecord {
             id,
             name: store.name.clone(),
@@ -475,10 +481,13 @@ impl ClusterState {
                 .get(&id)
                 .map_or(StoreIntent::Active, |existing| existing.intent),
         };
+
+        // A store registers at every start. Notify watchers only if its record has changed.
         if self.stores.get(&id) != Some(&registered) {
             self.stores.insert(id, registered);
             changes.stores.push(id);
         }
+
         self.create_initial_ranges(id, now_ms, changes);
         Ok(RegisterResponse { cluster, store: id })
     }
@@ -489,6 +498,7 @@ impl ClusterState {
         intent: StoreIntent,
         changes: &mut StateChanges,
     ) -> bool {
+        // A running operator may still add a replica that is not in the map yet.
         let is_empty = !self.map.has_replica_on(id)
             && !self
                 .operators
@@ -571,6 +581,7 @@ impl ClusterState {
     }
 
     fn allocate_store_id(&mut self, store: &RegisterRequest) -> Result<StoreId, Error> {
+        // The response to an earlier request from this directory was lost.
         if let Some(retry) = self
             .live_stores()
             .find(|existing| existing.directory_id == store.directory_id)
@@ -578,6 +589,7 @@ impl ClusterState {
             self.check_name(&store.name, retry.id)?;
             return Ok(retry.id);
         }
+
         self.check_name(&store.name, StoreId::NONE)?;
         let id = StoreId(self.next_ids.store);
         self.next_ids.store += 1;
@@ -657,8 +669,12 @@ impl ClusterState {
         if is_limited && running >= self.settings.max_operators as usize {
             return Err(PlanError::TooManyOperators(running));
         }
+
+        // Plan with a copy of the counters, so that a rejected operator changes nothing.
         let mut next = self.next_ids;
         let steps = plan::plan(self, intent.range, &intent.kind, &mut next)?;
+
+        // Planning accepts a range that has an operator only if the new one supersedes it.
         let superseded = self
             .operators
             .on_range(intent.range)
@@ -673,6 +689,7 @@ impl ClusterState {
             let status = OperatorStatus::Cancelled(reason.to_owned());
             self.operators.end(previous, status, now_ms);
         }
+
         let id = OperatorId(next.operator);
         next.operator += 1;
         self.next_ids = next;

@@ -281,9 +281,12 @@ fn build_pages(
         },
         ranges: ranges.to_vec(),
     };
+
+    // A full event replaces the watcher's map, so only the first page may be marked as full.
     let mut chunks = ranges.chunks(MAX_RANGES_PER_EVENT);
     let mut pages = vec![page(full, stores, chunks.next().unwrap_or_default())];
     pages.extend(chunks.map(|ranges| page(false, Vec::new(), ranges)));
+
     if let Some(last) = pages.last_mut() {
         last.event.version = after;
     }

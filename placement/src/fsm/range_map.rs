@@ -110,10 +110,14 @@ impl RangeMap {
             return update;
         }
         update.changed = true;
+
+        // The system range never splits or merges, so only its membership can be newer.
         if reported.span.is_system() {
             self.system = Some(reported.clone());
             return update;
         }
+
+        // Keep any part of the known descriptor that is newer than the report's.
         let merged = match self.ranges.get(&reported.id) {
             Some(current) => self.merge_descriptors(current, reported),
             None => reported.clone(),
@@ -121,15 +125,20 @@ impl RangeMap {
         if let Some(current) = self.ranges.get(&reported.id) {
             self.by_start.remove(current.span.start());
         }
+
+        // No report states that a range was merged away. The only evidence is a range with a higher
+        // bounds version that covers its start key.
         update.removed = self.superseded_by(&merged);
         for id in &update.removed {
             if let Some(removed) = self.ranges.remove(id) {
                 self.by_start.remove(removed.span.start());
             }
         }
+
         let start = merged.span.start().clone();
         self.by_start.insert(start.clone(), merged.id);
         self.ranges.insert(merged.id, merged);
+
         // Only this range and its predecessor can have begun to overlap their successors.
         let affected = self.by_start.range(..=start).rev().take(2);
         let candidates = affected.map(|(start, _)| start).chain(&self.overlapping);
@@ -147,11 +156,15 @@ impl RangeMap {
         match self.get(reported.id) {
             Some(current) if current.span.is_system() != is_system => false,
             Some(current) if is_system => reported.epoch.membership > current.epoch.membership,
+
+            // There is only one system range. A report of a second one is ignored.
             None if is_system => self.system.is_none(),
             Some(current) => {
                 reported.epoch.membership > current.epoch.membership
                     || self.has_newer_bounds(current, reported)
             }
+
+            // An unknown range is either new, or was merged away and must not reappear.
             None => !self.is_superseded(reported),
         }
     }

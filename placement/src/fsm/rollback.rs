@@ -80,6 +80,7 @@ impl ClusterState {
         if !self.next_ids.are_behind(seen) && settings.is_none() && access.is_none() {
             return false;
         }
+
         if let Some(newer) = settings {
             self.settings = newer.settings.clone();
             self.rules = newer.rules.clone();
@@ -89,6 +90,8 @@ impl ClusterState {
         if let Some(newer) = access {
             self.access = newer.access.clone();
         }
+
+        // Any newer state proves a rollback, so skip IDs even if this store has seen no newer ones.
         let skip =
             |next: &mut u64, seen: u64, count| *next = seen.min(MAX_SEEN_ID).max(*next) + count;
         let next = &mut self.next_ids;

@@ -92,6 +92,7 @@ impl Rule {
                  hyphens, and start with a letter or digit"
             ));
         }
+
         let prefix = match (spec.prefix_base64, spec.prefix) {
             (Some(base64), _) => STANDARD
                 .decode(base64)
@@ -102,9 +103,11 @@ impl Rule {
         if prefix.len() > MAX_PREFIX_BYTES {
             return Err(format!("prefix must be at most {MAX_PREFIX_BYTES} bytes"));
         }
+
         if !matches!(spec.replicas, None | Some(1..=7)) {
             return Err("replicas must be 1 to 7".into());
         }
+
         let lists = [&spec.require, &spec.forbid, &spec.leader_preference];
         let mut labels = lists.iter().copied().flatten();
         if labels.clone().map(String::len).sum::<usize>() > MAX_LABEL_BYTES {
@@ -122,6 +125,7 @@ impl Rule {
         {
             return Err(format!("label {label:?} is both required and forbidden"));
         }
+
         let mut require: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
         for (name, value) in spec.require.iter().filter_map(|label| parse_label(label)) {
             require.entry(name.into()).or_default().insert(value.into());

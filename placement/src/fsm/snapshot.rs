@@ -156,6 +156,7 @@ impl StateSnapshot {
                 "not a snapshot of format version {FORMAT_VERSION}"
             )));
         }
+
         let (length, checksum) = rest.split_at(8);
         let read_u64 = |bytes: &[u8]| {
             bytes
@@ -167,6 +168,8 @@ impl StateSnapshot {
         if length > MAX_BODY_BYTES {
             return Err(corrupt("body length exceeds the limit"));
         }
+
+        // Read one extra byte to detect trailing data.
         let mut body = Vec::new();
         file.take(length + 1)
             .read_to_end(&mut body)
@@ -174,6 +177,7 @@ impl StateSnapshot {
         if body.len() as u64 != length || xxh3_64(&body) != checksum {
             return Err(corrupt("length or checksum mismatch"));
         }
+
         proto::decode(&body).map_err(|error| corrupt(&error.to_string()))
     }
 }

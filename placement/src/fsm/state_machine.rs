@@ -116,6 +116,7 @@ impl PlacementStateMachine {
     fn apply_entry(&self, id: LogId, payload: Payload) -> io::Result<PlacementResult> {
         let mut applied = self.shared.0.applied.write();
         let mut changes = StateChanges::default();
+
         let result = match payload {
             Payload::Blank => PlacementResult::Done,
             Payload::Normal(Encoded(bytes)) => {
@@ -139,6 +140,8 @@ impl PlacementStateMachine {
             }
         };
         applied.last_applied = Some(id);
+
+        // Watchers read the state when they wake, so release it first.
         drop(applied);
         self.shared.0.hub.publish(changes);
         Ok(result)
@@ -187,6 +190,8 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
         let SnapshotData::Staged(path) = snapshot else {
             return Err(corrupt("snapshot to install must be a staged file"));
         };
+
+        // Persist the snapshot before using it, because Raft then purges the log that it covers.
         let snapshots = self.snapshots.clone();
         let expected_meta = meta.clone();
         let state_snapshot = blocking(move || {
@@ -199,6 +204,7 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
             Ok(state_snapshot)
         })
         .await?;
+
         self.shared
             .0
             .addresses
@@ -208,6 +214,8 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
             last_applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
+
+        // The changes that the snapshot includes are unknown, so watchers must start over.
         self.shared.0.hub.restart();
         Ok(())
     }

@@ -168,6 +168,8 @@ impl Bootstrapper<'_> {
                 "the certificate is for cluster {cert_cluster}, but --adopt names cluster {adopted}"
             )));
         }
+
+        // Persist the flag, so that a member that crashes now resumes the bootstrap without it.
         match (dir.phase(), self.config.bootstrap) {
             (
                 JoinPhase::Founding { cluster, .. }
@@ -216,6 +218,7 @@ impl Bootstrapper<'_> {
                 self.join(dir).await?
             }
         };
+
         if let Err(other) = self.cluster.set(identity.0) {
             return Err(Error::WrongCluster(format!(
                 "this is cluster {other}, but the data directory belongs to cluster {}",
@@ -223,6 +226,7 @@ impl Bootstrapper<'_> {
             )));
         }
         self.publish_status(dir.phase());
+
         // Drop connections whose handshake carried no cluster ID.
         self.peers
             .others(&self.config.name)
@@ -247,6 +251,7 @@ impl Bootstrapper<'_> {
         dir: &mut DataDir,
         adopted: Option<ClusterId>,
     ) -> Result<(ClusterId, MemberId), Error> {
+        // A majority is not enough: any one member may hold the data of an existing cluster.
         let mut pending: BTreeMap<String, String> =
             self.peers.others(&self.config.name).into_iter().collect();
         let mut rounds = 0_u32;
@@ -266,6 +271,7 @@ impl Bootstrapper<'_> {
                 clock::sleep(clock::jittered(PROBE_RETRY_DELAY)).await;
             }
         }
+
         let member_id = self.peers.initial_member_id(&self.config.name);
         let member = member_id.ok_or_else(|| {
             Error::Rejected(PlacementError::Invalid(format!(
@@ -273,6 +279,7 @@ impl Bootstrapper<'_> {
                 self.config.name
             )))
         })?;
+
         let cluster = adopted
             .or(self.cert_cluster)
             .unwrap_or_else(|| ClusterId(clock::random_id()));

@@ -116,6 +116,7 @@ impl MemberList {
             if entries.contains(&entry) {
                 continue;
             }
+
             let mut members = state
                 .members
                 .values()
@@ -126,6 +127,7 @@ impl MemberList {
                     existing.rpc_address
                 )));
             }
+
             let position = entries
                 .iter()
                 .position(|entry| entry.as_ref().is_some_and(|(other, _)| other == name))
@@ -139,6 +141,8 @@ impl MemberList {
             entries.resize(entries.len().max(position + 1), None);
             entries[position] = entry;
         }
+
+        // `--members` assigns slots by position, so it cannot express a list with a gap.
         let has_vacancy = state.members.len() < self.0.len() && !state.removed_members.is_empty();
         if entries.contains(&None) || (has_vacancy && entries.len() > self.0.len()) {
             let reason = "a removed member's slot is vacant: first add a replacement with the same \

@@ -48,9 +48,13 @@ pub(crate) async fn restore_state(
     {
         return Err(Error::StateLost(store));
     }
+
     if ids.store.max(ids.range_or_replica) > MAX_SEEN_ID {
         return Err(Error::Invalid(format!("IDs must not exceed {MAX_SEEN_ID}")));
     }
+
+    // The backup holds credentials, so a store must not be able to forge one. This member can
+    // verify only the backups that it signed itself.
     let forged = || Error::Invalid("the configuration backup has a wrong signature".to_owned());
     let config = config
         .filter(|backup| backup.version.issuer == member.id)
@@ -62,6 +66,7 @@ pub(crate) async fn restore_state(
                 .ok_or_else(forged)
         })
         .transpose()?;
+
     let command = Command::RestoreState {
         ids,
         config,

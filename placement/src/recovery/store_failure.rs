@@ -38,6 +38,9 @@ pub(crate) async fn handle_store_lost(
             remote: request.cluster,
         });
     }
+
+    // Check and propose in one serialized step. Otherwise two failed stores could each count the
+    // other towards a quorum.
     let command = Command::MarkStoreLost {
         store: request.store,
         directory_id: request.directory_id,
@@ -48,6 +51,7 @@ pub(crate) async fn handle_store_lost(
             .with_view(&leader, |view| check_can_lose(request, &unresponsive, view))
             .map(|()| command)
     };
+
     match member.group.propose_serialized(make_command).await? {
         PlacementResult::Applied(true) => {
             let reason = request.reason.as_str();
@@ -102,6 +106,8 @@ fn check_can_lose(
                 record.directory_id == request.directory_id
             }));
     }
+
+    // Until the others have reported, the map may be out of date and their health is unknown.
     let mut others = view
         .state
         .live_stores()
@@ -110,6 +116,7 @@ fn check_can_lose(
         let reason = "the new placement leader has not received heartbeats from all stores yet";
         return Err(Error::Unavailable(reason.to_owned()));
     }
+
     let needed: Vec<RangeId> = view
         .state
         .map

@@ -61,6 +61,7 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
     if lost.is_empty() {
         return Err("no stores given: name the stores that are permanently lost".to_owned());
     }
+
     for store in lost {
         // A store that was lost before adoption never registered, and appears only in range
         // descriptors. If the system range's descriptor is missing, the store may appear in none.
@@ -71,6 +72,9 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
         if !is_known {
             return Err(format!("store {store} not found"));
         }
+
+        // A store that is still running would keep serving the ranges that are recovered without
+        // it.
         match view.store_health(*store) {
             StoreHealth::Down => {}
             StoreHealth::Up => {
@@ -180,6 +184,7 @@ pub fn plan_sequencer(
     else {
         return;
     };
+
     let mut generation = generation_of(last_revision);
     if view.state.is_system_range_missing() {
         generation += SKIPPED_GENERATIONS;
@@ -189,6 +194,7 @@ pub fn plan_sequencer(
     if let RecoveryDecision::Recover(recovery) = &mut assessment.decision {
         recovery.max_epoch = recovery.max_epoch.max(Epoch::of_generation(generation));
     }
+
     let is_recovering = view
         .state
         .operators
@@ -203,6 +209,7 @@ pub fn plan_sequencer(
     {
         return;
     }
+
     for other in assessments {
         if let RecoveryDecision::Recover(_) = other.decision {
             let reason = format!("the sequencer (range {SYSTEM_RANGE}) must be recovered first");
@@ -225,6 +232,7 @@ pub fn plan_empty_ranges(
             _ => None,
         })
         .collect();
+
     let mut assigned: BTreeMap<StoreId, usize> = BTreeMap::new();
     let without_survivor = assessments
         .iter_mut()
@@ -243,6 +251,7 @@ pub fn plan_empty_ranges(
             assessment.decision = RecoveryDecision::Blocked("no eligible target store".to_owned());
             continue;
         };
+
         *assigned.entry(store).or_default() += 1;
         assessment.decision = RecoveryDecision::Recover(Box::new(RecoverySpec {
             survivor: Replica {
@@ -305,6 +314,8 @@ fn decide(
     if let Some(in_progress) = check_in_progress(range, lost, view) {
         return in_progress;
     }
+
+    // Recovery can lose writes, so rule out every way for the range to continue without it.
     let other_stores = range
         .replicas
         .iter()
@@ -318,6 +329,7 @@ fn decide(
             "the replica on store {store} is the leader or follows one, and a quorum is reachable"
         ));
     }
+
     let Some((store, best)) = survivors.first() else {
         return match unresponsive.first() {
             Some(store) => blocked_by_store(*store),
@@ -331,22 +343,28 @@ fn decide(
             "a quorum of its replicas is on stores that are not lost".to_owned(),
         );
     }
+
+    // A store that has not responded may have a longer log than the best known survivor.
     if let Some(store) = unresponsive.first() {
         return blocked_by_store(*store);
     }
+
     let Some((span, next_bounds)) = recovered_span(range, best, survivors, lost, view) else {
         return RecoveryDecision::Blocked("its keys now belong to another range".to_owned());
     };
+
     let mut max_epoch = survivors
         .iter()
         .fold(range.epoch, |max_epoch, (_, survivor)| {
             max_epoch.max(max_possible_epoch(survivor))
         });
+
     // If its log goes beyond `max_epoch`, the survivor keeps more than the span it is given. Its
     // log may be ahead of this range's map entry and still lack the split that gave keys to another
     // range. Only a log that later took those keys back has a higher bounds version than that
     // range.
     max_epoch.bounds = max_epoch.bounds.max(next_bounds);
+
     let survivor = Replica {
         id: best.replica,
         store: *store,
@@ -467,6 +485,7 @@ fn recovered_span(
     if range.span.is_system() {
         return Some((Span::system(), 0));
     }
+
     let survivor_span = &survivor.descriptor.span;
     // Replicas on one store never overlap. A store whose replica still covers the child's keys has
     // not applied the split, and so has no replica of the child.
@@ -488,10 +507,12 @@ fn recovered_span(
                 .replicas_of(other.id)
                 .all(|(store, _)| has_no_data(store))
     };
+
     let owner = view.state.map.find(survivor_span.start());
     if owner.is_some_and(|owner| owner.id != range.id && !is_lost(owner)) {
         return None;
     }
+
     let mut inside = view
         .state
         .map

@@ -108,6 +108,7 @@ impl<'a> BalancePlan<'a> {
             .filter(|store| is_schedulable(**store, view));
         let mut weights: BTreeMap<StoreId, u64> = stores.map(|store| (*store, 0)).collect();
         let (store_loads, space) = (StoreLoads::new(view), ProjectedSpace::new(view));
+
         let stores: Vec<_> = weights
             .keys()
             .filter_map(|store| view.state.stores.get(store))
@@ -118,6 +119,7 @@ impl<'a> BalancePlan<'a> {
             });
             targets.copied().filter_map(StoreRecord::zone).collect()
         };
+
         let mut zones_by_rule = BTreeMap::new();
         let mut movable: BTreeMap<StoreId, Vec<(u64, &Descriptor)>> = BTreeMap::new();
         let mut skewed = Vec::new();
@@ -130,6 +132,7 @@ impl<'a> BalancePlan<'a> {
                     *store_weight += weight;
                 }
             }
+
             let is_idle = running.is_none() && !range.is_joint();
             if is_idle && !view.is_backed_off(range.id) && view.is_fully_replicated(range) {
                 let sources = source_stores(range, &store_loads, view);
@@ -148,6 +151,7 @@ impl<'a> BalancePlan<'a> {
                 }
             }
         }
+
         for ranges in movable.values_mut() {
             ranges.sort_by_key(|(weight, range)| (Reverse(*weight), range.id));
         }
@@ -155,6 +159,7 @@ impl<'a> BalancePlan<'a> {
             let allowed = view.state.rules.iter().map(|rule| rule.allows(store));
             (store.id, (store.zone(), allowed.collect()))
         });
+
         Self {
             view,
             classes: classes.collect(),
@@ -201,6 +206,7 @@ impl<'a> BalancePlan<'a> {
             else {
                 continue;
             };
+
             let less_full = |(target_weight, to): &&(u64, StoreId)| {
                 self.space
                     .is_fuller((from, source_weight), (*to, *target_weight))
@@ -210,6 +216,7 @@ impl<'a> BalancePlan<'a> {
             // puts.
             let (penalized, others): (Vec<_>, Vec<_>) =
                 targets.partition(|to| self.view.is_penalized(*to));
+
             // Ranges led by a full store reject puts until their leader moves, so move those first.
             // If the store is not full yet, move leaders last.
             let is_full = self.view.is_full(from);
@@ -218,6 +225,7 @@ impl<'a> BalancePlan<'a> {
                 .copied()
                 .partition(|(_, range)| self.is_leader(from, range) == is_full);
             let ranges: Vec<_> = first.into_iter().chain(rest).collect();
+
             let candidate = [others, penalized].iter().find_map(|targets| {
                 ranges.iter().find_map(|(weight, range)| {
                     let to = targets.iter().find(|to| self.can_move(range, from, **to))?;
@@ -290,6 +298,7 @@ impl<'a> BalancePlan<'a> {
                 if gap <= mean / TOLERANCE_DIVISOR {
                     break;
                 }
+
                 let is_fuller = self
                     .space
                     .is_fuller((*to, *target_weight), (*from, *source_weight));
@@ -298,6 +307,7 @@ impl<'a> BalancePlan<'a> {
                 {
                     continue;
                 }
+
                 let ranges = eligible
                     .entry(self.classes.get(to))
                     .or_insert_with(|| self.eligible_ranges(*from, *to));
@@ -397,6 +407,8 @@ impl<'a> BalancePlan<'a> {
         });
         let mut scores: Vec<StoreScore> = scores.collect();
         sort_scores(&mut scores);
+
+        // Later choices in this pass must see the move, or they would all go to the same store.
         self.moved.insert(range.id);
         self.space
             .apply_move(from, to, range_size(range.id, self.view));
@@ -406,6 +418,7 @@ impl<'a> BalancePlan<'a> {
         if let Some(store_weight) = self.weights.get_mut(&to) {
             *store_weight += weight;
         }
+
         Proposal {
             range: range.id,
             change: Some(OperatorKind::MoveReplica { from, to }),

@@ -58,6 +58,7 @@ impl Scheduler for BalanceLeaders {
         {
             counts.entry(*store).or_default();
         }
+
         let mut led_ranges: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
         let idle = view.idle_ranges();
         for range in idle.filter(|range| !view.is_backed_off(range.id)) {
@@ -65,6 +66,8 @@ impl Scheduler for BalanceLeaders {
                 led_ranges.entry(leader.store).or_default().push(range);
             }
         }
+
+        // Preferences come first. Counts are balanced with the transfers that remain for this pass.
         let (mut proposals, mut chosen) = (Vec::new(), BTreeSet::new());
         if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
             && let Some((from, to)) = preferred_transfer(range, &counts, view)
@@ -83,6 +86,7 @@ impl Scheduler for BalanceLeaders {
                 proposals.push(preference_proposal(range, from, to));
             }
         }
+
         led_ranges
             .values_mut()
             .for_each(|ranges| ranges.sort_unstable_by_key(|range| range.id));
@@ -154,6 +158,7 @@ fn best_transfer(
         .collect();
     order.sort_unstable_by_key(|(count, store)| (std::cmp::Reverse(*count), *store));
     let min_count = order.last()?.0;
+
     // With thousands of ranges, the pass rate limits the transfer rate, and slower passes run less
     // often. So avoid evaluating ranges needlessly.
     for (source_count, from) in order
@@ -180,12 +185,14 @@ fn best_transfer(
                     stores.min_by_key(|store| (counts.get(store).copied().unwrap_or(0), *store))?;
                 Some((counts.get(&target).copied().unwrap_or(0), *range, target))
             });
+
         let at_min = choices.clone().find(|(count, ..)| *count == min_count);
         let Some((target_count, range, to)) =
             at_min.or_else(|| choices.min_by_key(|(count, ..)| *count))
         else {
             continue;
         };
+
         if source_count.saturating_sub(target_count) > tolerance {
             let mut scores: Vec<StoreScore> = counts
                 .iter()

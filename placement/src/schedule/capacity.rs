@@ -43,6 +43,7 @@ impl ProjectedSpace {
             };
             (store, disk)
         });
+
         let mut space = Self(space.collect());
         for operator in view.state.operators.running() {
             let bytes = range_size(operator.range(), view);

@@ -64,6 +64,7 @@ impl OperatorController {
     pub fn run_next(&mut self, pass: &mut SchedulerPass, view: &ClusterView<'_>) -> bool {
         self.backoff_until.retain(|_, until| *until > view.now);
         self.penalized_until.retain(|_, until| *until > view.now);
+
         let next = self.schedulers.get(pass.next_scheduler);
         let Some(scheduler) = next.filter(|_| view.has_all_reports()) else {
             return false;
@@ -72,6 +73,7 @@ impl OperatorController {
         if !scheduler.is_enabled(&view.state.settings) {
             return true;
         }
+
         let view = &view
             .with_penalized(self.penalized_until.keys().copied().collect())
             .with_backoff(self.backed_off_ranges(scheduler.name()));
@@ -155,6 +157,7 @@ impl SchedulerPass {
                 "max_operators reached: {running} operators are running"
             ));
         }
+
         for range in intent.ranges() {
             if self.claimed_ranges.contains(&range) || view.has_operator(range) {
                 return Err(format!("another operator is running on range {range}"));
@@ -163,6 +166,7 @@ impl SchedulerPass {
                 return Err(format!("range {range} has no leader"));
             }
         }
+
         let mut stores = affected_stores(intent, view);
         // A down store sends no data. Other stores send its replicas, and each has its own limit.
         stores.retain(|store| view.store_health(*store) != StoreHealth::Down);
@@ -176,6 +180,8 @@ impl SchedulerPass {
                 ));
             }
         }
+
+        // Admitted operators are not in the state yet, so the pass counts them itself.
         for store in stores {
             *self.move_counts.entry(store).or_default() += 1;
         }

@@ -71,6 +71,7 @@ impl DecisionLog {
             (existing.change, existing.scores) = (proposal.change, proposal.scores);
             return;
         }
+
         self.last_id += 1;
         let Proposal {
             range,

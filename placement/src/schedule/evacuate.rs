@@ -44,6 +44,7 @@ impl Scheduler for EvacuateStores {
         if draining.is_empty() && decommissioning.is_empty() {
             return Vec::new();
         }
+
         // Skip ranges without a quorum, for the same reason as `repair`.
         let idle = view
             .state
@@ -55,6 +56,7 @@ impl Scheduler for EvacuateStores {
             leaders: projected_leader_counts(view),
             moves: BTreeMap::new(),
         };
+
         let proposal = |range: &Descriptor| {
             let replica_move = decommissioning
                 .iter()
@@ -93,6 +95,7 @@ fn move_replica(
     if replica.role != Role::Voter {
         return None; // `repair` removes leftover learners.
     }
+
     let reason = format!("store {} is being decommissioned", store.id);
     // A surplus voter can simply be removed, unless other voters are down; `repair` removes those
     // first. A required voter is never a surplus, however few stores remain: another store
@@ -107,6 +110,7 @@ fn move_replica(
             scores: Vec::new(),
         });
     }
+
     let scores = rank_targets_with_assigned(range, replica, &assignments.moves, view);
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
@@ -145,6 +149,7 @@ fn transfer_leader(
         })
         .collect();
     sort_scores(&mut scores);
+
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
         *assignments.leaders.entry(to).or_default() += 1;

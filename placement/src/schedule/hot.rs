@@ -317,6 +317,7 @@ impl<'a> HotPlan<'a> {
         {
             return None;
         }
+
         let hot = self.view.reports.leader_stats(range.id)?.hot.as_ref();
         let hot_key_note = match hot.and_then(|hot| hot.key.as_ref()) {
             Some(key) => format!(
@@ -325,6 +326,7 @@ impl<'a> HotPlan<'a> {
             ),
             None => String::new(),
         };
+
         Some(Proposal {
             range: range.id,
             change: None,

@@ -30,6 +30,7 @@ impl Scheduler for MergeSmallRanges {
         if view.state.unfinished_restore.is_some() {
             return Vec::new();
         }
+
         let (mut proposals, mut actionable) = (Vec::new(), 0);
         // The previous range, if it is eligible and not yet part of a pair.
         let mut previous: Option<(&Descriptor, MergeStats)> = None;
@@ -39,6 +40,7 @@ impl Scheduler for MergeSmallRanges {
             let reason = pair.and_then(|((left, a), (right, b))| {
                 Some((left, merge_reason(left, &a, right, &b, view)?))
             });
+
             match reason {
                 Some((left, reason)) => {
                     let proposal = Proposal {

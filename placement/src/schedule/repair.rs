@@ -159,6 +159,7 @@ fn needed_repair(
     let lost = voters
         .iter()
         .find(|voter| view.is_replica_lost(range.id, voter));
+
     let learner = range
         .replicas
         .iter()
@@ -173,6 +174,7 @@ fn needed_repair(
         };
         return Some((priority, RepairAction::RemoveLearner(*stray)));
     }
+
     if voters.len() < target {
         return Some((under_replicated, RepairAction::AddVoter));
     }
@@ -280,6 +282,7 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
     let zone_peers = |voter: &Replica| {
         store(voter).map_or(0, |store| count_zone_peers(range, None, store, view))
     };
+
     let removable = voters
         .iter()
         .filter(|voter| voter.id != leader || is_leaving(voter))
@@ -297,6 +300,7 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
             voter.id,
         )
     })?;
+
     let reason = format!(
         "over-replicated: {} voters instead of {limit}",
         voters.len()

@@ -35,6 +35,7 @@ pub fn scatter(
     for i in (1..voters.len()).rev() {
         voters.swap(i, pick(i + 1));
     }
+
     let mut placed: BTreeSet<StoreId> =
         range.replicas.iter().map(|replica| replica.store).collect();
     let mut moves = Vec::new();
@@ -57,6 +58,7 @@ pub fn scatter(
             to,
         });
     }
+
     let leader = choose_leader(&projected, view, pick);
     OperatorKind::Scatter { moves, leader }
 }
@@ -89,6 +91,7 @@ fn choose_store(
                 }
             }),
     );
+
     sort_scores(&mut scores);
     let best_score = scores.first()?.score;
     scores.retain(|score| score.score <= best_score + SCORE_SLACK);

@@ -41,6 +41,7 @@ impl Scheduler for SplitByLoad {
         } else {
             BTreeSet::new()
         };
+
         let mut hot_ranges = Vec::new();
         for range in view.idle_ranges() {
             let (Some(leader), Some(stats)) =
@@ -51,6 +52,7 @@ impl Scheduler for SplitByLoad {
             let Some(hot_spot) = stats.hot.as_ref().filter(|_| stats.is_measured) else {
                 continue;
             };
+
             let is_sustained = u64::from(hot_spot.duration_seconds) * 1_000
                 >= view.state.settings.split_load_after_ms;
             let load = stats.load();
@@ -68,6 +70,7 @@ impl Scheduler for SplitByLoad {
                 hot_ranges.push((load.units(), range.id, hot_spot, overload));
             }
         }
+
         hot_ranges.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
         let proposals = hot_ranges
             .into_iter()

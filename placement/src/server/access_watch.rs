@@ -31,6 +31,7 @@ pub(crate) async fn stream_rules(
     let mut changed = shared.hub().subscribe_access();
     let mut sent_version = None;
     let mut keepalives = clock::every(KEEPALIVE_INTERVAL);
+
     loop {
         // Confirm leadership with ReadIndex. A partitioned leader does not notice immediately that
         // it was replaced, and must not report that nothing was revoked.
@@ -38,6 +39,7 @@ pub(crate) async fn stream_rules(
         if let Err(error) = member.group.read_barrier().await {
             return Some(error);
         }
+
         let rules = shared.state().access.rules.clone();
         let item = if sent_version == Some(rules.version) {
             AccessUpdate::Unchanged
@@ -52,6 +54,7 @@ pub(crate) async fn stream_rules(
         {
             return None;
         }
+
         tokio::select! {
             _ = keepalives.tick() => {}
             result = changed.changed() => if result.is_err() { return None },

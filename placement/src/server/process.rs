@@ -123,6 +123,7 @@ async fn serve(
     metrics::describe();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
     let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
+
     let ids = dir.phase().ids();
     let cluster = ids.map_or_else(ClusterIdCell::default, |(cluster, _)| {
         ClusterIdCell::known(cluster)
@@ -137,6 +138,7 @@ async fn serve(
         ..ClientConfig::default()
     };
     let client = Client::new(client_config, cluster.clone(), identity.clone());
+
     let staging_dir = dir.join("staging");
     let staging = SnapshotStaging::open(&staging_dir, SnapshotLimits::default());
     let staging = staging.map_err(|source| Error::Io {
@@ -158,6 +160,7 @@ async fn serve(
         member.clone(),
         config.requires_auth(),
     ));
+
     let stop_servers = CancellationToken::new();
     let stop_serving = stop_servers.clone().drop_guard();
     let server_config = ServerConfig {
@@ -167,6 +170,7 @@ async fn serve(
         is_method_allowed: |caller, method| is_permitted(Role::Placement, caller, method),
         ..ServerConfig::new(identity, cluster.clone())
     };
+
     // The first probe response must already be correct, so record `--bootstrap` before listening.
     let bootstrapper = Bootstrapper {
         config: &config,
@@ -185,6 +189,7 @@ async fn serve(
         .await
         .map_err(|source| listen_error(&config.rpc, source))?;
     let serving = tokio::spawn(server.serve(stop_servers.child_token()));
+
     let upstreams = Upstreams::new(config.control.clone(), tls.clone());
     let admin = AdminState::new(
         member.clone(),
@@ -229,6 +234,7 @@ async fn serve(
         }
         tracing::error!(%rollback, "disk rollback detected; rejoining as a new member");
     };
+
     drop(stop_serving);
     // The servers exit once no request is in flight. A panic in either has already been logged.
     let drained = async { tokio::join!(serving, http) };
@@ -266,6 +272,7 @@ impl MemberParts<'_> {
         let raft_config = timings
             .config()
             .map_err(|error| Error::Group(error.to_string()))?;
+
         load_addresses_from_log(&log, me, &shared).await;
         let added = shared.addresses().addresses_after(self.peers.names().len());
         if !added.is_empty() {
@@ -273,6 +280,9 @@ impl MemberParts<'_> {
                 listed in --members; they remain members");
         }
         let resolver = MemberResolver::new(self.peers.clone(), shared.clone());
+
+        // Check for a rollback before Raft starts, because a member that has lost votes must not
+        // vote.
         let detector_config = DetectorConfig {
             node: me.0,
             member_address: Some(self.config.rpc_address()),
@@ -286,6 +296,7 @@ impl MemberParts<'_> {
             log.close().await;
             return Err(Error::RolledBack(rollback));
         }
+
         let backup_key = BackupKey::open(&log).await;
         let backup_key = backup_key.map_err(|error| Error::Group(error.to_string()))?;
         let resolve = Arc::new(resolver.clone());
@@ -312,6 +323,7 @@ impl MemberParts<'_> {
                     member: member_id,
                 })?;
             }
+
             let member = Arc::new(Member::new(
                 member_id,
                 self.config.name.clone(),
@@ -328,6 +340,7 @@ impl MemberParts<'_> {
                 crate::server::scraper::run(member.clone(), self.tls.clone(), stop_tasks.clone());
             let scraper = tokio::spawn(scraper);
             let coordinator = tokio::spawn(event_loop::run(member, stop_tasks.clone()));
+
             let nonce = dir.nonce();
             let exit = tokio::select! {
                 error = self.announce_self(nonce, (cluster, member_id)) => Err(error),
@@ -339,6 +352,7 @@ impl MemberParts<'_> {
                 never = group.probe_addresses(&self.client, cluster) => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
+
             if exit.is_ok()
                 && let Some(member) = self.member.get()
             {
@@ -353,6 +367,7 @@ impl MemberParts<'_> {
             result = running => result,
             error = wait_for_failure(&log, &raft) => Err(error),
         };
+
         // The only possible error is that the core has already stopped.
         let _ = raft.shutdown().await;
         log.close().await;
@@ -386,6 +401,7 @@ impl MemberParts<'_> {
                 .await
                 .map_err(|error| group_error(&error))?;
         }
+
         let bootstrap_member = state::MemberRecord {
             name: self.config.name.clone(),
             directory_id: nonce,
@@ -402,6 +418,8 @@ impl MemberParts<'_> {
             // Only an adopting member starts with a nonzero generation.
             _ => Command::Adopt(cluster, member_id, bootstrap_member),
         };
+
+        // Proposals fail until this member has elected itself.
         while group.shared().state().cluster.is_none() {
             if let Err(error) = group.propose(&command).await {
                 tracing::debug!(%error, "bootstrap command not committed yet");
@@ -501,6 +519,7 @@ async fn transfer_leadership(member: &Member) {
     if metrics.current_leader != Some(me) {
         return;
     }
+
     let voters: BTreeSet<_> = metrics.membership_config.membership().voter_ids().collect();
     let others = metrics
         .replication
@@ -511,6 +530,7 @@ async fn transfer_leadership(member: &Member) {
         .map(|(id, matched)| (matched.as_ref().map(|id| id.index), *id))
         .collect();
     others.sort_unstable();
+
     let successor = loop {
         let Some((_, next)) = others.pop() else {
             return;
@@ -520,6 +540,7 @@ async fn transfer_leadership(member: &Member) {
             break next;
         }
     };
+
     if raft.trigger().transfer_leader(successor).await.is_err() {
         return;
     }

@@ -30,6 +30,7 @@ pub(super) async fn heartbeat(
     if let Some(reason) = &heartbeat.not_ready {
         check_text("not_ready", reason)?;
     }
+
     let (address, incarnation) = (qualify(&heartbeat.address, source), heartbeat.incarnation);
     let is_registered = {
         let state = member.group.shared().state();
@@ -38,6 +39,8 @@ pub(super) async fn heartbeat(
             .retain(|store| state.stores.contains_key(store));
         state.routers.get(&address) == Some(&incarnation)
     };
+
+    // Only the registration is replicated, so an ordinary heartbeat needs no Raft command.
     if !is_registered {
         let command = Command::RegisterRouter {
             address: address.clone(),
@@ -51,6 +54,7 @@ pub(super) async fn heartbeat(
         }
         tracing::info!(address, "router registered");
     }
+
     let slow_requests = std::mem::take(&mut heartbeat.slow_requests);
     leader.slow_requests.lock().record(&address, slow_requests);
     leader

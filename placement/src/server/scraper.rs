@@ -42,6 +42,7 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
             _ = ticks.tick() => {}
             () = shutdown.cancelled() => return,
         }
+
         tick_count = tick_count.wrapping_add(1);
         let Ok(leader) = member.leader_state() else {
             sampler = Sampler::default();
@@ -51,10 +52,12 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
         if !is_watched && tick_count % IDLE_SCRAPE_DIVISOR != 0 {
             continue;
         }
+
         let scraped = tokio::select! {
             scraped = scrape(targets(&member, &leader), tls.as_ref()) => scraped,
             () = shutdown.cancelled() => return,
         };
+
         let at_ms = clock::wall_ms();
         if let Some(sample) = sampler.sample(scraped, clock::now(), at_ms)
             && let Some((seconds, increases)) = sampler.last_interval()

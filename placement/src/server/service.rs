@@ -359,6 +359,7 @@ fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request
     let Some((heartbeat, reply)) = decode_request::<StoreHeartbeat>(request, reply) else {
         return;
     };
+
     let is_own = is_peer_store(
         &request.peer,
         heartbeat.store,
@@ -482,11 +483,14 @@ async fn register_store(
         check_text("label", name)?;
         check_text("label", value)?;
     }
+
+    // A new store gets an ID, which rolled-back counters could allocate a second time.
     if store.identity.is_none() {
         member.wait_for_rollback_check().await;
     }
     check_not_running(member, &leader, &store)?;
     check_no_unknown_stores(member, &leader, &store)?;
+
     let name = store.name.clone();
     match member
         .group
@@ -613,6 +617,7 @@ async fn stream_map_changes(
     let mut position = shared.hub().subscribe_map();
     let mut sent_version = from;
     loop {
+        // Mark before reading, so that a change during the sends causes another round.
         position.mark_unchanged();
         let since = sent_version.map(|version| shared.hub().events(version, &shared.state()));
         let pages = match (since, from == sent_version) {
@@ -627,6 +632,7 @@ async fn stream_map_changes(
                 return Some(Error::Unavailable("watcher fell too far behind".to_owned()));
             }
         };
+
         // An ordinary update has one page, and must not wait behind other watchers' full maps.
         let is_bulk = pages.len() > 1;
         for page in pages {
@@ -653,6 +659,7 @@ async fn stream_map_changes(
             // A send that is within the stream's window does not yield.
             tokio::task::yield_now().await;
         }
+
         tokio::select! {
             changed = position.changed() => if changed.is_err() { return None },
             () = stream.closed() => return None,

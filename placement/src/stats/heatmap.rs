@@ -183,6 +183,7 @@ impl Heatmap {
                 ),
             }
         }
+
         while self.columns.len() > MAX_FINE_COLUMNS + MAX_COARSE_COLUMNS
             || self.key_bytes() > MAX_KEY_BYTES
         {
@@ -303,6 +304,7 @@ fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
             .collect();
         let (_, limit, _) = pairs.select_nth_unstable_by(excess - 1, f64::total_cmp);
         let limit = *limit;
+
         let mut output: Vec<HeatmapRow> = Vec::with_capacity(rows.len());
         let (mut merged, mut just_merged) = (0, false);
         for row in rows {

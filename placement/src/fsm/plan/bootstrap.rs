@@ -101,6 +101,7 @@ pub(super) fn plan(
     if !is_member(state, on) {
         return Err(PlanError::NoSuchStore(on));
     }
+
     let replica = Replica {
         id: ReplicaId(ids.allocate()),
         store: on,
@@ -109,6 +110,9 @@ pub(super) fn plan(
     let Some(previous) = state.operators.on_range(range) else {
         return Ok(vec![OperatorStep::CreateFirst { replica }]);
     };
+
+    // The previous store may have created the range unnoticed. Wait until it has left for good, and
+    // then use a later generation, so that its range can never replace this one.
     let Some(previous_target) = bootstrap_target(previous)
         .filter(|previous_target| !is_member(state, previous_target.store))
     else {

@@ -131,6 +131,7 @@ fn merge(
     into: RangeId,
     ids: &mut dyn IdAllocator,
 ) -> Result<Vec<OperatorStep>, PlanError> {
+    // The operator locks both ranges, so that the neighbor's replicas stay where they are.
     if let Some(busy) = state.operators.on_range(into) {
         return Err(PlanError::RangeBusy(into, busy.id));
     }
@@ -141,12 +142,15 @@ fn merge(
             range.id
         )));
     };
+
     if state.rules.has_bound_in(&joined) {
         return Err(conflict(format!(
             "ranges {into} and {} cannot be merged across the bound of a placement rule",
             range.id
         )));
     }
+
+    // Each store merges its two replicas locally, so they must pair up one to one.
     for descriptor in [left, range] {
         if descriptor.is_joint() || descriptor.voters().count() != descriptor.replicas.len() {
             let id = descriptor.id;
@@ -161,6 +165,9 @@ fn merge(
             range.id
         )));
     }
+
+    // Plan each move on the result of the previous one, because a voter change names the voters
+    // that it starts from.
     let mut projected = range.clone();
     let mut steps = Vec::new();
     let targets = left.replicas.iter().map(|replica| replica.store);
@@ -176,6 +183,7 @@ fn merge(
             .extend(move_steps.iter().find_map(created_voter));
         steps.extend(move_steps);
     }
+
     steps.push(OperatorStep::Merge {
         bounds: range.epoch.bounds,
     });
@@ -225,12 +233,14 @@ fn add_learner_steps(
             rule.name, range.id
         )));
     }
+
     if range.replica_on(to).is_some() {
         return Err(conflict(format!(
             "range {} already has a replica on store {to}",
             range.id
         )));
     }
+
     let replica = Replica {
         id: ReplicaId(ids.allocate()),
         store: to,

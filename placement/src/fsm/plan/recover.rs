@@ -28,6 +28,7 @@ pub(super) fn plan(
         None if recovery.span.is_system() && state.is_system_range_missing() => &unknown,
         None => return Err(PlanError::NoSuchRange(range)),
     };
+
     let mut holders = descriptor.replicas.iter().map(|replica| replica.store);
     if recovery.span.is_system()
         && !descriptor.replicas.is_empty()
@@ -44,6 +45,9 @@ pub(super) fn plan(
             recovery.survivor.id
         )));
     }
+
+    // A superseded recovery may have been executed, so the new generation must exceed its epoch
+    // too.
     let mut max_epoch = descriptor.epoch.max(recovery.max_epoch);
     if let Some(previous) = state.operators.on_range(range)
         && let Some((store, epoch)) = previous.chosen_survivor()
@@ -58,6 +62,7 @@ pub(super) fn plan(
             "the sequencer has no revisions left for another recovery".to_owned(),
         ));
     }
+
     let to = Replica {
         id: ReplicaId(ids.allocate()),
         store: recovery.survivor.store,

@@ -30,10 +30,12 @@ pub(super) fn apply_operator(
             _ => return None,
         }
     }
+
     range.replicas.sort_unstable_by_key(|replica| replica.id);
     if range.replicas != before.replicas {
         range.epoch.membership += 1;
     }
+
     // A removed leader transfers leadership to a remaining voter.
     let voters = || {
         range

@@ -205,6 +205,7 @@ impl DryRun {
             controller.on_operator_finished(&operator, &status, self.sim.now());
             return;
         }
+
         let mut change = PlannedChange {
             round,
             scheduler: intent.source,

@@ -101,6 +101,7 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
         {
             violations.insert(Violation::PlacementRule(range.id));
         }
+
         let zones = zones_by_rule
             .entry(view.rule(range).map(|rule| &rule.name))
             .or_insert_with(|| allowed_zones(range, view));
@@ -114,6 +115,7 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
             violations.insert(Violation::SharedZone(range.id));
         }
     }
+
     for (store, report) in view.reports.stores() {
         let capacity = report.capacity;
         if super::is_up(store, view)
@@ -123,6 +125,7 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
             violations.insert(Violation::DiskNearlyFull(store));
         }
     }
+
     let (stores, wanted) = (
         view.state.target_voters(None),
         usize::from(view.state.settings.replication_factor),

@@ -88,6 +88,7 @@ pub(super) fn apply(
     if scenario.add_stores > MAX_ADDED_STORES {
         return Err(Error::TooManyStores);
     }
+
     let deletes = scenario
         .delete_rules
         .iter()
@@ -104,9 +105,11 @@ pub(super) fn apply(
             result?;
         }
     }
+
     for number in 1..=scenario.add_stores {
         add_store(number, &scenario.labels, sim)?;
     }
+
     let mut rejected = Vec::new();
     for store in &scenario.remove_stores {
         let problems = remove_store(*store, sim)?;
@@ -115,6 +118,7 @@ pub(super) fn apply(
             rejected.push(RejectedRemoval { store, problems });
         }
     }
+
     let mut failing = BTreeSet::new();
     for target in &scenario.fail {
         failing.extend(matching_stores(target, sim)?);
@@ -169,6 +173,7 @@ fn add_store(
         http_address: "nowhere:0".to_owned(),
         labels: labels.clone(),
     };
+
     let command = Command::RegisterStore {
         store: register,
         now_ms: 0,

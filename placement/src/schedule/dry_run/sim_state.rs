@@ -229,6 +229,7 @@ impl SimState {
                 }
             })
             .collect();
+
         ReplicaReport {
             replica,
             descriptor: range.clone(),
