@@ -40,6 +40,16 @@ pub struct Load {
 }
 
 impl Load {
+    /// Returns the load with every rate multiplied by `factor`.
+    pub fn scaled(&self, factor: f64) -> Self {
+        Self {
+            reads: self.reads * factor,
+            writes: self.writes * factor,
+            read_bytes: self.read_bytes * factor,
+            written_bytes: self.written_bytes * factor,
+        }
+    }
+
     /// Returns the number of reads and writes per second.
     pub fn operations(&self) -> f64 {
         self.reads + self.writes

@@ -146,6 +146,12 @@ impl Descriptor {
             .filter(|replica| replica.role != Role::Learner)
     }
 
+    /// Returns the voters, except those that a joint configuration is removing.
+    pub fn staying_voters(&self) -> impl Iterator<Item = &Replica> + Clone {
+        let replicas = self.replicas.iter();
+        replicas.filter(|replica| replica.role == Role::Voter)
+    }
+
     /// Returns true if the range is in a joint configuration that removes a voter.
     pub fn is_joint(&self) -> bool {
         self.replicas

@@ -59,7 +59,7 @@ impl RangeLoads {
         match self.entries.get(&range) {
             // The range was split. Its end key is the start key of the right half.
             Some(entry) if entry.bounds < bounds && is_before(span.end(), &entry.end) => {
-                let half = half(&entry.load);
+                let half = entry.load.scaled(0.5);
                 if self.pending_splits.len() >= MAX_PENDING_SPLITS {
                     self.pending_splits.clear();
                 }
@@ -102,15 +102,6 @@ impl RangeLoads {
 /// space.
 fn is_before(one: &Bytes, other: &Bytes) -> bool {
     !one.is_empty() && (other.is_empty() || one < other)
-}
-
-fn half(load: &Load) -> Load {
-    Load {
-        reads: load.reads / 2.0,
-        writes: load.writes / 2.0,
-        read_bytes: load.read_bytes / 2.0,
-        written_bytes: load.written_bytes / 2.0,
-    }
 }
 
 #[cfg(test)]

@@ -142,14 +142,8 @@ impl StoreReports {
         for removed in &heartbeat.removed_replicas {
             store.replicas.remove(removed);
         }
-        store.replicas.extend(
-            heartbeat
-                .replicas
-                .iter()
-                .map(|report| (report.replica, report.clone())),
-        );
-
         for report in &heartbeat.replicas {
+            store.replicas.insert(report.replica, report.clone());
             self.loads.update(report);
         }
 
@@ -182,10 +176,9 @@ impl StoreReports {
         }
 
         for (range, claim) in claims {
-            effects.leader_changes.extend(
-                self.update_leader(range, heartbeat.store, claim)
-                    .then_some(range),
-            );
+            if self.update_leader(range, heartbeat.store, claim) {
+                effects.leader_changes.push(range);
+            }
             self.update_leaderless(range, heartbeat.full, now);
         }
 
@@ -287,11 +280,8 @@ impl StoreReports {
     fn update_unreachable(&mut self, report: &ReplicaReport, now: Millis) {
         let range = report.descriptor.id;
         let leader = self.leader(range).map(|leader| leader.replica);
-        let Some(stats) = report
-            .leader_stats
-            .as_ref()
-            .filter(|_| leader == Some(report.replica))
-        else {
+        let stats = report.leader_stats.as_ref();
+        let Some(stats) = stats.filter(|_| leader == Some(report.replica)) else {
             return;
         };
         let previous = self.unreachable_since.remove(&range).unwrap_or_default();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
-use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::range::Descriptor;
 
 use super::view::{ClusterView, StoreHealth};
 use crate::fsm::rules::{Rule, Rules};
@@ -91,10 +91,7 @@ impl<'a> RuleStatus<'a> {
     }
 
     fn check_range(&mut self, range: &Descriptor, needs_split: bool, view: &ClusterView<'_>) {
-        let voters = range
-            .replicas
-            .iter()
-            .filter(|replica| replica.role == Role::Voter);
+        let voters = range.staying_voters();
         let voters: Vec<_> = voters
             .filter_map(|voter| view.state.stores.get(&voter.store))
             .collect();

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashSet};
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
-use holdfast_common::types::range::{Descriptor, Replica, Role};
+use holdfast_common::types::range::{Descriptor, Replica};
 
 use super::reports::{RangeLeader, StoreReports};
 use super::sequencer;
@@ -103,8 +103,6 @@ impl<'a> ClusterView<'a> {
         now: Millis,
         leader_since: Millis,
     ) -> Self {
-        let (busy, replica_counts, move_counts) =
-            (OnceCell::new(), OnceCell::new(), OnceCell::new());
         Self {
             state,
             reports,
@@ -112,9 +110,9 @@ impl<'a> ClusterView<'a> {
             leader_since,
             backed_off: HashSet::new(),
             penalized: HashSet::new(),
-            busy,
-            replica_counts,
-            move_counts,
+            busy: OnceCell::new(),
+            replica_counts: OnceCell::new(),
+            move_counts: OnceCell::new(),
         }
     }
 
@@ -159,21 +157,14 @@ impl<'a> ClusterView<'a> {
 
     /// Returns the liveness of a store.
     pub fn store_health(&self, store: StoreId) -> StoreHealth {
-        let (settings, heartbeat_age) = (&self.state.settings, self.heartbeat_age(store));
-        match heartbeat_age {
-            _ if !self
-                .state
-                .stores
-                .get(&store)
-                .is_some_and(StoreRecord::is_alive) =>
-            {
-                StoreHealth::Down
-            }
-            _ if heartbeat_age >= settings.store_down_after_ms => StoreHealth::Down,
-            _ if self.is_unresponsive(store) => StoreHealth::Suspect,
-            // This member has no report from the store yet, but the store may be up.
-            _ if self.reports.store(store).is_none() => StoreHealth::Suspect,
-            _ => StoreHealth::Up,
+        let record = self.state.stores.get(&store);
+        let is_overdue = self.heartbeat_age(store) >= self.state.settings.store_down_after_ms;
+        if is_overdue || !record.is_some_and(StoreRecord::is_alive) {
+            StoreHealth::Down
+        } else if self.is_unresponsive(store) || self.reports.store(store).is_none() {
+            StoreHealth::Suspect
+        } else {
+            StoreHealth::Up
         }
     }
 
@@ -214,6 +205,12 @@ impl<'a> ClusterView<'a> {
         self.reports.progress(range, replica)
     }
 
+    /// Returns true if the leader reaches a replica, and it lags by at most `max_lag` log entries.
+    pub fn is_caught_up(&self, range: RangeId, replica: ReplicaId, max_lag: u64) -> bool {
+        let progress = self.progress(range, replica).filter(|peer| peer.live);
+        progress.is_some_and(|peer| peer.lag_entries.is_some_and(|lag| lag <= max_lag))
+    }
+
     /// Returns for how many milliseconds a range's leader has been unable to reach a peer. The
     /// peer's store may be up but partitioned from the others.
     pub fn unreachable_for(&self, range: RangeId, replica: ReplicaId) -> Millis {
@@ -241,14 +238,8 @@ impl<'a> ClusterView<'a> {
 
     /// Returns true if an operator is running on a range.
     pub fn has_operator(&self, range: RangeId) -> bool {
-        let running = || {
-            self.state
-                .operators
-                .running()
-                .flat_map(Operator::ranges)
-                .collect()
-        };
-        self.busy.get_or_init(running).contains(&range)
+        let ranges = self.state.operators.running().flat_map(Operator::ranges);
+        self.busy.get_or_init(|| ranges.collect()).contains(&range)
     }
 
     /// Returns the operator that is running on a range. Takes constant time if there is none.
@@ -288,12 +279,8 @@ impl<'a> ClusterView<'a> {
     /// Returns the number of running operators that move data to or from a store.
     pub fn move_count(&self, store: StoreId) -> usize {
         let moving = self.move_counts.get_or_init(|| {
-            count_by_store(
-                self.state
-                    .operators
-                    .running()
-                    .flat_map(Operator::affected_stores),
-            )
+            let running = self.state.operators.running();
+            count_by_store(running.flat_map(Operator::affected_stores))
         });
         moving.get(&store).copied().unwrap_or(0)
     }
@@ -324,18 +311,24 @@ impl<'a> ClusterView<'a> {
             && self.state.rules.allows(&range.span, store)
     }
 
+    /// Returns the approximate size of a range with its history, in bytes, or 0 if it is unknown.
+    pub fn replica_bytes(&self, range: RangeId) -> u64 {
+        let stats = self.reports.leader_stats(range);
+        stats.map_or(0, |stats| stats.replica_bytes())
+    }
+
     /// Returns true if a store has enough free space for a replica of a range, with headroom.
     pub(super) fn has_space_for(&self, store: StoreId, range: RangeId) -> bool {
+        self.can_store(store, self.replica_bytes(range).saturating_mul(2))
+    }
+
+    /// Returns true if a store can take `bytes` and keep its reserve of free space.
+    pub(crate) fn can_store(&self, store: StoreId, bytes: u64) -> bool {
         let Some(report) = self.reports.store(store) else {
             return false;
         };
-        let size = self
-            .reports
-            .leader_stats(range)
-            .map_or(0, |stats| stats.replica_bytes());
         let reserve = report.capacity.total / FREE_SPACE_DIVISOR;
-        report.capacity.total == 0
-            || report.capacity.available > reserve.saturating_add(size.saturating_mul(2))
+        report.capacity.total == 0 || report.capacity.available > reserve.saturating_add(bytes)
     }
 
     /// Returns true if a store reports no free space. Such a store rejects puts and new replicas.
@@ -435,10 +428,7 @@ impl<'a> ClusterView<'a> {
     }
 
     fn count_voters(&self, range: &Descriptor) -> (usize, usize) {
-        let voters = range
-            .replicas
-            .iter()
-            .filter(|replica| replica.role == Role::Voter);
+        let voters = range.staying_voters();
         let down = voters
             .clone()
             .filter(|voter| self.is_voter_down(range.id, voter));

@@ -34,9 +34,10 @@ use crate::execution::{self, OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
 use crate::metrics;
-use crate::operator::{Operator, OperatorStatus};
-use crate::schedule::controller::{ReviewedProposal, SchedulerPass};
-use crate::schedule::{decision, interval, store_load};
+use crate::operator::{Operator, OperatorIntent, OperatorStatus};
+use crate::schedule::controller::SchedulerPass;
+use crate::schedule::decision::DecisionOutcome;
+use crate::schedule::{interval, store_load};
 
 /// Interval between passes when nothing wakes the loop.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
@@ -164,7 +165,7 @@ async fn coordinate(member: &Arc<Member>) {
             _ = ticks.tick() => {}
         }
 
-        let store_down_after_ms = member.group.shared().state().settings.store_down_after_ms;
+        let store_down_after_ms = member.state().settings.store_down_after_ms;
         if is_long_pause(wait_started.elapsed(), store_down_after_ms) {
             return;
         }
@@ -238,7 +239,7 @@ fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
 
 fn reconcile_reports(member: &Member, leader: &LeaderState) {
     leader.mark_dirty(member.with_view(leader, replica_checker::reports_filling_holes));
-    let state = member.group.shared().state();
+    let state = member.state();
     let mut reports = leader.reports();
     reports
         .routers
@@ -304,12 +305,10 @@ fn check_operators(
     view: &ClusterView<'_>,
 ) -> Vec<(Operator, OperatorProgress)> {
     let mut scheduling = leader.scheduling();
-    scheduling.step_started.retain(|id, _| {
-        view.state
-            .operators
-            .get(*id)
-            .is_some_and(|operator| operator.current_step().is_some())
-    });
+    let is_running = |id: &OperatorId| view.state.operators.get_running(*id).is_some();
+    scheduling.step_started.retain(|id, _| is_running(id));
+    scheduling.sent_steps.retain(|id, _| is_running(id));
+
     let mut statuses = Vec::new();
     for operator in view.state.operators.running() {
         let since = scheduling
@@ -337,14 +336,9 @@ async fn apply_step_status(
     match step_status {
         OperatorProgress::Wait => Ok(()),
         OperatorProgress::Advance => {
-            member
-                .group
-                .propose(&Command::AdvanceOperator {
-                    id,
-                    step: operator.current,
-                    now_ms,
-                })
-                .await?;
+            let step = operator.current;
+            let command = Command::AdvanceOperator { id, step, now_ms };
+            member.group.propose(&command).await?;
             failpoint::reached(failpoint::CrashPoint::OperatorAdvanced);
             if operator.current + 1 == operator.steps.len() {
                 on_operator_ended(member, leader, operator, &OperatorStatus::Done);
@@ -438,14 +432,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
     let proposals = pass.reviewed;
     metrics::work_done("schedule", scans.busy);
 
-    let is_idle = member
-        .group
-        .shared()
-        .state()
-        .operators
-        .running()
-        .next()
-        .is_none();
+    let is_idle = member.state().operators.running_len() == 0;
     let schedule_interval = interval::next_interval(scans.busy, is_idle && proposals.is_empty());
 
     for store in member.with_view(leader, removable_stores) {
@@ -458,37 +445,28 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         }
     }
 
-    for ReviewedProposal {
-        scheduler,
-        proposal,
-        result,
-    } in proposals
-    {
-        let command = result.map(|intent| Command::StartOperator {
-            intent,
-            now_ms: clock::wall_ms(),
-        });
-        let result = match command {
-            Ok(command) => match member.group.propose(&command).await? {
-                PlacementResult::Started(Ok(id)) => {
-                    failpoint::reached(failpoint::CrashPoint::OperatorStarted);
-                    decision::DecisionOutcome::Started(id)
-                }
-                PlacementResult::Started(Err(error)) => {
-                    decision::DecisionOutcome::Rejected(error.to_string())
-                }
-                other => decision::DecisionOutcome::Rejected(format!(
-                    "unexpected command result: {other:?}"
-                )),
-            },
-            Err(reason) => decision::DecisionOutcome::Rejected(reason),
+    for reviewed in proposals {
+        let outcome = match reviewed.result {
+            Ok(intent) => start_operator(member, intent).await?,
+            Err(reason) => DecisionOutcome::Rejected(reason),
         };
-        leader
-            .scheduling()
-            .decisions
-            .record(scheduler, proposal, result, clock::wall_ms());
+        let (decisions, now_ms) = (&mut leader.scheduling().decisions, clock::wall_ms());
+        decisions.record(reviewed.scheduler, reviewed.proposal, outcome, now_ms);
     }
     Ok(schedule_interval)
+}
+
+async fn start_operator(member: &Member, intent: OperatorIntent) -> Result<DecisionOutcome, Error> {
+    let now_ms = clock::wall_ms();
+    let command = Command::StartOperator { intent, now_ms };
+    Ok(match member.group.propose(&command).await? {
+        PlacementResult::Started(Ok(id)) => {
+            failpoint::reached(failpoint::CrashPoint::OperatorStarted);
+            DecisionOutcome::Started(id)
+        }
+        PlacementResult::Started(Err(error)) => DecisionOutcome::Rejected(error.to_string()),
+        other => DecisionOutcome::Rejected(format!("unexpected command result: {other:?}")),
+    })
 }
 
 /// Returns the decommissioning or lost stores that can be removed: the map has no replica on them,
@@ -515,13 +493,6 @@ fn removable_stores(view: &ClusterView<'_>) -> Vec<StoreId> {
 fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
     let due: Vec<(OperatorId, usize, String, StoreId, Step)> = member.with_view(leader, |view| {
         let mut scheduling = leader.scheduling();
-        scheduling.sent_steps.retain(|id, _| {
-            view.state
-                .operators
-                .get(*id)
-                .is_some_and(|operator| operator.current_step().is_some())
-        });
-
         let mut due = Vec::new();
         for operator in view.state.operators.running() {
             // The address may now belong to another store, which would execute such a step as its
@@ -536,18 +507,13 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
             if view.reports.store(store).is_none() {
                 continue;
             }
-            let Some(address) = view
-                .state
-                .stores
-                .get(&store)
-                .map(|store| store.rpc_address.clone())
-            else {
+            let Some(record) = view.state.stores.get(&store) else {
                 continue;
             };
-            if scheduling.sent_steps.get(&operator.id) != Some(&(store, step.clone())) {
-                scheduling
-                    .sent_steps
-                    .insert(operator.id, (store, step.clone()));
+
+            let sent = (store, step.clone());
+            if scheduling.sent_steps.insert(operator.id, sent.clone()) != Some(sent) {
+                let address = record.rpc_address.clone();
                 due.push((operator.id, operator.current, address, store, step));
             }
         }
@@ -558,13 +524,7 @@ fn dispatch_steps(member: &Arc<Member>, leader: &Arc<LeaderState>) {
         let (member, leader) = (member.clone(), leader.clone());
         tokio::spawn(async move {
             tokio::select! {
-                () = execute_step(
-                    &member,
-                    &leader,
-                    (id, current),
-                    (store, address.as_str()),
-                    &step,
-                ) => {}
+                () = execute_step(&member, &leader, (id, current), (store, &address), &step) => {}
                 () = leader.ended() => {}
             }
         });
@@ -625,10 +585,9 @@ async fn on_step_rejected(
     store: StoreId,
     reason: String,
 ) {
-    let operator = member.group.shared().state().operators.get(id).cloned();
-    let Some(operator) = operator
-        .filter(|operator| operator.current_step().is_some() && operator.current == current)
-    else {
+    // A late rejection must not end an operator that has advanced since.
+    let operator = member.state().operators.get_running(id).cloned();
+    let Some(operator) = operator.filter(|operator| operator.current == current) else {
         return;
     };
     let step = operator.current_step().map_or("", |action| action.name());

@@ -199,7 +199,7 @@ impl LeaderState {
         heartbeat: StoreHeartbeat,
     ) -> StoreHeartbeatResponse {
         let heartbeat = self.heartbeat_chunks.lock().assemble(heartbeat);
-        let state = member.group.shared().state();
+        let state = member.state();
         let (now, mut reports) = (member.now(), self.reports.lock());
         let accepted = reports.apply_heartbeat(&heartbeat, now);
 
@@ -258,7 +258,7 @@ impl LeaderState {
 
     /// Records a store's report of whether its disk is slow.
     pub fn handle_disk_status(&self, member: &Member, status: SlowDiskReport) {
-        let state = member.group.shared().state();
+        let state = member.state();
         if state.present_stores().any(|store| store.id == status.store) {
             self.reports.lock().record_slow_disk(status, member.now());
             self.wake();
@@ -267,21 +267,15 @@ impl LeaderState {
 
     /// Records a store's report of the ranges whose replicas have diverged.
     pub fn handle_consistency_report(&self, member: &Member, divergence: DivergenceReport) {
-        let state = member.group.shared().state();
+        let state = member.state();
         if !state
             .present_stores()
             .any(|store| store.id == divergence.store)
         {
             return;
         }
-        let (store, ranges) = (
-            divergence.store,
-            divergence
-                .diverged
-                .iter()
-                .map(|report| report.range.0)
-                .collect::<Vec<_>>(),
-        );
+        let store = divergence.store;
+        let ranges: Vec<_> = divergence.diverged.iter().map(|it| it.range.0).collect();
         if !self.reports.lock().record_divergence(divergence) {
             return;
         }
@@ -300,15 +294,8 @@ impl LeaderState {
         let due = running.filter_map(|operator| next_command(operator, view));
         let planned = due.filter(|(to, _)| *to == store).map(|(_, step)| step);
         let scheduling = self.scheduling.lock();
-        planned
-            .chain(
-                scheduling
-                    .replica_checker
-                    .pending_steps(store)
-                    .iter()
-                    .cloned(),
-            )
-            .collect()
+        let repairs = scheduling.replica_checker.pending_steps(store);
+        planned.chain(repairs.iter().cloned()).collect()
     }
 
     /// Takes the set of replicas whose reports may be newer than the range map.

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::leader_state::LeaderState;
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::view::{ClusterView, Millis};
+use crate::fsm::state::ClusterState;
 use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap;
 use crate::membership::raft_group::{PlacementGroup, replica_id};
@@ -75,6 +76,11 @@ impl Member {
             started_at: clock::now(),
             leader_state: RwLock::default(),
         }
+    }
+
+    /// Read-locks the applied state. Hold the guard briefly, because it blocks apply.
+    pub fn state(&self) -> impl std::ops::Deref<Target = ClusterState> + '_ {
+        self.group.shared().state()
     }
 
     /// Returns true if this member is the only voter. Only the stores can then reveal a rollback of
@@ -141,7 +147,7 @@ impl Member {
                 .checked_sub(matched.map_or(0, |matched| matched.index))
         };
 
-        let state = self.group.shared().state();
+        let state = self.state();
         let admitted = state.members.iter().filter_map(|(id, member)| {
             let problem = match replica_id(id) {
                 id if !responsive.contains(&id) => "is unreachable",
@@ -243,13 +249,9 @@ impl Member {
         leader_state: &LeaderState,
         f: impl FnOnce(&ClusterView<'_>) -> T,
     ) -> T {
-        let state = self.group.shared().state();
+        let state = self.state();
         let reports = leader_state.reports();
-        f(&ClusterView::new(
-            &state,
-            &reports,
-            self.now(),
-            leader_state.since,
-        ))
+        let view = ClusterView::new(&state, &reports, self.now(), leader_state.since);
+        f(&view)
     }
 }

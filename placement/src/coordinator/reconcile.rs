@@ -89,7 +89,7 @@ fn next_change(
 /// Starts the next membership change, if one is needed and none is in flight.
 pub fn reconcile(member: &Arc<Member>, in_flight: &ConfChangeInFlight) {
     let members: BTreeMap<ReplicaId, bool> = {
-        let state = member.group.shared().state();
+        let state = member.state();
         let members = state.members.iter();
         members
             .map(|(id, member)| (replica_id(id), member.is_running))

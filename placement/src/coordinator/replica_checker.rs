@@ -53,17 +53,11 @@ impl ReplicaChecker {
     pub fn check(&mut self, view: &ClusterView<'_>) {
         let mut anomalies = Vec::new();
         for (store, report) in view.reports.stores() {
-            let orphans = report
-                .replicas
-                .values()
-                .filter(|replica| is_orphan(replica, report, view));
-            anomalies.extend(orphans.map(|orphan| {
-                (
-                    Anomaly::Orphan(orphan.replica),
-                    store,
-                    destroy_step(orphan, view),
-                )
-            }));
+            let replicas = report.replicas.values();
+            for orphan in replicas.filter(|replica| is_orphan(replica, report, view)) {
+                let step = destroy_step(orphan, view);
+                anomalies.push((Anomaly::Orphan(orphan.replica), store, step));
+            }
         }
         for range in view.state.map.iter_with_system() {
             anomalies.extend(create_missing_replicas(range, view));
@@ -190,15 +184,11 @@ fn is_abandoned(report: &ReplicaReport, view: &ClusterView<'_>) -> bool {
 }
 
 fn destroy_step(orphan: &ReplicaReport, view: &ClusterView<'_>) -> Step {
+    let (range, replica) = (orphan.descriptor.id, orphan.replica);
     if is_abandoned(orphan, view) {
-        return Step::Fence {
-            range: orphan.descriptor.id,
-            replica: orphan.replica,
-        };
-    }
-    Step::DestroyReplica {
-        range: orphan.descriptor.id,
-        replica: orphan.replica,
+        Step::Fence { range, replica }
+    } else {
+        Step::DestroyReplica { range, replica }
     }
 }
 

@@ -30,10 +30,7 @@ pub(super) fn transfer_allowance(
         return Duration::ZERO;
     };
     let settings = &view.state.settings;
-    let size = view
-        .reports
-        .leader_stats(range)
-        .map_or(0, |stats| stats.replica_bytes());
+    let size = view.replica_bytes(range);
     let bytes = size.saturating_mul(settings.max_operators_per_store.into());
     Duration::from_secs(bytes / settings.move_bytes_per_second.max(1))
 }
@@ -43,6 +40,7 @@ pub(super) fn is_done(step: &OperatorStep, range: RangeId, view: &ClusterView<'_
     let descriptor = view.state.map.get(range);
     let member = |id| descriptor.and_then(|descriptor| descriptor.replica(id));
     let is_voter = |id| member(id).is_some_and(|replica| replica.role == Role::Voter);
+
     match step {
         OperatorStep::CreateFirst { .. } => descriptor.is_some(),
         OperatorStep::CreateReplica { replica } => {
@@ -50,7 +48,7 @@ pub(super) fn is_done(step: &OperatorStep, range: RangeId, view: &ClusterView<'_
         }
         OperatorStep::AddLearner { replica } => member(replica.id).is_some(),
         OperatorStep::CatchUp { replica } => {
-            is_voter(replica.id) || is_caught_up(range, replica.id, view)
+            is_voter(replica.id) || view.is_caught_up(range, replica.id, MAX_PROMOTION_LAG)
         }
         OperatorStep::ChangeVoters(change) => {
             change.promote.iter().all(|id| is_voter(*id))
@@ -60,6 +58,7 @@ pub(super) fn is_done(step: &OperatorStep, range: RangeId, view: &ClusterView<'_
         OperatorStep::TransferLeader { to } => view
             .leader(range)
             .is_some_and(|leader| leader.replica == to.id),
+        // The halves are reported separately. Waiting for both leaves no hole in the map.
         OperatorStep::Split { bounds, right, .. } => {
             descriptor.is_some_and(|left| left.epoch.bounds > *bounds)
                 && view.state.map.get(*right).is_some()
@@ -86,28 +85,19 @@ pub(super) fn is_done(step: &OperatorStep, range: RangeId, view: &ClusterView<'_
 pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(StoreId, Step)> {
     let range = operator.range();
     let to_leader = |step| view.leader(range).map(|leader| (leader.store, step));
+
     match operator.current_step()? {
-        OperatorStep::CreateFirst { replica } if range == SYSTEM_RANGE => Some((
-            replica.store,
-            Step::CreateSystem {
-                range,
-                replica: replica.id,
-            },
-        )),
-        OperatorStep::CreateFirst { replica } => Some((
-            replica.store,
-            Step::CreateFirst {
-                range,
-                replica: replica.id,
-            },
-        )),
-        OperatorStep::CreateReplica { replica } => Some((
-            replica.store,
-            Step::CreateReplica {
-                range,
-                replica: replica.id,
-            },
-        )),
+        OperatorStep::CreateFirst { replica } => {
+            let (store, replica) = (replica.store, replica.id);
+            match range {
+                SYSTEM_RANGE => Some((store, Step::CreateSystem { range, replica })),
+                _ => Some((store, Step::CreateFirst { range, replica })),
+            }
+        }
+        OperatorStep::CreateReplica { replica } => {
+            let (store, replica) = (replica.store, replica.id);
+            Some((store, Step::CreateReplica { range, replica }))
+        }
         OperatorStep::AddLearner { replica } => to_leader(Step::AddLearner {
             range,
             replica: *replica,
@@ -130,24 +120,18 @@ pub fn next_command(operator: &Operator, view: &ClusterView<'_>) -> Option<(Stor
                 replicas,
             })
         }
-        OperatorStep::DestroyReplica { replica } => Some((
-            replica.store,
-            Step::DestroyReplica {
-                range,
-                replica: replica.id,
-            },
-        )),
+        OperatorStep::DestroyReplica { replica } => {
+            let (store, replica) = (replica.store, replica.id);
+            Some((store, Step::DestroyReplica { range, replica }))
+        }
         OperatorStep::Merge { bounds } => to_leader(Step::Merge {
             range,
             bounds: *bounds,
         }),
-        OperatorStep::Recover { store, request } => Some((
-            *store,
-            Step::Recover {
-                range,
-                request: request.clone(),
-            },
-        )),
+        OperatorStep::Recover { store, request } => {
+            let request = request.clone();
+            Some((*store, Step::Recover { range, request }))
+        }
     }
 }
 
@@ -205,6 +189,7 @@ pub(super) fn failure_reason(
         OperatorStep::CreateReplica { replica }
         | OperatorStep::AddLearner { replica }
         | OperatorStep::CatchUp { replica }
+        | OperatorStep::TransferLeader { to: replica }
             if view.store_health(replica.store) == StoreHealth::Down =>
         {
             Some(format!("store {} is down", replica.store))
@@ -222,9 +207,6 @@ pub(super) fn failure_reason(
             if view.is_full(replica.store) =>
         {
             Some(format!("the disk of store {} is full", replica.store))
-        }
-        OperatorStep::TransferLeader { to } if view.store_health(to.store) == StoreHealth::Down => {
-            Some(format!("store {} is down", to.store))
         }
         OperatorStep::Split { bounds, right, .. } => {
             split_failure_reason(range, *bounds, *right, view)
@@ -281,14 +263,8 @@ pub fn change_voters_command(
         let change = change.clone();
         return Some((leader.store, Step::ChangeVoters { range, change }));
     }
-    let successor = pick_successor(view.state.map.get(range)?, &change.remove, view)?;
-    Some((
-        leader.store,
-        Step::TransferLeader {
-            range,
-            to: successor,
-        },
-    ))
+    let to = pick_successor(view.state.map.get(range)?, &change.remove, view)?;
+    Some((leader.store, Step::TransferLeader { range, to }))
 }
 
 /// Picks the leader for after `leaving` is removed: the remaining voter with the least lag on a
@@ -315,14 +291,4 @@ fn pick_successor(
         )
     };
     healthy.min_by_key(lag).map(|replica| replica.id)
-}
-
-fn is_caught_up(range: RangeId, replica: ReplicaId, view: &ClusterView<'_>) -> bool {
-    let progress = view.progress(range, replica);
-    progress.is_some_and(|progress| {
-        progress.live
-            && progress
-                .lag_entries
-                .is_some_and(|lag| lag <= MAX_PROMOTION_LAG)
-    })
 }

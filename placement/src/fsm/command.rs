@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::access;
 use super::member_slot::MemberSlot;
-use super::plan::{self, IdAllocator, bootstrap};
+use super::plan::{self, bootstrap};
 use super::rollback::ClusterConfig;
 use super::rules::{Rule, RuleError, Rules};
 use super::settings::Settings;
@@ -214,18 +214,13 @@ pub struct StateChanges {
 impl IdCounters {
     /// Returns true if all IDs in `descriptor` have been allocated.
     pub fn are_allocated(&self, descriptor: &Descriptor) -> bool {
-        let ids = descriptor
-            .replicas
-            .iter()
-            .map(|replica| replica.id.0)
-            .chain([descriptor.id.0]);
-        ids.into_iter()
-            .all(|id| (1..self.range_or_replica).contains(&id))
+        let replicas = descriptor.replicas.iter().map(|replica| replica.id.0);
+        let mut ids = replicas.chain([descriptor.id.0]);
+        ids.all(|id| (1..self.range_or_replica).contains(&id))
     }
-}
 
-impl IdAllocator for IdCounters {
-    fn allocate(&mut self) -> u64 {
+    /// Returns a new range or replica ID.
+    pub(super) fn allocate(&mut self) -> u64 {
         self.range_or_replica += 1;
         self.range_or_replica - 1
     }
@@ -435,12 +430,8 @@ impl ClusterState {
     }
 
     fn remove_member(&mut self, name: &str) -> bool {
-        let member_id = self
-            .members
-            .iter()
-            .find(|(_, member)| member.name == name)
-            .map(|(member_id, _)| *member_id);
-        let Some(member_id) = member_id else {
+        let Some((&member_id, _)) = self.members.iter().find(|(_, member)| member.name == name)
+        else {
             return false;
         };
         self.members.remove(&member_id);
@@ -568,16 +559,13 @@ impl ClusterState {
         if self.is_adoptable_store(id) {
             return self.check_name(&store.name, id).map(|()| id);
         }
-        let existing = self.stores.get(&id).filter(|existing| existing.is_alive());
-        let existing = existing
-            .filter(|existing| existing.directory_id == store.directory_id)
-            .ok_or_else(|| {
-                self.unregistered_store_error(id, |existing| {
-                    existing.directory_id == store.directory_id
-                })
-            })?;
-        self.check_name(&store.name, existing.id)?;
-        Ok(existing.id)
+        let is_same = |existing: &StoreRecord| existing.directory_id == store.directory_id;
+        match self.stores.get(&id) {
+            Some(existing) if existing.is_alive() && is_same(existing) => {
+                self.check_name(&store.name, id).map(|()| id)
+            }
+            _ => Err(self.unregistered_store_error(id, is_same)),
+        }
     }
 
     fn allocate_store_id(&mut self, store: &RegisterRequest) -> Result<StoreId, Error> {
@@ -642,13 +630,10 @@ impl ClusterState {
     }
 
     fn update_ranges(&mut self, descriptors: &[Descriptor], changes: &mut StateChanges) {
-        let next = self.next_ids;
-        // Ignore descriptors with unallocated IDs: they are invalid or come from another cluster.
-        for descriptor in descriptors
-            .iter()
-            .filter(|descriptor| next.are_allocated(descriptor))
-        {
-            if !bootstrap::is_expected(self, descriptor) {
+        for descriptor in descriptors {
+            // A descriptor with unallocated IDs is invalid or comes from another cluster.
+            if !self.next_ids.are_allocated(descriptor) || !bootstrap::is_expected(self, descriptor)
+            {
                 continue;
             }
             let update = self.map.update(descriptor);
@@ -675,11 +660,7 @@ impl ClusterState {
         let steps = plan::plan(self, intent.range, &intent.kind, &mut next)?;
 
         // Planning accepts a range that has an operator only if the new one supersedes it.
-        let superseded = self
-            .operators
-            .on_range(intent.range)
-            .map(|previous| previous.id);
-        if let Some(previous) = superseded {
+        if let Some(previous) = self.operators.on_range(intent.range) {
             let reason = match intent.kind {
                 OperatorKind::CreateFirst { .. } => {
                     "target store left the cluster; reassigned to another store"
@@ -687,7 +668,7 @@ impl ClusterState {
                 _ => "superseded by unsafe recovery of the range",
             };
             let status = OperatorStatus::Cancelled(reason.to_owned());
-            self.operators.end(previous, status, now_ms);
+            self.operators.end(previous.id, status, now_ms);
         }
 
         let id = OperatorId(next.operator);

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::command::StateChanges;
-use super::state::ClusterState;
+use super::state::{ClusterState, StoreRecord};
 
 /// Capacity of the ring buffer.
 const MAX_CHANGES: usize = 16_384;
@@ -147,10 +147,7 @@ impl WatchHub {
 
     /// Returns an event with all stores and no ranges. No watcher can resume from its position.
     pub fn store_addresses(&self, state: &ClusterState) -> MapEvent {
-        let stores = state.present_stores().map(|store| StoreRoute {
-            id: store.id,
-            rpc_address: store.rpc_address.clone(),
-        });
+        let stores = state.present_stores().map(store_route);
         let stream = self.ring.lock().version.stream;
         MapEvent {
             version: MapVersion { stream, number: 0 },
@@ -170,20 +167,10 @@ impl WatchHub {
         if from.stream != ring.version.stream || from.number == 0 {
             return Err(PositionLost);
         }
-        let lag = ring
-            .version
-            .number
-            .checked_sub(from.number)
-            .ok_or(PositionLost)?;
-        let retained = ring.changes.len();
-        let lag = usize::try_from(lag)
-            .ok()
-            .filter(|lag| *lag <= retained)
-            .ok_or(PositionLost)?;
-        Ok((
-            ring.changes.iter().skip(retained - lag).copied().collect(),
-            ring.version,
-        ))
+        let lag = ring.version.number.checked_sub(from.number);
+        let first = lag.and_then(|lag| ring.changes.len().checked_sub(lag.try_into().ok()?));
+        let changes = ring.changes.range(first.ok_or(PositionLost)?..);
+        Ok((changes.copied().collect(), ring.version))
     }
 
     /// Returns the events that bring a watcher from `from` to the current state.
@@ -254,6 +241,13 @@ impl MapPage {
     }
 }
 
+fn store_route(store: &StoreRecord) -> StoreRoute {
+    StoreRoute {
+        id: store.id,
+        rpc_address: store.rpc_address.clone(),
+    }
+}
+
 /// Builds one page, or several if there are many ranges. Only the last page advances the watcher's
 /// position.
 fn build_pages(
@@ -265,12 +259,7 @@ fn build_pages(
     state: &ClusterState,
 ) -> Vec<MapPage> {
     let stores = stores.iter().filter_map(|id| state.stores.get(id));
-    let stores = stores
-        .map(|store| StoreRoute {
-            id: store.id,
-            rpc_address: store.rpc_address.clone(),
-        })
-        .collect();
+    let stores = stores.map(store_route).collect();
     let page = |full, stores, ranges: &[RangeId]| MapPage {
         event: MapEvent {
             version: before,

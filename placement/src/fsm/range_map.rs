@@ -21,6 +21,21 @@
 //! The system range (the sequencer) owns no user key, so the map keeps it apart. Lookups by key,
 //! [`RangeMap::iter`] and the counts cover only user ranges.
 //!
+//! # Example
+//! Range 1 splits at `m`, and the new range 2 is later merged back. `v` is the bounds version.
+//!
+//! ```text
+//! report          map afterwards
+//! 1 [a, z) v0     1 [a, z) v0
+//! 2 [m, z) v1     1 [a, z) v0, 2 [m, z) v1    overlap: keys from `m` go to range 2
+//! 1 [a, m) v1     1 [a, m) v1, 2 [m, z) v1
+//! 1 [a, z) v0     unchanged                   a lagging replica: v0 is not newer than v1
+//! 1 [a, z) v3     1 [a, z) v3                 the merge: range 2 starts inside a newer range
+//! 2 [m, z) v2     unchanged                   a late report: `m` has an owner at v3
+//! ```
+//!
+//! If the second and third reports are swapped, `[m, z)` is a hole between them instead.
+//!
 //! [`Epoch::bounds`]: holdfast_common::types::range::Epoch::bounds
 //! [`Epoch::membership`]: holdfast_common::types::range::Epoch::membership
 

@@ -8,18 +8,17 @@
 //! Raft log holds the later entries. The file is replaced by renaming a complete, synced file over
 //! it, so it is never partially written. A file with a bad checksum is rejected as a whole.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_common::env::data_dir;
 use holdfast_common::proto;
 use holdfast_common::proto::raft as wire;
-use holdfast_raft::types::{
-    LogId, Membership, Node, SnapshotMeta, Spool, StoredMembership, checked_membership,
-};
+use holdfast_raft::network::convert;
+use holdfast_raft::types::{SnapshotMeta, Spool, StoredMembership};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -32,9 +31,6 @@ const HEADER_BYTES: usize = 24;
 
 /// Maximum accepted body size. Far more than a map of a million ranges needs.
 const MAX_BODY_BYTES: u64 = 4 << 30;
-
-/// Size of each write to the file.
-const CHUNK_BYTES: usize = 256 * 1024;
 
 const SNAPSHOT_FILE: &str = "SNAPSHOT";
 
@@ -75,20 +71,10 @@ pub struct StateSnapshot {
 impl StateSnapshot {
     /// Creates a snapshot of `state` at the log position in `meta`.
     pub fn new(meta: &SnapshotMeta, state: ClusterState) -> Self {
-        let membership = meta.last_membership.membership();
-        let configs = membership
-            .get_joint_config()
-            .iter()
-            .map(|config| config.iter().copied().collect())
-            .collect();
-        let members = membership
-            .nodes()
-            .map(|(replica, node)| (*replica, node.store))
-            .collect();
         Self {
-            applied: meta.last_log_id.map(to_wire),
-            membership_log_id: meta.last_membership.log_id().map(to_wire),
-            membership: wire::Membership { configs, members },
+            applied: meta.last_log_id.map(convert::log_id),
+            membership_log_id: meta.last_membership.log_id().map(convert::log_id),
+            membership: convert::membership(meta.last_membership.membership()),
             state,
         }
     }
@@ -98,29 +84,12 @@ impl StateSnapshot {
     /// # Errors
     /// Fails if the stored membership is invalid.
     pub fn meta(&self) -> Result<SnapshotMeta, String> {
-        let configs: Vec<BTreeSet<_>> = self
-            .membership
-            .configs
-            .iter()
-            .map(|config| config.iter().copied().collect())
-            .collect();
-        let nodes: BTreeMap<_, _> = self
-            .membership
-            .members
-            .iter()
-            .map(|(id, store)| (*id, Node { store: *store }))
-            .collect();
-        let membership = if configs.is_empty() {
-            Membership::default()
-        } else {
-            checked_membership(configs, nodes).map_err(|error| error.to_string())?
-        };
+        let membership =
+            convert::from_membership(self.membership.clone()).map_err(|error| error.to_string())?;
+        let membership_log_id = self.membership_log_id.map(convert::from_log_id);
         Ok(SnapshotMeta {
-            last_log_id: self.applied.map(from_wire),
-            last_membership: StoredMembership::new(
-                self.membership_log_id.map(from_wire),
-                membership,
-            ),
+            last_log_id: self.applied.map(convert::from_log_id),
+            last_membership: StoredMembership::new(membership_log_id, membership),
         })
     }
 
@@ -146,25 +115,17 @@ impl StateSnapshot {
             reason: reason.to_owned(),
         };
         let mut file = File::open(path).map_err(|source| io_error(path, source))?;
-        let mut header = [0; HEADER_BYTES];
-        file.read_exact(&mut header)
+        let mut header = [[0; 8]; HEADER_BYTES / 8];
+        file.read_exact(header.as_flattened_mut())
             .map_err(|_| corrupt("truncated header"))?;
-        let (magic, rest) = header.split_at(MAGIC.len());
-        let (format, rest) = rest.split_at(1);
-        if magic != MAGIC || format != [FORMAT_VERSION] {
+        let [[magic @ .., format], length, checksum] = header;
+        if magic != *MAGIC || format != FORMAT_VERSION {
             return Err(corrupt(&format!(
                 "not a snapshot of format version {FORMAT_VERSION}"
             )));
         }
 
-        let (length, checksum) = rest.split_at(8);
-        let read_u64 = |bytes: &[u8]| {
-            bytes
-                .try_into()
-                .map(u64::from_le_bytes)
-                .map_err(|_| corrupt("invalid header"))
-        };
-        let (length, checksum) = (read_u64(length)?, read_u64(checksum)?);
+        let (length, checksum) = (u64::from_le_bytes(length), u64::from_le_bytes(checksum));
         if length > MAX_BODY_BYTES {
             return Err(corrupt("body length exceeds the limit"));
         }
@@ -186,7 +147,9 @@ impl StateSnapshot {
 impl Spool for StateSnapshot {
     fn spool(&self, path: &Path) -> io::Result<u64> {
         let encoded = self.encode();
-        write_synced(path, &encoded)?;
+        let mut file = File::create(path)?;
+        file.write_all(&encoded)?;
+        file.sync_all()?;
         Ok(encoded.len() as u64)
     }
 }
@@ -245,35 +208,12 @@ impl SnapshotStore {
         if snapshot.applied < *last_log_id {
             return Ok(());
         }
-        let (path, temporary) = (self.path(), self.dir.join(format!("{SNAPSHOT_FILE}.new")));
-        let replace = || {
-            write_synced(&temporary, &snapshot.encode())?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.dir)?.sync_all()
-        };
-        replace().map_err(|source| io_error(&path, source))?;
+        let encoded = snapshot.encode();
+        data_dir::replace_file(&self.dir, SNAPSHOT_FILE, |file| file.write_all(&encoded))
+            .map_err(|source| io_error(&self.path(), source))?;
         *last_log_id = snapshot.applied;
         Ok(())
     }
-}
-
-fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
-    for chunk in content.chunks(CHUNK_BYTES) {
-        file.write_all(chunk)?;
-    }
-    file.sync_all()
-}
-
-fn to_wire(id: LogId) -> wire::LogId {
-    wire::LogId {
-        term: id.leader_id.term,
-        index: id.index,
-    }
-}
-
-fn from_wire(id: wire::LogId) -> LogId {
-    LogId::new_term_index(id.term, id.index)
 }
 
 fn io_error(path: &Path, source: io::Error) -> Error {
@@ -285,8 +225,11 @@ fn io_error(path: &Path, source: io::Error) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
     use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
     use holdfast_common::types::ids::{ReplicaId, StoreId};
+    use holdfast_raft::types::{LogId, Membership, Node};
 
     use super::*;
     use crate::tests::mock_cluster::MockCluster;

@@ -21,7 +21,7 @@ use crate::operator::Operators;
 /// Invariants, checked by [`ClusterState::validate`]: every ID in use is below its counter; no two
 /// live stores, and no two members, share a name or a data directory; each range has at most one
 /// running operator; and the invariants of the range map.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClusterState {
     /// The cluster ID, or `None` before bootstrap.
     pub cluster: Option<ClusterId>,
@@ -194,28 +194,12 @@ impl StoreRecord {
     }
 }
 
-impl Default for ClusterState {
+impl Default for IdCounters {
     fn default() -> Self {
         Self {
-            cluster: None,
-            members: BTreeMap::new(),
-            removed_members: BTreeSet::new(),
-            stores: BTreeMap::new(),
-            routers: BTreeMap::new(),
-            map: RangeMap::default(),
-            operators: Operators::default(),
-            settings: Settings::default(),
-            rules: Rules::default(),
-            settings_version: 0,
-            access: AccessControl::default(),
-            was_rolled_back: false,
-            backup: None,
-            unfinished_restore: None,
-            next_ids: IdCounters {
-                store: 1,
-                range_or_replica: 1,
-                operator: 1,
-            },
+            store: 1,
+            range_or_replica: 1,
+            operator: 1,
         }
     }
 }
@@ -320,33 +304,22 @@ impl ClusterState {
     }
 
     fn validate_counters(&self) -> Result<(), StateInvariantError> {
-        let check = |is_allocated: bool, description: String| {
-            if is_allocated {
-                Ok(())
-            } else {
-                Err(StateInvariantError::UnallocatedId(description))
-            }
+        let check = |kind: &str, id: u64, next: u64| {
+            let error = || StateInvariantError::UnallocatedId(format!("{kind} {id}"));
+            (id < next).then_some(()).ok_or_else(error)
         };
+
         for id in self.stores.keys() {
-            check(id.0 < self.next_ids.store, format!("store {id}"))?;
+            check("store", id.0, self.next_ids.store)?;
         }
         for range in self.map.iter_with_system() {
-            check(
-                range.id.0 < self.next_ids.range_or_replica,
-                format!("range {}", range.id),
-            )?;
+            check("range", range.id.0, self.next_ids.range_or_replica)?;
             for replica in &range.replicas {
-                check(
-                    replica.id.0 < self.next_ids.range_or_replica,
-                    format!("replica {}", replica.id),
-                )?;
+                check("replica", replica.id.0, self.next_ids.range_or_replica)?;
             }
         }
         for operator in self.operators.running() {
-            check(
-                operator.id.0 < self.next_ids.operator,
-                format!("operator {}", operator.id),
-            )?;
+            check("operator", operator.id.0, self.next_ids.operator)?;
         }
         Ok(())
     }

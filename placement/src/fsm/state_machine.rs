@@ -29,9 +29,10 @@ use super::snapshot::{SnapshotStore, StateSnapshot};
 use super::state::ClusterState;
 
 /// This member's applied state, readable by the whole process.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct SharedState(Arc<SharedStateInner>);
 
+#[derive(Default)]
 struct SharedStateInner {
     applied: RwLock<AppliedData>,
     hub: WatchHub,
@@ -85,26 +86,15 @@ impl PlacementStateMachine {
     /// # Errors
     /// Fails if the snapshot is unreadable or corrupt.
     pub fn open(snapshots: SnapshotStore) -> Result<Self, snapshot::Error> {
-        let mut applied = AppliedData::default();
+        let shared = SharedState::default();
         if let Some(state_snapshot) = snapshots.load()? {
             let to_error = |reason| snapshot::Error::Corrupt {
                 path: snapshots.path(),
                 reason,
             };
             let meta = state_snapshot.meta().map_err(to_error)?;
-            applied = AppliedData {
-                state: state_snapshot.state,
-                last_applied: meta.last_log_id,
-                membership: meta.last_membership,
-            };
+            shared.replace(state_snapshot.state, meta);
         }
-        let addresses = AddressBook::default();
-        addresses.update_from_state(&applied.state.members);
-        let shared = SharedState(Arc::new(SharedStateInner {
-            applied: RwLock::new(applied),
-            hub: WatchHub::default(),
-            addresses,
-        }));
         Ok(Self { shared, snapshots })
     }
 
@@ -123,14 +113,9 @@ impl PlacementStateMachine {
                 let command: Command = proto::decode(&bytes)
                     .map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
                 let result = applied.state.apply(&command, &mut changes);
-                if matches!(
-                    command,
-                    Command::ReserveMembers(_) | Command::AdmitMember(_)
-                ) {
-                    self.shared
-                        .0
-                        .addresses
-                        .update_from_state(&applied.state.members);
+                if let Command::ReserveMembers(_) | Command::AdmitMember(_) = command {
+                    let members = &applied.state.members;
+                    self.shared.addresses().update_from_state(members);
                 }
                 result
             }
@@ -205,15 +190,7 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
         })
         .await?;
 
-        self.shared
-            .0
-            .addresses
-            .update_from_state(&state_snapshot.state.members);
-        *self.shared.0.applied.write() = AppliedData {
-            state: state_snapshot.state,
-            last_applied: meta.last_log_id,
-            membership: meta.last_membership.clone(),
-        };
+        self.shared.replace(state_snapshot.state, meta.clone());
 
         // The changes that the snapshot includes are unknown, so watchers must start over.
         self.shared.0.hub.restart();
@@ -232,6 +209,15 @@ impl RaftStateMachine<TypeConfig> for PlacementStateMachine {
 }
 
 impl SharedState {
+    fn replace(&self, state: ClusterState, meta: SnapshotMeta) {
+        self.0.addresses.update_from_state(&state.members);
+        *self.0.applied.write() = AppliedData {
+            state,
+            last_applied: meta.last_log_id,
+            membership: meta.last_membership,
+        };
+    }
+
     fn to_snapshot(&self) -> StateSnapshot {
         let applied = self.0.applied.read();
         let meta = SnapshotMeta {

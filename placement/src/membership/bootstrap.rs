@@ -228,10 +228,9 @@ impl Bootstrapper<'_> {
         self.publish_status(dir.phase());
 
         // Drop connections whose handshake carried no cluster ID.
-        self.peers
-            .others(&self.config.name)
-            .iter()
-            .for_each(|(_, address)| self.client.disconnect(address));
+        for address in self.other_addresses() {
+            self.client.disconnect(&address);
+        }
         Ok(identity)
     }
 
@@ -287,6 +286,8 @@ impl Bootstrapper<'_> {
             Some(_) => MemberSlot::of(member).member_id(adoption::generation(clock::wall_ms())),
             None => member,
         };
+
+        // Persist the IDs before Raft starts, so that a restart cannot choose others.
         dir.create_log_and_set_phase(JoinPhase::Founding { cluster, member })?;
         tracing::info!(%cluster, adopted = adopted.is_some(), "bootstrapping cluster");
         Ok((cluster, member))
@@ -336,11 +337,12 @@ impl Bootstrapper<'_> {
             "waiting to join the placement group; a new cluster needs one member started with \
              --bootstrap"
         );
+        let others = self.other_addresses();
         let joined = announce(
             self.config,
             self.peers,
             self.client,
-            self.other_addresses(),
+            others,
             dir.nonce(),
             None,
         )
@@ -364,17 +366,13 @@ pub(crate) async fn probe(client: &Client, address: &str) -> Option<MemberStatus
         proto::encode(&ProbeRequest {}),
         clock::now() + PROBE_TIMEOUT,
     );
-    match call.await.map(|body| proto::decode(&body)) {
-        Ok(Ok(status)) => Some(status),
-        Ok(Err(error)) => {
-            tracing::debug!(address, %error, "invalid response to member probe");
-            None
-        }
-        Err(error) => {
-            tracing::debug!(address, %error, "member probe failed");
-            None
-        }
-    }
+    let error = match call.await.map(|body| proto::decode(&body)) {
+        Ok(Ok(status)) => return Some(status),
+        Ok(Err(error)) => format!("invalid response: {error}"),
+        Err(error) => error.to_string(),
+    };
+    tracing::debug!(address, error, "member probe failed");
+    None
 }
 
 /// Sends a join request, retrying until the leader has recorded it.

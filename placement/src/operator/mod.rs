@@ -371,6 +371,11 @@ impl Operators {
             .or_else(|| self.finished().find(|finished| finished.id == id))
     }
 
+    /// Returns an operator if it is running.
+    pub fn get_running(&self, id: OperatorId) -> Option<&Operator> {
+        self.running.get(&id)
+    }
+
     /// Returns the operator running on a range.
     pub fn on_range(&self, range: RangeId) -> Option<&Operator> {
         self.running()

@@ -13,7 +13,7 @@ use crate::fsm::rollback::MAX_SEEN_ID;
 /// Checks that the store has seen no newer state than this member has. Otherwise the heartbeat must
 /// not be processed, so that the store receives no step that was planned from the old state.
 pub(crate) fn check_heartbeat(member: &Member, heartbeat: &StoreHeartbeat) -> Result<(), Error> {
-    let (state, seen) = (member.group.shared().state(), heartbeat.seen);
+    let (state, seen) = (member.state(), heartbeat.seen);
     let registration = state
         .stores
         .get(&heartbeat.store)
@@ -39,13 +39,7 @@ pub(crate) async fn restore_state(
 ) -> Result<(), Error> {
     let leader = member.leader_state()?;
     let RestoreStateRequest { store, ids, config } = request;
-    if !member
-        .group
-        .shared()
-        .state()
-        .live_stores()
-        .any(|live| live.id == store)
-    {
+    if !member.state().live_stores().any(|live| live.id == store) {
         return Err(Error::StateLost(store));
     }
 
@@ -58,18 +52,12 @@ pub(crate) async fn restore_state(
     let forged = || Error::Invalid("the configuration backup has a wrong signature".to_owned());
     let config = config
         .filter(|backup| backup.version.issuer == member.id)
-        .map(|backup| {
-            member
-                .backup_key
-                .verify(&backup)
-                .map(Box::new)
-                .ok_or_else(forged)
-        })
+        .map(|backup| member.backup_key.verify(&backup).ok_or_else(forged))
         .transpose()?;
 
     let command = Command::RestoreState {
         ids,
-        config,
+        config: config.map(Box::new),
         now_ms: clock::wall_ms(),
     };
     if member.group.propose(&command).await? == PlacementResult::Applied(true) {
@@ -85,7 +73,7 @@ pub(crate) async fn restore_state(
 pub(crate) async fn retire_member(member: &Member, id: MemberId) -> Result<(), Error> {
     member.leader_state()?;
     let make_command = || {
-        let state = member.group.shared().state();
+        let state = member.state();
         match state.members.get(&id) {
             Some(retired) if id != member.id => Ok(Command::RemoveMember {
                 name: retired.name.clone(),
@@ -97,7 +85,7 @@ pub(crate) async fn retire_member(member: &Member, id: MemberId) -> Result<(), E
     };
     let result = member.group.propose_serialized(make_command).await;
     // This also covers a retry of a request that succeeded.
-    if member.group.shared().state().removed_members.contains(&id) {
+    if member.state().removed_members.contains(&id) {
         tracing::warn!(member = %id, "removed a placement member whose disk was rolled back");
         return Ok(());
     }

@@ -19,6 +19,7 @@ use holdfast_common::types::range::{Descriptor, Replica};
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult, unexpected_result};
+use crate::fsm::state::StoreRecord;
 
 /// Time within which a store must respond to count towards a quorum.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,13 +69,7 @@ pub(crate) async fn handle_store_lost(
 /// Probes all stores. Heartbeats show a store as up for a while after it fails, and it may have
 /// failed together with the requesting store.
 async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
-    let stores: Vec<_> = member
-        .group
-        .shared()
-        .state()
-        .live_stores()
-        .cloned()
-        .collect();
+    let stores: Vec<_> = member.state().live_stores().cloned().collect();
     let probes = stores.iter().map(|store| async move {
         let body = proto::encode(&RecoveryStatusRequest { ranges: Vec::new() });
         let (address, deadline) = (&store.rpc_address, clock::now() + PROBE_TIMEOUT);
@@ -96,15 +91,10 @@ fn check_can_lose(
     unresponsive: &[StoreId],
     view: &ClusterView<'_>,
 ) -> Result<(), Error> {
+    let is_same = |record: &StoreRecord| record.directory_id == request.directory_id;
     let record = view.state.stores.get(&request.store);
-    if !record
-        .is_some_and(|record| record.is_alive() && record.directory_id == request.directory_id)
-    {
-        return Err(view
-            .state
-            .unregistered_store_error(request.store, |record| {
-                record.directory_id == request.directory_id
-            }));
+    if !record.is_some_and(|record| record.is_alive() && is_same(record)) {
+        return Err(view.state.unregistered_store_error(request.store, is_same));
     }
 
     // Until the others have reported, the map may be out of date and their health is unknown.

@@ -195,19 +195,11 @@ pub fn plan_sequencer(
         recovery.max_epoch = recovery.max_epoch.max(Epoch::of_generation(generation));
     }
 
-    let is_recovering = view
-        .state
-        .operators
-        .on_range(SYSTEM_RANGE)
-        .and_then(Operator::chosen_survivor)
-        .is_some();
-    if is_recovering
-        || matches!(
-            assessment.decision,
-            RecoveryDecision::Recover(_) | RecoveryDecision::HasQuorum(_)
-        )
-    {
-        return;
+    let running = view.state.operators.on_range(SYSTEM_RANGE);
+    match assessment.decision {
+        RecoveryDecision::Recover(_) | RecoveryDecision::HasQuorum(_) => return,
+        _ if running.and_then(Operator::chosen_survivor).is_some() => return,
+        _ => {}
     }
 
     for other in assessments {
@@ -234,14 +226,14 @@ pub fn plan_empty_ranges(
         .collect();
 
     let mut assigned: BTreeMap<StoreId, usize> = BTreeMap::new();
-    let without_survivor = assessments
-        .iter_mut()
-        .filter(|assessment| assessment.decision == RecoveryDecision::NoSurvivor);
-    for assessment in without_survivor.filter(|assessment| {
-        !recovered_spans
-            .iter()
-            .any(|span| span.overlaps(&assessment.span))
-    }) {
+    for assessment in assessments {
+        let is_covered = |span: &Span| span.overlaps(&assessment.span);
+        if assessment.decision != RecoveryDecision::NoSurvivor
+            || recovered_spans.iter().any(is_covered)
+        {
+            continue;
+        }
+
         let unknown = Descriptor::unknown(assessment.range);
         let range = view.state.map.get(assessment.range).unwrap_or(&unknown);
         let load =
@@ -316,14 +308,8 @@ fn decide(
     }
 
     // Recovery can lose writes, so rule out every way for the range to continue without it.
-    let other_stores = range
-        .replicas
-        .iter()
-        .map(|replica| replica.store)
-        .filter(|store| !lost.contains(store));
-    let unresponsive: Vec<StoreId> = other_stores
-        .filter(|store| !reports.contains_key(store))
-        .collect();
+    let mut stores = range.replicas.iter().map(|replica| replica.store);
+    let unresponsive = stores.find(|store| !lost.contains(store) && !reports.contains_key(store));
     if let Some((store, _)) = survivors.iter().find(|(_, survivor)| survivor.has_quorum) {
         return RecoveryDecision::HasQuorum(format!(
             "the replica on store {store} is the leader or follows one, and a quorum is reachable"
@@ -331,8 +317,8 @@ fn decide(
     }
 
     let Some((store, best)) = survivors.first() else {
-        return match unresponsive.first() {
-            Some(store) => blocked_by_store(*store),
+        return match unresponsive {
+            Some(store) => blocked_by_store(store),
             None => quorum_from_map(range, lost)
                 .or_else(|| blocked_by_unsplit_parent(range, lost, view))
                 .unwrap_or(RecoveryDecision::NoSurvivor),
@@ -345,8 +331,8 @@ fn decide(
     }
 
     // A store that has not responded may have a longer log than the best known survivor.
-    if let Some(store) = unresponsive.first() {
-        return blocked_by_store(*store);
+    if let Some(store) = unresponsive {
+        return blocked_by_store(store);
     }
 
     let Some((span, next_bounds)) = recovered_span(range, best, survivors, lost, view) else {

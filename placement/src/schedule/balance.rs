@@ -27,10 +27,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::capacity::{ProjectedSpace, range_size};
-use super::selector::{count_zone_peers, is_schedulable, is_zone_skewed, sort_scores};
+use super::capacity::ProjectedSpace;
+use super::selector::{count_zone_peers, is_zone_skewed, ranked, schedulable_stores};
 use super::store_load::{StoreLoads, range_load};
-use super::{Proposal, Scheduler, StoreScore};
+use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
 use crate::fsm::state::StoreRecord;
@@ -101,12 +101,7 @@ struct ZoneSkewedRange<'a> {
 
 impl<'a> BalancePlan<'a> {
     fn new(view: &'a ClusterView<'a>) -> Self {
-        let stores = view
-            .state
-            .stores
-            .keys()
-            .filter(|store| is_schedulable(**store, view));
-        let mut weights: BTreeMap<StoreId, u64> = stores.map(|store| (*store, 0)).collect();
+        let mut weights: BTreeMap<StoreId, u64> = schedulable_stores(view);
         let (store_loads, space) = (StoreLoads::new(view), ProjectedSpace::new(view));
 
         let stores: Vec<_> = weights
@@ -198,11 +193,8 @@ impl<'a> BalancePlan<'a> {
     fn free_disk_space(&mut self) -> Option<Proposal> {
         let order = self.stores_by_weight();
         for from in self.space.nearly_full() {
-            let Some((source_weight, ranges)) = self
-                .weights
-                .get(&from)
-                .copied()
-                .zip(self.movable.get(&from))
+            let (Some(&source_weight), Some(ranges)) =
+                (self.weights.get(&from), self.movable.get(&from))
             else {
                 continue;
             };
@@ -262,7 +254,7 @@ impl<'a> BalancePlan<'a> {
     fn best_zone_move(&self, skewed: &ZoneSkewedRange<'_>) -> Option<(StoreId, StoreId)> {
         let stores = skewed.sources.iter();
         let pairs = stores.flat_map(|from| self.weights.keys().map(move |to| (*from, *to)));
-        let bytes = range_size(skewed.range.id, self.view);
+        let bytes = self.view.replica_bytes(skewed.range.id);
         let candidates = pairs.filter_map(|(from, to)| {
             if !self.space.has_ample_space(to, bytes)
                 || self.view.is_penalized(to)
@@ -312,10 +304,8 @@ impl<'a> BalancePlan<'a> {
                     .entry(self.classes.get(to))
                     .or_insert_with(|| self.eligible_ranges(*from, *to));
                 if let Some((weight, range)) = self.heaviest(ranges, (*from, *to), gap / 2) {
-                    let (source_ratio, target_ratio) = (
-                        ratio(*source_weight, mean.max(1)),
-                        ratio(*target_weight, mean.max(1)),
-                    );
+                    let source_ratio = ratio(*source_weight, mean.max(1));
+                    let target_ratio = ratio(*target_weight, mean.max(1));
                     let reason = format!(
                         "size imbalance: store {from} is at {source_ratio:.2}x the mean, store \
                          {to} at {target_ratio:.2}x"
@@ -369,7 +359,7 @@ impl<'a> BalancePlan<'a> {
     fn can_receive(&self, range: &Descriptor, to: StoreId) -> bool {
         let new = self.view.state.stores.get(&to);
         !self.moved.contains(&range.id)
-            && self.space.can_accept(to, range_size(range.id, self.view))
+            && self.space.can_accept(to, self.view.replica_bytes(range.id))
             && new.is_some_and(|new| self.view.is_valid_target(new, range))
     }
 
@@ -401,17 +391,13 @@ impl<'a> BalancePlan<'a> {
         reason: String,
     ) -> Proposal {
         let mean = self.mean().max(1);
-        let scores = self.weights.iter().map(|(store, store_weight)| StoreScore {
-            store: *store,
-            score: ratio(*store_weight, mean),
-        });
-        let mut scores: Vec<StoreScore> = scores.collect();
-        sort_scores(&mut scores);
+        let weights = self.weights.iter();
+        let scores = ranked(weights.map(|(store, weight)| (*store, ratio(*weight, mean))));
 
         // Later choices in this pass must see the move, or they would all go to the same store.
         self.moved.insert(range.id);
         self.space
-            .apply_move(from, to, range_size(range.id, self.view));
+            .apply_move(from, to, self.view.replica_bytes(range.id));
         if let Some(store_weight) = self.weights.get_mut(&from) {
             *store_weight = store_weight.saturating_sub(weight);
         }
@@ -419,12 +405,8 @@ impl<'a> BalancePlan<'a> {
             *store_weight += weight;
         }
 
-        Proposal {
-            range: range.id,
-            change: Some(OperatorKind::MoveReplica { from, to }),
-            reason,
-            scores,
-        }
+        let change = OperatorKind::MoveReplica { from, to };
+        Proposal::new(range, change, reason, scores)
     }
 }
 

@@ -19,11 +19,10 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
 use super::selector::{
-    as_f64, is_schedulable, leader_candidates, preference_rank, projected_leader_counts,
-    sort_scores,
+    as_f64, leader_candidates, preference_rank, projected_leader_counts, ranked, schedulable_stores,
 };
 use super::store_load::{StoreLoads, range_load};
-use super::{Proposal, Scheduler, StoreScore};
+use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
@@ -48,15 +47,9 @@ impl Scheduler for BalanceLeaders {
     }
 
     fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
-        let mut counts = projected_leader_counts(view);
-        counts.retain(|store, _| is_schedulable(*store, view));
-        for store in view
-            .state
-            .stores
-            .keys()
-            .filter(|store| is_schedulable(**store, view))
-        {
-            counts.entry(*store).or_default();
+        let mut counts: BTreeMap<StoreId, usize> = schedulable_stores(view);
+        for (store, projected) in projected_leader_counts(view) {
+            counts.entry(store).and_modify(|count| *count = projected);
         }
 
         let mut led_ranges: BTreeMap<StoreId, Vec<&Descriptor>> = BTreeMap::new();
@@ -135,12 +128,8 @@ fn preferred_transfer(
 }
 
 fn preference_proposal(range: &Descriptor, from: StoreId, to: StoreId) -> Proposal {
-    Proposal {
-        range: range.id,
-        change: Some(OperatorKind::TransferLeader { to }),
-        reason: format!("leader_preference ranks store {to} above store {from}"),
-        scores: Vec::new(),
-    }
+    let reason = format!("leader_preference ranks store {to} above store {from}");
+    Proposal::new(range, OperatorKind::TransferLeader { to }, reason, vec![])
 }
 
 fn best_transfer(
@@ -169,11 +158,9 @@ fn best_transfer(
         let choices = ranges
             .filter(|range| !chosen.contains(&range.id))
             .filter_map(|range| {
-                let (candidates, units) = (
-                    leader_candidates(range, view).into_iter(),
-                    range_load(range.id, view),
-                );
-                let stores = candidates
+                let units = range_load(range.id, view);
+                let stores = leader_candidates(range, view)
+                    .into_iter()
                     .map(|candidate| candidate.store)
                     .filter(|store| {
                         store_loads.can_accept_leader(*store, units) && !view.is_full(*store)
@@ -194,23 +181,12 @@ fn best_transfer(
         };
 
         if source_count.saturating_sub(target_count) > tolerance {
-            let mut scores: Vec<StoreScore> = counts
-                .iter()
-                .map(|(store, count)| StoreScore {
-                    store: *store,
-                    score: as_f64(*count),
-                })
-                .collect();
-            sort_scores(&mut scores);
-            let proposal = Proposal {
-                range: range.id,
-                change: Some(OperatorKind::TransferLeader { to }),
-                reason: format!(
-                    "leader imbalance: store {from} has {source_count}, store {to} has \
-                     {target_count}"
-                ),
-                scores,
-            };
+            let scores = ranked(counts.iter().map(|(store, count)| (*store, as_f64(*count))));
+            let reason = format!(
+                "leader imbalance: store {from} has {source_count}, store {to} has {target_count}"
+            );
+            let change = OperatorKind::TransferLeader { to };
+            let proposal = Proposal::new(range, change, reason, scores);
             return Some((proposal, (from, to)));
         }
     }

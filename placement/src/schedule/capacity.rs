@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::StoreId;
 
 use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
 use crate::operator::OperatorStep;
@@ -46,7 +46,7 @@ impl ProjectedSpace {
 
         let mut space = Self(space.collect());
         for operator in view.state.operators.running() {
-            let bytes = range_size(operator.range(), view);
+            let bytes = view.replica_bytes(operator.range());
             for step in &operator.steps {
                 match step {
                     OperatorStep::CreateReplica { replica } => {
@@ -130,12 +130,6 @@ impl ProjectedSpace {
             disk.free = disk.free.saturating_add(bytes);
         }
     }
-}
-
-/// Returns the approximate size of a range with its history, in bytes.
-pub(super) fn range_size(range: RangeId, view: &ClusterView<'_>) -> u64 {
-    let stats = view.reports.leader_stats(range);
-    stats.map_or(0, |stats| stats.replica_bytes())
 }
 
 #[cfg(test)]

@@ -118,21 +118,15 @@ impl OperatorController {
         status: &OperatorStatus,
         now: Millis,
     ) {
-        if matches!(
-            status,
-            OperatorStatus::Failed(_) | OperatorStatus::TimedOut(_)
-        ) {
-            self.backoff_until.insert(
-                (operator.intent.source.clone(), operator.range()),
-                now + BACKOFF_MS,
-            );
+        if let OperatorStatus::Failed(_) | OperatorStatus::TimedOut(_) = status {
+            let key = (operator.intent.source.clone(), operator.range());
+            self.backoff_until.insert(key, now + BACKOFF_MS);
         }
-        if let (OperatorStatus::TimedOut(_), Some(target)) = (
-            status,
-            operator
-                .current_step()
-                .and_then(OperatorStep::receiving_store),
-        ) {
+
+        let step = operator.current_step();
+        if let OperatorStatus::TimedOut(_) = status
+            && let Some(target) = step.and_then(OperatorStep::receiving_store)
+        {
             self.penalized_until.insert(target, now + PENALTY_MS);
         }
     }

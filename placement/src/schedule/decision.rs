@@ -73,21 +73,15 @@ impl DecisionLog {
         }
 
         self.last_id += 1;
-        let Proposal {
-            range,
-            change,
-            reason,
-            scores,
-        } = proposal;
         self.entries.push_back(Decision {
             id: self.last_id,
             at_ms: now_ms,
             count: 1,
             scheduler,
-            range,
-            change,
-            reason,
-            scores,
+            range: proposal.range,
+            change: proposal.change,
+            reason: proposal.reason,
+            scores: proposal.scores,
             outcome,
         });
         if self.entries.len() > MAX_DECISIONS {

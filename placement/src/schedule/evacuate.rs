@@ -7,10 +7,9 @@ use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Role};
 
 use super::selector::{
-    as_f64, can_remove_voter, leader_candidates, projected_leader_counts,
-    rank_targets_with_assigned, sort_scores,
+    as_f64, can_remove_voter, leader_candidates, projected_leader_counts, propose_move, ranked,
 };
-use super::{MAX_PROPOSALS, Proposal, Scheduler, StoreScore, limit_proposals};
+use super::{Proposal, Scheduler, limit_proposals};
 use crate::cluster::view::{ClusterView, RangeHealth};
 use crate::fsm::settings::Settings;
 use crate::fsm::state::{StoreIntent, StoreRecord};
@@ -37,10 +36,8 @@ impl Scheduler for EvacuateStores {
                 .filter(move |store| store.intent == intent)
                 .collect::<Vec<_>>()
         };
-        let (draining, decommissioning) = (
-            with_intent(StoreIntent::Draining),
-            with_intent(StoreIntent::Decommissioning),
-        );
+        let draining = with_intent(StoreIntent::Draining);
+        let decommissioning = with_intent(StoreIntent::Decommissioning);
         if draining.is_empty() && decommissioning.is_empty() {
             return Vec::new();
         }
@@ -72,9 +69,7 @@ impl Scheduler for EvacuateStores {
                 draining.find_map(|store| transfer_leader(range, store, &mut assignments, view));
             transfer.or(replica_move)
         };
-        limit_proposals(idle.filter_map(proposal), MAX_PROPOSALS, |proposal| {
-            proposal.is_actionable(view)
-        })
+        limit_proposals(idle.filter_map(proposal), view)
     }
 }
 
@@ -101,30 +96,14 @@ fn move_replica(
     // first. A required voter is never a surplus, however few stores remain: another store
     // may have been lost since decommissioning started.
     if view.has_surplus_voter(range) {
-        return can_remove_voter(range, replica.id, view).then(|| Proposal {
-            range: range.id,
-            change: Some(OperatorKind::RemoveReplica {
-                replica: replica.id,
-            }),
-            reason,
-            scores: Vec::new(),
-        });
+        let replica = replica.id;
+        let change = OperatorKind::RemoveReplica { replica };
+        return can_remove_voter(range, replica, view)
+            .then(|| Proposal::new(range, change, reason, Vec::new()));
     }
 
-    let scores = rank_targets_with_assigned(range, replica, &assignments.moves, view);
-    let to = scores.first().map(|best| best.store);
-    if let Some(to) = to {
-        *assignments.moves.entry(to).or_default() += 1;
-    }
-    Some(Proposal {
-        range: range.id,
-        change: to.map(|to| OperatorKind::MoveReplica { from: store.id, to }),
-        reason: match to {
-            Some(_) => reason,
-            None => format!("{reason}; no eligible target store"),
-        },
-        scores,
-    })
+    let assigned = &mut assignments.moves;
+    Some(propose_move(range, replica, reason, assigned, view))
 }
 
 fn transfer_leader(
@@ -135,20 +114,9 @@ fn transfer_leader(
 ) -> Option<Proposal> {
     view.leader(range.id)
         .filter(|leader| leader.store == store.id)?;
-    let mut scores: Vec<StoreScore> = leader_candidates(range, view)
-        .into_iter()
-        .map(|candidate| StoreScore {
-            store: candidate.store,
-            score: as_f64(
-                assignments
-                    .leaders
-                    .get(&candidate.store)
-                    .copied()
-                    .unwrap_or(0),
-            ),
-        })
-        .collect();
-    sort_scores(&mut scores);
+    let leaders = |store| as_f64(assignments.leaders.get(&store).copied().unwrap_or(0));
+    let candidates = leader_candidates(range, view).into_iter();
+    let scores = ranked(candidates.map(|voter| (voter.store, leaders(voter.store))));
 
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {

@@ -16,14 +16,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::range::Descriptor;
 
-use super::selector::{count_zone_peers, leader_candidates, preference_rank};
+use super::selector::{count_zone_peers, is_schedulable, leader_candidates, preference_rank};
 use super::store_load::{StoreLoads, projected_leader, range_load};
 use super::{Proposal, Scheduler};
-use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
-use crate::fsm::state::StoreIntent;
 use crate::operator::OperatorKind;
 
 /// The `hot` scheduler.
@@ -85,10 +84,11 @@ pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
     // If `leader_preference` or a rule selects a single store, that store gets all the load, and
     // smaller ranges would not help.
     let has_peers = |store: StoreId| {
-        let others = view.state.stores.values().filter(|other| other.id != store);
-        let mut eligible = others.filter(|other| {
-            other.intent == StoreIntent::Active && view.store_health(other.id) == StoreHealth::Up
-        });
+        let mut eligible = view
+            .state
+            .stores
+            .values()
+            .filter(|other| other.id != store && is_schedulable(other.id, view));
         eligible.any(|other| {
             let mut led = plan.led_ranges.get(&store).into_iter().flatten();
             led.any(|(_, range)| {
@@ -147,10 +147,8 @@ impl<'a> HotPlan<'a> {
     }
 
     fn next_source(&self, stuck: &BTreeSet<StoreId>) -> Option<(StoreId, f64)> {
-        let overloaded = self.store_loads.overloaded().into_iter();
-        overloaded
-            .into_iter()
-            .find(|(store, _)| !stuck.contains(store))
+        let mut overloaded = self.store_loads.overloaded().into_iter();
+        overloaded.find(|(store, _)| !stuck.contains(store))
     }
 
     /// Returns the ranges that can be moved off a store now. Skips ranges with too little load to
@@ -257,10 +255,7 @@ impl<'a> HotPlan<'a> {
         leader: StoreId,
         to: StoreId,
     ) -> Option<StoreId> {
-        let voters = range
-            .replicas
-            .iter()
-            .filter(|replica| replica.role == Role::Voter);
+        let voters = range.staying_voters();
         let is_only_voter = voters.clone().count() == 1;
         let stores = &self.view.state.stores;
         let eligible = voters.filter(|replica| {

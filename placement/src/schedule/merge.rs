@@ -43,12 +43,8 @@ impl Scheduler for MergeSmallRanges {
 
             match reason {
                 Some((left, reason)) => {
-                    let proposal = Proposal {
-                        range: range.id,
-                        change: Some(OperatorKind::Merge { into: left.id }),
-                        reason,
-                        scores: Vec::new(),
-                    };
+                    let change = OperatorKind::Merge { into: left.id };
+                    let proposal = Proposal::new(range, change, reason, Vec::new());
                     actionable += usize::from(proposal.is_actionable(view));
                     proposals.push(proposal);
                 }
@@ -101,10 +97,8 @@ fn merge_reason(
     view: &ClusterView<'_>,
 ) -> Option<String> {
     let settings = &view.state.settings;
-    let (bytes, ops) = (
-        left_stats.bytes.saturating_add(right_stats.bytes),
-        left_stats.ops + right_stats.ops,
-    );
+    let bytes = left_stats.bytes.saturating_add(right_stats.bytes);
+    let ops = left_stats.ops + right_stats.ops;
     let is_small = left_stats.bytes.min(right_stats.bytes) < settings.merge_bytes
         && bytes < settings.split_bytes / 2;
     let is_cold = ops <= settings.merge_ops_per_second as f64;

@@ -27,6 +27,7 @@ mod split_by_load;
 pub mod store_load;
 
 use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::range::Descriptor;
 
 pub use self::balance::BalanceReplicas;
 pub use self::balance_leaders::BalanceLeaders;
@@ -78,27 +79,50 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    fn new(
+        range: &Descriptor,
+        change: OperatorKind,
+        reason: String,
+        scores: Vec<StoreScore>,
+    ) -> Self {
+        Self {
+            range: range.id,
+            change: Some(change),
+            reason,
+            scores,
+        }
+    }
+
+    /// Reports a range that needs a new replica, which no store can receive.
+    fn no_target(range: &Descriptor, reason: &str) -> Self {
+        Self {
+            range: range.id,
+            change: None,
+            reason: format!("{reason}; no eligible target store"),
+            scores: Vec::new(),
+        }
+    }
+
     /// Returns true if the proposal can be executed now.
     fn is_actionable(&self, view: &ClusterView<'_>) -> bool {
         self.change.is_some() && !view.is_backed_off(self.range)
     }
 }
 
-/// Returns the first `limit` actionable proposals, followed by up to `limit` blocked ones. Blocked
-/// proposals are thus reported without displacing actionable ones.
-fn limit_proposals<T>(
-    proposals: impl Iterator<Item = T>,
-    limit: usize,
-    is_actionable: impl Fn(&T) -> bool,
-) -> Vec<T> {
+/// Returns the first [`MAX_PROPOSALS`] actionable proposals, followed by up to as many blocked
+/// ones. Blocked proposals are thus reported without displacing actionable ones.
+fn limit_proposals(
+    proposals: impl Iterator<Item = Proposal>,
+    view: &ClusterView<'_>,
+) -> Vec<Proposal> {
     let (mut actionable, mut blocked) = (Vec::new(), Vec::new());
     for proposal in proposals {
-        if is_actionable(&proposal) {
+        if proposal.is_actionable(view) {
             actionable.push(proposal);
-        } else if blocked.len() < limit {
+        } else if blocked.len() < MAX_PROPOSALS {
             blocked.push(proposal);
         }
-        if actionable.len() == limit {
+        if actionable.len() == MAX_PROPOSALS {
             break;
         }
     }

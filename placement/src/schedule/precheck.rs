@@ -8,7 +8,7 @@ use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::StoreScore;
 use super::selector::{count_zone_peers, is_schedulable, rank_targets_with_assigned};
-use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
+use crate::cluster::view::ClusterView;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
 
@@ -147,11 +147,6 @@ impl EvacuationPlanner<'_> {
         }
     }
 
-    fn range_size(&self, range: RangeId) -> u64 {
-        let stats = self.view.reports.leader_stats(range);
-        stats.map_or(0, |stats| stats.replica_bytes())
-    }
-
     fn count_replica(&mut self, range: &Descriptor, replica: Replica, intent: StoreIntent) {
         let leader = self.view.leader(range.id);
         let is_leader = leader.is_some_and(|leader| leader.store == replica.store);
@@ -160,7 +155,7 @@ impl EvacuationPlanner<'_> {
             self.plan.has_sequencer_leader = is_leader;
         } else {
             self.plan.ranges += 1;
-            self.plan.bytes += self.range_size(range.id);
+            self.plan.bytes += self.view.replica_bytes(range.id);
             self.plan.leaders += usize::from(is_leader);
         }
         // A voter that is lagging or briefly unreachable is not a problem: the drain waits for it.
@@ -181,7 +176,7 @@ impl EvacuationPlanner<'_> {
         if range.voters().count() > self.view.required_voters(range) {
             return;
         }
-        let bytes = self.range_size(range.id);
+        let bytes = self.view.replica_bytes(range.id);
         let scores = rank_targets_with_assigned(range, replica, &self.assigned, self.view);
         let fits = |score: &&StoreScore| self.has_space_for(score.store, bytes);
         let Some(to) = scores.iter().find(fits).map(|best| best.store) else {
@@ -203,13 +198,8 @@ impl EvacuationPlanner<'_> {
     /// Returns true if a store has space for `bytes` in addition to the replicas already assigned
     /// to it.
     fn has_space_for(&self, store: StoreId, bytes: u64) -> bool {
-        let Some(report) = self.view.reports.store(store) else {
-            return false;
-        };
-        let reserve = report.capacity.total / FREE_SPACE_DIVISOR;
         let assigned = self.assigned_bytes.get(&store).copied().unwrap_or(0);
-        report.capacity.total == 0
-            || report.capacity.available > reserve.saturating_add(assigned.saturating_add(bytes))
+        self.view.can_store(store, assigned.saturating_add(bytes))
     }
 
     fn add_problem(&mut self, problem: String) {

@@ -10,7 +10,7 @@ use holdfast_common::types::range::{Descriptor, Replica, Role};
 use super::selector::{
     can_remove_voter, count_zone_peers, preference_rank, rank_targets, score_tier,
 };
-use super::{MAX_PROPOSALS, Proposal, Scheduler, StoreScore, limit_proposals};
+use super::{Proposal, Scheduler, StoreScore, limit_proposals};
 use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
 use crate::fsm::settings::Settings;
 use crate::fsm::state::{StoreIntent, StoreRecord};
@@ -53,9 +53,7 @@ impl Scheduler for RepairReplicas {
             .into_iter()
             .filter_map(|(_, range, action)| propose_repair(range, action, view));
         let proposals = repair_sequencer(view).into_iter().chain(proposals);
-        limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
-            proposal.is_actionable(view)
-        })
+        limit_proposals(proposals, view)
     }
 }
 
@@ -114,12 +112,8 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
     let is_needed = 2 * (peers + 1) >= range.voters().count();
     (is_needed && zone_peers(to, voter) < peers).then(|| {
         let reason = format!("a failure of the zone of store {from} would leave no quorum");
-        proposal(
-            range,
-            OperatorKind::MoveReplica { from, to },
-            reason,
-            scores,
-        )
+        let change = OperatorKind::MoveReplica { from, to };
+        Proposal::new(range, change, reason, scores)
     })
 }
 
@@ -196,7 +190,7 @@ fn propose_repair(
                 stray.id, stray.store
             );
             let change = OperatorKind::RemoveReplica { replica: stray.id };
-            Some(proposal(range, change, reason, Vec::new()))
+            Some(Proposal::new(range, change, reason, Vec::new()))
         }
         RepairAction::AddVoter => Some(add_voter(range, view)),
         RepairAction::RemoveVoter => remove_surplus(range, view),
@@ -205,9 +199,7 @@ fn propose_repair(
 }
 
 fn voters(range: &Descriptor) -> Vec<Replica> {
-    let replicas = range.replicas.iter();
-    let voters = replicas.filter(|replica| replica.role == Role::Voter);
-    voters.copied().collect()
+    range.staying_voters().copied().collect()
 }
 
 fn is_store_lost(store: StoreId, view: &ClusterView<'_>) -> bool {
@@ -220,8 +212,8 @@ fn add_voter(range: &Descriptor, view: &ClusterView<'_>) -> Proposal {
     let reason = format!("under-replicated: {count} of {target} voters");
     let scores = rank_targets(range, None, view);
     match choose_target(&scores, view) {
-        Some(to) => proposal(range, OperatorKind::AddReplica { to }, reason, scores),
-        None => no_target(range, reason),
+        Some(to) => Proposal::new(range, OperatorKind::AddReplica { to }, reason, scores),
+        None => Proposal::no_target(range, &reason),
     }
 }
 
@@ -240,13 +232,13 @@ fn replace_voter(range: &Descriptor, lost: Replica, view: &ClusterView<'_>) -> P
     };
     let scores = rank_targets(range, Some(lost), view);
     match choose_target(&scores, view) {
-        Some(to) => proposal(
+        Some(to) => Proposal::new(
             range,
             OperatorKind::MoveReplica { from, to },
             reason,
             scores,
         ),
-        None => no_target(range, reason),
+        None => Proposal::no_target(range, &reason),
     }
 }
 
@@ -306,30 +298,7 @@ fn remove_surplus(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal
         voters.len()
     );
     let change = OperatorKind::RemoveReplica { replica: victim.id };
-    Some(proposal(range, change, reason, Vec::new()))
-}
-
-fn proposal(
-    range: &Descriptor,
-    kind: OperatorKind,
-    reason: String,
-    scores: Vec<StoreScore>,
-) -> Proposal {
-    Proposal {
-        range: range.id,
-        change: Some(kind),
-        reason,
-        scores,
-    }
-}
-
-fn no_target(range: &Descriptor, reason: String) -> Proposal {
-    Proposal {
-        range: range.id,
-        change: None,
-        reason: format!("{reason}; no eligible target store"),
-        scores: Vec::new(),
-    }
+    Some(Proposal::new(range, change, reason, Vec::new()))
 }
 
 #[cfg(test)]
@@ -340,6 +309,7 @@ mod tests {
 
     use super::*;
     use crate::fsm::command::Command;
+    use crate::schedule::MAX_PROPOSALS;
     use crate::tests::mock_cluster::MockCluster;
 
     fn changes(cluster: &MockCluster) -> Vec<Option<OperatorKind>> {

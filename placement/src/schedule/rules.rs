@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
-use super::selector::rank_targets_with_assigned;
-use super::{MAX_PROPOSALS, Proposal, Scheduler, limit_proposals};
+use super::selector::propose_move;
+use super::{Proposal, Scheduler, limit_proposals};
 use crate::cluster::view::{ClusterView, RangeHealth};
 use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
@@ -46,9 +46,7 @@ impl Scheduler for EnforceRules {
         let moves = aligned
             .into_iter()
             .filter_map(|range| move_replica(range, &mut assigned, view));
-        limit_proposals(splits.chain(moves), MAX_PROPOSALS, |proposal| {
-            proposal.is_actionable(view)
-        })
+        limit_proposals(splits.chain(moves), view)
     }
 }
 
@@ -57,12 +55,9 @@ impl Scheduler for EnforceRules {
 fn split(range: &Descriptor, view: &ClusterView<'_>) -> Option<Proposal> {
     let keys: Vec<_> = view.state.rules.split_keys(&range.span).collect();
     let at = Some(keys.get(keys.len() / 2).copied()?.clone());
-    Some(Proposal {
-        range: range.id,
-        change: Some(OperatorKind::Split { at }),
-        reason: "a placement rule starts or ends inside the range".to_owned(),
-        scores: Vec::new(),
-    })
+    let reason = "a placement rule starts or ends inside the range".to_owned();
+    let change = OperatorKind::Split { at };
+    Some(Proposal::new(range, change, reason, Vec::new()))
 }
 
 /// Proposes to move a voter off an excluded store. Voters that are down move first, and the leader
@@ -82,17 +77,6 @@ fn move_replica(
         .filter(|voter| !view.is_allowed(range, voter.store));
     let voter =
         excluded.max_by_key(|voter| (view.is_voter_down(range.id, voter), voter.id != leader))?;
-    let scores = rank_targets_with_assigned(range, *voter, assigned, view);
-    let (from, to) = (voter.store, scores.first().map(|best| best.store));
-    let mut reason = format!("rule {} does not allow store {from}", rule.name);
-    match to {
-        Some(to) => *assigned.entry(to).or_default() += 1,
-        None => reason += "; no eligible target store",
-    }
-    Some(Proposal {
-        range: range.id,
-        change: to.map(|to| OperatorKind::MoveReplica { from, to }),
-        reason,
-        scores,
-    })
+    let reason = format!("rule {} does not allow store {}", rule.name, voter.store);
+    Some(propose_move(range, *voter, reason, assigned, view))
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::StoreId;
-use holdfast_common::types::range::{Descriptor, Replica, Role};
+use holdfast_common::types::range::{Descriptor, Replica};
 
 use super::StoreScore;
 use super::selector::{
@@ -26,12 +26,7 @@ pub fn scatter(
     view: &ClusterView<'_>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> OperatorKind {
-    let mut voters: Vec<Replica> = range
-        .replicas
-        .iter()
-        .filter(|replica| replica.role == Role::Voter)
-        .copied()
-        .collect();
+    let mut voters: Vec<Replica> = range.staying_voters().copied().collect();
     for i in (1..voters.len()).rev() {
         voters.swap(i, pick(i + 1));
     }
@@ -74,23 +69,15 @@ fn choose_store(
 ) -> Option<StoreId> {
     let mut scores: Vec<StoreScore> = rank_targets(range, Some(voter), view);
     scores.retain(|score| !placed.contains(&score.store));
-    let current = view.state.stores.get(&voter.store);
-    scores.extend(
-        current
-            .filter(|current| {
-                is_schedulable(current.id, view) && view.is_allowed(range, current.id)
-            })
-            .map(|current| {
-                let others = view.replica_count(current.id).saturating_sub(1);
-                StoreScore {
-                    store: current.id,
-                    score: target_score(
-                        count_zone_peers(range, Some(voter), current, view),
-                        others,
-                    ),
-                }
-            }),
-    );
+    let store = voter.store;
+    if let Some(current) = view.state.stores.get(&store)
+        && is_schedulable(store, view)
+        && view.is_allowed(range, store)
+    {
+        let others = view.replica_count(store).saturating_sub(1);
+        let score = target_score(count_zone_peers(range, Some(voter), current, view), others);
+        scores.push(StoreScore { store, score });
+    }
 
     sort_scores(&mut scores);
     let best_score = scores.first()?.score;
@@ -107,10 +94,7 @@ fn choose_leader(
 ) -> StoreId {
     let counts: BTreeMap<StoreId, usize> = projected_leader_counts(view);
     let leader_count = |store: &StoreId| counts.get(store).copied().unwrap_or(0);
-    let voters = range
-        .replicas
-        .iter()
-        .filter(|replica| replica.role == Role::Voter);
+    let voters = range.staying_voters();
     let stores: Vec<StoreId> = voters
         .map(|voter| voter.store)
         .filter(|store| is_schedulable(*store, view))
@@ -131,6 +115,7 @@ fn choose_leader(
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::types::range::Role;
     use std::collections::BTreeMap;
 
     use holdfast_common::types::key::Key;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use super::StoreScore;
+use super::{Proposal, StoreScore};
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
@@ -28,23 +28,12 @@ pub(super) fn rank_targets(
     leaving: Option<Replica>,
     view: &ClusterView<'_>,
 ) -> Vec<StoreScore> {
-    let mut scores: Vec<StoreScore> = view
-        .candidates(range)
-        .map(|store| {
-            let zone_peers = count_zone_peers(range, leaving, store, view);
-            let penalty = if view.is_penalized(store.id) {
-                PENALTY_COST
-            } else {
-                0.0
-            };
-            StoreScore {
-                store: store.id,
-                score: penalty + target_score(zone_peers, view.replica_count(store.id)),
-            }
-        })
-        .collect();
-    sort_scores(&mut scores);
-    scores
+    ranked(view.candidates(range).map(|store| {
+        let zone_peers = count_zone_peers(range, leaving, store, view);
+        let score = target_score(zone_peers, view.replica_count(store.id));
+        let penalty = f64::from(view.is_penalized(store.id)) * PENALTY_COST;
+        (store.id, penalty + score)
+    }))
 }
 
 /// Scores a store that has `zone_peers` of the range's other replicas in its zone and holds
@@ -72,6 +61,25 @@ pub(super) fn rank_targets_with_assigned(
     }
     sort_scores(&mut scores);
     scores
+}
+
+/// Proposes to move a voter to the best target store, and counts the move in `assigned`.
+pub(super) fn propose_move(
+    range: &Descriptor,
+    voter: Replica,
+    reason: String,
+    assigned: &mut BTreeMap<StoreId, usize>,
+    view: &ClusterView<'_>,
+) -> Proposal {
+    let scores = rank_targets_with_assigned(range, voter, assigned, view);
+    let Some(best) = scores.first() else {
+        return Proposal::no_target(range, &reason);
+    };
+
+    let (from, to) = (voter.store, best.store);
+    *assigned.entry(to).or_default() += 1;
+    let change = OperatorKind::MoveReplica { from, to };
+    Proposal::new(range, change, reason, scores)
 }
 
 /// Returns true if a voter can be removed without replacement: a majority of the remaining voters
@@ -138,12 +146,7 @@ pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> V
             && replica.id != leader.replica
             && is_schedulable(replica.store, view)
             && (!view.is_slow(replica.store) || view.is_slow(leader.store))
-            && view.progress(range.id, replica.id).is_some_and(|progress| {
-                progress.live
-                    && progress
-                        .lag_entries
-                        .is_some_and(|lag| lag <= MAX_TRANSFER_LAG)
-            })
+            && view.is_caught_up(range.id, replica.id, MAX_TRANSFER_LAG)
     };
     range.replicas.iter().filter(is_eligible).copied().collect()
 }
@@ -153,6 +156,13 @@ pub(super) fn is_schedulable(store: StoreId, view: &ClusterView<'_>) -> bool {
     let record = view.state.stores.get(&store);
     record.is_some_and(|record| record.intent == StoreIntent::Active)
         && view.store_health(store) == StoreHealth::Up
+}
+
+/// Returns a map with a zero for each [schedulable](is_schedulable) store.
+pub(super) fn schedulable_stores<T: Default>(view: &ClusterView<'_>) -> BTreeMap<StoreId, T> {
+    let stores = view.state.stores.keys();
+    let schedulable = stores.filter(|store| is_schedulable(**store, view));
+    schedulable.map(|store| (*store, T::default())).collect()
 }
 
 /// Returns the number of leaders on each store after the running transfers.
@@ -182,6 +192,13 @@ pub(super) fn preference_rank(range: &Descriptor, store: StoreId, view: &Cluster
     };
     let record = view.state.stores.get(&store);
     record.map_or(preferred.len(), |store| store.preference_rank(preferred))
+}
+
+/// Collects the scores of stores, best first.
+pub(super) fn ranked(scores: impl Iterator<Item = (StoreId, f64)>) -> Vec<StoreScore> {
+    let mut scores = Vec::from_iter(scores.map(|(store, score)| StoreScore { store, score }));
+    sort_scores(&mut scores);
+    scores
 }
 
 /// Sorts scores, best first.

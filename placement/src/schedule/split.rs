@@ -1,6 +1,6 @@
 //! The `split` scheduler: splits ranges that are larger than `split_bytes`.
 
-use super::{MAX_PROPOSALS, Proposal, Scheduler, limit_proposals};
+use super::{Proposal, Scheduler, limit_proposals};
 use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
@@ -26,14 +26,10 @@ impl Scheduler for SplitBySize {
             .filter_map(|range| Some((range, view.reports.leader_stats(range.id)?.size_bytes)));
         let mut oversized: Vec<_> = sized.filter(|(_, size)| *size > limit).collect();
         oversized.sort_by_key(|(range, size)| (std::cmp::Reverse(*size), range.id));
-        let proposals = oversized.into_iter().map(|(range, size)| Proposal {
-            range: range.id,
-            change: Some(OperatorKind::Split { at: None }),
-            reason: format!("size of {size} bytes exceeds split_bytes ({limit})"),
-            scores: Vec::new(),
+        let proposals = oversized.into_iter().map(|(range, size)| {
+            let reason = format!("size of {size} bytes exceeds split_bytes ({limit})");
+            Proposal::new(range, OperatorKind::Split { at: None }, reason, Vec::new())
         });
-        limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
-            proposal.is_actionable(view)
-        })
+        limit_proposals(proposals, view)
     }
 }

@@ -12,7 +12,7 @@ use holdfast_common::proto::placement::HotSpot;
 use holdfast_common::types::load::Load;
 
 use super::store_load::StoreLoads;
-use super::{MAX_PROPOSALS, Proposal, Scheduler, hot, limit_proposals};
+use super::{Proposal, Scheduler, hot, limit_proposals};
 use crate::cluster::view::ClusterView;
 use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
@@ -83,9 +83,7 @@ impl Scheduler for SplitByLoad {
                     scores: store_loads.scores(),
                 }
             });
-        limit_proposals(proposals, MAX_PROPOSALS, |proposal| {
-            proposal.is_actionable(view)
-        })
+        limit_proposals(proposals, view)
     }
 }
 

@@ -19,7 +19,7 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
 use super::StoreScore;
-use super::selector::{as_f64, is_schedulable, sort_scores};
+use super::selector::{as_f64, ranked, schedulable_stores};
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
@@ -54,12 +54,7 @@ pub(super) struct StoreLoads {
 impl StoreLoads {
     /// Computes the loads that the stores will have after the running operators.
     pub(super) fn new(view: &ClusterView<'_>) -> Self {
-        let stores = view
-            .state
-            .stores
-            .keys()
-            .filter(|store| is_schedulable(**store, view));
-        let mut loads: BTreeMap<StoreId, f64> = stores.map(|store| (*store, 0.0)).collect();
+        let mut loads: BTreeMap<StoreId, f64> = schedulable_stores(view);
         let (mut unmeasured, mut total) = (BTreeSet::new(), 0.0);
         for range in view.state.map.iter() {
             let Some(leader) = projected_leader(range, view) else {
@@ -105,23 +100,10 @@ impl StoreLoads {
         if !self.is_worth_balancing() {
             return Vec::new();
         }
-        let overloaded = self
-            .loads
-            .iter()
-            .filter(|(store, _)| self.is_overloaded(**store));
-        let mut overloaded: Vec<(StoreId, f64)> =
-            overloaded.map(|(store, load)| (*store, *load)).collect();
+        let mut overloaded = Vec::from_iter(self.loads.clone());
+        overloaded.retain(|(_, load)| *load > OVERLOAD_RATIO * self.mean);
         overloaded.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
         overloaded
-    }
-
-    /// Returns true if a store is overloaded.
-    pub(super) fn is_overloaded(&self, store: StoreId) -> bool {
-        self.is_worth_balancing()
-            && self
-                .loads
-                .get(&store)
-                .is_some_and(|load| *load > OVERLOAD_RATIO * self.mean)
     }
 
     /// Returns true if a range has enough load that moving it makes a difference.
@@ -159,13 +141,8 @@ impl StoreLoads {
 
     /// Returns every store's load relative to the mean, least loaded first.
     pub(super) fn scores(&self) -> Vec<StoreScore> {
-        let scores = self.loads.iter().map(|(store, load)| StoreScore {
-            store: *store,
-            score: self.ratio_to_mean(*load),
-        });
-        let mut scores: Vec<StoreScore> = scores.collect();
-        sort_scores(&mut scores);
-        scores
+        let loads = self.loads.iter();
+        ranked(loads.map(|(store, load)| (*store, self.ratio_to_mean(*load))))
     }
 }
 

@@ -47,13 +47,8 @@ pub(crate) async fn stream_rules(
             sent_version = Some(rules.version);
             AccessUpdate::Rules(rules)
         };
-        if stream
-            .send(proto::encode(&Ok::<AccessUpdate, Error>(item)))
-            .await
-            .is_err()
-        {
-            return None;
-        }
+        let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
+        stream.send(message).await.ok()?;
 
         tokio::select! {
             _ = keepalives.tick() => {}

@@ -1,6 +1,6 @@
 //! Startup, main task and shutdown of a placement member process.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -15,7 +15,7 @@ use holdfast_common::rpc::{
 };
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
-use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId};
+use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
 use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};
@@ -269,9 +269,7 @@ impl MemberParts<'_> {
         let shared = machine.shared();
         let me = replica_id(&member_id);
         let timings = self.config.timings();
-        let raft_config = timings
-            .config()
-            .map_err(|error| Error::Group(error.to_string()))?;
+        let raft_config = timings.config().map_err(group_error)?;
 
         load_addresses_from_log(&log, me, &shared).await;
         let added = shared.addresses().addresses_after(self.peers.names().len());
@@ -291,26 +289,28 @@ impl MemberParts<'_> {
         };
         let detector =
             RollbackDetector::open(log.clone(), self.client.clone(), detector_config).await;
-        let detector = detector.map_err(|error| Error::Group(error.to_string()))?;
+        let detector = detector.map_err(group_error)?;
         if let Err(rollback) = detector.check(resolver.peers_of(member_id)).await {
             log.close().await;
             return Err(Error::RolledBack(rollback));
         }
 
-        let backup_key = BackupKey::open(&log).await;
-        let backup_key = backup_key.map_err(|error| Error::Group(error.to_string()))?;
+        let backup_key = BackupKey::open(&log).await.map_err(group_error)?;
         let resolve = Arc::new(resolver.clone());
         let outbound = Outbound::new(self.client.clone(), resolve, self.staging.clone(), timings);
         let entries = log.group(PLACEMENT_GROUP_ID, me, None);
         if let Some(applied) = shared.applied() {
-            let result = entries.reset_if_conflicting(applied).await;
-            result.map_err(|error| Error::Group(error.to_string()))?;
+            entries
+                .reset_if_conflicting(applied)
+                .await
+                .map_err(group_error)?;
         }
         // Never delay commit notifications: a request on another member may be waiting for any
         // command.
         let network = outbound.group(PLACEMENT_GROUP_ID, me, |_| false, entries.disk_reads());
-        let raft = Raft::new(me, Arc::new(raft_config), network, entries, machine).await;
-        let raft = raft.map_err(|error| Error::Group(error.to_string()))?;
+        let raft = Raft::new(me, Arc::new(raft_config), network, entries, machine)
+            .await
+            .map_err(group_error)?;
         let group = PlacementGroup::new(raft.clone(), resolver.clone());
         self.group_slot.set(me, raft.clone(), detector.clone());
 
@@ -385,21 +385,10 @@ impl MemberParts<'_> {
         nonce: u64,
     ) -> Result<(), Error> {
         let raft = group.raft();
-        let group_error = |error: &dyn std::fmt::Display| Error::Group(error.to_string());
-        if !raft
-            .is_initialized()
-            .await
-            .map_err(|error| group_error(&error))?
-        {
-            let members = std::collections::BTreeMap::from([(
-                me,
-                Node {
-                    store: holdfast_common::types::ids::StoreId(member_id.0),
-                },
-            )]);
-            raft.initialize(members)
-                .await
-                .map_err(|error| group_error(&error))?;
+        if !raft.is_initialized().await.map_err(group_error)? {
+            let store = StoreId(member_id.0);
+            let members = BTreeMap::from([(me, Node { store })]);
+            raft.initialize(members).await.map_err(group_error)?;
         }
 
         let bootstrap_member = state::MemberRecord {
@@ -438,16 +427,9 @@ impl MemberParts<'_> {
             .filter_map(|name| self.peers.address_of(name))
             .map(str::to_owned)
             .collect();
-        match announce(
-            self.config,
-            &self.peers,
-            &self.client,
-            endpoints,
-            nonce,
-            Some(ids),
-        )
-        .await
-        {
+        let (config, client) = (self.config, &self.client);
+        let announced = announce(config, &self.peers, client, endpoints, nonce, Some(ids));
+        match announced.await {
             Ok(joined) if (joined.cluster, joined.member) == ids => std::future::pending().await,
             Ok(joined) => bootstrap::Error::IdentityMismatch {
                 local: ids,
@@ -457,6 +439,10 @@ impl MemberParts<'_> {
             Err(error) => error.into(),
         }
     }
+}
+
+fn group_error(error: impl ToString) -> Error {
+    Error::Group(error.to_string())
 }
 
 async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
@@ -471,9 +457,7 @@ async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
         let _in_runtime = runtime.enter();
         LogEngine::open(&dir, options)
     });
-    Ok(opened
-        .await
-        .map_err(|error| Error::Group(error.to_string()))??)
+    Ok(opened.await.map_err(group_error)??)
 }
 
 /// Periodically updates the Raft log's metrics.
@@ -497,16 +481,12 @@ async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -
             return Error::Group(error.to_string());
         }
         tokio::select! {
-            changed = failed.changed() => {
-                if changed.is_err() {
-                    return Error::Group("Raft log closed".to_owned());
-                }
-            }
-            changed = metrics.changed() => {
-                if changed.is_err() {
-                    return Error::Group("Raft group stopped".to_owned());
-                }
-            }
+            changed = failed.changed() => if changed.is_err() {
+                return group_error("Raft log closed");
+            },
+            changed = metrics.changed() => if changed.is_err() {
+                return group_error("Raft group stopped");
+            },
         }
     }
 }

@@ -33,7 +33,7 @@ pub(super) async fn heartbeat(
 
     let (address, incarnation) = (qualify(&heartbeat.address, source), heartbeat.incarnation);
     let is_registered = {
-        let state = member.group.shared().state();
+        let state = member.state();
         heartbeat
             .unreachable_stores
             .retain(|store| state.stores.contains_key(store));
@@ -163,7 +163,7 @@ pub(super) async fn leave(
 
 /// Returns true if the client is an admin, and writes the decision to the audit log.
 fn authorize_leave(member: &Member, request: &LeaveRequest, require_auth: bool) -> bool {
-    let table = AccessTable::new(&member.group.shared().state().access.rules, require_auth);
+    let table = AccessTable::new(&member.state().access.rules, require_auth);
     let principal = table.authenticate(request.authorization.as_deref(), None, clock::wall_ms());
     let name = principal
         .as_ref()

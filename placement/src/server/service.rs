@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::{AccessUpdate, WatchAccessRequest};
+use holdfast_common::proto::access::WatchAccessRequest;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
@@ -16,7 +16,6 @@ use holdfast_common::proto::placement::{
     RegisterRequest, RegisterResponse, StoreHeartbeat, StoreHeartbeatResponse, StoreStopping,
     WatchMapRequest,
 };
-use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
@@ -36,7 +35,8 @@ use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
 use crate::metrics;
-use crate::recovery::{rollback, store_failure};
+use crate::recovery::rollback::{self, retire_member};
+use crate::recovery::store_failure;
 
 /// Maximum number of concurrent requests waiting for Raft.
 const MAX_TASKS: usize = 1_024;
@@ -91,202 +91,145 @@ impl PlacementService {
         }
     }
 
-    fn watch_map(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        let Some((watch, reply)) = decode_request::<WatchMapRequest>(request, reply) else {
-            return;
-        };
-        let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
-            return reply.fail(ErrorCode::Overloaded, "too many range map watchers");
-        };
-        let is_store = request.peer.role == Role::Store;
-        tokio::spawn(async move {
-            let _permit = permit;
-            let mut stream = reply.into_stream();
-            let end_error = match member.leader_state() {
-                Ok(leader) if is_store => {
-                    stream_store_addresses(&member, &leader, &mut stream).await
-                }
-                Ok(leader) => stream_map_changes(&member, &leader, watch.from, &mut stream).await,
-                Err(error) => Some(error),
-            };
-            if let Some(error) = end_error {
-                // Sending fails only if the watcher has disconnected.
-                let _ = stream
-                    .send(proto::encode(&Err::<MapEvent, Error>(error)))
-                    .await;
-            }
-            stream.finish();
-        });
-    }
-
-    fn watch_access(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        let Some((WatchAccessRequest, reply)) = decode_request(request, reply) else {
-            return;
-        };
+    /// Serves a stream until the watcher disconnects or this member loses leadership.
+    fn watch(&self, member: Arc<Member>, kind: WatchKind, reply: Reply) {
         let Ok(permit) = self.watchers.clone().try_acquire_owned() else {
             return reply.fail(ErrorCode::Overloaded, "too many watchers");
         };
-        tokio::spawn(async move {
-            let _permit = permit;
+
+        tokio::spawn(with_permit(permit, async move {
             let mut stream = reply.into_stream();
             let end_error = match member.leader_state() {
-                Ok(leader) => access_watch::stream_rules(&member, &leader, &mut stream).await,
+                Ok(leader) => kind.stream(&member, &leader, &mut stream).await,
                 Err(error) => Some(error),
             };
             if let Some(error) = end_error {
-                // Sending fails only if the watcher has disconnected.
-                let _ = stream
-                    .send(proto::encode(&Err::<AccessUpdate, Error>(error)))
-                    .await;
+                // An error has the same encoding for every item type. Sending fails only if the
+                // watcher has disconnected.
+                let _ = stream.send(proto::encode(&Err::<(), Error>(error))).await;
             }
             stream.finish();
-        });
+        }));
     }
 
-    fn dispatch(&self, member: Arc<Member>, request: &Request, reply: Reply) {
+    /// Handles a request. Returns `None` if decoding has rejected it.
+    fn dispatch(&self, member: Arc<Member>, request: &Request, reply: Reply) -> Option<()> {
+        let tasks = &self.tasks;
         match request.method {
-            method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_CHUNK => {
-                admit_heartbeat(&self.tasks, member, request.clone(), reply)
+            // Streams.
+            method::PLACEMENT_WATCH_MAP => {
+                let (watch, reply) = decode_request::<WatchMapRequest>(request, reply)?;
+                let kind = match request.peer.role {
+                    Role::Store => WatchKind::Stores,
+                    _ => WatchKind::Map(watch.from),
+                };
+                self.watch(member, kind, reply);
             }
-            method::PLACEMENT_WATCH_MAP => self.watch_map(member, request, reply),
-            method::PLACEMENT_WATCH_ACCESS => self.watch_access(member, request, reply),
+            method::PLACEMENT_WATCH_ACCESS => {
+                let (WatchAccessRequest, reply) = decode_request(request, reply)?;
+                self.watch(member, WatchKind::Access, reply);
+            }
+
+            // Stores.
+            method::PLACEMENT_HEARTBEAT | method::PLACEMENT_HEARTBEAT_CHUNK => {
+                admit_heartbeat(tasks, member, request.clone(), reply)
+            }
             method::PLACEMENT_REPORT_DIVERGENCE => {
-                if let Some((report, reply)) =
-                    decode_store_report(&member, request, reply, |report: &DivergenceReport| {
-                        report.store
-                    })
-                {
-                    respond(
-                        reply,
-                        &member
-                            .leader_state()
-                            .map(|leader| leader.handle_consistency_report(&member, report)),
-                    );
-                }
+                let store_of = |report: &DivergenceReport| report.store;
+                let (report, reply) = decode_store_report(&member, request, reply, store_of)?;
+                let leader = member.leader_state();
+                let result = leader.map(|leader| leader.handle_consistency_report(&member, report));
+                respond(reply, &result);
             }
             method::PLACEMENT_REPORT_SLOW_DISK => {
-                if let Some((status, reply)) =
-                    decode_store_report(&member, request, reply, |report: &SlowDiskReport| {
-                        report.store
-                    })
-                {
-                    respond(
-                        reply,
-                        &member
-                            .leader_state()
-                            .map(|leader| leader.handle_disk_status(&member, status)),
-                    );
-                }
+                let store_of = |report: &SlowDiskReport| report.store;
+                let (report, reply) = decode_store_report(&member, request, reply, store_of)?;
+                let leader = member.leader_state();
+                let result = leader.map(|leader| leader.handle_disk_status(&member, report));
+                respond(reply, &result);
+            }
+            method::PLACEMENT_STORE_STOPPING => {
+                let store_of = |report: &StoreStopping| report.store;
+                let (report, reply) = decode_store_report(&member, request, reply, store_of)?;
+                let leader = member.leader_state();
+                let result = leader.map(|leader| leader.reports().record_stopping(report));
+                respond(reply, &result);
             }
             method::PLACEMENT_REGISTER => {
-                let Some((register, reply)) = decode_request::<RegisterRequest>(request, reply)
-                else {
-                    return;
-                };
-                self.tasks.spawn(reply, |reply| async move {
-                    respond(reply, &register_store(&member, register).await)
-                });
+                let (store, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move { register_store(&member, store).await });
             }
             method::PLACEMENT_ALLOCATE_IDS => {
-                let Some((allocate, reply)) = decode_request::<AllocateIdsRequest>(request, reply)
-                else {
-                    return;
-                };
-                self.tasks.spawn(reply, |reply| async move {
-                    respond(reply, &allocate_ids(&member, allocate).await)
-                });
+                let (allocate, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move { allocate_ids(&member, allocate).await });
             }
             method::PLACEMENT_REPORT_CORRUPTION => {
-                let Some((lost, reply)) = decode_request::<CorruptionReport>(request, reply) else {
-                    return;
-                };
-                self.tasks.spawn(reply, |reply| async move {
-                    respond(
-                        reply,
-                        &store_failure::handle_store_lost(&member, &lost).await,
-                    )
+                let (lost, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move {
+                    store_failure::handle_store_lost(&member, &lost).await
                 });
             }
             method::PLACEMENT_RESTORE_STATE => {
                 let store_of = |restore: &RestoreStateRequest| restore.store;
-                if let Some((restore, reply)) =
-                    decode_store_report(&member, request, reply, store_of)
-                {
-                    self.tasks.spawn(reply, |reply| async move {
-                        respond(reply, &rollback::restore_state(&member, restore).await)
-                    });
-                }
+                let (restore, reply) = decode_store_report(&member, request, reply, store_of)?;
+                tasks.spawn(reply, async move {
+                    rollback::restore_state(&member, restore).await
+                });
             }
-            method::PLACEMENT_RETIRE_MEMBER => {
-                if let Some((id, reply)) = decode_request(request, reply) {
-                    self.tasks.spawn(reply, |reply| async move {
-                        respond(reply, &rollback::retire_member(&member, id).await)
-                    });
-                }
-            }
+            _ => self.dispatch_membership(member, request, reply)?,
+        }
+        Some(())
+    }
+
+    /// Like `dispatch`, for the requests about which processes are members and are healthy.
+    fn dispatch_membership(
+        &self,
+        member: Arc<Member>,
+        request: &Request,
+        reply: Reply,
+    ) -> Option<()> {
+        let (tasks, require_auth, source) = (&self.tasks, self.require_auth, request.peer.addr);
+        match request.method {
+            // Placement members.
             method::PLACEMENT_MEMBERS => {
                 respond(reply, &Ok(member.group.member_list().addresses()))
             }
             method::PLACEMENT_JOIN => {
-                let Some((join, reply)) = decode_request::<JoinRequest>(request, reply) else {
-                    return;
-                };
-                self.tasks.spawn(reply, |reply| async move {
-                    respond(reply, &join_member(&member, join).await)
+                let (join, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move { join_member(&member, join).await });
+            }
+            method::PLACEMENT_RETIRE_MEMBER => {
+                let (id, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move { retire_member(&member, id).await });
+            }
+            method::PLACEMENT_IS_MEMBER => {
+                let (id, reply) = decode_request::<MemberId>(request, reply)?;
+                let is_member = member.state().members.contains_key(&id);
+                respond(reply, &member.leader_state().map(|_| is_member));
+            }
+
+            // Routers.
+            method::PLACEMENT_ROUTER_HEARTBEAT => {
+                let (heartbeat, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move {
+                    routers::heartbeat(&member, heartbeat, source).await
                 });
             }
-            _ => self.dispatch_membership(member, request, reply),
-        }
-    }
-
-    /// Handles the requests about which processes are members and whether they are healthy.
-    fn dispatch_membership(&self, member: Arc<Member>, request: &Request, reply: Reply) {
-        match request.method {
-            method::PLACEMENT_ROUTER_HEARTBEAT => {
-                if let Some((heartbeat, reply)) = decode_request(request, reply) {
-                    let source = request.peer.addr;
-                    self.tasks.spawn(reply, |reply| async move {
-                        respond(reply, &routers::heartbeat(&member, heartbeat, source).await)
-                    });
-                }
-            }
             method::PLACEMENT_ROUTER_STOPPING => {
-                if let Some((incarnation, reply)) = decode_request(request, reply) {
-                    self.tasks.spawn(reply, |reply| async move {
-                        respond(reply, &routers::deregister(&member, incarnation).await)
-                    });
-                }
+                let (id, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move { routers::deregister(&member, id).await });
             }
             method::PLACEMENT_HEALTH => respond(reply, &routers::health(&member)),
             method::PLACEMENT_STORES => respond(reply, &routers::stores(&member)),
             method::PLACEMENT_LEAVE => {
-                if let Some((leave, reply)) = decode_request(request, reply) {
-                    let require_auth = self.require_auth;
-                    self.tasks.spawn(reply, |reply| async move {
-                        respond(reply, &routers::leave(&member, leave, require_auth).await)
-                    });
-                }
-            }
-            method::PLACEMENT_STORE_STOPPING => {
-                let store_of = |report: &StoreStopping| report.store;
-                if let Some((report, reply)) =
-                    decode_store_report(&member, request, reply, store_of)
-                {
-                    let leader = member.leader_state();
-                    respond(
-                        reply,
-                        &leader.map(|leader| leader.reports().record_stopping(report)),
-                    );
-                }
-            }
-            method::PLACEMENT_IS_MEMBER => {
-                if let Some((id, reply)) = decode_request::<MemberId>(request, reply) {
-                    let is_member = member.group.shared().state().members.contains_key(&id);
-                    respond(reply, &member.leader_state().map(|_| is_member));
-                }
+                let (leave, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move {
+                    routers::leave(&member, leave, require_auth).await
+                });
             }
             _ => reply.fail(ErrorCode::UnknownMethod, "unknown placement driver method"),
         }
+        Some(())
     }
 }
 
@@ -295,12 +238,34 @@ impl Service for PlacementService {
         match (request.method, self.member.get()) {
             (method, _) if is_raft(method) => self.inbound.handle(request, reply),
             (method::PLACEMENT_PROBE, _) => reply.send(proto::encode(&*self.status.read())),
-            (_, Some(member)) => self.dispatch(member.clone(), &request, reply),
+            (_, Some(member)) => _ = self.dispatch(member.clone(), &request, reply),
             // An error has the same encoding for every response type.
             (method::PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS, None) => {
                 reply.fail(ErrorCode::Unavailable, &Error::NotBootstrapped.to_string())
             }
             (_, None) => respond::<()>(reply, &Err(Error::NotBootstrapped)),
+        }
+    }
+}
+
+/// The contents of a watch stream.
+enum WatchKind {
+    Map(Option<MapVersion>),
+    Stores,
+    Access,
+}
+
+impl WatchKind {
+    async fn stream(
+        self,
+        member: &Member,
+        leader: &Arc<LeaderState>,
+        stream: &mut StreamReply,
+    ) -> Option<Error> {
+        match self {
+            Self::Map(from) => stream_map_changes(member, leader, from, stream).await,
+            Self::Stores => stream_store_addresses(member, leader, stream).await,
+            Self::Access => access_watch::stream_rules(member, leader, stream).await,
         }
     }
 }
@@ -314,10 +279,10 @@ struct RequestTasks {
 
 impl RequestTasks {
     /// Handles a request that waits for Raft in a new task, or rejects it as overloaded.
-    fn spawn<F: Future<Output = ()> + Send + 'static>(
+    fn spawn<T: Serialize + 'static>(
         &self,
         reply: Reply,
-        body: impl FnOnce(Reply) -> F,
+        response: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) {
         let Ok(permit) = self.waiting_for_raft.clone().try_acquire_owned() else {
             return reply.fail(
@@ -325,7 +290,9 @@ impl RequestTasks {
                 "too many requests waiting for the placement group",
             );
         };
-        tokio::spawn(with_permit(permit, body(reply)));
+        tokio::spawn(with_permit(permit, async move {
+            respond(reply, &response.await)
+        }));
     }
 }
 
@@ -360,11 +327,7 @@ fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request
         return;
     };
 
-    let is_own = is_peer_store(
-        &request.peer,
-        heartbeat.store,
-        &member.group.shared().state(),
-    );
+    let is_own = is_peer_store(&request.peer, heartbeat.store, &member.state());
     match is_own {
         Some(true) if request.method == method::PLACEMENT_HEARTBEAT_CHUNK => {
             respond(reply, &leader.handle_heartbeat_chunk(heartbeat));
@@ -382,9 +345,8 @@ fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request
         ),
         None => {
             let name = request.peer.name.clone();
-            tasks.spawn(reply, |reply| async move {
-                let reason = unknown_store_error(&member, &leader, heartbeat.store, &name).await;
-                respond::<StoreHeartbeatResponse>(reply, &Err(reason));
+            tasks.spawn::<StoreHeartbeatResponse>(reply, async move {
+                Err(unknown_store_error(&member, &leader, heartbeat.store, &name).await)
             });
         }
     }
@@ -414,12 +376,7 @@ fn decode_store_report<T: DeserializeOwned>(
     store_of: impl Fn(&T) -> StoreId,
 ) -> Option<(T, Reply)> {
     let (report, reply) = decode_request(request, reply)?;
-    if is_peer_store(
-        &request.peer,
-        store_of(&report),
-        &member.group.shared().state(),
-    ) == Some(false)
-    {
+    if is_peer_store(&request.peer, store_of(&report), &member.state()) == Some(false) {
         reply.fail(
             ErrorCode::Forbidden,
             "report is for a different store than the sender",
@@ -454,7 +411,7 @@ async fn unknown_store_error(
         return error;
     }
     let reason = {
-        let state = member.group.shared().state();
+        let state = member.state();
         if state.live_stores().any(|store| store.id == id) {
             return Error::Unavailable("the store has just registered; retry".to_owned());
         }
@@ -491,15 +448,9 @@ async fn register_store(
     check_not_running(member, &leader, &store)?;
     check_no_unknown_stores(member, &leader, &store)?;
 
-    let name = store.name.clone();
-    match member
-        .group
-        .propose(&Command::RegisterStore {
-            store,
-            now_ms: clock::wall_ms(),
-        })
-        .await?
-    {
+    let (name, now_ms) = (store.name.clone(), clock::wall_ms());
+    let command = Command::RegisterStore { store, now_ms };
+    match member.group.propose(&command).await? {
         PlacementResult::Registered(response) => {
             failpoint::reached(failpoint::CrashPoint::StoreRegistered);
             if let Err(Error::StateLost(id)) = &response {
@@ -556,13 +507,9 @@ fn check_no_unknown_stores(
 async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<IdBlock, Error> {
     member.leader_state()?;
     member.wait_for_rollback_check().await;
-    match member
-        .group
-        .propose(&Command::AllocateIds {
-            count: request.count,
-        })
-        .await?
-    {
+    let count = request.count;
+    let command = Command::AllocateIds { count };
+    match member.group.propose(&command).await? {
         PlacementResult::Ids(response) => response,
         other => Err(unexpected_result(&other)),
     }
@@ -648,11 +595,7 @@ async fn stream_map_changes(
             };
             let version = event.version;
             tokio::select! {
-                sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => {
-                    if sent.is_err() {
-                        return None;
-                    }
-                }
+                sent = stream.send(proto::encode(&Ok::<MapEvent, Error>(event))) => sent.ok()?,
                 () = leader.ended() => return Some(member.group.not_leader()),
             }
             sent_version = Some(version);

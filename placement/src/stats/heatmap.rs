@@ -130,7 +130,7 @@ impl Heatmap {
     pub fn observe(&mut self, now: u64, seconds: f64, ranges: impl Iterator<Item = (Bytes, Load)>) {
         let rows = ranges.map(|(start, load)| HeatmapRow {
             start,
-            sum: scale(&load, seconds),
+            sum: load.scaled(seconds),
         });
         let rows = coalesce(rows.collect());
         let start = now - now % FINE_SECS;
@@ -155,16 +155,9 @@ impl Heatmap {
     /// Folds the oldest one-minute column into a ten-minute column when there are too many, and
     /// evicts columns beyond the age and memory limits.
     fn downsample(&mut self) {
-        let fine_columns = self
-            .columns
-            .iter()
-            .filter(|column| column.length == FINE_SECS)
-            .count();
-        if fine_columns > MAX_FINE_COLUMNS
-            && let Some(index) = self
-                .columns
-                .iter()
-                .position(|column| column.length == FINE_SECS)
+        let is_fine = |column: &HeatmapColumn| column.length == FINE_SECS;
+        if self.columns.iter().filter(|column| is_fine(column)).count() > MAX_FINE_COLUMNS
+            && let Some(index) = self.columns.iter().position(is_fine)
             && let Some(minute) = self.columns.remove(index)
         {
             let start = minute.start - minute.start % COARSE_SECS;
@@ -265,7 +258,7 @@ fn distribute(rows: &[HeatmapRow], buckets: &[Bytes]) -> Vec<Load> {
             buckets.partition_point(|bucket| *bucket < next_row.start)
         });
         let count = end.saturating_sub(next).max(1);
-        loads.resize(end, scale(&row.sum, 1.0 / count as f64));
+        loads.resize(end, row.sum.scaled(1.0 / count as f64));
         next = end;
     }
     loads.resize(buckets.len(), Load::default());
@@ -326,15 +319,6 @@ fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
         rows = output;
     }
     rows
-}
-
-fn scale(load: &Load, factor: f64) -> Load {
-    Load {
-        reads: load.reads * factor,
-        writes: load.writes * factor,
-        read_bytes: load.read_bytes * factor,
-        written_bytes: load.written_bytes * factor,
-    }
 }
 
 fn add_loads(one: &Load, other: &Load) -> Load {

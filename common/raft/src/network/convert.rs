@@ -29,24 +29,28 @@ pub(super) enum InvalidOutbound {
 
 /// A received message that no correct replica would send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum InvalidInbound {
+pub enum InvalidInbound {
+    /// The membership is malformed.
     #[error(
         "invalid membership: it needs one or two non-empty voter sets, and every voter must be a \
          member"
     )]
     Membership,
+    /// The response does not match its request.
     #[error("the response contradicts its append request")]
     Response,
 }
 
-pub(super) fn log_id(id: LogId) -> wire::LogId {
+/// Converts a log ID to its wire form.
+pub fn log_id(id: LogId) -> wire::LogId {
     wire::LogId {
         term: id.leader_id.term,
         index: id.index,
     }
 }
 
-pub(super) fn from_log_id(id: wire::LogId) -> LogId {
+/// Converts a log ID from its wire form.
+pub fn from_log_id(id: wire::LogId) -> LogId {
     LogId {
         leader_id: CommittedLeaderId::new(id.term),
         index: id.index,
@@ -275,7 +279,8 @@ pub(super) fn from_transfer_response(
     }
 }
 
-pub(super) fn membership(membership: &Membership) -> wire::Membership {
+/// Converts a membership to its wire form.
+pub fn membership(membership: &Membership) -> wire::Membership {
     wire::Membership {
         configs: membership
             .get_joint_config()
@@ -289,7 +294,11 @@ pub(super) fn membership(membership: &Membership) -> wire::Membership {
     }
 }
 
-pub(super) fn from_membership(membership: wire::Membership) -> Result<Membership, InvalidInbound> {
+/// Converts a membership from its wire form.
+///
+/// # Errors
+/// Fails if no correct replica could have produced it.
+pub fn from_membership(membership: wire::Membership) -> Result<Membership, InvalidInbound> {
     if membership.configs.len() > MAX_CONFIGS {
         return Err(InvalidInbound::Membership);
     }

@@ -24,7 +24,7 @@
 //! sees `Unreachable` and backs off. Only vote requests wait briefly for a replica that has not
 //! been created yet.
 
-mod convert;
+pub mod convert;
 pub mod fuzzing;
 mod inbound;
 mod metrics;

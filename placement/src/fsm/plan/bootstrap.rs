@@ -28,8 +28,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 
-use super::IdAllocator;
-use crate::fsm::state::{ClusterState, StoreRecord};
+use crate::fsm::state::{ClusterState, IdCounters, StoreRecord};
 use crate::operator::{
     Operator, OperatorIntent, OperatorKind, OperatorStep, PlanError, SYSTEM_RANGE,
 };
@@ -91,7 +90,7 @@ pub(super) fn plan(
     state: &ClusterState,
     range: RangeId,
     on: StoreId,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
     if !may_create(state, range) {
         return Err(PlanError::Conflict(format!(

@@ -12,15 +12,9 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
-use crate::fsm::state::{ClusterState, StoreIntent};
+use crate::fsm::state::{ClusterState, IdCounters, StoreIntent};
 use crate::operator::step::voter_ids;
 use crate::operator::{OperatorKind, OperatorStep, PlanError, ReplicaMove};
-
-/// Allocates the IDs that a plan needs.
-pub trait IdAllocator {
-    /// Returns a new, unique range or replica ID.
-    fn allocate(&mut self) -> u64;
-}
 
 /// Plans the steps of change `kind` for `range`.
 ///
@@ -30,21 +24,31 @@ pub fn plan(
     state: &ClusterState,
     range: RangeId,
     kind: &OperatorKind,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    if let OperatorKind::Recover(recovery) = kind {
-        return recover::plan(state, range, recovery, ids);
+    let idle = || idle_range(state, range);
+    match kind {
+        // These two may supersede a running operator, and their range may be missing from the map.
+        OperatorKind::Recover(recovery) => recover::plan(state, range, recovery, ids),
+        OperatorKind::CreateFirst { on } => bootstrap::plan(state, range, *on, ids),
+
+        OperatorKind::Split { .. } | OperatorKind::Merge { .. } if state.map.is_system(range) => {
+            Err(PlanError::SystemRange(range))
+        }
+        OperatorKind::Split { at } => split(idle()?, at.as_ref(), ids),
+        OperatorKind::MoveReplica { from, to } => {
+            move_replica(state, &mut idle()?.clone(), *from, *to, ids)
+        }
+        OperatorKind::AddReplica { to } => add_replica(state, idle()?, *to, ids),
+        OperatorKind::RemoveReplica { replica } => remove_replica(idle()?, *replica),
+        OperatorKind::TransferLeader { to } => transfer_leader(state, idle()?, *to),
+        OperatorKind::Merge { into } => merge(state, idle()?, *into, ids),
+        OperatorKind::Scatter { moves, leader } => scatter(state, idle()?, moves, *leader, ids),
     }
-    if let OperatorKind::CreateFirst { on } = kind {
-        return bootstrap::plan(state, range, *on, ids);
-    }
-    if matches!(
-        kind,
-        OperatorKind::Split { .. } | OperatorKind::Merge { .. }
-    ) && state.map.is_system(range)
-    {
-        return Err(PlanError::SystemRange(range));
-    }
+}
+
+/// Returns a range's descriptor, unless a change is in progress that would invalidate a plan.
+fn idle_range(state: &ClusterState, range: RangeId) -> Result<&Descriptor, PlanError> {
     if let Some(busy) = state.operators.on_range(range) {
         return Err(PlanError::RangeBusy(range, busy.id));
     }
@@ -54,24 +58,19 @@ pub fn plan(
             "range {range} has an unfinished membership change, which must complete first"
         )));
     }
-    match kind {
-        OperatorKind::CreateFirst { .. } | OperatorKind::Recover(_) => Err(conflict(
-            "this operator kind is planned separately".to_owned(),
-        )),
-        OperatorKind::Split { at } => split(descriptor, at.as_ref(), ids),
-        OperatorKind::MoveReplica { from, to } => move_replica(state, descriptor, *from, *to, ids),
-        OperatorKind::AddReplica { to } => add_replica(state, descriptor, *to, ids),
-        OperatorKind::RemoveReplica { replica } => remove_replica(descriptor, *replica),
-        OperatorKind::TransferLeader { to } => transfer_leader(state, descriptor, *to),
-        OperatorKind::Merge { into } => merge(state, descriptor, *into, ids),
-        OperatorKind::Scatter { moves, leader } => scatter(state, descriptor, moves, *leader, ids),
-    }
+    Ok(descriptor)
+}
+
+fn voter_on(state: &ClusterState, range: &Descriptor, on: StoreId) -> Result<Replica, PlanError> {
+    state.stores.get(&on).ok_or(PlanError::NoSuchStore(on))?;
+    let voter = range.staying_voters().copied().find(|it| it.store == on);
+    voter.ok_or_else(|| conflict(format!("range {} has no voter on store {on}", range.id)))
 }
 
 fn split(
     range: &Descriptor,
     at: Option<&Key>,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
     if let Some(key) = at
         && range.span.split_at(key).is_none()
@@ -95,23 +94,15 @@ fn split(
     }])
 }
 
+/// Plans the move of a voter, and updates `range` to its result.
 fn move_replica(
     state: &ClusterState,
-    range: &Descriptor,
+    range: &mut Descriptor,
     from: StoreId,
     to: StoreId,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    state
-        .stores
-        .get(&from)
-        .ok_or(PlanError::NoSuchStore(from))?;
-    let old = range
-        .replica_on(from)
-        .copied()
-        .filter(|replica| replica.role == Role::Voter);
-    let old =
-        old.ok_or_else(|| conflict(format!("range {} has no voter on store {from}", range.id)))?;
+    let old = voter_on(state, range, from)?;
     let (new, mut steps) = add_learner_steps(state, range, to, ids)?;
     if range.voters().count() > 1 {
         steps.push(change_voters(voter_ids(range), &[new.id], &[old.id]));
@@ -121,6 +112,10 @@ fn move_replica(
         steps.push(change_voters(vec![old.id, new.id], &[], &[old.id]));
     }
     steps.push(OperatorStep::DestroyReplica { replica: old });
+
+    let role = Role::Voter;
+    range.replicas.retain(|replica| replica.id != old.id);
+    range.replicas.push(Replica { role, ..new });
     Ok(steps)
 }
 
@@ -129,7 +124,7 @@ fn merge(
     state: &ClusterState,
     range: &Descriptor,
     into: RangeId,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
     // The operator locks both ranges, so that the neighbor's replicas stay where they are.
     if let Some(busy) = state.operators.on_range(into) {
@@ -176,12 +171,7 @@ fn merge(
         let Some(from) = projected.replicas.iter().find(must_move).copied() else {
             break;
         };
-        let move_steps = move_replica(state, &projected, from.store, to, ids)?;
-        projected.replicas.retain(|replica| replica.id != from.id);
-        projected
-            .replicas
-            .extend(move_steps.iter().find_map(created_voter));
-        steps.extend(move_steps);
+        steps.extend(move_replica(state, &mut projected, from.store, to, ids)?);
     }
 
     steps.push(OperatorStep::Merge {
@@ -190,22 +180,11 @@ fn merge(
     Ok(steps)
 }
 
-/// Returns the replica that a step creates, with its eventual role of voter.
-fn created_voter(step: &OperatorStep) -> Option<Replica> {
-    match step {
-        OperatorStep::CreateReplica { replica } => Some(Replica {
-            role: Role::Voter,
-            ..*replica
-        }),
-        _ => None,
-    }
-}
-
 fn add_replica(
     state: &ClusterState,
     range: &Descriptor,
     to: StoreId,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
     let (new, mut steps) = add_learner_steps(state, range, to, ids)?;
     steps.push(change_voters(voter_ids(range), &[new.id], &[]));
@@ -217,7 +196,7 @@ fn add_learner_steps(
     state: &ClusterState,
     range: &Descriptor,
     to: StoreId,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<(Replica, Vec<OperatorStep>), PlanError> {
     let store = state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
     if store.intent != StoreIntent::Active {
@@ -274,16 +253,8 @@ fn transfer_leader(
     range: &Descriptor,
     to: StoreId,
 ) -> Result<Vec<OperatorStep>, PlanError> {
-    state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
-    match range.replica_on(to) {
-        Some(replica) if replica.role == Role::Voter => {
-            Ok(vec![OperatorStep::TransferLeader { to: *replica }])
-        }
-        _ => Err(conflict(format!(
-            "range {} has no voter on store {to}",
-            range.id
-        ))),
-    }
+    let to = voter_on(state, range, to)?;
+    Ok(vec![OperatorStep::TransferLeader { to }])
 }
 
 /// Plans the moves in sequence, each on the result of the previous one, and then the leader
@@ -293,23 +264,11 @@ fn scatter(
     range: &Descriptor,
     moves: &[ReplicaMove],
     leader: StoreId,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
     let (mut range, mut steps) = (range.clone(), Vec::new());
-    for replica_move in moves {
-        let move_steps = move_replica(state, &range, replica_move.from, replica_move.to, ids)?;
-        let new = move_steps.iter().find_map(|step| match step {
-            OperatorStep::CreateReplica { replica } => Some(*replica),
-            _ => None,
-        });
-        range
-            .replicas
-            .retain(|replica| replica.store != replica_move.from);
-        range.replicas.extend(new.map(|new| Replica {
-            role: Role::Voter,
-            ..new
-        }));
-        steps.extend(move_steps);
+    for ReplicaMove { from, to } in moves {
+        steps.extend(move_replica(state, &mut range, *from, *to, ids)?);
     }
     steps.extend(transfer_leader(state, &range, leader)?);
     Ok(steps)

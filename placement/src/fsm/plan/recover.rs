@@ -8,10 +8,9 @@
 use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::proto::sequencer::MAX_GENERATION;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use holdfast_common::types::range::{Descriptor, Replica, Role};
+use holdfast_common::types::range::Descriptor;
 
-use super::IdAllocator;
-use crate::fsm::state::ClusterState;
+use crate::fsm::state::{ClusterState, IdCounters};
 use crate::operator::{OperatorStep, PlanError, RecoverySpec};
 
 /// Plans a recovery. It supersedes any operator running on the range, except a recovery from
@@ -20,7 +19,7 @@ pub(super) fn plan(
     state: &ClusterState,
     range: RangeId,
     recovery: &RecoverySpec,
-    ids: &mut dyn IdAllocator,
+    ids: &mut IdCounters,
 ) -> Result<Vec<OperatorStep>, PlanError> {
     let unknown = Descriptor::unknown(range);
     let descriptor = match state.map.get(range) {
@@ -63,20 +62,15 @@ pub(super) fn plan(
         ));
     }
 
-    let to = Replica {
-        id: ReplicaId(ids.allocate()),
-        store: recovery.survivor.store,
-        role: Role::Voter,
-    };
     let request = RecoverRequest {
         from: recovery.survivor.id,
-        to: to.id,
+        to: ReplicaId(ids.allocate()),
         log_end: recovery.log_end,
         epoch: max_epoch.after_unsafe_recovery(),
         span: recovery.span.clone(),
     };
     Ok(vec![OperatorStep::Recover {
-        store: to.store,
+        store: recovery.survivor.store,
         request: Box::new(request),
     }])
 }

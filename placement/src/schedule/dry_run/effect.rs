@@ -37,14 +37,8 @@ pub(super) fn apply_operator(
     }
 
     // A removed leader transfers leadership to a remaining voter.
-    let voters = || {
-        range
-            .replicas
-            .iter()
-            .filter(|replica| replica.role == Role::Voter)
-    };
-    if leader.is_some_and(|leader| voters().all(|voter| voter.store != leader)) {
-        leader = voters().next().map(|voter| voter.store);
+    if leader.is_some_and(|leader| range.staying_voters().all(|voter| voter.store != leader)) {
+        leader = range.staying_voters().next().map(|voter| voter.store);
     }
     Some((range, leader))
 }

@@ -3,12 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::range::{Descriptor, Role};
+use holdfast_common::types::range::Descriptor;
 
-use crate::cluster::view::ClusterView;
-
-/// A store should keep `1 / FREE_SPACE_DIVISOR` of its disk free.
-const FREE_SPACE_DIVISOR: u64 = 20;
+use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
 
 /// Totals of one store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -126,10 +123,8 @@ pub(super) fn violations(view: &ClusterView<'_>) -> Vec<Violation> {
         }
     }
 
-    let (stores, wanted) = (
-        view.state.target_voters(None),
-        usize::from(view.state.settings.replication_factor),
-    );
+    let stores = view.state.target_voters(None);
+    let wanted = view.state.replication_factor();
     if stores < wanted {
         violations.insert(Violation::TooFewStores { stores, wanted });
     }
@@ -147,10 +142,7 @@ fn allowed_zones<'a>(range: &Descriptor, view: &ClusterView<'a>) -> BTreeSet<&'a
 
 /// Returns true if two voters share a zone while another zone has none.
 fn shares_zone(range: &Descriptor, zones: usize, view: &ClusterView<'_>) -> bool {
-    let voters = range
-        .replicas
-        .iter()
-        .filter(|replica| replica.role == Role::Voter);
+    let voters = range.staying_voters();
     let labeled: Vec<&String> = voters
         .filter_map(|voter| view.state.stores.get(&voter.store)?.zone())
         .collect();

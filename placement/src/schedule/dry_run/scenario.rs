@@ -89,17 +89,9 @@ pub(super) fn apply(
         return Err(Error::TooManyStores);
     }
 
-    let deletes = scenario
-        .delete_rules
-        .iter()
-        .cloned()
-        .map(Command::DeleteRule);
-    let sets = scenario
-        .set_rules
-        .iter()
-        .cloned()
-        .map(Box::new)
-        .map(Command::SetRule);
+    let deletes = scenario.delete_rules.iter().cloned();
+    let sets = scenario.set_rules.iter().cloned().map(Box::new);
+    let (deletes, sets) = (deletes.map(Command::DeleteRule), sets.map(Command::SetRule));
     for command in deletes.chain(sets) {
         if let PlacementResult::Rule(result) = sim.apply(&command) {
             result?;
