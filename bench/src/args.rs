@@ -1,4 +1,4 @@
-//! Command-line arguments for a workload, shared by all binaries that generate load.
+//! Command-line arguments for a workload.
 
 use std::time::Duration;
 

@@ -37,8 +37,6 @@ mod watch;
 mod workload;
 
 pub use args::{LoadArgs, parse_clients_per_connection};
-/// Connection settings for a [`Target::Direct`].
-pub use holdfast_router::embedded::Settings as DirectSettings;
 pub use http::Credentials;
 pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, RunReport};

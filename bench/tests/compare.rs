@@ -46,8 +46,12 @@ fn two_builds_are_measured_and_reported() {
 }
 
 #[test]
-fn direct_mode_runs_an_open_loop() {
-    check_open_loop("--holdfast-direct", "mixed,scan", "holdfast (direct)");
+fn http_mode_runs_an_open_loop() {
+    check_open_loop(
+        "--holdfast-clients-per-connection=1",
+        "mixed,scan",
+        "holdfast",
+    );
 }
 
 #[test]

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
+use holdfast_bench::etcd::EtcdTarget;
 use holdfast_bench::{
-    Credentials, DirectSettings, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Target,
-    Workload, WorkloadKind,
+    Credentials, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Target, Workload,
+    WorkloadKind,
 };
 use holdfast_client::{Client, ClientOptions};
 
@@ -29,14 +30,10 @@ pub(crate) struct BenchArgs {
     /// Client implementation that sends the requests
     #[arg(long, value_enum, default_value_t)]
     via: Transport,
-    /// RPC addresses of the placement driver members, for --via stores
-    #[arg(
-        long,
-        value_name = "RPC,RPC…",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7450"
-    )]
-    placement_rpc: Vec<String>,
+    /// Use the etcd API of this etcd member (preferably the leader) or router instead of --router,
+    /// without TLS or credentials
+    #[arg(long, value_name = "URL", conflicts_with_all = ["via", "watch", "clients_per_connection"])]
+    etcd: Option<String>,
     /// Measure the latency from each write of the put workload to its watch event, through the
     /// client library
     #[arg(long, conflicts_with_all = ["via", "threads"])]
@@ -56,8 +53,6 @@ enum Transport {
     Wire,
     /// The client library, with retries and idempotency keys; measures what an application sees
     Client,
-    /// Directly to the stores through an embedded router; with TLS, requires a router certificate
-    Stores,
 }
 
 /// Loads the key set, runs the workload and prints the report.
@@ -117,6 +112,10 @@ impl BenchArgs {
     }
 
     fn target(&self) -> CliResult<Target> {
+        if let Some(url) = &self.etcd {
+            return EtcdTarget::new(url).map(Target::Etcd).map_err(to_cli_error);
+        }
+
         let target = match self.via {
             Transport::Wire => {
                 let credentials = Credentials {
@@ -128,10 +127,6 @@ impl BenchArgs {
                 })
             }
             Transport::Client => Target::library(self.library_target()?),
-            Transport::Stores => Ok(Target::Direct(DirectSettings {
-                tls: self.auth.tls_files()?,
-                ..DirectSettings::new(&self.placement_rpc)
-            })),
         };
         target.map_err(to_cli_error)
     }

@@ -10,9 +10,6 @@ use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-/// Default for [`Limits::write_batch_max_delay_ms`]: a few times the latency of one write batch on
-/// busy, nearby stores.
-pub(crate) const DEFAULT_WRITE_BATCH_DELAY_MS: u64 = 10;
 const MAX_WRITE_BATCH_DELAY_MS: u64 = 25;
 
 /// Router configuration.
@@ -155,7 +152,7 @@ impl Default for Limits {
             body_timeout_ms: 60_000,
             idle_timeout_ms: 75_000,
             attempt_timeout_ms: 2_000,
-            write_batch_max_delay_ms: DEFAULT_WRITE_BATCH_DELAY_MS,
+            write_batch_max_delay_ms: 10,
             idempotency_window_ms: 600_000,
             access_stale_ms: 900_000,
             shutdown_grace_ms: 10_000,

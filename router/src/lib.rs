@@ -14,8 +14,6 @@
 //!   RPCs to stores stay on one thread.
 //! * `http` parses requests, writes responses and enforces request limits. A plain read or write
 //!   spawns no task: the connection's task polls the request until the store responds.
-//! * [`embedded`] provides reads, writes and scans without `http`, for programs that route their
-//!   own requests.
 //! * `kv` implements point reads, point writes, scans and key history.
 //! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
 //! * `lease` manages client leases and deletes their keys when they end.
@@ -39,7 +37,6 @@ mod auth;
 mod config;
 mod diagnostics;
 mod dispatch;
-pub mod embedded;
 mod etcd;
 pub mod fuzzing;
 mod http;

@@ -2,19 +2,17 @@
 //! responses.
 
 pub(crate) mod connection_handle;
-pub(crate) mod direct;
 pub(crate) mod holdfast;
 pub(crate) mod library;
 
 use std::io;
 
-use self::direct::DirectSession;
 use self::holdfast::{HoldfastSession, HttpTarget};
 use self::library::{LibrarySession, LibraryTarget};
+use crate::Error;
 use crate::http::{Credentials, HttpError};
 use crate::workload::Consistency;
 use crate::workload::keys::Key;
-use crate::{DirectSettings, Error};
 
 /// The system under test.
 #[derive(Clone, Debug)]
@@ -23,8 +21,6 @@ pub enum Target {
     Holdfast(HttpTarget),
     /// A Holdfast cluster, through the client library.
     Library(LibraryTarget),
-    /// A Holdfast cluster, with requests sent directly to the stores by an embedded router.
-    Direct(DirectSettings),
     /// An etcd member or a Holdfast router, through the etcd API.
     Etcd(crate::etcd::EtcdTarget),
 }
@@ -73,7 +69,6 @@ pub enum Failure {
 pub(crate) enum Session {
     Holdfast(HoldfastSession),
     Library(LibrarySession),
-    Direct(DirectSession),
     Etcd(crate::etcd::EtcdSession),
 }
 
@@ -116,7 +111,6 @@ impl Target {
         match self {
             Self::Holdfast(_) => "holdfast",
             Self::Library(_) => "holdfast (client library)",
-            Self::Direct(_) => "holdfast (direct)",
             Self::Etcd(_) => "etcd API",
         }
     }
@@ -137,10 +131,6 @@ pub(crate) async fn connect(
             let sessions = routers.connect(clients, consistency).await?;
             Ok(sessions.into_iter().map(Session::Library).collect())
         }
-        Target::Direct(settings) => {
-            let sessions = direct::connect(settings, clients, consistency).await?;
-            Ok(sessions.into_iter().map(Session::Direct).collect())
-        }
         Target::Etcd(endpoint) => {
             let sessions = crate::etcd::connect(endpoint, clients.len(), consistency).await?;
             Ok(sessions.into_iter().map(Session::Etcd).collect())
@@ -153,7 +143,6 @@ impl Session {
         match self {
             Self::Holdfast(session) => session.put(key, value).await,
             Self::Library(session) => session.put(key, value).await,
-            Self::Direct(session) => session.put(key, value).await,
             Self::Etcd(session) => session.put(key, value).await,
         }
     }
@@ -162,7 +151,6 @@ impl Session {
         match self {
             Self::Holdfast(session) => session.get(key).await,
             Self::Library(session) => session.get(key).await,
-            Self::Direct(session) => session.get(key).await,
             Self::Etcd(session) => session.get(key).await,
         }
     }
@@ -171,7 +159,6 @@ impl Session {
         match self {
             Self::Holdfast(session) => session.scan(from, limit).await,
             Self::Library(session) => session.scan(from, limit).await,
-            Self::Direct(session) => session.scan(from, limit).await,
             Self::Etcd(session) => session.scan(from, limit).await,
         }
     }

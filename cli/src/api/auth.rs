@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::Args;
 use holdfast_client::{ClientOptions, TlsOptions, Token};
 use holdfast_common::security::tls;
-use holdfast_common::security::tls::TlsFiles;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
@@ -160,12 +159,6 @@ impl AuthArgs {
             tls,
             ..ClientOptions::default()
         })
-    }
-
-    /// Returns the files for mutual TLS between cluster processes, if any were given.
-    pub(crate) fn tls_files(&self) -> CliResult<Option<TlsFiles>> {
-        TlsFiles::from_paths(self.ca.as_ref(), self.cert.as_ref(), self.key.as_ref())
-            .map_err(CliError::usage)
     }
 
     /// Builds the TLS client configuration: the trusted CA and an optional client certificate.

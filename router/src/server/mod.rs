@@ -18,8 +18,8 @@ use holdfast_common::http::listener::Listener;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::MapEvent;
-use holdfast_common::rpc::Client;
 use holdfast_common::rpc::tcp::TcpListener;
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
@@ -35,7 +35,6 @@ use crate::lease;
 use crate::membership::{self, Membership};
 use crate::metrics::{RenderMetrics, RouterMetrics};
 use crate::request::Service;
-use crate::routing::cluster_client::ClusterClient;
 use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
 use crate::transport::timeout_io::ConnTimeouts;
@@ -98,12 +97,22 @@ impl Router {
         render_metrics: RenderMetrics,
     ) -> Result<Self, Error> {
         config.validate()?;
-        let ClusterClient {
-            client,
-            placement,
-            tls,
-            events,
-        } = ClusterClient::new(&config.placement, &config.name, config.tls_files()?)?;
+
+        // The name in the certificate overrides the configured one.
+        let tls = Tls::load_for_process(config.tls_files()?, Role::Router, None)?;
+        let cert_name = tls.as_ref().map(|tls| tls.identity().name);
+        let identity = PeerInfo::new(Role::Router, 0, cert_name.unwrap_or(config.name.clone()));
+        let rpc_config = ClientConfig {
+            tls: tls.clone(),
+            ..ClientConfig::default()
+        };
+        let cluster = ClusterIdCell::default();
+        let client = Client::new(rpc_config, cluster.clone(), identity);
+
+        // No connection is opened until these streams are polled.
+        let members = config.placement.clone();
+        let placement = PlacementClient::new(members.clone(), client.clone());
+        let events = map_feed::events(placement.clone(), client.clone(), members, cluster);
         let access = placement.watch_access();
         Self::bind_with(
             config,

@@ -7,7 +7,6 @@ mod compat;
 mod counters;
 mod cross_range_txn;
 mod discovery;
-mod embedded;
 mod exports;
 mod faults;
 mod grpc;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use holdfast_bench::etcd::EtcdTarget;
-use holdfast_bench::{DirectSettings, Key, KeySpace, Target};
+use holdfast_bench::{Key, KeySpace, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -26,9 +26,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SPLIT_BATCH_SIZE: usize = 250;
 /// Offset of the placement driver's HTTP port from the base port.
 const PLACEMENT_PORT: u16 = 10;
-
-/// Offset of the placement driver's RPC port from the base port.
-const PLACEMENT_RPC_PORT: u16 = 50;
 
 /// A running cluster.
 pub(crate) struct HoldfastCluster {
@@ -183,12 +180,6 @@ impl HoldfastCluster {
         Ok(Target::Etcd(
             target.with_clients_per_connection(clients_per_connection),
         ))
-    }
-
-    /// Returns a target that sends requests directly to the stores.
-    pub(crate) fn direct_target(&self) -> Target {
-        let port = self.router.port() + PLACEMENT_RPC_PORT;
-        Target::Direct(DirectSettings::new([format!("127.0.0.1:{port}")]))
     }
 
     /// Returns the cluster as one side of the comparison.

@@ -54,7 +54,7 @@ use crate::supervisor::Supervisor;
 struct Args {
     #[command(subcommand)]
     command: Option<CompareCommand>,
-    /// Workloads, with the same names as in `holdfast-bench`; with --holdfast-grpc, also
+    /// Workloads, with the same names as in `holdfast bench`; with --holdfast-grpc, also
     /// watch:WATCHERS, fanout:WATCHERS and leases:LEASES
     #[arg(long, value_delimiter = ',', default_value = "put,get,mixed")]
     cases: Vec<WorkloadKind>,
@@ -109,12 +109,8 @@ struct Args {
     /// Clients per HTTP/2 connection to Holdfast; 1 gives each client its own HTTP/1.1 connection
     #[arg(long, default_value_t = 64, value_parser = holdfast_bench::parse_clients_per_connection)]
     holdfast_clients_per_connection: usize,
-    /// Send requests directly to Holdfast's stores through an embedded router, as etcd clients send
-    /// theirs to the leader
-    #[arg(long, conflicts_with = "holdfast_clients_per_connection")]
-    holdfast_direct: bool,
     /// Drive Holdfast through its etcd API, with the same gRPC client and connections as etcd
-    #[arg(long, conflicts_with_all = ["holdfast_direct", "holdfast_clients_per_connection"])]
+    #[arg(long, conflicts_with = "holdfast_clients_per_connection")]
     holdfast_grpc: bool,
     /// Path to the Holdfast binary [default: `holdfast` in the same directory as this binary]
     #[arg(long, env = "HOLDFAST_BIN", value_name = "PATH")]
@@ -269,9 +265,7 @@ async fn start_holdfast(
     let leaders = cluster.split_and_spread(args.keys, ranges).await?;
     let name = system.name();
     println!("{name}: router on port {base_port}; leaders by store: {leaders:?}");
-    cluster.to_test_cluster(if args.holdfast_direct {
-        cluster.direct_target()
-    } else if args.holdfast_grpc {
+    cluster.to_test_cluster(if args.holdfast_grpc {
         cluster.grpc_target(args.etcd_clients_per_connection)?
     } else {
         cluster.router_target(args.holdfast_clients_per_connection)?
