@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 58] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 55] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -38,15 +38,6 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 58] = [
         round_trip::<Result<kv::ScanResponse, kv::Error>>,
     ),
     ("idempotent-write", round_trip::<kv::IdempotentWriteRequest>),
-    (
-        "explained-get",
-        round_trip::<Result<kv::ExplainGetResponse, kv::Error>>,
-    ),
-    ("explain-write", round_trip::<kv::ExplainWriteRequest>),
-    (
-        "explained-write",
-        round_trip::<Result<kv::ExplainWriteResponse, kv::Error>>,
-    ),
     (
         "append-response",
         round_trip::<Result<raft::AppendResponse, RaftRejection>>,

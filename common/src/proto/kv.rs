@@ -279,24 +279,6 @@ pub struct IdempotentWriteRequest {
     pub idempotency_key: IdempotencyKey,
 }
 
-/// The response to a [`GetRequest`] sent with the explain method: the result, its read path and
-/// timings.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainGetResponse {
-    /// The result of the read.
-    pub response: GetResponse,
-    /// The mechanism that ensured the read's consistency.
-    pub path: ReadPath,
-    /// The replica that served the read.
-    pub replica: ReplicaId,
-    /// That replica's applied index.
-    pub applied: u64,
-    /// Time from the request's arrival until the replica was allowed to serve it, in microseconds.
-    pub wait_us: u64,
-    /// Time spent reading the record, in microseconds.
-    pub read_us: u64,
-}
-
 /// The mechanism by which a replica ensures a read's consistency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadPath {
@@ -306,31 +288,6 @@ pub enum ReadPath {
     ReadIndex,
     /// None, for a stale read.
     Stale,
-}
-
-/// A write whose response includes timings.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainWriteRequest {
-    /// The write.
-    pub write: WriteRequest,
-    /// Its idempotency key, if any.
-    pub idempotency_key: Option<IdempotencyKey>,
-}
-
-/// The response to an [`ExplainWriteRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExplainWriteResponse {
-    /// The result of the write.
-    pub outcome: WriteOutcome,
-    /// The replica that proposed it.
-    pub replica: ReplicaId,
-    /// Number of writes batched into its log entry.
-    pub writes_in_entry: u32,
-    /// Time from its arrival until its entry was proposed, in microseconds.
-    pub queue_us: u64,
-    /// Time from the proposal until the entry was committed by a quorum and applied on the leader,
-    /// in microseconds.
-    pub commit_us: u64,
 }
 
 /// A write within a session. It is identified by `(session, sequence)` and applied at most once,

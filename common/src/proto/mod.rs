@@ -44,10 +44,6 @@ pub mod method {
     pub const KV_SCAN: u16 = 0x0103;
     /// [`super::kv::IdempotentWriteRequest`] → `Result<WriteOutcome, kv::Error>`.
     pub const KV_WRITE_IDEMPOTENT: u16 = 0x0104;
-    /// [`super::kv::GetRequest`] → `Result<ExplainGetResponse, kv::Error>`.
-    pub const KV_EXPLAIN_GET: u16 = 0x0105;
-    /// [`super::kv::ExplainWriteRequest`] → `Result<ExplainWriteResponse, kv::Error>`.
-    pub const KV_EXPLAIN_WRITE: u16 = 0x0106;
     /// [`super::feed::FeedRequest`] → [`super::feed::FeedResponse`].
     pub const KV_FEED: u16 = 0x0107;
     /// [`super::feed::SubscribeRequest`] → a stream of [`super::feed::FeedNotice`].

@@ -1,8 +1,8 @@
 //! The time that a store spent on a request, sent as an optional trailer of the response.
 //!
 //! A router learns only afterwards that a request was slow, so stores send the trailer without a
-//! request for it. It takes about ten bytes. Responses to gets, writes, scans, counts and history
-//! reads can have one.
+//! request for it. It takes 10 to 20 bytes. Responses to gets, writes, scans, counts and history
+//! reads can have one. It is the source of the slow-request log, traces and `/v1/explain`.
 
 use std::slice;
 
@@ -11,30 +11,43 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::DecodeError;
+use super::kv::ReadPath;
 use crate::env::clock::{self, Instant};
+use crate::types::ids::ReplicaId;
 
 /// Durations of the consecutive stages of a request on a store, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StoreTiming {
     /// A request that waited and then failed.
     Failed(u32),
-    /// A point read: the wait for leadership, pending writes and locks, and the engine read.
-    Read([u32; 2]),
+    /// A point read.
+    Read {
+        /// The wait for leadership, pending writes and locks, and the engine read.
+        us: [u32; 2],
+        /// The replica that served the read.
+        replica: ReplicaId,
+        /// The mechanism that ensured the read's consistency.
+        path: ReadPath,
+        /// The replica's applied index.
+        applied: u64,
+    },
     /// A page of a scan, count or key history, including all waits.
     Scan(u32),
-    /// A write: the wait in queues, revision allocation, replication to a quorum, and apply.
-    Write([u32; 4]),
+    /// A write.
+    Write {
+        /// The wait in queues, revision allocation, replication to a quorum, and apply.
+        us: [u32; 4],
+        /// The replica that proposed the write.
+        replica: ReplicaId,
+        /// Number of writes batched into its log entry.
+        writes_in_entry: u32,
+    },
 }
 
 impl StoreTiming {
     /// Returns the timing of a request that fails now.
     pub fn failed(arrived: Instant) -> Self {
         Self::Failed(micros(arrived, clock::now()))
-    }
-
-    /// Returns the timing of a point read that waited until `started` and ends now.
-    pub fn read(arrived: Instant, started: Instant) -> Self {
-        Self::Read([micros(arrived, started), micros(started, clock::now())])
     }
 
     /// Returns the timing of a page that is complete now.
@@ -46,9 +59,9 @@ impl StoreTiming {
     pub fn stages(&self) -> impl Iterator<Item = (&'static str, u64)> {
         let (names, durations): (&[&'static str], &[u32]) = match self {
             Self::Failed(us) => (&["wait"], slice::from_ref(us)),
-            Self::Read(us) => (&["wait", "read"], us),
+            Self::Read { us, .. } => (&["wait", "read"], us),
             Self::Scan(us) => (&["scan"], slice::from_ref(us)),
-            Self::Write(us) => (&["wait", "revision", "replicate", "apply"], us),
+            Self::Write { us, .. } => (&["wait", "revision", "replicate", "apply"], us),
         };
         names
             .iter()
@@ -87,7 +100,11 @@ mod tests {
 
     #[test]
     fn trailer_is_optional_but_must_be_valid() {
-        let timing = StoreTiming::Write([1, 2, u32::MAX, 4]);
+        let timing = StoreTiming::Write {
+            us: [1, 2, u32::MAX, 4],
+            replica: ReplicaId(11),
+            writes_in_entry: 3,
+        };
         let bytes = timing.encode_after(&7_u64);
         assert_eq!(decode(&bytes), Ok((7_u64, Some(timing))));
         assert_eq!(decode(&crate::proto::encode(&7_u64)), Ok((7_u64, None)));

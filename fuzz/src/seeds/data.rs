@@ -10,8 +10,8 @@ use holdfast_common::proto::feed::{
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{
     self, Action, ActionKind, CommittedTxn, Condition, Consistency, GetRequest, GetResponse,
-    IdempotencyKey, IdempotentWriteRequest, LeaderHint, Mutation, ReadPath, Record, Row,
-    ScanRequest, ScanResponse, TargetRange, Txn, WriteOutcome, WriteRequest,
+    IdempotencyKey, IdempotentWriteRequest, LeaderHint, Mutation, Record, Row, ScanRequest,
+    ScanResponse, TargetRange, Txn, WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::sequencer::{self, Hold, Rejection, RevisionBounds};
 use holdfast_common::proto::txn::{LockInfo, TxnId};
@@ -146,14 +146,6 @@ fn reads() -> Vec<Seed> {
         record: Some(record()),
         staleness_ms: 0,
     };
-    let explained = kv::ExplainGetResponse {
-        response: response.clone(),
-        path: ReadPath::Lease,
-        replica: ReplicaId(11),
-        applied: 900,
-        wait_us: 12,
-        read_us: 3,
-    };
     let scan = ScanRequest {
         target: TARGET,
         consistency: Consistency::Stale,
@@ -184,7 +176,6 @@ fn reads() -> Vec<Seed> {
     vec![
         message("get", "", &get),
         message("get-response", "", &Ok::<_, kv::Error>(response)),
-        message("explained-get", "", &Ok::<_, kv::Error>(explained)),
         message("count", "", &count),
         message("count-response", "", &Ok::<_, kv::Error>(counted)),
         message("scan", "", &scan),
@@ -204,22 +195,11 @@ fn writes() -> Vec<Seed> {
         write: plain.clone(),
         idempotency_key: idempotency_key(),
     };
-    let explain = kv::ExplainWriteRequest {
-        write: plain.clone(),
-        idempotency_key: Some(idempotency_key()),
-    };
     let committed = WriteOutcome::Committed(Box::new(CommittedTxn {
         conditions_met: true,
         revision: Revision(8),
         reads: Some(vec![None, Some(record())]),
     }));
-    let explained = kv::ExplainWriteResponse {
-        outcome: WriteOutcome::Created(Revision(8)),
-        replica: ReplicaId(11),
-        writes_in_entry: 3,
-        queue_us: 20,
-        commit_us: 700,
-    };
     vec![
         message("write", "", &plain),
         message(
@@ -229,8 +209,6 @@ fn writes() -> Vec<Seed> {
         ),
         message("write", "-txn", &transaction),
         message("idempotent-write", "", &idempotent),
-        message("explain-write", "", &explain),
-        message("explained-write", "", &Ok::<_, kv::Error>(explained)),
         message("write-response", "", &Ok::<_, kv::Error>(committed)),
     ]
 }

@@ -57,7 +57,7 @@ fn describe(request: &FinishedRequest) -> SlowRequest {
         target: call.target,
         start_us: call.start_us,
         us: call.us,
-        failed: call.failure(),
+        failed: call.failure.clone().map(String::from),
         store: call.store,
     });
     SlowRequest {

@@ -60,7 +60,7 @@ impl SpanBatch {
     fn add_call(&mut self, root: &Span, call: &CallRecord) {
         let name = format!("rpc {}", call.name());
         let mut rpc = child(root, &name, SpanKind::Client, call.start_us, call.us);
-        rpc.status = call.failure().map(error);
+        rpc.status = call.failure.clone().map(String::from).map(error);
         if let Some((range, store)) = call.target {
             rpc.attributes = vec![
                 number("holdfast.range_id", range.0),

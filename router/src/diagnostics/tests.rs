@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use holdfast_common::proto::kv::ReadPath;
 use holdfast_common::proto::method;
 use holdfast_common::proto::router::{Latency, MAX_SLOW_REQUESTS};
 use holdfast_common::proto::timing::StoreTiming;
-use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use serde_json::{Value, json};
 
 use super::timeline::CallTimer;
@@ -23,8 +24,13 @@ async fn call(ms: u32) {
     let target = Some((RangeId(1), StoreId(2)));
     let mut timer = CallTimer::start(method::KV_GET, target, &[b'k'; 999], clock::now());
     clock::sleep(Duration::from_millis(ms.into())).await;
-    timer.store = Some(StoreTiming::Read([0, ms * 500]));
-    timer.finish(None);
+    timer.call.store = Some(StoreTiming::Read {
+        us: [0, ms * 500],
+        replica: ReplicaId(11),
+        path: ReadPath::Lease,
+        applied: 7,
+    });
+    timer.finish(None::<&str>);
 }
 
 /// Runs a request whose client disconnects after ten seconds.
@@ -41,6 +47,26 @@ async fn request(diagnostics: &Diagnostics, handler: impl Future) {
         RequestOp::Get,
         status,
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn explanation_lists_the_first_attempts_of_the_last_operation() {
+    let ((), attempts) = timeline::explain(async {
+        call(1).await;
+        (0..40).for_each(timeline::record_routing_failure);
+        call(2).await;
+    })
+    .await;
+    assert_eq!((attempts.count, attempts.first.len()), (41, 32));
+    assert_eq!(attempts.first[31].failure.as_deref(), Some("31"));
+    assert_eq!(attempts.succeeded.map(|call| call.us), Some(2_000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn explained_request_is_also_in_the_slow_log() {
+    let diagnostics = start(json!({})).unwrap();
+    request(&diagnostics, timeline::explain(call(600))).await;
+    assert_eq!(diagnostics.slow_log.flush()[0].calls, 1);
 }
 
 #[tokio::test(start_paused = true)]

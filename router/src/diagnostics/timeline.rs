@@ -1,9 +1,11 @@
-//! The calls that one request makes to stores.
+//! The calls that one request makes to stores, for the slow-request log, traces and `/v1/explain`.
 //!
 //! The timeline is a task-local value, so the layers between the HTTP handler and the sender do not
 //! pass it on. Calls outside a [`scope`], such as those of background tasks, are not recorded.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
+use std::fmt::Display;
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
@@ -13,7 +15,7 @@ use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use parking_lot::Mutex;
 
-use crate::dispatch::retry::AttemptFailure;
+use crate::routing::range_cache::CachedRoute;
 
 /// Number of calls per request that are kept in detail. Shorter ones are only counted.
 pub(super) const MAX_CALLS: usize = 32;
@@ -37,6 +39,31 @@ pub(crate) fn scope<F: Future>(
 /// request's timeline.
 pub(crate) fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
     scope(CURRENT.try_with(Clone::clone).ok().flatten(), future)
+}
+
+/// Runs `future`, which must send one operation at a time, and returns the attempts of its last
+/// operation. Starts a timeline if the request has none.
+pub(crate) async fn explain<F: Future>(future: F) -> (F::Output, Box<Attempts>) {
+    let current = CURRENT.try_with(Clone::clone).ok().flatten();
+    let timeline = current.unwrap_or_else(|| Arc::new(Timeline::new(clock::now())));
+    timeline.calls.lock().attempts = Some(Box::default());
+
+    let output = scope(Some(timeline.clone()), future).await;
+    let attempts = timeline.calls.lock().attempts.take();
+    (output, attempts.unwrap_or_default())
+}
+
+/// Records an attempt that found no store to call. Only [`explain`] reports it.
+pub(crate) fn record_routing_failure(failure: impl Display) {
+    with_current(|timeline| {
+        if let Some(attempts) = &mut timeline.calls.lock().attempts {
+            let call = CallRecord {
+                failure: Some(failure.to_string().into()),
+                ..CallRecord::default()
+            };
+            attempts.push(call, None);
+        }
+    });
 }
 
 fn with_current<T>(access: impl FnOnce(&Timeline) -> T) -> Option<T> {
@@ -73,6 +100,35 @@ impl Timeline {
     }
 }
 
+/// The attempts of one operation.
+#[derive(Default)]
+pub(crate) struct Attempts {
+    /// The first [`MAX_CALLS`] attempts, in order.
+    pub first: Vec<CallRecord>,
+    pub count: usize,
+    /// The last attempt, if it succeeded.
+    pub succeeded: Option<CallRecord>,
+    /// The route of the last attempt.
+    pub route: Option<CachedRoute>,
+}
+
+impl Attempts {
+    fn push(&mut self, call: CallRecord, route: Option<&CachedRoute>) {
+        // An attempt after a success belongs to the next operation, such as the read on the leader
+        // that replaces a response that was too stale.
+        if self.succeeded.is_some() {
+            *self = Self::default();
+        }
+
+        self.count += 1;
+        self.route = route.cloned();
+        self.succeeded = call.failure.is_none().then(|| call.clone());
+        if self.first.len() < MAX_CALLS {
+            self.first.push(call);
+        }
+    }
+}
+
 /// A summary of calls, of bounded size. Times are relative to the start of the request.
 #[derive(Default)]
 pub(super) struct Calls {
@@ -81,6 +137,8 @@ pub(super) struct Calls {
     pub count: u64,
     pub failures: u64,
     pub longest: Vec<CallRecord>,
+    /// Set while [`explain`] runs.
+    attempts: Option<Box<Attempts>>,
     in_flight: u32,
     /// Time up to which `waiting_us` is complete.
     now_us: u64,
@@ -109,10 +167,14 @@ impl Calls {
         }
     }
 
-    fn end(&mut self, call: CallRecord) {
+    fn end(&mut self, call: CallRecord, route: Option<&CachedRoute>) {
+        if let Some(attempts) = &mut self.attempts {
+            attempts.push(call.clone(), route);
+        }
+
         self.advance(call.start_us + call.us);
         self.in_flight = self.in_flight.saturating_sub(1);
-        self.failures += u64::from(call.result != Some(Ok(())));
+        self.failures += u64::from(call.failure.is_some());
         self.calls_us += call.us;
         self.stores_us += call.store_us();
         if self.longest.len() == 2 * MAX_CALLS {
@@ -145,36 +207,29 @@ pub(super) fn keep_longest(calls: &mut Vec<CallRecord>, count: usize) {
 }
 
 /// A call that has ended.
-#[derive(Clone, Copy)]
-pub(super) struct CallRecord {
+#[derive(Clone, Default)]
+pub(crate) struct CallRecord {
     method: u16,
-    /// `None` for the system range.
+    /// `None` for the system range, and after a routing failure.
     pub target: Option<(RangeId, StoreId)>,
     pub start_us: u64,
     pub us: u64,
-    /// `None` if the router stopped waiting.
-    result: Option<Result<(), AttemptFailure>>,
+    pub failure: Option<Cow<'static, str>>,
+    /// The timing in the store's response.
     pub store: Option<StoreTiming>,
 }
 
 impl CallRecord {
     pub(super) fn name(&self) -> &'static str {
         match self.method {
-            method::KV_GET | method::KV_EXPLAIN_GET => "get",
-            method::KV_WRITE | method::KV_WRITE_IDEMPOTENT | method::KV_EXPLAIN_WRITE => "write",
+            method::KV_GET => "get",
+            method::KV_WRITE | method::KV_WRITE_IDEMPOTENT => "write",
             method::KV_SCAN => "scan",
             method::KV_COUNT => "count",
             method::KV_HISTORY => "history",
             method::SEQUENCER => "sequencer",
             method::LEASE => "lease",
             _ => "other",
-        }
-    }
-
-    pub(super) fn failure(&self) -> Option<String> {
-        match self.result {
-            Some(result) => result.err().map(|failure| failure.to_string()),
-            None => Some("canceled".to_owned()),
         }
     }
 
@@ -189,17 +244,15 @@ impl CallRecord {
 }
 
 /// Adds a call to the current timeline when dropped.
-pub(crate) struct CallTimer {
-    method: u16,
-    target: Option<(RangeId, StoreId)>,
-    /// `None` if there is no timeline.
-    start_us: Option<u64>,
-    result: Option<Result<(), AttemptFailure>>,
-    /// The timing in the store's response.
-    pub store: Option<StoreTiming>,
+pub(crate) struct CallTimer<'a> {
+    pub call: CallRecord,
+    /// False if the call started outside a timeline.
+    is_recorded: bool,
+    /// The route by which the store was selected.
+    pub route: Option<&'a CachedRoute>,
 }
 
-impl CallTimer {
+impl CallTimer<'_> {
     /// Starts timing a call that was routed by `key`.
     pub(crate) fn start(
         method: u16,
@@ -212,12 +265,17 @@ impl CallTimer {
             timeline.calls.lock().begin(key, start_us);
             start_us
         });
-        Self {
+        let call = CallRecord {
             method,
             target,
-            start_us,
-            result: None,
-            store: None,
+            start_us: start_us.unwrap_or(0),
+            failure: Some("canceled".into()),
+            ..CallRecord::default()
+        };
+        Self {
+            call,
+            is_recorded: start_us.is_some(),
+            route: None,
         }
     }
 
@@ -228,25 +286,22 @@ impl CallTimer {
 
     /// Records the result of the call. A timer that is dropped without this records a canceled
     /// call.
-    pub(crate) fn finish(mut self, failure: Option<AttemptFailure>) {
-        self.result = Some(failure.map_or(Ok(()), Err));
+    pub(crate) fn finish(mut self, failure: Option<impl Display>) {
+        self.call.failure = failure.map(|failure| failure.to_string().into());
     }
 }
 
-impl Drop for CallTimer {
+impl Drop for CallTimer<'_> {
     fn drop(&mut self) {
-        let Some(start_us) = self.start_us else {
+        if !self.is_recorded {
             return;
-        };
+        }
         with_current(|timeline| {
-            timeline.calls.lock().end(CallRecord {
-                method: self.method,
-                target: self.target,
-                start_us,
-                us: timeline.offset_us(clock::now()).saturating_sub(start_us),
-                result: self.result,
-                store: self.store,
-            });
+            let mut call = std::mem::take(&mut self.call);
+            call.us = timeline
+                .offset_us(clock::now())
+                .saturating_sub(call.start_us);
+            timeline.calls.lock().end(call, self.route);
         });
     }
 }

@@ -26,7 +26,7 @@ use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext,
 use super::revisions::KnownRevisions;
 use super::sessions::SessionPool;
 use super::write_batching::WriteBatcher;
-use crate::diagnostics::timeline::CallTimer;
+use crate::diagnostics::timeline::{self, CallTimer};
 use crate::metrics::{CacheLookup, RouterMetrics};
 use crate::routing::directory::{
     Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreConnections,
@@ -75,14 +75,6 @@ pub(crate) trait Operation {
         true
     }
 
-    /// True if [`Self::on_attempt`] should be called.
-    const TRACED: bool = false;
-
-    /// Called after each attempt, successful or not, if [`Self::TRACED`] is set.
-    fn on_attempt(&mut self, attempt: AttemptInfo<'_>) {
-        let _ = attempt;
-    }
-
     /// Returns true if `response` is consistent with the last request.
     fn is_valid_response(&self, response: &Self::Response) -> bool {
         let _ = response;
@@ -94,16 +86,6 @@ pub(crate) trait Operation {
         let _ = response;
         None
     }
-}
-
-/// Result of one attempt, for tracing.
-pub(crate) struct AttemptInfo<'a> {
-    /// Destination, or `None` if routing failed.
-    pub destination: Option<&'a Destination>,
-    /// Failure, or `None` on success.
-    pub failure: Option<AttemptFailure>,
-    /// Duration of the attempt.
-    pub elapsed: Duration,
 }
 
 /// Final error of an operation, after all retries.
@@ -295,21 +277,17 @@ impl RequestSender {
         };
         loop {
             let destination = self.select_destination(operation, &retry_state);
-            let started = O::TRACED.then(clock::now);
             let result = match &destination {
                 Ok(destination) => {
                     self.attempt(operation, destination, &mut retry_state, deadline)
                         .await
                 }
-                Err(error) => Err((*error).into()),
+                Err(error) => {
+                    let failure = AttemptFailure::from(*error);
+                    timeline::record_routing_failure(failure);
+                    Err(failure)
+                }
             };
-            if let Some(started) = started {
-                operation.on_attempt(AttemptInfo {
-                    destination: destination.as_ref().ok(),
-                    failure: result.as_ref().err().copied(),
-                    elapsed: started.elapsed(),
-                });
-            }
             let failure = match result {
                 Ok(response) => {
                     if let (Ok(destination), ReplicaSelector::Leader) =
@@ -378,6 +356,7 @@ impl RequestSender {
         let (RouteKey::At(key) | RouteKey::Before(key)) = operation.route_key();
         let target = (destination.route.descriptor.id, destination.store);
         let mut timer = CallTimer::start(operation.method(), Some(target), key, now);
+        timer.route = Some(&destination.route);
         let result = destination
             .connections
             .peer(self.worker, operation.lane())
@@ -388,7 +367,7 @@ impl RequestSender {
             .and_then(|response| {
                 self.decode_response(operation, destination, &response, &mut timer)
             });
-        timer.finish(result.as_ref().err().copied());
+        timer.finish(result.as_ref().err());
         result
     }
 
@@ -397,10 +376,10 @@ impl RequestSender {
         operation: &O,
         destination: &Destination,
         response: &[u8],
-        timer: &mut CallTimer,
+        timer: &mut CallTimer<'_>,
     ) -> Result<O::Response, AttemptFailure> {
         let decoded = proto::timing::decode::<Result<O::Response, kv::Error>>(response);
-        timer.store = decoded.as_ref().ok().and_then(|(_, timing)| *timing);
+        timer.call.store = decoded.as_ref().ok().and_then(|(_, timing)| *timing);
         match decoded.map(|(result, _)| result) {
             Ok(Ok(response)) if operation.is_valid_response(&response) => Ok(response),
             Ok(Ok(_)) => {

@@ -1,7 +1,6 @@
 //! Point reads, point writes, scans, counts and key history.
 
 pub(crate) mod count;
-pub(crate) mod explain;
 pub(crate) mod history;
 pub(crate) mod point;
 pub(crate) mod scan;

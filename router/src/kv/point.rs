@@ -159,14 +159,9 @@ impl<'a> WriteOp<'a> {
         self
     }
 
-    /// Returns the client's idempotency key.
-    pub(crate) fn idempotency_key(&self) -> Option<&IdempotencyKey> {
-        self.idempotency_key.as_ref()
-    }
-
     /// Builds the request for the range of `route`, assigning a sequence number if the write has
     /// none.
-    pub(crate) fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
+    fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
         let sessions = self.sessions;
         let id = self
             .sequence_guard

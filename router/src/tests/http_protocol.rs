@@ -415,6 +415,12 @@ async fn explain_describes_routing_and_timing() {
         explained["range"]["replicas"].as_array().map(Vec::len),
         Some(3)
     );
+    let read_details = serde_json::json!({
+        "replica_id": 11, "path": "lease", "applied_index": 7, "staleness_ms": 0,
+        "wait_us": 1, "read_us": 2,
+    });
+    assert_eq!(explained["store"], read_details);
+    assert_eq!(explanation["store"]["commit_us"], 7);
     assert!(explained["us"]["total"].as_u64() >= explained["us"]["router"].as_u64());
     assert_eq!(
         client.get("/v1/explain/nothing").await.json()["found"],

@@ -12,6 +12,7 @@ use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::kv::{self, *};
 use holdfast_common::proto::lease;
 use holdfast_common::proto::placement::{MapEvent, MapVersion, RangeRoute, StoreRoute};
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
     ClusterIdCell, ConnId, ErrorCode, PeerInfo, Reply, Request, Role as Process, Server,
@@ -337,19 +338,27 @@ impl Service for MockStoreService {
     }
 }
 
+const READ_TIMING: StoreTiming = StoreTiming::Read {
+    us: [1, 2],
+    replica: ReplicaId(11),
+    path: kv::ReadPath::Lease,
+    applied: 7,
+};
+const WRITE_TIMING: StoreTiming = StoreTiming::Write {
+    us: [1, 2, 3, 4],
+    replica: ReplicaId(11),
+    writes_in_entry: 1,
+};
+
 impl MockStoreService {
     fn serve(&self, state: &mut MockState, method: u16, body: &[u8]) -> Option<Bytes> {
         Some(match method {
-            method::KV_GET => proto::encode(&self.get(state, proto::decode(body).ok()?)),
-            method::KV_WRITE => proto::encode(&self.write(state, proto::decode(body).ok()?)),
+            method::KV_GET => READ_TIMING.encode_after(&self.get(state, proto::decode(body).ok()?)),
+            method::KV_WRITE => {
+                WRITE_TIMING.encode_after(&self.write(state, proto::decode(body).ok()?))
+            }
             method::KV_WRITE_IDEMPOTENT => {
-                proto::encode(&self.write_idempotent(state, proto::decode(body).ok()?))
-            }
-            method::KV_EXPLAIN_GET => {
-                proto::encode(&self.explain_get(state, proto::decode(body).ok()?))
-            }
-            method::KV_EXPLAIN_WRITE => {
-                proto::encode(&self.explain_write(state, proto::decode(body).ok()?))
+                WRITE_TIMING.encode_after(&self.write_idempotent(state, proto::decode(body).ok()?))
             }
             method::KV_SCAN => proto::encode(&self.scan(state, proto::decode(body).ok()?)),
             method::KV_COUNT => proto::encode(&self.count(state, proto::decode(body).ok()?)),

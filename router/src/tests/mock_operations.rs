@@ -1,13 +1,11 @@
-//! Mock store operations beyond plain writes: explain, idempotency keys, and single-range or
-//! anchor-range transactions.
+//! Mock store operations beyond plain writes: idempotency keys, and single-range or anchor-range
+//! transactions.
 
 use holdfast_common::proto::history::ChangeKind;
 use holdfast_common::proto::kv::{
-    self, ActionKind, CommittedTxn, Condition, ExplainGetResponse, ExplainWriteRequest,
-    ExplainWriteResponse, GetRequest, IdempotentWriteRequest, Mutation, ReadPath, Record, Txn,
+    self, ActionKind, CommittedTxn, Condition, IdempotentWriteRequest, Mutation, Record, Txn,
     WriteOutcome, WriteRequest,
 };
-use holdfast_common::types::ids::ReplicaId;
 use holdfast_common::types::key::Key;
 
 use super::mock_cluster::{MockState, MockStoreService};
@@ -38,49 +36,6 @@ pub(super) fn duplicate_of(outcome: &WriteOutcome) -> WriteOutcome {
 }
 
 impl MockStoreService {
-    pub(super) fn explain_get(
-        &self,
-        state: &MockState,
-        request: GetRequest,
-    ) -> Result<ExplainGetResponse, kv::Error> {
-        Ok(ExplainGetResponse {
-            response: self.get(state, request)?,
-            path: ReadPath::Lease,
-            replica: ReplicaId(11),
-            applied: 7,
-            wait_us: 1,
-            read_us: 2,
-        })
-    }
-
-    pub(super) fn explain_write(
-        &self,
-        state: &mut MockState,
-        request: ExplainWriteRequest,
-    ) -> Result<ExplainWriteResponse, kv::Error> {
-        let ExplainWriteRequest {
-            write,
-            idempotency_key,
-        } = request;
-        let outcome = match idempotency_key {
-            Some(idempotency_key) => self.write_idempotent(
-                state,
-                IdempotentWriteRequest {
-                    write,
-                    idempotency_key,
-                },
-            ),
-            None => self.write(state, write),
-        };
-        Ok(ExplainWriteResponse {
-            outcome: outcome?,
-            replica: ReplicaId(11),
-            writes_in_entry: 1,
-            queue_us: 3,
-            commit_us: 4,
-        })
-    }
-
     pub(super) fn write_idempotent(
         &self,
         state: &mut MockState,

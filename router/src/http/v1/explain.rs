@@ -1,11 +1,10 @@
 //! JSON description of how a request was routed and where its time went. It is the response of
 //! `/v1/explain/{key}`, and the `x-explain` header of a request with `explain=1`.
 
-use std::time::Duration;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::proto::kv::{ExplainGetResponse, ExplainWriteResponse, ReadPath};
+use holdfast_common::proto::kv::ReadPath;
+use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::range::Role;
 use http::header::{HeaderName, HeaderValue};
@@ -13,8 +12,8 @@ use http::{Method, Response};
 use serde_json::{Map, Value, json};
 
 use super::kv::key_from_path;
+use crate::diagnostics::timeline::{self, Attempts};
 use crate::http::codec::query::Query;
-use crate::kv::explain::{AttemptTrace, ExplainGet};
 use crate::kv::point::GetOp;
 use crate::problem::Problem;
 use crate::request::RequestContext;
@@ -40,66 +39,22 @@ pub(crate) async fn handle(
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["consistency", "timeout_ms"])?;
     let (read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
+
     let sender = &ctx.service.sender;
-    let mut get = ExplainGet::new(GetOp::new(
-        sender,
-        key.clone(),
-        read_consistency.consistency,
-    ));
-    let explained = sender.send(&mut get, ctx.started + timeout).await?;
+    let mut get = GetOp::new(sender, key.clone(), read_consistency.consistency);
+    let (read, attempts) = timeline::explain(sender.send(&mut get, ctx.started + timeout)).await;
+    let read = read?;
+
     let mut json = Map::new();
     insert_bytes(&mut json, "key", key.as_bytes());
-    let record = explained.response.record.as_ref();
+    let record = read.record.as_ref();
     json.insert("found".to_owned(), record.is_some().into());
     if let Some(record) = record {
         json.insert("revision".to_owned(), record.revision.to_string().into());
         json.insert("value_bytes".to_owned(), record.value.len().into());
     }
-    json.extend(describe_read(ctx, &get.trace, &explained));
+    json.extend(describe(ctx, &attempts, read.staleness_ms));
     Ok(Body::full(Value::Object(json).to_string() + "\n").respond(JSON))
-}
-
-/// Describes how a read was executed.
-pub(crate) fn describe_read(
-    ctx: &RequestContext<'_>,
-    trace: &AttemptTrace,
-    explained: &ExplainGetResponse,
-) -> Map<String, Value> {
-    let store_us = explained.wait_us + explained.read_us;
-    let mut json = describe_route(ctx, trace, store_us);
-    let path = match explained.path {
-        ReadPath::Lease => "lease",
-        ReadPath::ReadIndex => "read_index",
-        ReadPath::Stale => "stale",
-    };
-    let store = json!({
-        "replica_id": explained.replica,
-        "path": path,
-        "applied_index": explained.applied,
-        "staleness_ms": explained.response.staleness_ms,
-        "wait_us": explained.wait_us,
-        "read_us": explained.read_us,
-    });
-    json.insert("store".to_owned(), store);
-    json
-}
-
-/// Describes how a write was executed.
-pub(crate) fn describe_write(
-    ctx: &RequestContext<'_>,
-    trace: &AttemptTrace,
-    explained: &ExplainWriteResponse,
-) -> Map<String, Value> {
-    let store_us = explained.queue_us + explained.commit_us;
-    let mut json = describe_route(ctx, trace, store_us);
-    let store = json!({
-        "replica_id": explained.replica,
-        "writes_in_entry": explained.writes_in_entry,
-        "queue_us": explained.queue_us,
-        "commit_us": explained.commit_us,
-    });
-    json.insert("store".to_owned(), store);
-    json
 }
 
 /// Adds the `x-explain` header.
@@ -120,48 +75,78 @@ pub(crate) fn add_header(response: &mut Response<Body>, json: Map<String, Value>
     );
 }
 
-/// Describes the route and attempts, and breaks the latency down into router, network and store.
-fn describe_route(
+/// Describes the route and the attempts of a successful operation, and breaks its latency down into
+/// router, network and store. `staleness_ms` is reported only for a read.
+pub(crate) fn describe(
     ctx: &RequestContext<'_>,
-    trace: &AttemptTrace,
-    store_us: u64,
+    attempts: &Attempts,
+    staleness_ms: u64,
 ) -> Map<String, Value> {
-    let attempts = trace.attempts.iter().map(|attempt| {
-        json!({
-            "store_id": attempt.store,
-            "us": micros(attempt.elapsed),
-            "failed": attempt.failure.map(|failure| failure.to_string()),
-        })
+    let first = &attempts.first;
+    let was_cached = first.first().is_some_and(|call| call.target.is_some());
+    let listed = first.iter().map(|call| {
+        let store = call.target.map(|(_, store)| store);
+        json!({"store_id": store, "us": call.us, "failed": call.failure})
     });
-    let total_us = micros(ctx.started.elapsed());
-    let last_us = trace
-        .attempts
-        .last()
-        .map_or(0, |attempt| micros(attempt.elapsed));
-    let mut json = Map::new();
-    json.insert(
-        "range".to_owned(),
-        trace
-            .route
-            .as_ref()
-            .map_or(Value::Null, |route| describe_range(ctx, route)),
-    );
-    json.insert(
-        "cache".to_owned(),
-        if trace.was_cache_hit() { "hit" } else { "miss" }.into(),
-    );
-    json.insert("retries".to_owned(), trace.count.saturating_sub(1).into());
-    json.insert("attempts".to_owned(), attempts.collect());
-    json.insert(
-        "us".to_owned(),
-        json!({
-            "total": total_us,
-            "router": total_us.saturating_sub(last_us),
-            "network": last_us.saturating_sub(store_us),
-            "store": store_us,
+
+    // Failed attempts and backoffs count as router time.
+    let last = attempts.succeeded.clone().unwrap_or_default();
+    let total_us = ctx.started.elapsed().as_micros() as u64;
+    let store_us = last.store.map_or(0, |timing| timing.total_us());
+    let us = json!({
+        "total": total_us,
+        "router": total_us.saturating_sub(last.us),
+        "network": last.us.saturating_sub(store_us),
+        "store": store_us,
+    });
+
+    let route = attempts.route.as_ref();
+    let fields = [
+        (
+            "range",
+            route.map(|route| describe_range(ctx, route)).into(),
+        ),
+        ("cache", if was_cached { "hit" } else { "miss" }.into()),
+        ("retries", attempts.count.saturating_sub(1).into()),
+        ("attempts", listed.collect()),
+        ("us", us),
+        ("store", describe_store(last.store, staleness_ms)),
+    ];
+    Map::from_iter(fields.map(|(name, value)| (name.to_owned(), value)))
+}
+
+/// Describes how the store executed a read or a write.
+fn describe_store(timing: Option<StoreTiming>, staleness_ms: u64) -> Value {
+    match timing {
+        Some(StoreTiming::Read {
+            us: [wait, read],
+            replica,
+            path,
+            applied,
+        }) => json!({
+            "replica_id": replica,
+            "path": match path {
+                ReadPath::Lease => "lease",
+                ReadPath::ReadIndex => "read_index",
+                ReadPath::Stale => "stale",
+            },
+            "applied_index": applied,
+            "staleness_ms": staleness_ms,
+            "wait_us": wait,
+            "read_us": read,
         }),
-    );
-    json
+        Some(StoreTiming::Write {
+            us: [wait, revision, replicate, apply],
+            replica,
+            writes_in_entry,
+        }) => json!({
+            "replica_id": replica,
+            "writes_in_entry": writes_in_entry,
+            "queue_us": wait.saturating_add(revision),
+            "commit_us": replicate.saturating_add(apply),
+        }),
+        _ => Value::Null,
+    }
 }
 
 /// Describes a range. Its bounds are keys, so each is included only if the principal may read it.
@@ -200,8 +185,4 @@ fn insert_bytes(json: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
         Ok(text) => json.insert(name.to_owned(), text.into()),
         Err(_) => json.insert(format!("{name}_base64"), STANDARD.encode(bytes).into()),
     };
-}
-
-fn micros(duration: Duration) -> u64 {
-    duration.as_micros() as u64
 }

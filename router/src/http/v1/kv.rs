@@ -16,14 +16,13 @@ use http::header::{
     CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderName, HeaderValue, IF_MATCH, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
-use serde_json::{Map, Value};
 
 use super::{explain, leased_put, revision};
+use crate::diagnostics::timeline;
 use crate::dispatch::revisions::ReadPoint;
 use crate::http::codec::idempotency::{self, IDEMPOTENCY_KEY};
 use crate::http::codec::query::Query;
 use crate::http::codec::{etag, query};
-use crate::kv::explain::{ExplainGet, ExplainWrite};
 use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
@@ -92,13 +91,14 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
         let snapshot = Box::pin(sender.resolve_snapshot(point, deadline)).await?;
         read_consistency = ReadConsistency::snapshot(snapshot.revision);
     }
-    let result = if explain_requested {
-        Box::pin(read_explained(ctx, key, read_consistency, timeout)).await
+    let (result, attempts) = if explain_requested {
+        let explained = Box::pin(timeline::explain(read(ctx, key, read_consistency, timeout)));
+        let (result, attempts) = explained.await;
+        (result, Some(attempts))
     } else {
-        let result = read(ctx, key, read_consistency, timeout).await;
-        result.map(|(record, staleness_ms)| (record, staleness_ms, Map::new()))
+        (read(ctx, key, read_consistency, timeout).await, None)
     };
-    let (record, staleness_ms, explanation) = match result {
+    let (record, staleness_ms) = match result {
         Err(problem) if problem.code == ProblemCode::NotFound => {
             let response = problem.into_response(ctx.id.as_str()).map(Body::full);
             return Ok(revision::with_header(response, read_consistency.revision()));
@@ -124,7 +124,8 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     if read_consistency.consistency == Consistency::Stale {
         add_staleness_headers(&mut response, staleness_ms);
     }
-    if explain_requested {
+    if let Some(attempts) = attempts {
+        let explanation = explain::describe(ctx, &attempts, staleness_ms);
         explain::add_header(&mut response, explanation);
     }
     Ok(revision::with_header(response, read_consistency.revision()))
@@ -213,44 +214,14 @@ fn handle_write(
 /// Executes a write and adds the `x-explain` header to its response.
 async fn write_explained(
     ctx: &RequestContext<'_>,
-    write: WriteOp<'_>,
+    mut write: WriteOp<'_>,
     deadline: Instant,
 ) -> Result<Response<Body>, Problem> {
-    let mut write = ExplainWrite::new(write);
-    let explained = ctx.service.sender.send(&mut write, deadline).await?;
-    let explanation = explain::describe_write(ctx, &write.trace, &explained);
-    let mut response = write_response(explained.outcome)?;
-    explain::add_header(&mut response, explanation);
+    let (outcome, attempts) =
+        timeline::explain(ctx.service.sender.send(&mut write, deadline)).await;
+    let mut response = write_response(outcome?)?;
+    explain::add_header(&mut response, explain::describe(ctx, &attempts, 0));
     Ok(response)
-}
-
-/// Like [`read`], but also returns the explanation.
-async fn read_explained(
-    ctx: &RequestContext<'_>,
-    key: Key,
-    read_consistency: ReadConsistency,
-    timeout: Duration,
-) -> Result<(Record, u64, Map<String, Value>), Problem> {
-    let sender = &ctx.service.sender;
-    let deadline = ctx.started + timeout;
-    let mut get = ExplainGet::new(GetOp::new(
-        sender,
-        key.clone(),
-        read_consistency.consistency,
-    ));
-    let mut explained = sender.send(&mut get, deadline).await?;
-    if read_consistency.is_exceeded_by(explained.response.staleness_ms) {
-        // The explanation must describe the read whose result the client gets.
-        get = ExplainGet::new(GetOp::new(sender, key, Consistency::Linearizable));
-        explained = sender.send(&mut get, deadline).await?;
-    }
-    let explanation = explain::describe_read(ctx, &get.trace, &explained);
-    let GetResponse {
-        record,
-        staleness_ms,
-    } = explained.response;
-    let record = record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
-    Ok((record, staleness_ms, explanation))
 }
 
 /// Reads a key and returns its record and maximum staleness in milliseconds. A missing key is

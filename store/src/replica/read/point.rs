@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{
-    Consistency, Error, ExplainGetResponse, GetRequest, GetResponse, ReadPath, Record, WriteOutcome,
+    Consistency, Error, GetRequest, GetResponse, ReadPath, Record, WriteOutcome,
 };
-use holdfast_common::proto::timing::StoreTiming;
+use holdfast_common::proto::timing::{StoreTiming, micros};
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
@@ -36,7 +36,7 @@ pub(crate) fn serve_with_lease(
     let result = reply.has_capacity().then(|| try_get(replica, &request));
     match result.and_then(Result::transpose) {
         Some(result) => {
-            let timing = StoreTiming::read(reply.arrived(), started);
+            let timing = read_timing(replica, ReadPath::Lease, &reply, started);
             respond(replica, &request, &result, timing, reply);
         }
         None => spawn(replica.clone(), request, reply),
@@ -50,7 +50,10 @@ pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
     let arrived = clock::now();
     tokio::spawn(async move {
         let read = get(&replica, &request, &reply).await;
-        let timing = timing_of(&read, reply.arrived());
+        let timing = match &read {
+            Ok(read) => read_timing(&replica, read.path, &reply, read.started),
+            Err(_) => StoreTiming::failed(reply.arrived()),
+        };
         let result = read.map(|read| read.response);
         if result.is_ok() {
             metrics::record_op_duration(Op::Get, arrived.elapsed());
@@ -59,35 +62,17 @@ pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
     });
 }
 
-/// Serves any read, and also reports its read path and its timings since `arrived`.
-pub(crate) async fn explain(
-    replica: Arc<Replica>,
-    request: GetRequest,
-    arrived: Instant,
-    reply: Reply,
-) {
-    let read = get(&replica, &request, &reply).await;
-    record_result(&replica, &request, read.as_ref().map(|read| &read.response));
-    let timing = timing_of(&read, arrived);
-    let explained = read.map(|read| ExplainGetResponse {
-        response: read.response,
-        path: read.path,
+/// Returns the timing of a read that waited until `started` and ends now.
+fn read_timing(replica: &Replica, path: ReadPath, reply: &Reply, started: Instant) -> StoreTiming {
+    let applied = replica.shared.read().applied;
+    StoreTiming::Read {
+        us: [
+            micros(reply.arrived(), started),
+            micros(started, clock::now()),
+        ],
         replica: replica.id,
-        applied: replica
-            .shared
-            .read()
-            .applied
-            .map_or(0, |applied| applied.index),
-        wait_us: (read.started - arrived).as_micros() as u64,
-        read_us: read.started.elapsed().as_micros() as u64,
-    });
-    reply.send(timing.encode_after(&explained));
-}
-
-fn timing_of(read: &Result<CompletedRead, Error>, arrived: Instant) -> StoreTiming {
-    match read {
-        Ok(read) => StoreTiming::read(arrived, read.started),
-        Err(_) => StoreTiming::failed(arrived),
+        path,
+        applied: applied.map_or(0, |applied| applied.index),
     }
 }
 

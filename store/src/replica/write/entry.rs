@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Error, ExplainWriteResponse, WriteOutcome};
+use holdfast_common::proto::kv::{Error, WriteOutcome};
 use holdfast_common::proto::timing::{StoreTiming, micros};
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::types::{ApplyResult, Callback, Command as EncodedCommand, TypeConfig};
@@ -184,16 +184,13 @@ impl InFlightEntry {
                 retries.push((size, pending));
                 continue;
             }
-            let arrived = pending.arrived;
-            let wait = micros(arrived, self.sealed);
-            let timing = StoreTiming::Write([wait, revision, replicate, apply]);
-            pending.respond(outcome, timing, |outcome| ExplainWriteResponse {
-                outcome,
+            let wait = micros(pending.arrived, self.sealed);
+            let timing = StoreTiming::Write {
+                us: [wait, revision, replicate, apply],
                 replica,
                 writes_in_entry,
-                queue_us: (proposed - arrived).as_micros() as u64,
-                commit_us: (now - proposed).as_micros() as u64,
-            });
+            };
+            pending.respond(outcome, timing);
         }
 
         // A deferred write is sealed again, so it gets a revision above those of the deletes.

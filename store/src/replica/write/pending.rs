@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Error, ExplainWriteResponse, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::{LockInfo, TxnStep};
 use holdfast_common::rpc::Reply;
@@ -52,8 +52,6 @@ pub(crate) enum Responder {
     /// A router.
     Rpc {
         reply: Reply,
-        /// True if the response includes timings for the explain API.
-        is_explained: bool,
         /// Share of the store's write memory budget, held until the response is sent.
         reservation: MemoryPermit,
     },
@@ -107,24 +105,10 @@ impl PendingWrite {
 
     /// Responds with the result of apply. Defers the response if it carries values, the router's
     /// connection is backlogged and the memory budget can hold it meanwhile.
-    pub(super) fn respond(
-        self,
-        result: Result<WriteOutcome, Error>,
-        timing: StoreTiming,
-        explain: impl FnOnce(WriteOutcome) -> ExplainWriteResponse,
-    ) {
+    pub(super) fn respond(self, result: Result<WriteOutcome, Error>, timing: StoreTiming) {
         let (reply, mut reservation) = match self.responder {
             Responder::Local(sender) => return drop(sender.send(result)),
-            Responder::Rpc {
-                reply,
-                is_explained: true,
-                ..
-            } => {
-                return reply.send(timing.encode_after(&result.map(explain)));
-            }
-            Responder::Rpc {
-                reply, reservation, ..
-            } => (reply, reservation),
+            Responder::Rpc { reply, reservation } => (reply, reservation),
         };
         let value_bytes = read_bytes(&result);
         if value_bytes == 0 || reply.has_capacity() || !reservation.try_grow(value_bytes) {

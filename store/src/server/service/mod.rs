@@ -20,8 +20,7 @@ use holdfast_common::proto::hibernation::{
 };
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    CountRequest, Error, ExplainWriteRequest, GetRequest, IdempotentWriteRequest, ScanRequest,
-    TargetRange, WriteRequest,
+    CountRequest, Error, GetRequest, IdempotentWriteRequest, ScanRequest, TargetRange, WriteRequest,
 };
 use holdfast_common::proto::merge::CommitMergeRequest;
 use holdfast_common::proto::placement::{Step, StepError};
@@ -41,7 +40,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::metrics::{self, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::{count, history, point};
+use crate::replica::read::{count, history};
 use crate::sequencer::Sequencer;
 use crate::worker::full_compaction;
 
@@ -107,15 +106,6 @@ impl StoreService {
         }
     }
 
-    fn explain_get(&self, request: &Request, reply: Reply) {
-        if let Some((get, reply)) = decode::<GetRequest>(request, reply)
-            && let Some((replica, reply)) =
-                self.find_reader(Op::Get, get.target, get.key.as_ref(), reply)
-        {
-            tokio::spawn(point::explain(replica, get, request.arrived, reply));
-        }
-    }
-
     fn scan(&self, request: &Request, reply: Reply) {
         if let Some((scan, reply)) = decode::<ScanRequest>(request, reply)
             && let Some((replica, reply)) =
@@ -146,44 +136,18 @@ impl StoreService {
 
     fn write(&self, request: &Request, reply: Reply) {
         if let Some((write, reply)) = decode::<WriteRequest>(request, reply) {
-            self.batch_write(request, write.target, write.into(), false, reply);
+            self.batch_write(request, write.target, write.into(), reply);
         }
     }
 
     fn idempotent_write(&self, request: &Request, reply: Reply) {
         if let Some((idempotent, reply)) = decode::<IdempotentWriteRequest>(request, reply) {
-            self.batch_write(
-                request,
-                idempotent.write.target,
-                idempotent.into(),
-                false,
-                reply,
-            );
+            self.batch_write(request, idempotent.write.target, idempotent.into(), reply);
         }
     }
 
-    fn explain_write(&self, request: &Request, reply: Reply) {
-        if let Some((explain, reply)) = decode::<ExplainWriteRequest>(request, reply) {
-            let target = explain.write.target;
-            let write = Write {
-                idempotency_key: explain.idempotency_key,
-                ..explain.write.into()
-            };
-            self.batch_write(request, target, write, true, reply);
-        }
-    }
-
-    fn batch_write(
-        &self,
-        request: &Request,
-        target: TargetRange,
-        write: Write,
-        is_explained: bool,
-        reply: Reply,
-    ) {
-        let Some(replica) =
-            writes::enqueue(&self.host, request, target, write, is_explained, reply)
-        else {
+    fn batch_write(&self, request: &Request, target: TargetRange, write: Write, reply: Reply) {
+        let Some(replica) = writes::enqueue(&self.host, request, target, write, reply) else {
             return;
         };
         let mut batch = self.batches.entry(request.conn).or_default();
@@ -333,8 +297,6 @@ impl StoreService {
     #[inline(never)]
     fn call_rare(&self, request: &Request, reply: Reply) {
         match request.method {
-            method::KV_EXPLAIN_GET => self.explain_get(request, reply),
-            method::KV_EXPLAIN_WRITE => self.explain_write(request, reply),
             method::KV_FEED => self.feed(request, reply),
             method::KV_SUBSCRIBE => self.subscribe(request, reply),
             method::KV_SCAN => self.scan(request, reply),

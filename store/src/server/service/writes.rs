@@ -30,7 +30,6 @@ pub(super) fn enqueue(
     request: &Request,
     target: TargetRange,
     write: Write,
-    is_explained: bool,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
     let (replica, permit, not_before) = match admit(host, request, target, &write) {
@@ -44,7 +43,6 @@ pub(super) fn enqueue(
         write,
         responder: Responder::Rpc {
             reply,
-            is_explained,
             reservation: permit,
         },
         deadline: request.deadline,
