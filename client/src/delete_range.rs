@@ -81,7 +81,10 @@ impl DeleteRangeState {
                 Some(lines) => lines,
                 None => {
                     self.deleted_earlier = self.deleted;
-                    let opened = self.client.open_ndjson(Method::DELETE, &self.path).await?;
+                    let (client, path) = (&self.client, &self.path);
+                    let opened = client
+                        .open_ndjson(&client.http, Method::DELETE, path)
+                        .await?;
                     self.started = true;
                     self.lines.insert(opened)
                 }

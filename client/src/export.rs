@@ -1,17 +1,13 @@
 //! Exports: snapshot scans whose revision the cluster retains until they finish.
 
 use bytes::Bytes;
-use futures::stream::{self, BoxStream, StreamExt};
-use reqwest::Method;
+use futures::stream::{BoxStream, StreamExt};
 use serde_json::Value;
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::scan::Scan;
-use crate::transport::body_stream::{BodyStream, truncated};
+use crate::scan::{Endpoint, Scan, ScanState};
 use crate::transport::encoding;
-use crate::transport::lines::LineBuffer;
-use crate::transport::retry::StreamBackoff;
 
 /// A row returned by an export.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,78 +54,18 @@ impl Client {
     /// # Errors
     /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
     pub async fn export(&self, mut scan: Scan) -> Result<Export, Error> {
-        scan.reverse = false;
-        let body = self.open_export(&scan).await?;
-        let revision = body.snapshot_revision()?;
-        let state = ExportState {
-            client: self.clone(),
-            remaining: scan.at(revision),
-            body: Some(body),
-            buffer: LineBuffer::default(),
-            backoff: StreamBackoff::new(self.options.timeout),
-        };
-        let rows = stream::try_unfold(state, |mut state| async move {
-            let next = state.next().await?;
-            Ok(next.map(|row| (row, state)))
-        });
-        Ok(Export {
-            revision,
-            rows: rows.boxed(),
-        })
-    }
-
-    async fn open_export(&self, scan: &Scan) -> Result<BodyStream, Error> {
-        let path = format!("/v1/export?{}{}", scan.span_query(), scan.snapshot_param());
-        let http = &self.streaming_http;
-        self.open_stream(http, Method::GET, &path, "application/x-ndjson")
-            .await
+        (scan.reverse, scan.limit) = (false, None);
+        let mut state = ScanState::new(self, scan, Endpoint::Export);
+        let revision = state.open().await?;
+        let rows = state.into_stream(parse_item).boxed();
+        Ok(Export { revision, rows })
     }
 }
 
-/// State of a running export.
-struct ExportState {
-    client: Client,
-    remaining: Scan,
-    body: Option<BodyStream>,
-    buffer: LineBuffer,
-    backoff: StreamBackoff,
-}
-
-impl ExportState {
-    async fn next(&mut self) -> Result<Option<ExportItem>, Error> {
-        loop {
-            if let Some(line) = self.buffer.next_line()? {
-                let item = parse_item(&line)?;
-                self.remaining = self.remaining.resume_after(&item.key);
-                self.backoff.reset();
-                return Ok(Some(item));
-            }
-            let body = match &mut self.body {
-                Some(body) => body,
-                None => self
-                    .body
-                    .insert(self.client.open_export(&self.remaining).await?),
-            };
-            let error = match body.chunk_or_end(self.client.options.timeout).await {
-                Ok(Some(chunk)) => {
-                    self.buffer.push(&chunk);
-                    continue;
-                }
-                Ok(None) if self.buffer.is_empty() => return Ok(None),
-                Ok(None) => truncated("stream ended in the middle of a row"),
-                Err(error) => error,
-            };
-            (self.body, self.buffer) = (None, LineBuffer::default());
-            self.backoff.wait(error).await?;
-        }
-    }
-}
-
-fn parse_item(line: &[u8]) -> Result<ExportItem, Error> {
-    let line: Value = encoding::json(line)?;
+fn parse_item(key: Bytes, line: &Value) -> Result<ExportItem, Error> {
     Ok(ExportItem {
-        key: encoding::key(&line)?,
-        value: encoding::get_bytes(&line, "value")?.ok_or_else(|| encoding::missing("value"))?,
+        key,
+        value: encoding::get_bytes(line, "value")?.ok_or_else(|| encoding::missing("value"))?,
         expires_ms: line["expires_ms"].as_u64(),
         lease: line["lease"].as_str().and_then(|id| id.parse().ok()),
     })

@@ -1,5 +1,5 @@
-//! Streaming scans and counts. After a broken connection, a scan resumes at the same revision,
-//! after the last row it received.
+//! Streaming scans and counts. After a broken connection, a scan or export resumes at the same
+//! revision, after the last row it received.
 
 use bytes::Bytes;
 use futures::{Stream, stream};
@@ -25,7 +25,7 @@ pub struct Scan {
     end: Option<Bytes>,
     pub(crate) reverse: bool,
     pub(crate) keys_only: bool,
-    limit: Option<u64>,
+    pub(crate) limit: Option<u64>,
     pub(crate) at: Option<ReadAt>,
 }
 
@@ -202,17 +202,9 @@ impl Client {
     /// # }
     /// ```
     pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<ScanItem, Error>> + Send + use<> {
-        let state = ScanState {
-            client: self.clone(),
-            remaining: scan,
-            lines: None,
-            cursor: None,
-            backoff: StreamBackoff::new(self.options.timeout),
-            finished: false,
-        };
-        stream::try_unfold(state, |mut state| async move {
-            let next = state.next().await?;
-            Ok(next.map(|item| (item, state)))
+        ScanState::new(self, scan, Endpoint::Scan).into_stream(|key, line| {
+            let record = encoding::record(line)?;
+            Ok(ScanItem { key, record })
         })
     }
 
@@ -236,8 +228,18 @@ impl Client {
     }
 }
 
-/// State of a running scan.
-struct ScanState {
+/// The endpoint that streams the rows.
+#[derive(Clone, Copy)]
+pub(crate) enum Endpoint {
+    /// `/v1/kv`, which ends each page with a line that has the next cursor.
+    Scan,
+    /// `/v1/export`, which sends all rows in one response and has no such line.
+    Export,
+}
+
+/// State of a running scan or export.
+pub(crate) struct ScanState {
+    endpoint: Endpoint,
     client: Client,
     remaining: Scan,
     lines: Option<NdjsonStream>,
@@ -248,23 +250,67 @@ struct ScanState {
 }
 
 impl ScanState {
-    async fn next(&mut self) -> Result<Option<ScanItem>, Error> {
+    pub(crate) fn new(client: &Client, scan: Scan, endpoint: Endpoint) -> Self {
+        Self {
+            endpoint,
+            client: client.clone(),
+            remaining: scan,
+            lines: None,
+            cursor: None,
+            backoff: StreamBackoff::new(client.options.timeout),
+            finished: false,
+        }
+    }
+
+    /// Requests the remaining rows and returns their revision. Later requests read at that
+    /// revision, so that all rows belong to one snapshot.
+    pub(crate) async fn open(&mut self) -> Result<u64, Error> {
+        let (http, path) = match self.endpoint {
+            Endpoint::Scan => (&self.client.http, self.path()),
+            Endpoint::Export => {
+                let query = self.remaining.span_query() + &self.remaining.snapshot_param();
+                (&self.client.streaming_http, format!("/v1/export?{query}"))
+            }
+        };
+        let lines = self.client.open_ndjson(http, Method::GET, &path).await?;
+        let revision = lines.body.snapshot_revision()?;
+        (self.lines, self.remaining.at) = (Some(lines), Some(revision.into()));
+        Ok(revision)
+    }
+
+    /// Streams the rows. `parse` converts the key and the line of each.
+    pub(crate) fn into_stream<T>(
+        self,
+        parse: fn(Bytes, &Value) -> Result<T, Error>,
+    ) -> impl Stream<Item = Result<T, Error>> {
+        stream::try_unfold(self, move |mut state| async move {
+            match state.next().await? {
+                Some((key, line)) => Ok(Some((parse(key, &line)?, state))),
+                None => Ok(None),
+            }
+        })
+    }
+
+    async fn next(&mut self) -> Result<Option<(Bytes, Value)>, Error> {
         while !self.finished && self.remaining.limit != Some(0) {
-            let lines = match &mut self.lines {
-                Some(lines) => lines,
-                None => {
-                    let opened = self.client.open_ndjson(Method::GET, &self.path()).await?;
-                    self.remaining.at = Some(opened.body.snapshot_revision()?.into());
-                    self.lines.insert(opened)
-                }
+            let Some(lines) = &mut self.lines else {
+                self.open().await?;
+                continue;
             };
-            match lines.next().await {
-                Ok(line) => {
+            let line = match self.endpoint {
+                Endpoint::Scan => lines.next().await.map(Some),
+                Endpoint::Export => lines.next_or_end().await,
+            };
+
+            match line {
+                Ok(None) => self.finished = true,
+                Ok(Some(line)) => {
                     self.backoff.reset();
-                    if let Some(item) = self.process_line(&line)? {
-                        return Ok(Some(item));
+                    if let Some(key) = self.process_line(&line)? {
+                        return Ok(Some((key, line)));
                     }
                 }
+                // The cursor points to the start of the broken page and would repeat its rows.
                 Err(error) => {
                     (self.lines, self.cursor) = (None, None);
                     self.backoff.wait(error).await?;
@@ -286,21 +332,18 @@ impl ScanState {
         }
     }
 
-    /// Returns the row in `line`, or `None` for the last line of a page, which carries the next
+    /// Returns the key in `line`, or `None` for the last line of a page, which carries the next
     /// cursor.
-    fn process_line(&mut self, line: &Value) -> Result<Option<ScanItem>, Error> {
+    fn process_line(&mut self, line: &Value) -> Result<Option<Bytes>, Error> {
         if let Some(cursor) = line.get("next_cursor") {
             self.cursor = cursor.as_str().map(str::to_owned);
             self.finished = self.cursor.is_none();
             self.lines = None;
             return Ok(None);
         }
-        let item = ScanItem {
-            key: encoding::key(line)?,
-            record: encoding::record(line)?,
-        };
-        self.remaining = self.remaining.resume_after(&item.key);
-        Ok(Some(item))
+        let key = encoding::key(line)?;
+        self.remaining = self.remaining.resume_after(&key);
+        Ok(Some(key))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Incremental line splitting, and NDJSON response streams for scans and range deletes.
+//! Incremental line splitting, and NDJSON response streams for scans, exports and range deletes.
 
 use std::time::Duration;
 
@@ -7,6 +7,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::body_stream::{BodyStream, truncated};
+use super::encoding;
 use crate::client::Client;
 use crate::error::Error;
 
@@ -26,10 +27,11 @@ impl Client {
     /// Sends an idempotent request that returns NDJSON. See [`Client::open_stream`].
     pub(crate) async fn open_ndjson(
         &self,
+        http: &reqwest::Client,
         method: Method,
         path: &str,
     ) -> Result<NdjsonStream, Error> {
-        let opened = self.open_stream(&self.http, method, path, "application/x-ndjson");
+        let opened = self.open_stream(http, method, path, "application/x-ndjson");
         Ok(NdjsonStream {
             body: opened.await?,
             buffer: LineBuffer::default(),
@@ -42,12 +44,17 @@ impl NdjsonStream {
     /// Returns the next line. The last line marks itself as such, so a body that ends without it is
     /// truncated. A line with an `error` field is returned as an error.
     pub(crate) async fn next(&mut self) -> Result<Value, Error> {
+        let line = self.next_or_end().await?;
+        line.ok_or_else(|| truncated("unexpected end of stream"))
+    }
+
+    /// Like [`Self::next`], but returns `None` if the body ends after a complete line.
+    pub(crate) async fn next_or_end(&mut self) -> Result<Option<Value>, Error> {
         loop {
             if let Some(line) = self.buffer.next_line()? {
-                let line: Value = serde_json::from_slice(&line)
-                    .map_err(|error| Error::InvalidResponse(error.to_string()))?;
+                let line: Value = encoding::json(&line)?;
                 return match line.get("error") {
-                    None => Ok(line),
+                    None => Ok(Some(line)),
                     Some(error) => Err(truncated(
                         error["detail"]
                             .as_str()
@@ -55,8 +62,12 @@ impl NdjsonStream {
                     )),
                 };
             }
-            let chunk = self.body.chunk(self.idle_timeout).await?;
-            self.buffer.push(&chunk);
+
+            match self.body.chunk_or_end(self.idle_timeout).await? {
+                Some(chunk) => self.buffer.push(&chunk),
+                None if self.buffer.is_empty() => return Ok(None),
+                None => return Err(truncated("stream ended in the middle of a row")),
+            }
         }
     }
 }

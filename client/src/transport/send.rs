@@ -753,7 +753,7 @@ mod tests {
     async fn range_delete_504_is_outcome_unknown() {
         let router = MockRouter::start(vec![reply(504, "Retry-After: 60\r\n", "")]).await;
         let client = Client::new(&router.address).expect("create the client");
-        let opened = |method| client.open_ndjson(method, "/v1/kv?prefix=a");
+        let opened = |method| client.open_ndjson(&client.http, method, "/v1/kv?prefix=a");
         assert!(matches!(
             opened(Method::DELETE).await,
             Err(Error::OutcomeUnknown(_))
