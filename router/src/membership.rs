@@ -26,7 +26,6 @@ use crate::auth::authorizer::Authorizer;
 use crate::diagnostics::Diagnostics;
 use crate::dispatch::sender::RequestSender;
 use crate::routing::directory::RoutingTable;
-use crate::txn;
 
 /// The etcd version that the router reports. Kubernetes sends watch progress requests only if etcd
 /// 3.5 has at least this patch version.
@@ -224,7 +223,7 @@ impl Membership {
                     .ok()
                     .and_then(|body| proto::decode::<Vec<LockInfo>>(body).ok());
                 for lock in locks.iter().flatten() {
-                    txn::on_lock_conflict(sender, lock);
+                    sender.report_lock(lock);
                 }
                 if let Some(count) = self.failed_probes.lock().get_mut(&store) {
                     *count = result.map_or(count.saturating_add(1), |_| 0);

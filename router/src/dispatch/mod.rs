@@ -1,7 +1,8 @@
 //! Delivery of operations to range leaders: attempts, retries, write sessions and write batching.
-//! Also the calls to the sequencer.
+//! Also the calls to the system range: revisions, history holds and leases.
 
 pub(crate) mod hold;
+pub(crate) mod lease_call;
 pub(crate) mod retry;
 pub(crate) mod revisions;
 pub(crate) mod sender;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv;
+use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Lane;
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{RangeId, StoreId};
@@ -32,7 +33,6 @@ use crate::routing::directory::{
     Destination, ReplicaSelector, RouteError, RouteKey, RoutingTable, StoreConnections,
 };
 use crate::routing::range_cache::CachedRoute;
-use crate::txn::{self, TxnManager};
 
 /// An operation on one range, which can be re-encoded for whichever range currently holds its keys.
 pub(crate) trait Operation {
@@ -146,6 +146,9 @@ impl fmt::Display for RequestError {
     }
 }
 
+/// Called with each lock that blocks a request. The transaction layer supplies it.
+pub(crate) type LockConflictHandler = Arc<dyn Fn(&RequestSender, &LockInfo) + Send + Sync>;
+
 /// Sends one worker's operations to the stores, with routing and retries.
 pub(crate) struct RequestSender {
     routing: Arc<RoutingTable>,
@@ -155,7 +158,7 @@ pub(crate) struct RequestSender {
     pub(super) sequencer: SequencerClient,
     pub(super) known_revisions: Arc<KnownRevisions>,
     sessions: Arc<SessionPool>,
-    txn_manager: Arc<TxnManager>,
+    on_lock_conflict: LockConflictHandler,
     batcher: Arc<WriteBatcher>,
     metrics: Arc<RouterMetrics>,
     attempt_timeout: Duration,
@@ -172,6 +175,7 @@ impl RequestSender {
         metrics: Arc<RouterMetrics>,
         attempt_timeout: Duration,
         write_batch_max_delay: Duration,
+        on_lock_conflict: LockConflictHandler,
     ) -> Self {
         Self {
             sequencer: routing.sequencer_client(0),
@@ -179,8 +183,7 @@ impl RequestSender {
             routing,
             worker: 0,
             sessions: Arc::new(SessionPool::new()),
-            // A request should wait less for an abandoned lock than for an unresponsive store.
-            txn_manager: Arc::new(TxnManager::new(attempt_timeout / 2)),
+            on_lock_conflict,
             batcher: WriteBatcher::new(write_batch_max_delay, metrics.clone()),
             metrics,
             attempt_timeout,
@@ -188,8 +191,8 @@ impl RequestSender {
         }
     }
 
-    /// Returns a sender for another worker. All workers share the transaction state, and also the
-    /// sessions, because a range retains only a few.
+    /// Returns a sender for another worker. All workers share the sessions, because a range retains
+    /// only a few.
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
         Self {
             worker,
@@ -207,7 +210,7 @@ impl RequestSender {
             sequencer: self.sequencer.clone(),
             known_revisions: self.known_revisions.clone(),
             sessions: self.sessions.clone(),
-            txn_manager: self.txn_manager.clone(),
+            on_lock_conflict: self.on_lock_conflict.clone(),
             batcher: self.batcher.clone(),
             metrics: self.metrics.clone(),
             attempt_timeout: self.attempt_timeout,
@@ -235,9 +238,9 @@ impl RequestSender {
         &self.sessions
     }
 
-    /// Returns the state of cross-range transactions.
-    pub(crate) fn txn_manager(&self) -> &TxnManager {
-        &self.txn_manager
+    /// Reports a lock that blocks a request or a watch, so that it is resolved if it is abandoned.
+    pub(crate) fn report_lock(&self, holder: &LockInfo) {
+        (self.on_lock_conflict)(self, holder);
     }
 
     /// Returns the router's metrics.
@@ -427,7 +430,7 @@ impl RequestSender {
         }
         self.routing.on_rejection(destination, error);
         if let kv::Error::Locked(holder) = error {
-            txn::on_lock_conflict(self, holder);
+            self.report_lock(holder);
         }
         AttemptFailure::from(error)
     }

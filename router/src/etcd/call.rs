@@ -19,10 +19,10 @@ use tonic::Status;
 use super::methods::Method;
 use super::status;
 use crate::auth::quota::QuotaGuard;
-use crate::dispatch::sender::RequestSender;
 use crate::problem::Problem;
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::SMALL_BYTES;
+use crate::txn::TxnSender;
 use crate::watch::Feeds;
 
 /// The term in every response. Ranges have separate terms, and some clients reject an endpoint
@@ -81,7 +81,7 @@ impl Call {
         call.ok_or_else(|| Status::internal("the request was not admitted"))
     }
 
-    pub(super) fn sender(&self) -> &RequestSender {
+    pub(super) fn sender(&self) -> &TxnSender {
         &self.service.sender
     }
 

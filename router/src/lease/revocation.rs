@@ -14,11 +14,11 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE, MAX_LOCK_SPANS};
 use tokio::task::JoinSet;
 
-use super::attachments::{reads_at, still_attached};
-use super::{LeaseCall, found, only_lease};
+use crate::dispatch::lease_call::{LeaseCall, only_lease};
 use crate::dispatch::retry::FailureCode;
-use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::txn::{self, LockedSpans};
+use crate::dispatch::sender::RequestError;
+use crate::txn::attachments::{reads_at, still_attached};
+use crate::txn::{self, LockedSpans, TxnSender};
 
 /// Maximum number of ended leases whose keys a router deletes concurrently in the background.
 const MAX_CONCURRENT_LEASES: usize = 128;
@@ -27,7 +27,7 @@ const MAX_CONCURRENT_LEASES: usize = 128;
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the system range for ended leases and deletes their keys, until the future is dropped.
-pub(crate) async fn clean_up_ended_leases(sender: RequestSender) {
+pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
     let (mut tasks, mut running) = (JoinSet::new(), BTreeSet::new());
     loop {
         if tasks.len() >= MAX_CONCURRENT_LEASES
@@ -68,13 +68,13 @@ pub(crate) async fn clean_up_ended_leases(sender: RequestSender) {
 ///
 /// # Errors
 /// Always [`FailureCode::Unavailable`], since the caller's own request was not applied.
-pub(super) fn clean_up_if_ended(
-    sender: &RequestSender,
+pub(crate) fn clean_up_if_ended(
+    sender: &TxnSender,
     id: LeaseId,
     deadline: Instant,
 ) -> BoxFuture<'_, Result<(), RequestError>> {
     Box::pin(async move {
-        match found(try_clean_up(LeaseCall::new(sender, None, id, deadline)).await) {
+        match found(try_clean_up(sender, id, deadline).await) {
             Ok(_) => Ok(()),
             Err(error) => Err(RequestError {
                 code: FailureCode::Unavailable,
@@ -84,7 +84,12 @@ pub(super) fn clean_up_if_ended(
     })
 }
 
-async fn try_clean_up(mut call: LeaseCall<'_>) -> Result<(), RequestError> {
+async fn try_clean_up(
+    sender: &TxnSender,
+    id: LeaseId,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    let mut call = LeaseCall::new(sender, None, id, deadline);
     let listing = call.send(Op::Keys).await?;
     let (lease, keys) = (only_lease(&listing)?, listing.keys);
     if lease.state == LeaseState::Open {
@@ -97,7 +102,7 @@ async fn try_clean_up(mut call: LeaseCall<'_>) -> Result<(), RequestError> {
     } else {
         // With this many keys, lock escalation may also lock unrelated keys. No router can resolve
         // those locks while the anchor range is unavailable, so first check that it serves reads.
-        let revision = call.sender.revision_bounds(deadline).await?.current;
+        let revision = sender.revision_bounds(deadline).await?.current;
         still_attached(
             LeaseCall { deadline, ..call },
             reads_at(&keys[..1], revision),
@@ -105,19 +110,24 @@ async fn try_clean_up(mut call: LeaseCall<'_>) -> Result<(), RequestError> {
         .await?;
     }
     if !keys.is_empty() {
-        delete_keys(call, lease, &keys).await?;
+        delete_keys(sender, lease, &keys, call.deadline).await?;
     }
     call.send(Op::Remove(lease.nonce)).await?;
     Ok(())
 }
 
 /// Deletes those of `keys` that are attached to `lease`, in one transaction.
-async fn delete_keys(call: LeaseCall<'_>, lease: Lease, keys: &[Key]) -> Result<(), RequestError> {
+async fn delete_keys(
+    sender: &TxnSender,
+    lease: Lease,
+    keys: &[Key],
+    deadline: Instant,
+) -> Result<(), RequestError> {
     let spans: Vec<_> = keys.iter().map(Span::single).collect();
-    let (sender, deadline, to_lock) = (call.sender.clone_handle(), call.deadline, spans.clone());
+    let (handle, to_lock) = (sender.clone_handle(), spans.clone());
     let plan = move |locked: LockedSpans| {
         let reads = spans.iter().flat_map(|span| locked.parts(span)).collect();
-        let sender = sender.clone_handle();
+        let sender = handle.clone_handle();
         async move {
             let call = LeaseCall::new(&sender, None, lease.id, deadline);
             // Another router may have finished first, and the ID may belong to a new lease by now.
@@ -135,6 +145,14 @@ async fn delete_keys(call: LeaseCall<'_>, lease: Lease, keys: &[Key]) -> Result<
             Ok::<_, RequestError>((attached.into_iter().map(delete).collect(), ()))
         }
     };
-    txn::execute_locked(call.sender, to_lock, None, deadline, plan).await?;
+    txn::execute_locked(sender, to_lock, None, deadline, plan).await?;
     Ok(())
+}
+
+/// Turns "lease not found" into `None`.
+pub(super) fn found<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
+    match result {
+        Err(error) if error.code == FailureCode::LeaseNotFound => Ok(None),
+        other => other.map(Some),
+    }
 }

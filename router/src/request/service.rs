@@ -12,7 +12,6 @@ use super::page_size::ForegroundLoad;
 use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::config::Limits;
-use crate::dispatch::sender::RequestSender;
 use crate::kv::count::RemainingCountCache;
 use crate::membership::Membership;
 use crate::metrics::{RejectionReason, RenderMetrics, RouterMetrics};
@@ -20,6 +19,7 @@ use crate::problem::{Problem, ProblemCode};
 use crate::routing::directory::RoutingTable;
 use crate::transport::body::BodyReadLimits;
 use crate::txn::MAX_IN_FLIGHT_TXNS;
+use crate::txn::TxnSender;
 use crate::watch::Feeds;
 
 /// Maximum number of in-flight operations of all tenants. It equals a store's request limit per
@@ -34,7 +34,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// State shared by all requests on one worker.
 pub(crate) struct Service {
-    pub sender: RequestSender,
+    pub sender: TxnSender,
     pub routing: Arc<RoutingTable>,
     pub metrics: Arc<RouterMetrics>,
     pub render_metrics: RenderMetrics,
@@ -62,7 +62,7 @@ pub(crate) struct Service {
 impl Service {
     /// Creates the service.
     pub(crate) fn new(
-        sender: RequestSender,
+        sender: TxnSender,
         routing: Arc<RoutingTable>,
         metrics: Arc<RouterMetrics>,
         render_metrics: RenderMetrics,
@@ -71,7 +71,7 @@ impl Service {
         membership: Arc<Membership>,
     ) -> Self {
         Self {
-            feeds: Feeds::new(sender.clone_handle()),
+            feeds: Feeds::new(&sender),
             sender,
             routing,
             metrics,
@@ -108,7 +108,7 @@ impl Service {
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
         let sender = self.sender.for_worker(worker);
         Self {
-            feeds: Feeds::new(sender.clone_handle()),
+            feeds: Feeds::new(&sender),
             sender,
             routing: self.routing.clone(),
             metrics: self.metrics.clone(),

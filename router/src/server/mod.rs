@@ -38,6 +38,7 @@ use crate::request::Service;
 use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
 use crate::transport::timeout_io::ConnTimeouts;
+use crate::txn::{self, TxnSender};
 
 /// Maximum time spent reading and discarding data from a rejected client.
 const LINGER: Duration = Duration::from_secs(2);
@@ -192,12 +193,17 @@ impl Router {
         while let Some(Some(update)) = self.access.next().now_or_never() {
             authorizer.apply_update(update);
         }
+
+        let attempt_timeout = Duration::from_millis(limits.attempt_timeout_ms);
         let sender = RequestSender::new(
             self.routing.clone(),
             self.metrics.clone(),
-            Duration::from_millis(limits.attempt_timeout_ms),
+            attempt_timeout,
             Duration::from_millis(limits.write_batch_max_delay_ms),
+            // A request should wait less for an abandoned lock than for an unresponsive store.
+            txn::conflict_handler(attempt_timeout / 2),
         );
+        let sender = TxnSender::new(sender, lease::clean_up_if_ended);
         let background_sender = sender.clone_handle();
         let membership = Arc::new(Membership::new(
             self.placement,

@@ -31,11 +31,12 @@ async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 
     let metrics = Arc::new(RouterMetrics::new());
     let routing = Arc::new(RoutingTable::new(vec![client], metrics.clone()));
     routing.apply_map_event(cluster.map());
-    let feeds = Feeds::new(RequestSender::new(
+    let feeds = Feeds::new(&RequestSender::new(
         routing,
         metrics,
         MAX_DEADLINE,
         Duration::ZERO,
+        Arc::new(|_, _| {}),
     ));
     let start = async |budget: &Budget| {
         let projection = Projection {

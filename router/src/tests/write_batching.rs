@@ -71,6 +71,7 @@ async fn only_small_writes_are_batched_under_load() {
         Arc::new(RouterMetrics::new()),
         MINUTE,
         write_batch_max_delay,
+        Arc::new(|_, _| {}),
     );
     assert!(Probe::<true>::on_lane(Lane::Fast).sends_immediately(&sender));
 

@@ -17,60 +17,21 @@ use holdfast_common::proto::txn::{LockKeysResponse, PreparedTxn, SecondaryAction
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Key;
-use tokio::task::JoinSet;
 
+use super::context::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
+use super::driver::{Driver, Failure, NextStep, after_commit_failure, after_lock_failure};
 use super::lock_order::LockStrategy;
-use super::lock_resolver::{resolve_txn, schedule_cleanup};
+use super::manager::TxnSender;
 use super::requests::LockOp;
-use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
-use super::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads, lock_order, requests};
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
-use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::lease;
+use super::{attachments, lock_order, requests};
+use crate::dispatch::sender::RequestError;
 
 /// Maximum lock wait of a fail-fast attempt.
 const FAIL_FAST_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Next step after a request of an attempt has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NextStep {
-    /// The anchor range holds fewer of the keys than expected. Lock the others too.
-    LockMore,
-    /// The attempt has not committed and never will. A new attempt may succeed.
-    Restart,
-    /// As above, but the attempt holds keys smaller than the one that it would have to wait for.
-    /// The next attempt locks [sequentially](LockStrategy::Sequential).
-    RestartSequential,
-    /// As above, but a new attempt would fail too.
-    Fail,
-    /// The attempt may have committed, or still may. The anchor range must decide.
-    Resolve,
-}
-
-/// Returns the next step after lock requests failed. Nothing commits without its locks.
-/// `has_stray_locks` means that keys smaller than the rejected ones are locked.
-pub(super) fn after_lock_failure(error: &RequestError, has_stray_locks: bool) -> NextStep {
-    match error.code {
-        FailureCode::OutcomeUnknown => NextStep::Restart,
-        _ if has_stray_locks => NextStep::RestartSequential,
-        _ => NextStep::Fail,
-    }
-}
-
-/// Returns the next step after the commit failed. The code takes precedence over the last failure,
-/// because an earlier copy of the request may still be applied.
-pub(super) fn after_commit_failure(error: &RequestError) -> NextStep {
-    match (error.code, error.failure) {
-        (FailureCode::OutcomeUnknown, _) => NextStep::Resolve,
-        (FailureCode::CrossRange, _) => NextStep::LockMore,
-        (_, AttemptFailure::TxnAborted { .. }) => NextStep::Restart,
-        _ => NextStep::Fail,
-    }
-}
-
 /// State of one 2PC attempt.
 pub(super) struct TxnAttempt<'a> {
-    sender: &'a RequestSender,
+    sender: &'a TxnSender,
     ctx: &'a TxnContext,
     /// Transaction ID of this attempt.
     pub(super) id: TxnId,
@@ -98,7 +59,7 @@ impl<'a> TxnAttempt<'a> {
     /// in earlier attempts. With `fail_fast`, the attempt ends if a lock is not granted quickly,
     /// which leaves time for the caller to try something else.
     pub(super) fn new(
-        sender: &'a RequestSender,
+        sender: &'a TxnSender,
         ctx: &'a TxnContext,
         timeouts: u32,
         fail_fast: bool,
@@ -121,19 +82,16 @@ impl<'a> TxnAttempt<'a> {
         }
     }
 
-    /// Runs the attempt. Work that the client need not wait for is spawned on `cleanup_tasks`.
+    /// Runs the attempt. Work that the client need not wait for is left to `driver`.
     ///
     /// # Errors
     /// The next step, which is never [`NextStep::LockMore`], and the failure.
-    pub(super) async fn run(
-        mut self,
-        cleanup_tasks: &mut JoinSet<()>,
-    ) -> Result<TxnOutcome, (NextStep, RequestError)> {
+    pub(super) async fn run(mut self, driver: &mut Driver) -> Result<TxnOutcome, Failure> {
         loop {
             let (next, error) = match self.prepare().await {
                 Ok(()) => {
                     match requests::commit(self.sender, self.ctx, self.commit_condition()).await {
-                        Ok(committed) => return Ok(self.finish_commit(committed, cleanup_tasks)),
+                        Ok(committed) => return Ok(self.finish_commit(committed, driver)),
                         Err(error) => (after_commit_failure(&error), error),
                     }
                 }
@@ -143,7 +101,9 @@ impl<'a> TxnAttempt<'a> {
                 ),
             };
             if next != NextStep::LockMore {
-                self.clean_up(next, cleanup_tasks);
+                let mut locked = self.stray_locks;
+                locked.extend_from_slice(&self.ctx.keys[self.unlocked_len..]);
+                driver.abandon(self.id, locked, next);
                 return Err((next, error));
             }
         }
@@ -166,7 +126,7 @@ impl<'a> TxnAttempt<'a> {
         // A transaction with leased puts locks all its keys, so its branch is already known. For
         // other transactions, `attach` does nothing.
         let branch = ctx.txn.branch(self.conditions_met);
-        lease::attach(self.sender, Some(ctx.caller), branch, ctx.deadline).await
+        attachments::attach(self.sender, Some(ctx.caller), branch, ctx.deadline).await
     }
 
     /// Locks keys in several ranges in parallel. None of these requests waits for a lock, so the
@@ -260,7 +220,7 @@ impl<'a> TxnAttempt<'a> {
 
     /// Starts committing the secondaries. The client does not wait for that, because their locks
     /// keep readers from seeing the old values.
-    fn finish_commit(self, committed: CommittedTxn, cleanup_tasks: &mut JoinSet<()>) -> TxnOutcome {
+    fn finish_commit(self, committed: CommittedTxn, driver: &mut Driver) -> TxnOutcome {
         failpoint::reached(CrashPoint::TxnDecided);
         let (ctx, condition) = (self.ctx, self.commit_condition());
         if let Some(first_locked_key) = ctx.keys.get(self.unlocked_len) {
@@ -270,52 +230,10 @@ impl<'a> TxnAttempt<'a> {
                     .txn
                     .secondary_actions(first_locked_key, committed.conditions_met),
             };
-            let (sender, id, anchor) = (self.sender.clone_handle(), self.id, ctx.anchor.clone());
             let locked = ctx.keys[self.unlocked_len..].to_vec();
-            cleanup_tasks.spawn(async move {
-                if !commit_secondaries(
-                    sender.clone_handle(),
-                    id,
-                    anchor.clone(),
-                    pending,
-                    Vec::new(),
-                )
-                .await
-                {
-                    schedule_cleanup(&sender, id, anchor, locked);
-                }
-            });
+            driver.finish(self.id, pending, locked, Vec::new());
         }
         TxnOutcome::new(&ctx.txn, &condition, committed, self.reads)
-    }
-
-    /// Spawns a task that cleans up the keys that are or may be locked.
-    fn clean_up(self, next: NextStep, cleanup_tasks: &mut JoinSet<()>) {
-        let mut locked = self.stray_locks;
-        locked.extend_from_slice(&self.ctx.keys[self.unlocked_len..]);
-        if locked.is_empty() {
-            return;
-        }
-        let (sender, id, anchor) = (self.sender.clone_handle(), self.id, self.ctx.anchor.clone());
-        cleanup_tasks.spawn(abandon(sender, id, anchor, locked, next));
-    }
-}
-
-/// Releases the locks of a failed attempt, or finishes it if it turns out to have committed.
-pub(super) async fn abandon(
-    sender: RequestSender,
-    id: TxnId,
-    anchor: Key,
-    locked: Vec<Key>,
-    next: NextStep,
-) {
-    let (handle, keys) = (sender.clone_handle(), locked.clone());
-    let is_released = match next {
-        NextStep::Resolve => resolve_txn(handle, id, anchor.clone(), keys, CLEANUP_TIMEOUT).await,
-        _ => release_locks(handle, id, keys).await,
-    };
-    if !is_released {
-        schedule_cleanup(&sender, id, anchor, locked);
     }
 }
 
@@ -323,72 +241,4 @@ pub(super) async fn abandon(
 fn value_bytes(records: &[Option<Record>]) -> usize {
     let records = records.iter().flatten();
     records.map(|record| record.value.len()).sum()
-}
-
-#[cfg(test)]
-mod tests {
-    use holdfast_common::proto::txn::TxnTimestamp;
-
-    use super::*;
-
-    #[test]
-    fn ambiguous_commit_is_always_resolved() {
-        let aborted = AttemptFailure::TxnAborted {
-            floor: TxnTimestamp(7),
-        };
-        let table = [
-            (
-                FailureCode::CrossRange,
-                AttemptFailure::CrossRange,
-                NextStep::LockMore,
-            ),
-            (FailureCode::Unavailable, aborted, NextStep::Restart),
-            (
-                FailureCode::Unavailable,
-                AttemptFailure::Locked,
-                NextStep::Fail,
-            ),
-            (
-                FailureCode::IdempotencyKeyReused,
-                AttemptFailure::IdempotencyKeyReused,
-                NextStep::Fail,
-            ),
-            (
-                FailureCode::DiskFull,
-                AttemptFailure::DiskFull,
-                NextStep::Fail,
-            ),
-        ];
-        for (code, failure, next) in table {
-            assert_eq!(
-                after_commit_failure(&RequestError::new(code, failure)),
-                next,
-                "{failure:?}"
-            );
-            let code = FailureCode::OutcomeUnknown;
-            assert_eq!(
-                after_commit_failure(&RequestError::new(code, failure)),
-                NextStep::Resolve,
-                "{failure:?}"
-            );
-        }
-    }
-
-    #[test]
-    fn ambiguous_lock_restarts_with_new_id() {
-        let (code, failure) = (FailureCode::OutcomeUnknown, AttemptFailure::ConnectionLost);
-        for has_stray_locks in [false, true] {
-            let next = after_lock_failure(&RequestError::new(code, failure), has_stray_locks);
-            assert_eq!(next, NextStep::Restart);
-        }
-        let (code, failure) = (FailureCode::Unsupported, AttemptFailure::Unsupported);
-        for (has_stray_locks, next) in
-            [(false, NextStep::Fail), (true, NextStep::RestartSequential)]
-        {
-            assert_eq!(
-                after_lock_failure(&RequestError::new(code, failure), has_stray_locks),
-                next
-            );
-        }
-    }
 }

@@ -1,109 +1,106 @@
-//! The 2PC coordinator: retries a cross-range transaction until an attempt commits, another attempt
-//! would not help, or the client stops waiting.
+//! The coordinator of transactions on a known set of keys. It chooses how each attempt locks, and
+//! uses the idempotency key to determine whether a failed attempt or an earlier request committed.
 
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use holdfast_common::env::clock;
+use holdfast_common::proto::kv::Condition;
 use holdfast_common::proto::txn::TxnId;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tokio::task::JoinSet;
 
-use super::attempt::{NextStep, TxnAttempt};
+use super::attempt::TxnAttempt;
+use super::context::{ReserveReadBytes, TxnContext, TxnOutcome};
+use super::driver::{self, AttemptResult, Driver, NextStep, Protocol};
 use super::lock_order::LockStrategy;
-use super::requests::{AnchorOp, back_off, send_despite_overload};
-use super::{ReserveReadBytes, TxnContext, TxnOutcome, try_one_phase};
-use crate::diagnostics::timeline;
+use super::manager::TxnSender;
+use super::requests::{self, AnchorOp, send_despite_overload};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::lease;
-use crate::metrics::{CrossRangeTxnResult, RejectionReason};
 
-/// Runs the transaction in its own task, which completes even if the caller is dropped. Any other
-/// way of releasing its locks would take longer.
-pub(super) async fn execute(
-    sender: &RequestSender,
-    ctx: Arc<TxnContext>,
-    reservation: impl Send + 'static,
-    reserve_reads: ReserveReadBytes,
-) -> Result<TxnOutcome, RequestError> {
-    let _cancel_on_drop = ctx.client_disconnected.clone().drop_guard();
-    let result_rx = spawn_coordinator(sender, ctx, reservation, reserve_reads)?;
-    result_rx.await.unwrap_or(Err(RequestError::new(
-        FailureCode::OutcomeUnknown,
-        AttemptFailure::ShuttingDown,
-    )))
-}
-
-/// Not inlined: the task's future is built on the stack, which would add 7 kB to the stack frame of
-/// every request.
-#[inline(never)]
-fn spawn_coordinator(
-    sender: &RequestSender,
-    ctx: Arc<TxnContext>,
-    reservation: impl Send + 'static,
-    reserve_reads: ReserveReadBytes,
-) -> Result<oneshot::Receiver<Result<TxnOutcome, RequestError>>, RequestError> {
-    let permit = acquire_permit(sender)?;
-    let (result_tx, result_rx) = oneshot::channel();
-    let sender = sender.clone_handle();
-    tokio::spawn(timeline::inherit(async move {
-        let _guards = (reservation, permit);
-        let mut cleanup_tasks = JoinSet::new();
-        let result = run_attempts(&sender, &ctx, reserve_reads, &mut cleanup_tasks).await;
-        sender.metrics().record_cross_range_txn(match result {
-            Ok(_) => CrossRangeTxnResult::Committed,
-            Err(_) => CrossRangeTxnResult::Failed,
-        });
-        let _ = result_tx.send(result);
-        while cleanup_tasks.join_next().await.is_some() {}
-    }));
-    Ok(result_rx)
-}
-
-/// Returns a permit for one in-flight transaction, or an overload error.
-pub(super) fn acquire_permit(sender: &RequestSender) -> Result<OwnedSemaphorePermit, RequestError> {
-    sender.txn_manager().try_acquire_permit().ok_or_else(|| {
-        sender
-            .metrics()
-            .record_rejection(RejectionReason::Transactions);
-        AttemptFailure::RouterOverloaded.into()
-    })
-}
-
-async fn run_attempts(
+/// Commits in one phase if one range holds all keys. With an idempotency key, this also returns the
+/// result of an earlier execution, even one that spanned several ranges. Returns `None` if neither
+/// applies.
+pub(super) async fn try_one_phase(
     sender: &RequestSender,
     ctx: &TxnContext,
-    mut reserve_reads: ReserveReadBytes,
-    cleanup_tasks: &mut JoinSet<()>,
+) -> Result<Option<TxnOutcome>, RequestError> {
+    match requests::commit(sender, ctx, Condition::None).await {
+        Ok(committed) => {
+            let outcome = TxnOutcome::new(&ctx.txn, &Condition::None, committed, BTreeMap::new());
+            Ok(Some(outcome))
+        }
+        Err(error) if error.code == FailureCode::CrossRange => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Commits in two phases.
+pub(super) async fn execute(
+    sender: &TxnSender,
+    ctx: Arc<TxnContext>,
+    reservation: impl Send + 'static,
+    reserve_reads: ReserveReadBytes,
 ) -> Result<TxnOutcome, RequestError> {
-    let (mut failures, mut timeouts) = (0, 0);
-    let has_idempotency_key = ctx.idempotency_key.is_some();
-    // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
-    // starves.
-    let mut order = LockStrategy::Parallel;
-    loop {
+    let protocol = KeyLocks {
+        ctx: ctx.clone(),
+        order: LockStrategy::Parallel,
+        timeouts: 0,
+        reserve_reads,
+        _reservation: Box::new(reservation),
+    };
+    let (anchor, disconnected) = (ctx.anchor.clone(), ctx.client_disconnected.clone());
+    driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await
+}
+
+/// The state that a transaction under key locks keeps between attempts.
+struct KeyLocks {
+    ctx: Arc<TxnContext>,
+    order: LockStrategy,
+    /// Number of attempts that timed out waiting for a response.
+    timeouts: u32,
+    reserve_reads: ReserveReadBytes,
+    _reservation: Box<dyn Send>,
+}
+
+impl Protocol<TxnOutcome, RequestError> for KeyLocks {
+    const WAITS_FOR_UNLOCK: bool = true;
+
+    async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<TxnOutcome, RequestError> {
+        let (sender, ctx) = (&driver.sender.clone_handle(), &*self.ctx);
+        let has_idempotency_key = ctx.idempotency_key.is_some();
+
         // This may be a client's retry, which need not wait for every range: only the anchor range
         // knows the outcome of the original.
-        let fail_fast = has_idempotency_key && failures == 0;
-        let attempt = TxnAttempt::new(sender, ctx, timeouts, fail_fast, order, &mut reserve_reads);
+        let fail_fast = has_idempotency_key && driver.failures == 0;
+        let reserve = &mut self.reserve_reads;
+        let attempt = TxnAttempt::new(sender, ctx, self.timeouts, fail_fast, self.order, reserve);
         let id = attempt.id;
-        order = LockStrategy::Sequential;
-        let (next, error) = match attempt.run(cleanup_tasks).await {
-            Ok(result) => return Ok(result),
+        let (next, error) = match attempt.run(driver).await {
+            Ok(outcome) => return Ok(ControlFlow::Break(outcome)),
             Err(failure) => failure,
         };
+
+        // Later attempts lock sequentially and wait for conflicting locks, so that no transaction
+        // starves. They must start after the abort floor, or the anchor range rejects them too.
+        self.order = LockStrategy::Sequential;
+        self.timeouts += u32::from(error.failure == AttemptFailure::ResponseTimeout);
         if let AttemptFailure::TxnAborted { floor } = error.failure {
             sender.txn_manager().advance_clock(floor);
         }
         if ctx.client_disconnected.is_cancelled() {
             return Err(error);
         }
-        timeouts += u32::from(error.failure == AttemptFailure::ResponseTimeout);
-        let prior_result = match next {
-            NextStep::Resolve if has_idempotency_key => {
-                resolve_ambiguous_commit(sender, ctx, id, &error).await?
-            }
-            _ if has_idempotency_key && may_have_committed_before(next, &error, fail_fast) => {
+
+        // Without an idempotency key an ambiguous commit stays ambiguous: a range that has dropped
+        // the router's session rejects it in the same way whether or not it was applied.
+        if !has_idempotency_key {
+            return Ok(ControlFlow::Continue((next, error)));
+        }
+
+        // If this attempt or an earlier request committed, the client must get that result.
+        let committed = match next {
+            NextStep::Resolve => resolve_ambiguous_commit(sender, ctx, id, &error).await?,
+            _ if may_have_committed_before(next, &error, fail_fast) => {
                 match try_one_phase(sender, ctx).await {
                     // The range checks the idempotency key before it returns this error, regardless
                     // of any earlier lost response.
@@ -113,43 +110,20 @@ async fn run_attempts(
             }
             _ => None,
         };
-        if let Some(result) = prior_result {
-            return Ok(result);
+        if let Some(outcome) = committed {
+            return Ok(ControlFlow::Break(outcome));
         }
-        let should_retry = match next {
-            NextStep::Restart | NextStep::RestartSequential => true,
-            // Without an idempotency key an ambiguous commit stays ambiguous: a range that has
-            // dropped the router's session rejects it in the same way whether or not it was
-            // applied.
-            NextStep::Resolve => has_idempotency_key,
+
+        let next = match next {
+            // The anchor range has confirmed that the attempt will never commit.
+            NextStep::Resolve => NextStep::Restart,
             // The attempt failed fast and did not use the full deadline.
-            NextStep::Fail => fail_fast && error.code == FailureCode::Unavailable,
-            NextStep::LockMore => false,
+            NextStep::Fail if fail_fast && error.code == FailureCode::Unavailable => {
+                NextStep::Restart
+            }
+            next => next,
         };
-        if !should_retry
-            && !lease::prepare_retry(sender, &error, failures == 0, ctx.deadline).await?
-        {
-            return Err(error);
-        }
-        // The next attempt would conflict with this attempt's locks.
-        let unlocked = async { while cleanup_tasks.join_next().await.is_some() {} };
-        let _ = clock::timeout_at(ctx.deadline, unlocked).await;
-        // A switch to sequential locking needs no backoff, because it waits at the conflicting
-        // lock.
-        if next != NextStep::RestartSequential {
-            failures += 1;
-            back_off(failures, ctx.deadline).await;
-        }
-        if ctx.client_disconnected.is_cancelled() || clock::now() >= ctx.deadline {
-            // Only locks are in doubt. The transaction has not committed.
-            return Err(RequestError {
-                code: FailureCode::Unavailable,
-                ..error
-            });
-        }
-        sender
-            .metrics()
-            .record_cross_range_txn(CrossRangeTxnResult::Restarted);
+        Ok(ControlFlow::Continue((next, error)))
     }
 }
 

@@ -12,22 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::WriteOutcome;
-use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
+use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_ITEMS;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_util::task::TaskTracker;
 
-use super::clock::TxnClock;
-use super::lock_order::ContentionTracker;
 use super::requests::{AnchorOp, send_despite_overload};
-use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, one_per_range, release_locks};
-use crate::dispatch::sender::{RequestError, RequestSender};
+use super::secondaries::{commit_secondaries, one_per_range, release_locks};
+use crate::dispatch::sender::{LockConflictHandler, RequestError, RequestSender};
 use crate::metrics::LockResolution;
 
 /// Maximum number of tracked blocking transactions.
@@ -50,182 +45,67 @@ const FINISH_TIME_PER_WRITE: Duration = Duration::from_micros(50);
 /// Maximum number of conflicting keys recorded per transaction.
 const MAX_KEYS_PER_TXN: usize = 16;
 
-/// Maximum number of the router's own transactions with a deferred cleanup, and the number of
-/// retries for each. The backoff starts at the cleanup timeout and doubles.
-const MAX_DEFERRED_CLEANUPS: usize = 64;
-const MAX_CLEANUP_RETRIES: u32 = 6;
+/// Returns a handler that records lock conflicts, and starts resolving a holder once it has been
+/// blocking other requests for about `lock_timeout`.
+pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
+    let conflicts = Arc::new(Mutex::new(ConflictTracker::default()));
+    Arc::new(move |sender, holder| {
+        // The leader waits for half of the default lock timeout before each report of a lock. The
+        // delay is shorter than that, so that the second report starts the resolution.
+        let delay = lock_timeout / 3 + Duration::from_millis(holder.grace_ms.into());
+        let Some(keys) = conflicts
+            .lock()
+            .record_conflict(holder, clock::now(), delay)
+        else {
+            return;
+        };
 
-/// Maximum number of in-flight cross-range transactions, including those whose clients have
-/// disconnected.
-pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
-
-/// The router's state for cross-range transactions, both its own and those of other routers.
-#[derive(Debug)]
-pub(crate) struct TxnManager {
-    /// Tasks that outlive their requests and may still start transactions.
-    pub detached_tasks: TaskTracker,
-    clock: TxnClock,
-    in_flight_permits: Arc<Semaphore>,
-    cleanup_permits: Arc<Semaphore>,
-    conflicts: Mutex<ConflictTracker>,
-    contention: ContentionTracker,
-    /// Time for which a transaction may block other requests before it is resolved.
-    lock_timeout: Duration,
-}
-
-impl TxnManager {
-    /// Creates a manager with no transactions.
-    pub(crate) fn new(lock_timeout: Duration) -> Self {
-        Self {
-            clock: TxnClock::new(clock::random_id(), clock::wall_ms(), clock::now()),
-            detached_tasks: TaskTracker::new(),
-            in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
-            cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
-            conflicts: Mutex::default(),
-            contention: ContentionTracker::default(),
-            lock_timeout,
-        }
-    }
-
-    /// Returns the ID for an attempt that starts now.
-    pub(super) fn next_id(&self) -> TxnId {
-        self.clock.next_id(clock::now())
-    }
-
-    /// Advances the clock past `floor`. Attempts that started at or before it can no longer commit.
-    pub(super) fn advance_clock(&self, floor: TxnTimestamp) {
-        self.clock.advance_to(floor, clock::now());
-    }
-
-    /// Returns the tracker of recent lock contention for this router's transactions.
-    pub(super) fn contention(&self) -> &ContentionTracker {
-        &self.contention
-    }
-
-    /// Returns a permit for one in-flight transaction, or `None` at the limit.
-    pub(super) fn try_acquire_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.in_flight_permits.clone().try_acquire_owned().ok()
-    }
-
-    /// Waits until no transaction holds an in-flight permit, which includes committing or releasing
-    /// its secondaries.
-    pub(crate) async fn wait_idle(&self) {
-        self.detached_tasks.close();
-        self.detached_tasks.wait().await;
-        // The semaphore is never closed.
-        let _ = self
-            .in_flight_permits
-            .acquire_many(MAX_IN_FLIGHT_TXNS)
-            .await;
-    }
-}
-
-/// Records a lock conflict, and starts resolving the holder once it has been blocking for about
-/// the lock timeout.
-pub(crate) fn on_lock_conflict(sender: &RequestSender, holder: &LockInfo) {
-    let TxnManager {
-        conflicts,
-        lock_timeout,
-        ..
-    } = sender.txn_manager();
-    let lock_timeout = *lock_timeout;
-    // The leader waits for half of the default lock timeout before each report of a lock. The delay
-    // is shorter than that, so that the second report starts the resolution.
-    let initial_delay = lock_timeout / 3 + Duration::from_millis(holder.grace_ms.into());
-    let Some(keys) = conflicts
-        .lock()
-        .record_conflict(holder, clock::now(), initial_delay)
-    else {
-        return;
-    };
-    let (
-        sender,
-        LockInfo {
-            key, txn, anchor, ..
-        },
-    ) = (sender.clone_handle(), holder.clone());
-    tracing::info!(%key, %anchor, started_at = ?txn.started_at, "transaction has held a lock for \
-        too long; resolving it");
-    tokio::spawn(async move {
-        // Same timeout as a first attempt. If that is too short, a later conflict retries.
-        let is_resolved =
-            resolve_txn(sender.clone_handle(), txn, anchor, keys, 2 * lock_timeout).await;
-        let mut conflicts = sender.txn_manager().conflicts.lock();
-        conflicts.finish_resolving(txn, is_resolved, clock::now(), lock_timeout);
-    });
-}
-
-/// Retries the cleanup of one of this router's transactions in the background, after a range was
-/// unavailable. Otherwise its locks might stay, because no other request may ever touch those keys.
-pub(super) fn schedule_cleanup(sender: &RequestSender, id: TxnId, anchor: Key, keys: Vec<Key>) {
-    // Without a permit, the locks are resolved by the next request that hits them.
-    let Ok(permit) = sender
-        .txn_manager()
-        .cleanup_permits
-        .clone()
-        .try_acquire_owned()
-    else {
-        return;
-    };
-    let sender = sender.clone_handle();
-    tokio::spawn(async move {
-        let _permit = permit;
-        for doublings in 0..MAX_CLEANUP_RETRIES {
-            clock::sleep(clock::jittered(CLEANUP_TIMEOUT * (1 << doublings))).await;
-            if resolve_txn(
-                sender.clone_handle(),
-                id,
-                anchor.clone(),
-                keys.clone(),
-                CLEANUP_TIMEOUT,
-            )
-            .await
-            {
-                return;
-            }
-        }
-    });
+        let (txn, anchor) = (holder.txn, holder.anchor.clone());
+        tracing::info!(key = %holder.key, %anchor, started_at = ?txn.started_at, "transaction has \
+            held a lock for too long; resolving it");
+        let (sender, conflicts) = (sender.clone_handle(), conflicts.clone());
+        tokio::spawn(async move {
+            // Same timeout as a first attempt. If that is too short, a later conflict retries.
+            let is_resolved = resolve_txn(&sender, txn, &anchor, keys, 2 * lock_timeout).await;
+            let mut conflicts = conflicts.lock();
+            conflicts.finish_resolving(txn, is_resolved, clock::now(), lock_timeout);
+        });
+    })
 }
 
 /// Resolves a transaction. If it committed, applies its pending actions. Otherwise ensures that it
 /// never commits. Then releases `keys`. Returns false if the anchor range does not decide within
 /// `timeout`, or if a key stays locked.
-///
-/// The future is boxed because it is recursive: it sends requests, and sending can trigger a
-/// resolution.
-pub(super) fn resolve_txn(
-    sender: RequestSender,
+pub(super) async fn resolve_txn(
+    sender: &RequestSender,
     id: TxnId,
-    anchor: Key,
+    anchor: &Key,
     mut keys: Vec<Key>,
     timeout: Duration,
-) -> BoxFuture<'static, bool> {
-    Box::pin(async move {
-        let (is_resolved, outcome) = match decide(&sender, id, &anchor, timeout).await {
-            Ok(WriteOutcome::Decided(Some(pending))) => {
-                // The other written ranges may have span locks too.
-                let written = pending.actions.iter().map(|(_, action)| action.key.clone());
-                keys.extend(one_per_range(&sender, written.collect()));
-                let is_resolved =
-                    commit_secondaries(sender.clone_handle(), id, anchor, *pending, keys).await;
-                (is_resolved, LockResolution::Finished)
-            }
-            Ok(WriteOutcome::Decided(None)) => {
-                let is_resolved = release_locks(sender.clone_handle(), id, keys).await;
-                (is_resolved, LockResolution::Released)
-            }
-            // The next request that hits the lock retries.
-            Ok(_) => return false,
-            Err(error) => {
-                tracing::debug!(%anchor, %error, "cannot determine transaction status");
-                return false;
-            }
-        };
-        if is_resolved {
-            sender.metrics().record_lock_resolution(outcome);
+) -> bool {
+    let (is_resolved, outcome) = match decide(sender, id, anchor, timeout).await {
+        Ok(WriteOutcome::Decided(Some(pending))) => {
+            // The other written ranges may have span locks too.
+            let written = pending.actions.iter().map(|(_, action)| action.key.clone());
+            keys.extend(one_per_range(sender, written.collect()));
+            let is_resolved = commit_secondaries(sender, id, anchor, *pending, keys).await;
+            (is_resolved, LockResolution::Finished)
         }
-        is_resolved
-    })
+        Ok(WriteOutcome::Decided(None)) => {
+            let is_resolved = release_locks(sender, id, keys).await;
+            (is_resolved, LockResolution::Released)
+        }
+        // The next request that hits the lock retries.
+        Ok(_) => return false,
+        Err(error) => {
+            tracing::debug!(%anchor, %error, "cannot determine transaction status");
+            return false;
+        }
+    };
+    if is_resolved {
+        sender.metrics().record_lock_resolution(outcome);
+    }
+    is_resolved
 }
 
 /// Asks the anchor range for a transaction's outcome. A large transaction holds its locks for long
@@ -344,6 +224,8 @@ impl ConflictTracker {
 #[cfg(test)]
 mod tests {
     use std::ops::Range;
+
+    use holdfast_common::proto::txn::TxnTimestamp;
 
     use super::*;
 

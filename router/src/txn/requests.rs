@@ -15,7 +15,7 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
 
-use super::TxnContext;
+use super::context::TxnContext;
 use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::kv::point::{WriteOp, lane_for_size};

@@ -36,16 +36,15 @@ const FIRST_TRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// that cover `locked`, and asks the anchor range to delete the transaction record. Returns false
 /// if a key stays locked.
 pub(super) async fn commit_secondaries(
-    sender: RequestSender,
+    sender: &RequestSender,
     id: TxnId,
-    anchor: Key,
+    anchor: &Key,
     pending: SecondaryActions,
     locked: Vec<Key>,
 ) -> bool {
     let SecondaryActions { revision, actions } = pending;
     let has_writes = actions.iter().any(|(_, action)| action.kind.is_write());
-    if !finish_all(&sender, id, revision, actions).await
-        || !release_locks(sender.clone_handle(), id, locked).await
+    if !finish_all(sender, id, revision, actions).await || !release_locks(sender, id, locked).await
     {
         return false;
     }
@@ -54,7 +53,7 @@ pub(super) async fn commit_secondaries(
     // The anchor range keeps a record only if there are pending writes.
     if has_writes
         && let Err(error) =
-            send_despite_overload(&sender, &mut AnchorOp::forget(anchor, id), deadline).await
+            send_despite_overload(sender, &mut AnchorOp::forget(anchor.clone(), id), deadline).await
     {
         tracing::debug!(%error, "cannot delete the record of a finished transaction");
     }
@@ -63,12 +62,12 @@ pub(super) async fn commit_secondaries(
 
 /// Releases the locks of a transaction that will write nothing more. Returns false if a key stays
 /// locked.
-pub(super) async fn release_locks(sender: RequestSender, id: TxnId, keys: Vec<Key>) -> bool {
+pub(super) async fn release_locks(sender: &RequestSender, id: TxnId, keys: Vec<Key>) -> bool {
     let unlocks = keys.into_iter().map(|key| {
         let kind = ActionKind::Get;
         (0, Action { key, kind })
     });
-    finish_all(&sender, id, Revision::ZERO, unlocks.collect()).await
+    finish_all(sender, id, Revision::ZERO, unlocks.collect()).await
 }
 
 /// Returns the first of `keys` in each range. One unlock releases all span locks in its range.

@@ -8,7 +8,7 @@ use holdfast_common::proto::kv::{Condition, Consistency, Record};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
-use super::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
+use super::context::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::kv::point::GetOp;

@@ -3,6 +3,7 @@
 //! They serve requests whose keys or values depend on the data, such as range deletes. All keys are
 //! secondaries, so the commit only stores the decision (`docs/internals/transactions.md`).
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,22 +20,20 @@ use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 use holdfast_common::types::revision::Revision;
-use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::attempt::{NextStep, abandon, after_commit_failure, after_lock_failure};
-use super::coordinator::acquire_permit;
+use super::attachments;
+use super::driver::{
+    self, AttemptResult, Driver, Failure, NextStep, Protocol, after_commit_failure,
+    after_lock_failure,
+};
 use super::lock_order::may_be_locked;
-use super::lock_resolver::schedule_cleanup;
-use super::requests::{INVALID_RESPONSE, back_off, sessionless_request};
-use super::secondaries::{commit_secondaries, one_per_range};
-use crate::diagnostics::timeline;
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
-use crate::dispatch::sender::{Operation, RequestError, RequestSender};
+use super::manager::TxnSender;
+use super::requests::{INVALID_RESPONSE, sessionless_request};
+use super::secondaries::one_per_range;
+use crate::dispatch::retry::AttemptFailure;
+use crate::dispatch::sender::{Operation, RequestError};
 use crate::kv::point::WriteOp;
-use crate::lease;
-use crate::metrics::CrossRangeTxnResult;
 use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::CachedRoute;
 
@@ -66,9 +65,9 @@ impl LockedSpans {
 /// is dropped when all writes are applied. `caller` must be allowed to use the leases of the puts.
 ///
 /// # Errors
-/// As for any write, nothing was applied unless the code is [`FailureCode::OutcomeUnknown`].
+/// As for any write, nothing was applied unless the code is `OutcomeUnknown`.
 pub(crate) async fn execute_locked<T, E, F>(
-    sender: &RequestSender,
+    sender: &TxnSender,
     spans: Vec<Span>,
     caller: Option<PrincipalId>,
     deadline: Instant,
@@ -84,89 +83,82 @@ where
         let (_, output) = plan(LockedSpans::default()).await?;
         return Ok((sender.revision_bounds(deadline).await?.current, output));
     };
-    let permit = acquire_permit(sender)?;
-    let mut txn = SpanTxn {
-        sender: sender.clone_handle(),
+
+    let protocol = SpanLocks {
         // The plan needs about one read per span, so allow 0.25 ms for each.
         grace: Duration::from_millis(spans.len() as u64 / 4),
         spans,
-        anchor,
         caller,
-        deadline,
-        client_disconnected: CancellationToken::new(),
-        id: sender.txn_manager().next_id(),
-        held: Vec::new(),
-        failures: 0,
-        cleanup_tasks: JoinSet::new(),
+        plan,
     };
-    let _cancel_on_drop = txn.client_disconnected.clone().drop_guard();
-    let (result_tx, result_rx) = oneshot::channel();
-    // The task releases the locks even if the caller is dropped.
-    tokio::spawn(timeline::inherit(async move {
-        let _permit = permit;
-        let result = txn.run(&mut plan).await;
-        txn.sender.metrics().record_cross_range_txn(match result {
-            Ok(_) => CrossRangeTxnResult::Committed,
-            Err(_) => CrossRangeTxnResult::Failed,
-        });
-        let _ = result_tx.send(result);
-        while txn.cleanup_tasks.join_next().await.is_some() {}
-    }));
-    let stopped = RequestError::new(FailureCode::OutcomeUnknown, AttemptFailure::ShuttingDown);
-    result_rx.await.map_err(|_| stopped)?
+    driver::spawn(sender, anchor, deadline, CancellationToken::new(), protocol)?.await
 }
 
-/// The next step and the error of a failed attempt.
-type Failure = (NextStep, RequestError);
-
-/// The coordinator of one transaction.
-struct SpanTxn {
-    sender: RequestSender,
+/// The state that a transaction under span locks keeps between attempts.
+struct SpanLocks<P> {
     /// The spans to lock, [normalized](normalize).
     spans: Vec<Span>,
-    anchor: Key,
     caller: Option<PrincipalId>,
-    deadline: Instant,
-    client_disconnected: CancellationToken,
-    /// ID of the current attempt.
-    id: TxnId,
-    /// Spans that the current attempt has or may have locked.
-    held: Vec<Span>,
     /// See [`LockKeys::grace_ms`].
     grace: Duration,
-    failures: u32,
-    cleanup_tasks: JoinSet<()>,
+    plan: P,
 }
 
-impl SpanTxn {
-    async fn run<T, E, F>(
-        &mut self,
-        plan: &mut impl FnMut(LockedSpans) -> F,
-    ) -> Result<(Revision, T), E>
-    where
-        E: From<RequestError>,
-        F: Future<Output = Result<(Vec<Action>, T), E>>,
-    {
-        loop {
-            let started = clock::now();
-            let failure = match self.lock().await {
-                Ok(locked) => {
-                    let planned = plan(locked).await;
-                    let (writes, output) = planned.inspect_err(|_| self.abandon(NextStep::Fail))?;
-                    match self.commit(writes).await {
-                        Ok(revision) => return Ok((revision, output)),
-                        Err(failure) => failure,
-                    }
-                }
-                Err(error) => (after_lock_failure(&error, false), error),
-            };
-            self.restart(failure, started.elapsed()).await?;
-        }
-    }
+impl<T: Send, E: Send, F, P> Protocol<(Revision, T), E> for SpanLocks<P>
+where
+    P: FnMut(LockedSpans) -> F + Send + 'static,
+    F: Future<Output = Result<(Vec<Action>, T), E>> + Send,
+{
+    const WAITS_FOR_UNLOCK: bool = false;
 
+    async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<(Revision, T), E> {
+        let started = clock::now();
+        let mut attempt = SpanAttempt {
+            id: driver.sender.txn_manager().next_id(),
+            driver,
+            caller: self.caller,
+            grace: self.grace,
+            held: Vec::new(),
+        };
+
+        // Each attempt plans again, because the data can change while the spans are unlocked.
+        let (next, error) = match attempt.lock(self.spans.clone()).await {
+            Ok(locked) => {
+                let planned = (self.plan)(locked).await;
+                let (writes, output) = planned.inspect_err(|_| attempt.abandon(NextStep::Fail))?;
+                match attempt.commit(writes).await {
+                    Ok(revision) => return Ok(ControlFlow::Break((revision, output))),
+                    Err(failure) => failure,
+                }
+            }
+            Err(error) => (after_lock_failure(&error, false), error),
+        };
+        attempt.abandon(next);
+
+        if let AttemptFailure::TxnAborted { floor } = error.failure {
+            driver.sender.txn_manager().advance_clock(floor);
+            // Extend the grace period, or waiting requests would abort every attempt of a slow
+            // transaction.
+            self.grace = self.grace.max(2 * started.elapsed()).min(MAX_GRACE);
+        }
+        Ok(ControlFlow::Continue((next, error)))
+    }
+}
+
+/// One attempt under one transaction ID.
+struct SpanAttempt<'a> {
+    driver: &'a mut Driver,
+    id: TxnId,
+    caller: Option<PrincipalId>,
+    grace: Duration,
+    /// Spans that the attempt has or may have locked.
+    held: Vec<Span>,
+}
+
+impl SpanAttempt<'_> {
     /// Locks one range at a time from the largest key down, which prevents deadlocks.
-    async fn lock(&mut self) -> Result<LockedSpans, RequestError> {
-        let (mut remaining, mut locked) = (self.spans.clone(), Vec::new());
+    async fn lock(&mut self, mut remaining: Vec<Span>) -> Result<LockedSpans, RequestError> {
+        let mut locked = Vec::new();
         while let Some(last) = remaining.last() {
             let mut op = LockSpansOp {
                 txn: self,
@@ -174,7 +166,7 @@ impl SpanTxn {
                 end: last.end(),
                 requested: Vec::new(),
             };
-            let result = self.sender.send(&mut op, self.deadline).await;
+            let result = self.driver.sender.send(&mut op, self.driver.deadline).await;
             let requested = op.requested;
             if may_be_locked(&result) {
                 self.held.extend_from_slice(&requested);
@@ -200,28 +192,24 @@ impl SpanTxn {
         if !fits_in_commit(&writes) {
             return Err((NextStep::Fail, AttemptFailure::TxnTooLarge.into()));
         }
-        let attached = lease::attach(&self.sender, self.caller, &writes, self.deadline).await;
+
+        let (sender, deadline) = (&self.driver.sender, self.driver.deadline);
+        let attached = attachments::attach(sender, self.caller, &writes, deadline).await;
         attached.map_err(|error| (NextStep::Fail, error))?;
         let revision = self.send_commit(writes.clone()).await;
         let revision = revision.map_err(|error| (after_commit_failure(&error), error))?;
         failpoint::reached(CrashPoint::TxnDecided);
         let actions = (0..).zip(writes).collect();
         let pending = SecondaryActions { revision, actions };
-        let (sender, id, anchor) = (self.sender.clone_handle(), self.id, self.anchor.clone());
         let locked = self.take_locked_keys();
-        self.cleanup_tasks.spawn(async move {
-            let handle = sender.clone_handle();
-            if !commit_secondaries(handle, id, anchor.clone(), pending, locked.clone()).await {
-                schedule_cleanup(&sender, id, anchor, locked);
-            }
-        });
+        self.driver.finish(self.id, pending, locked.clone(), locked);
         Ok(revision)
     }
 
     async fn send_commit(&self, writes: Vec<Action>) -> Result<Revision, RequestError> {
         let condition = Condition::Prepared(Box::new(PreparedTxn {
             txn: self.id,
-            first_locked_key: self.anchor.clone(),
+            first_locked_key: self.driver.anchor.clone(),
             conditions_met: true,
         }));
         let mutation = Mutation::Txn(Box::new(Txn {
@@ -229,52 +217,17 @@ impl SpanTxn {
             then: writes,
             otherwise: Vec::new(),
         }));
-        let mut write = WriteOp::new(&self.sender, self.anchor.clone(), condition, mutation);
-        match self.sender.send(&mut write, self.deadline).await? {
+        let (sender, anchor) = (&self.driver.sender, self.driver.anchor.clone());
+        let mut write = WriteOp::new(sender, anchor, condition, mutation);
+        match sender.send(&mut write, self.driver.deadline).await? {
             WriteOutcome::Committed(committed) => Ok(committed.revision),
             _ => Err(INVALID_RESPONSE),
         }
     }
 
-    /// Ends an attempt that failed after `elapsed`, and prepares the next one.
-    ///
-    /// # Errors
-    /// The transaction must not be retried.
-    async fn restart(&mut self, failure: Failure, elapsed: Duration) -> Result<(), RequestError> {
-        let (next, error) = failure;
-        self.abandon(next);
-        if let AttemptFailure::TxnAborted { floor } = error.failure {
-            self.sender.txn_manager().advance_clock(floor);
-            // Extend the grace period, or waiting requests would abort every attempt of a slow
-            // transaction.
-            self.grace = self.grace.max(2 * elapsed).min(MAX_GRACE);
-        }
-        if next != NextStep::Restart
-            && !lease::prepare_retry(&self.sender, &error, self.failures == 0, self.deadline)
-                .await?
-        {
-            return Err(error);
-        }
-        self.failures += 1;
-        back_off(self.failures, self.deadline).await;
-        if self.client_disconnected.is_cancelled() || clock::now() >= self.deadline {
-            // The transaction has not committed, so it was not applied, even if a lock request had
-            // an unknown outcome.
-            let code = FailureCode::Unavailable;
-            return Err(RequestError { code, ..error });
-        }
-        self.sender
-            .metrics()
-            .record_cross_range_txn(CrossRangeTxnResult::Restarted);
-        self.id = self.sender.txn_manager().next_id();
-        Ok(())
-    }
-
     fn abandon(&mut self, next: NextStep) {
-        let (sender, anchor) = (self.sender.clone_handle(), self.anchor.clone());
         let locked = self.take_locked_keys();
-        self.cleanup_tasks
-            .spawn(abandon(sender, self.id, anchor, locked, next));
+        self.driver.abandon(self.id, locked, next);
     }
 
     /// Returns one key to unlock in each locked range. If the range cache has missed a split, lock
@@ -282,17 +235,17 @@ impl SpanTxn {
     fn take_locked_keys(&mut self) -> Vec<Key> {
         let mut keys = Vec::new();
         for span in self.held.drain(..) {
-            let parts = self.sender.split_by_range(&span, false, usize::MAX);
+            let parts = self.driver.sender.split_by_range(&span, false, usize::MAX);
             keys.extend(parts.iter().chain([&span]).filter_map(Span::first_key));
         }
-        one_per_range(&self.sender, keys)
+        one_per_range(&self.driver.sender, keys)
     }
 }
 
 /// Locks the parts of `remaining` that are in its last range. Like a request for key locks, it is
 /// not resent after an unknown outcome.
 struct LockSpansOp<'a> {
-    txn: &'a SpanTxn,
+    txn: &'a SpanAttempt<'a>,
     remaining: &'a [Span],
     /// The end of the last remaining span.
     end: &'a Bytes,
@@ -326,7 +279,7 @@ impl Operation for LockSpansOp<'_> {
         let key = self.requested.first().and_then(Span::first_key);
         let step = TxnStep::Lock(Box::new(LockKeys {
             txn: self.txn.id,
-            anchor: self.txn.anchor.clone(),
+            anchor: self.txn.driver.anchor.clone(),
             conditions: Vec::new(),
             reads: Vec::new(),
             writes: Vec::new(),
@@ -334,16 +287,16 @@ impl Operation for LockSpansOp<'_> {
             grace_ms: self.txn.grace.as_millis() as u32,
             wait: true,
         }));
-        let key = key.as_ref().unwrap_or(&self.txn.anchor);
+        let key = key.as_ref().unwrap_or(&self.txn.driver.anchor);
         proto::encode(&sessionless_request(route, key, step))
     }
 
     fn prior_timeouts(&self) -> u32 {
-        self.txn.failures
+        self.txn.driver.failures
     }
 
     fn is_awaited(&self) -> bool {
-        !self.txn.client_disconnected.is_cancelled()
+        !self.txn.driver.client_disconnected.is_cancelled()
     }
 }
 

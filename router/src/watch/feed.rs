@@ -79,9 +79,9 @@ struct FeedState {
 
 impl Feeds {
     /// Creates an empty set of feeds that use the connections of `sender`.
-    pub(crate) fn new(sender: RequestSender) -> Self {
+    pub(crate) fn new(sender: &RequestSender) -> Self {
         Self {
-            sender: Arc::new(sender),
+            sender: Arc::new(sender.clone_handle()),
             running: Mutex::default(),
         }
     }

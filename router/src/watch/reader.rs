@@ -27,7 +27,6 @@ use super::inbox::{Batch, PAGE_BYTES, UNRESERVED_BYTES, reserve_spare};
 use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
 use crate::dispatch::sender::{RequestError, RequestSender, transport_failure};
 use crate::routing::directory::{Destination, ReplicaSelector, RouteKey, remaining_span};
-use crate::txn;
 
 /// Maximum number of concurrent requests of one read.
 const MAX_IN_FLIGHT: usize = 8;
@@ -215,7 +214,7 @@ impl Reader {
             if let Ok(response) = response {
                 page.merge(response.page, max_bytes);
                 for lock in &response.locks {
-                    txn::on_lock_conflict(sender, lock);
+                    sender.report_lock(lock);
                 }
                 for (index, error) in response.failures {
                     failures[index] = Some(sender.on_rejection(&group[index].1, &error));

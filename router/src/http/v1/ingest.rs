@@ -28,6 +28,7 @@ use crate::metrics::OperationKind;
 use crate::problem::Problem;
 use crate::request::RequestContext;
 use crate::transport::body::Body;
+use crate::txn::TxnSender;
 
 /// Maximum number of in-flight writes per request.
 const CONCURRENCY: usize = 256;
@@ -141,11 +142,7 @@ impl Ingest {
 
     /// Restores the leases and writes the records. Returns the number of keys that already exist
     /// with another revision.
-    async fn execute(
-        self,
-        sender: &RequestSender,
-        deadline: Instant,
-    ) -> Result<usize, RequestError> {
+    async fn execute(self, sender: &TxnSender, deadline: Instant) -> Result<usize, RequestError> {
         // Leases go first, because replacing an ended lease deletes its keys.
         let restore = move |(id, (owner, ttl))| lease::restore(sender, owner, id, ttl, deadline);
         run_all(self.leases.into_iter().map(restore)).await?;

@@ -16,7 +16,8 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use holdfast_common::types::revision::Revision;
 
-use super::{LeaseCall, revocation};
+use super::manager::TxnSender;
+use crate::dispatch::lease_call::LeaseCall;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};
 use crate::kv::point::{GetOp, ReadConsistency};
@@ -30,7 +31,7 @@ const MAX_CONCURRENT_READS: usize = 16;
 const PRUNE_KEYS: usize = 512;
 
 /// Returns the keys that `actions` attach to each lease.
-pub(crate) fn keys_by_lease<'a>(
+pub(super) fn keys_by_lease<'a>(
     actions: impl IntoIterator<Item = &'a Action>,
 ) -> BTreeMap<LeaseId, Vec<Key>> {
     let mut keys = BTreeMap::<_, Vec<_>>::new();
@@ -49,7 +50,7 @@ pub(crate) fn keys_by_lease<'a>(
 ///
 /// # Errors
 /// The transaction must release its locks and then call [`prepare_retry`].
-pub(crate) async fn attach(
+pub(super) async fn attach(
     sender: &RequestSender,
     caller: Option<PrincipalId>,
     actions: &[Action],
@@ -68,15 +69,15 @@ pub(crate) async fn attach(
 
 /// Handles a transaction's error if it came from [`attach`]: deletes the keys of an ended lease, or
 /// prunes the list of a full one. Returns true if the transaction should be retried.
-pub(crate) async fn prepare_retry(
-    sender: &RequestSender,
+pub(super) async fn prepare_retry(
+    sender: &TxnSender,
     error: &RequestError,
     is_first_attempt: bool,
     deadline: Instant,
 ) -> Result<bool, RequestError> {
     match error.failure {
         AttemptFailure::LeaseEnded(id) => {
-            revocation::clean_up_if_ended(sender, id, deadline).await?;
+            (sender.txn_manager().clean_up_lease)(sender, id, deadline).await?;
             Err(AttemptFailure::LeaseNotFound(id).into())
         }
         AttemptFailure::TooManyLeaseKeys(id) => {
@@ -124,14 +125,14 @@ async fn detached(call: LeaseCall<'_>, mut keys: Vec<Key>) -> Result<Vec<Key>, R
 }
 
 /// Returns the arguments for [`still_attached`] that read all `keys` at one revision.
-pub(super) fn reads_at(keys: &[Key], revision: Revision) -> Vec<(Span, Revision)> {
+pub(crate) fn reads_at(keys: &[Key], revision: Revision) -> Vec<(Span, Revision)> {
     keys.iter()
         .map(|key| (Span::single(key), revision))
         .collect()
 }
 
 /// Reads single-key spans, each at its revision. Returns the keys whose records name the lease.
-pub(super) async fn still_attached(
+pub(crate) async fn still_attached(
     call: LeaseCall<'_>,
     reads: Vec<(Span, Revision)>,
 ) -> Result<Vec<Key>, RequestError> {
