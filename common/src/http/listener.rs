@@ -109,6 +109,7 @@ impl IncomingConn {
                 identity: None,
             });
         };
+
         let result = tokio::select! {
             biased;
             result = Socket::accept(socket, Some(&tls), ListenerKind::Http) => result,
@@ -117,6 +118,7 @@ impl IncomingConn {
                 return None;
             }
         };
+
         match result {
             Ok((socket, identity)) => Some(AcceptedConn {
                 socket,

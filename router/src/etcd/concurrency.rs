@@ -147,6 +147,7 @@ async fn acquire(
     let span = contenders(&name);
     call.authorize_span(AccessAction::Read, Some(&span))?;
     let _permit = call.reserve_watch()?;
+
     if lease == 0 {
         let ttl = DEFAULT_TTL_SECONDS;
         lease = lease::grant(call, LeaseGrantRequest { ttl, id: 0 })
@@ -156,6 +157,7 @@ async fn acquire(
     let sign = if lease < 0 { "-" } else { "" };
     let suffix = format!("{sign}{:x}", lease.unsigned_abs());
     let key = Bytes::from([&span.start()[..], suffix.as_bytes()].concat());
+
     // Spawned, so that the key is also deleted if the client disconnects during the put.
     let tasks = &call.sender().txn_manager().detached_tasks;
     let joining = tasks.spawn(Contender::join(
@@ -164,6 +166,9 @@ async fn acquire(
     ));
     let mut contender = joining.await.map_err(|_| status::stopped())??;
     let rev = contender.create_revision;
+
+    // Wait until no older key remains. A predecessor may give up without ever having held the lock,
+    // so look again after each deletion.
     loop {
         let request = RangeRequest {
             max_create_revision: rev - 1,
@@ -183,6 +188,9 @@ async fn acquire(
             .try_any(|it| ready(!matches!(it.kind, ChangeKind::Put(_))))
             .await?;
     }
+
+    // During the wait, the credential may have been revoked, or the lease may have ended and
+    // deleted this contender's key.
     call.check_credential()?;
     let request = RangeRequest {
         key: key.clone(),
@@ -208,6 +216,7 @@ async fn acquire(
         }
         None => false,
     };
+
     contender.deletes_on_drop = false;
     match is_held {
         true => Ok((own.header, leader)),

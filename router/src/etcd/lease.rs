@@ -87,6 +87,8 @@ impl lease_server::Lease for Services {
             lease.map(|lease| (lease, Vec::new()))
         };
         let found = if_found(result)?;
+
+        // etcd reports a missing lease as a TTL of -1, not as an error.
         let mut response = LeaseTimeToLiveResponse {
             header: header(&call).await?,
             id: request.id,

@@ -182,6 +182,7 @@ async fn serve(
         recording.grpc_path = Some(method.path);
         recording.is_long_lived = method.is_long_lived();
     }
+
     let timeout = ctx.head.headers.get("grpc-timeout");
     let timeout = timeout
         .map(|value| wire::timeout(value.as_bytes()))
@@ -194,6 +195,7 @@ async fn serve(
     if method.op != RequestOp::Other {
         service.foreground_load.record_request(ctx.started);
     }
+
     let call = Call::new(ctx, method, timeout);
     let expiry = timeout.and_then(|timeout| ctx.started.checked_add(timeout));
     match method.handler {
@@ -205,6 +207,8 @@ async fn serve(
                     .await?
                     .remove(0),
             };
+
+            // A decoded message can be much larger than its encoding, so reserve the memory first.
             call.reserve(wire::decoded_bytes(method, &message)?)?;
             let replying = handler(request(ctx, &call, message));
             let reply = match method.is_long_lived() {
@@ -215,6 +219,7 @@ async fn serve(
                 }
                 false => replying.await?,
             };
+
             let body = unary_body(call, protocol, reply).await?;
             Ok(protocol.response(body, Trailers::default()))
         }
@@ -222,6 +227,8 @@ async fn serve(
             let mut supervisor = Supervisor::new(&call, conn_state, expiry)?;
             let frames = request_frames(ctx, &call, protocol).await?;
             let replies = supervisor.run(handler(request(ctx, &call, frames))).await?;
+
+            // The call ends with its response stream, which therefore records the outcome.
             let outcome = Outcome {
                 code: outcome.code.take(),
                 ..*outcome

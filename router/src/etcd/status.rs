@@ -81,6 +81,7 @@ impl From<Problem> for Status {
             P::RequestTimeout => return Self::deadline_exceeded(detail),
             P::Internal => return Self::internal(detail),
         };
+
         if let Ok(detail) = detail.parse() {
             status.metadata_mut().insert(DETAIL, detail);
         }

@@ -121,6 +121,7 @@ async fn forward_frames(
         if backlog.is_empty() && memory.amount() > 0 {
             (backlog, memory) = (BytesMut::new(), reserve(call, 0)?);
         }
+
         let chunk = tokio::select! {
             biased;
             Ok(permit) = sender.reserve(), if next.is_some() => {
@@ -134,6 +135,7 @@ async fn forward_frames(
             is_open = false;
             continue;
         };
+
         call.record_received(chunk.len());
         backlog.extend_from_slice(&chunk);
         let uncharged = backlog
@@ -143,6 +145,7 @@ async fn forward_frames(
             return Err(status::too_many_requests());
         }
     }
+
     match backlog.is_empty() {
         true => Ok(()),
         false => Err(wire::malformed("truncated message")),

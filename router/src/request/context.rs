@@ -99,6 +99,7 @@ impl<'a> RequestContext<'a> {
         if !self.service.authorizer.is_ready() {
             self.service.authorizer.wait_until_ready(timeout).await;
         }
+
         let header = self.head.headers.get(AUTHORIZATION);
         let header = header.map(|value| value.to_str().unwrap_or_default());
         let identity = conn_state.client().identity.as_ref();
@@ -107,6 +108,7 @@ impl<'a> RequestContext<'a> {
             recording.is_authenticated =
                 matches!(admitted, Ok(_) | Err(AuthError::QuotaExceeded(_)));
         }
+
         match admitted {
             Ok((principal, quota_guard)) => {
                 if let Err(exceeded) = conn_state.owner().assign(principal.id()) {
@@ -206,6 +208,7 @@ impl<'a> RequestContext<'a> {
             self.service.record_rejection(&problem);
             problem.into_response(self.id.as_str()).map(Body::full)
         });
+
         // In HTTP/2, a stream can end early without affecting the others on its connection.
         let is_http1 = self.head.version < Version::HTTP_2;
         let has_unread_body = is_http1 && !matches!(self.body, RequestBody::Read);
@@ -220,10 +223,12 @@ impl<'a> RequestContext<'a> {
         if has_unread_body || (self.close_connection && is_http1) {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
+
         self.metrics_guard.finish(status);
         self.end_recording();
         let id = std::mem::replace(&mut self.requester.id, RequestId::from_static("0"));
         headers.insert(X_REQUEST_ID, id.into_header());
+
         if self.head.method == Method::HEAD && !is_http1 {
             strip_body(&mut response);
         }

@@ -66,6 +66,7 @@ pub(crate) async fn serve(
         },
     };
     let workers: Vec<HttpWorker> = services.into_iter().map(worker).collect();
+
     loop {
         let incoming = tokio::select! {
             biased;
@@ -77,6 +78,8 @@ pub(crate) async fn serve(
             Err(error) => back_off_after_accept_error(&error).await,
         }
     }
+
+    // Close the port first, so that new clients fail at once and can try another router.
     drop(listener);
     let drained = async || {
         for worker in &workers {
@@ -176,6 +179,7 @@ async fn serve_connection(
     if let Err(error) = socket.set_nodelay().and_then(|()| socket.set_keepalive()) {
         return tracing::debug!(%error, "client disconnected before it was served");
     }
+
     let conn_state = Arc::new(ConnState::new(client, owner, shared.shutdown.child_token()));
     let mut socket = TimeoutSocket::new(socket, conn_state.clone(), shared.timeouts);
     // A client that has sent nothing awaits no response, so shutdown does not wait for it.
@@ -186,6 +190,7 @@ async fn serve_connection(
     else {
         return;
     };
+
     let result = match is_http2 {
         Ok(true) => {
             let connection = http2::Http2Connection {
@@ -222,6 +227,7 @@ async fn serve_http1(
         );
         serving.map(Ok::<_, Infallible>)
     });
+
     // Do not enable `pipeline_flush`: with it, hyper 1.12 never writes the response to headers that
     // it rejects.
     let connection = http1::Builder::new()
@@ -229,6 +235,7 @@ async fn serve_http1(
         .max_buf_size(MAX_BUFFER_BYTES)
         .header_read_timeout(None)
         .serve_connection(TokioIo::new(socket), service);
+
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         biased;

@@ -143,6 +143,7 @@ impl Router {
         };
         let listener = TcpListener::bind(config.http).await.map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
+
         let metrics = Arc::new(RouterMetrics::new());
         let advertise = config.advertise.as_deref();
         let registered_address = membership::registered_address(address, advertise);
@@ -151,6 +152,7 @@ impl Router {
         let clients = workers.runtimes().map(|runtime| client.on_runtime(runtime));
         let routing = Arc::new(RoutingTable::new(clients.collect(), metrics.clone()));
         tracing::info!(%address, advertise, name = config.name, "router listening for HTTP");
+
         let requires_auth = config.requires_auth();
         let names = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
         Ok(Self {
@@ -225,6 +227,7 @@ impl Router {
         );
         let fronts = (0..).map(|worker| front.for_worker(worker));
         let workers = self.workers.runtimes().zip(fronts);
+
         let access_task = tokio::spawn(authorizer.follow_updates(self.access));
         let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
         let lease_task = self.cleans_up_ended_leases.then(|| {
@@ -232,6 +235,7 @@ impl Router {
                 background_sender.clone_handle(),
             ))
         });
+
         let (stopping, grace) = (shutdown.clone(), limits.shutdown_grace());
         let grace_deadline = async move {
             stopping.cancelled().await;
@@ -243,6 +247,7 @@ impl Router {
         let serving = listener::serve(self.listener, workers, conn_config(limits), shutdown);
         let registered = membership.run(&self.client, &background_sender);
         let ((), (), grace_deadline) = tokio::join!(serving, registered, grace_deadline);
+
         // Transactions may still hold locks after their clients have disconnected or received a
         // response, and those locks would block other requests.
         let drained =
@@ -253,6 +258,7 @@ impl Router {
                  access"
             );
         }
+
         membership.diagnostics.shutdown().await;
         map_task.abort();
         access_task.abort();

@@ -67,6 +67,7 @@ pub(crate) async fn read(
     if declared_len.is_some_and(|bytes| bytes > SMALL_BYTES && !budget.has_capacity_for(bytes)) {
         return Err(Problem::memory_exhausted());
     }
+
     let mut buffer = BodyBuffer {
         received: Vec::new(),
         reservation: None,
@@ -87,6 +88,7 @@ pub(crate) async fn read(
         }
         buffer.append(&data)?;
     }
+
     if declared_len.is_some_and(|bytes| bytes != buffer.received.len()) {
         return Err(Problem::new(
             ProblemCode::InvalidBody,

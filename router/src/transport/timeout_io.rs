@@ -258,6 +258,7 @@ impl TimeoutSocket {
             if self.conn_state.exemptions.load(Ordering::Relaxed) > 0 {
                 self.last_progress = now;
             }
+
             // A client that keeps sending requests but reads no responses counts as idle.
             let idle_since = self
                 .write_blocked_since
@@ -266,6 +267,7 @@ impl TimeoutSocket {
             let deadline = head.map_or(idle_deadline, |(since, _)| {
                 idle_deadline.min(since + self.timeouts.headers)
             });
+
             if deadline <= now {
                 if self.http2.is_none() || self.conn_state.close_token.is_cancelled() {
                     return Err(io::ErrorKind::TimedOut.into());
@@ -277,6 +279,7 @@ impl TimeoutSocket {
                 self.timer.as_mut().reset(now + grace);
                 continue;
             }
+
             self.timer
                 .as_mut()
                 .reset(deadline.min(now + self.timeouts.headers));

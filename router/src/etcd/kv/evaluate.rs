@@ -2,6 +2,15 @@
 //!
 //! Comparisons and writes depend only on the state before the transaction. Range reads also see its
 //! earlier writes, but no write depends on them, so the router serves them after the commit.
+//!
+//! For example, a transaction that commits at revision 10 reads these snapshots:
+//! ```text
+//! compare a    a before the transaction
+//! put b
+//! range a..z   b at 10, to include the earlier put; the rest at 9, to exclude the later delete
+//! delete c     c before the transaction, to count it
+//! range a..z   all keys at 10
+//! ```
 
 use std::collections::BTreeSet;
 
@@ -153,6 +162,8 @@ impl Evaluation {
 
     async fn delete(&mut self, delete: &Delete, txn: &Transaction) -> Result<Response, Status> {
         let (writes_before, mut prev_kvs) = (self.writes.len(), Vec::new());
+
+        // The deletes of one transaction may overlap. A key counts only for the first of them.
         let mut delete_once = |key: &Key| {
             let is_new = self.deleted.insert(key.clone());
             self.writes.extend(is_new.then(|| Action {
@@ -164,6 +175,9 @@ impl Evaluation {
                 _ => Err(RequestError::from(AttemptFailure::TxnTooLarge)),
             }
         };
+
+        // A successful comparison that a missing key would fail proves that the key exists, which
+        // saves a read.
         let needs_key = |other: &Comparison| other.span == delete.span && !other.holds(None);
         let exists = self.succeeded.first() == Some(&true) && txn.comparisons.iter().any(needs_key);
         if exists
@@ -182,6 +196,7 @@ impl Evaluation {
             });
             read.await?;
         }
+
         Ok(Response::ResponseDeleteRange(DeleteRangeResponse {
             header: None,
             deleted: (self.writes.len() - writes_before) as i64,
@@ -199,10 +214,12 @@ impl Evaluation {
         let ops = self.ops(txn);
         let written = Vec::from_iter(ops.iter().map(|op| op.written_span()));
         for (index, response) in self.responses.iter_mut().enumerate() {
+            // As in etcd, operations before the first change report the previous revision.
             let current = match self.first_change {
                 Some(first) if index < first => revision.previous(),
                 _ => revision,
             };
+
             if let Op::Range(range) = ops[index] {
                 let parts = match (&range.span, range.revision()) {
                     (None, _) => Vec::new(),
@@ -213,6 +230,7 @@ impl Evaluation {
                     self.reader.range(range, parts).await?,
                 ));
             }
+
             let header = match response {
                 Some(Response::ResponseRange(range)) => &mut range.header,
                 Some(Response::ResponsePut(put)) => &mut put.header,
@@ -222,6 +240,7 @@ impl Evaluation {
             // etcd sets no other field of an inner header.
             header.get_or_insert_default().revision = current.0.cast_signed();
         }
+
         let mut responses = self.responses.into_iter().flatten();
         Ok(nest(txn, &mut self.succeeded.into_iter(), &mut responses))
     }

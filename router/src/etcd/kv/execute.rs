@@ -73,12 +73,15 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
     } else {
         commit_locked(call, txn.clone(), deadline).await?
     };
+
+    // Range reads come last. If one fails, the writes have already been committed.
     let ops = evaluation.ops(&txn);
     let writes = ops.iter().filter_map(|op| op.written_span()).count();
     let response = match evaluation.respond(&txn, revision).await {
         Err(error) if writes > 0 => return Err(outcome_unknown(revision, &error)),
         response => response?,
     };
+
     // The transport counts a Put as one write.
     if call.method().op != RequestOp::Put {
         let metrics = call.sender().metrics();
@@ -188,12 +191,18 @@ async fn commit_native(
         move |bytes| read_memory.reserve_total(bytes),
     )
     .await?;
+
+    // The commit reads only keys that the branch does not write, so these records are valid both
+    // before and after it.
     let (revision, mut reader) = (result.revision, Reader::new(call, deadline));
     for (action, result) in native.branch(result.succeeded).iter().zip(result.results) {
         if let ActionResult::Read(record) = result {
             reader.known.insert(action.key.clone(), record);
         }
     }
+
+    // The writes are committed. They are evaluated here only for `prev_kv` and `deleted`, which
+    // describe the state just before the commit.
     let mut evaluation = Evaluation::new(reader, InitialState::At(revision.previous()));
     evaluation.succeeded.push(result.succeeded);
     let evaluated = evaluation.evaluate_writes(txn).await;
@@ -231,13 +240,19 @@ async fn commit_locked(
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
     let sender = call.sender();
+
+    // Range reads run after the commit, but an invalid revision must prevent it.
     let has_revisions = txn.all_ops().find_map(explicit_revision).is_some();
     let bounds = match has_revisions {
         true => Some(sender.revision_bounds(deadline).await?),
         false => None,
     };
+
+    // The branch is not known until the locks are held, so lock what any branch compares or writes.
+    // Range reads need no locks, because no write depends on them.
     let mut spans = Vec::from_iter(txn.compared_spans().cloned());
     spans.extend(txn.all_ops().filter_map(Op::written_span));
+
     // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
     // the memory of the writes, but not the call, whose quota slot the client's next request needs.
     let held = Arc::new((call.reserve_txn()?, Mutex::new(Memory::new(call))));
@@ -252,12 +267,16 @@ async fn commit_locked(
                     &[],
                 ));
             };
+
+            // Each attempt evaluates anew, because the data can change while the locks are
+            // released.
             let reader = Reader::new(call, deadline);
             let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
             evaluation.reader.holds_locks = true;
             let planned = plan(&mut evaluation, txn, bounds).await;
             planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
             evaluation.reader.holds_locks = false;
+
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
             for span in written.filter(|span| single_key(span).is_none()) {
                 call.audit_range_delete(&span);
@@ -268,6 +287,7 @@ async fn commit_locked(
             Ok((mem::take(&mut evaluation.writes), evaluation))
         }
     };
+
     match txn::execute_locked(sender, spans, Some(call.caller()), deadline, attempt).await {
         Ok(committed) => Ok(committed),
         // etcd reports a missing lease before other errors. The router checks this only after the

@@ -88,6 +88,9 @@ impl Kv for Services {
 pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
     let range = Range::new(request)?;
     call.authorize_span(AccessAction::Read, range.span.as_ref())?;
+
+    // All ranges are read at one revision from the sequencer, which is at least that of every
+    // acknowledged write. The header has the current revision even for a read of the past.
     let mut reader = Reader::new(call, call.deadline());
     let bounds = call.sender().revision_bounds(call.deadline()).await?;
     if range.revision().is_some() {
@@ -105,10 +108,13 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeRes
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     let put = Put::new(request)?;
     execute::admit_put(call, &put)?;
+
+    // A lease or an option that depends on the previous record requires a transaction.
     let (Some(value), Some(LeaseId::NONE), false) = (&put.value, put.lease, put.prev_kv) else {
         // Boxed to keep the future of a plain put small.
         return Box::pin(put_with_options(call, put)).await;
     };
+
     let mutation = Mutation::Put {
         value: value.clone(),
         ttl_ms: 0,

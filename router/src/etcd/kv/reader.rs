@@ -150,6 +150,8 @@ impl Reader {
         let Some(cursor) = scanner.cursor() else {
             return Ok(scanned);
         };
+
+        // etcd reports the number of keys in the whole span, whatever the limit.
         let owner = self.call.caller();
         let count = match self
             .call
@@ -160,6 +162,7 @@ impl Reader {
             Some(total) => total.saturating_sub(scanned),
             None => self.count(cursor.remaining, revision).await?,
         };
+
         // Cache the remaining count for the client's next page. That page starts directly after the
         // last key, which may be before the scanner's cursor.
         let next_span = last_key.map(|key| match cursor.reverse {

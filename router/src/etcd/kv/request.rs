@@ -134,6 +134,7 @@ impl Comparison {
             CompareResult::Less => Relation::Less,
             CompareResult::Greater => Relation::Greater,
         };
+
         let target = CompareTarget::try_from(compare.target).map_err(unknown)?;
         // An operand that is missing or belongs to another target counts as zero or empty.
         let (number, value) = match (target, compare.target_union) {
@@ -151,6 +152,7 @@ impl Comparison {
             CompareTarget::Lease => Operand::Lease(number),
             CompareTarget::Value => Operand::Value(value),
         };
+
         Ok(Self {
             span,
             relation,

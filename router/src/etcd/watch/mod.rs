@@ -33,6 +33,7 @@ impl watch_server::Watch for Services {
             .metadata()
             .get("hasleader")
             .is_some_and(|it| it == "true");
+
         let multiplexer = Box::new(Multiplexer::new(call.clone(), request.into_inner().boxed()));
         let responses = stream::try_unfold(multiplexer, |mut multiplexer| async move {
             Ok(Some((multiplexer.next().await?, multiplexer)))
@@ -40,6 +41,7 @@ impl watch_server::Watch for Services {
         if !requires_leader {
             return Ok(Response::new(responses.boxed()));
         }
+
         // No write can succeed without the sequencer, so the router reports an unavailable
         // sequencer as "no leader".
         call.sender().revision_bounds(call.deadline()).await?;

@@ -88,6 +88,14 @@ struct WatchState {
 
 /// A pending progress request. The router responds once every watch has sent all events up to
 /// `revision` and none after it.
+///
+/// For example, with a barrier at revision 20:
+/// ```text
+/// watch  position  next event  state
+///   1       20        none     waits for changes as usual
+///   2       20         23      paused: 23 must follow the progress response
+///   3       15         18      behind: the response waits for 18, and for position 20
+/// ```
 struct Barrier {
     revision: Revision,
     behind: BTreeSet<i64>,
@@ -130,9 +138,11 @@ impl Multiplexer {
     }
 
     async fn step(&mut self) -> Result<(), Status> {
+        // Clients join consecutive fragments, so finish the revision before anything else.
         if let Some((id, watcher)) = self.fragmenting.take() {
             return self.deliver(id, watcher, true).await;
         }
+
         let now = clock::now();
         let due = match &self.barrier {
             Some(barrier) if barrier.behind.is_empty() => {
@@ -145,6 +155,8 @@ impl Multiplexer {
             None if self.is_progress_requested => return self.begin_barrier().await,
             None => self.notify_at,
         };
+
+        // An expired barrier gets no response, because some watch has not reached its revision.
         if due <= now {
             match self.barrier {
                 Some(Barrier {
@@ -155,6 +167,8 @@ impl Multiplexer {
             }
             return Ok(());
         }
+
+        // Requests come first, so that a busy watch cannot delay its own cancellation.
         tokio::select! {
             biased;
             Some(request) = self.requests.next() => match request?.request_union {
@@ -174,6 +188,8 @@ impl Multiplexer {
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+        // The start revision is fixed before `created` is sent, so a client that has received it
+        // misses no later write.
         let RevisionBounds {
             current, compact, ..
         } = bounds(&self.call).await?;
@@ -189,6 +205,8 @@ impl Multiplexer {
         };
         created.watch_id = id;
         self.responses.push_back(created);
+
+        // As in etcd, a watch from a compacted revision is first created and then canceled.
         let position = match request.start_revision {
             0 => current,
             start => Revision(start.cast_unsigned()).previous(),
@@ -197,6 +215,7 @@ impl Multiplexer {
             self.report_compacted(id, compact);
             return Ok(());
         }
+
         let watcher = Watcher::new(
             self.call.feeds(),
             filter,
@@ -222,6 +241,7 @@ impl Multiplexer {
             _gauge: self.call.service.metrics.track_watch(),
         };
         self.watches.insert(id, state);
+
         // The new watch may start after the barrier's revision, so restart a pending barrier.
         self.is_progress_requested |= self.barrier.is_some();
         self.end_barrier();
@@ -237,6 +257,8 @@ impl Multiplexer {
         if request.start_revision < 0 {
             return Err(status::compacted().message().to_owned());
         }
+
+        // etcd treats an empty key as the smallest key.
         let key = request.key.clone().max(Bytes::from_static(&[0]));
         let span = kv::span(&key, &request.range_end).ok_or("mvcc: watcher range is empty")?;
         let permit = self
@@ -245,6 +267,7 @@ impl Multiplexer {
             .and_then(|()| self.call.reserve_watch())
             .map_err(Status::from)
             .map_err(|it| format!("rpc error: code = {:?} desc = {}", it.code(), it.message()))?;
+
         let id = match request.watch_id {
             0 => {
                 while self.watches.contains_key(&self.next_id) {
@@ -258,6 +281,7 @@ impl Multiplexer {
             }
             id => id,
         };
+
         let projection = Projection {
             keys_only: false,
             previous: request.prev_kv,
@@ -318,6 +342,9 @@ impl Multiplexer {
         let Some(state) = self.watches.get_mut(&id) else {
             return Ok(());
         };
+
+        // Hold back events above a pending barrier. Its progress response would otherwise move the
+        // client's resume revision back, and the client could receive them twice.
         let through = self
             .barrier
             .as_ref()
@@ -327,6 +354,7 @@ impl Multiplexer {
             Err(error) => return self.fail(id, error).await,
         };
         (state.position, state.has_started) = (watcher.position(), true);
+
         // Some clients resume after the header's revision, so it must not be ahead of the events.
         let revision = chunk
             .changes
@@ -342,6 +370,8 @@ impl Multiplexer {
             .filter(is_wanted)
             .map(to_event)
             .collect();
+
+        // After a fragment, the client waits for the rest, even if the filters have left no events.
         let is_sent = !events.is_empty() || follows_fragment;
         if is_sent {
             state.is_idle = false;
@@ -356,6 +386,7 @@ impl Multiplexer {
                 ..response(&self.call, id, revision)
             });
         }
+
         match is_sent && !chunk.ends_revision {
             true => self.fragmenting = Some((id, watcher)),
             false => self.wait(id, watcher),

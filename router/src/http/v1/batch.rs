@@ -91,6 +91,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         mut reservation,
         ..
     } = executor;
+
     let mut out = Vec::with_capacity(64 * outcomes.len());
     out.extend_from_slice(b"{\"results\":[");
     for (index, outcome) in outcomes.into_iter().flatten().enumerate() {
@@ -103,6 +104,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         write_result(&mut out, &outcome, ctx);
     }
     out.extend_from_slice(b"]}\n");
+
     // The response is already built and the client must learn what was applied, so send it even if
     // it exceeds the memory budget.
     let _ = reservation.grow(out.len().saturating_sub(reservation.amount()));
@@ -156,6 +158,7 @@ impl BatchExecutor {
             self.deadline,
         );
         let last_write_start = deadline - self.min_write_time;
+
         let next = |mut queue: KeyQueue| {
             let idempotency_key = idempotency_key.clone();
             async move {
@@ -166,6 +169,7 @@ impl BatchExecutor {
                     ValidatedOp::Get(_) => OperationKind::Read,
                     ValidatedOp::Put { .. } | ValidatedOp::Delete { .. } => OperationKind::Write,
                 };
+
                 let is_write = kind == OperationKind::Write;
                 if is_write && queue.is_blocked {
                     let skipped = not_attempted("an earlier operation on the same key failed");
@@ -175,6 +179,9 @@ impl BatchExecutor {
                     let skipped = not_attempted("the batch ran out of time (timeout_ms)");
                     return (queue, Some((index, kind, skipped)));
                 }
+
+                // Each operation has its own idempotency key, so that a retry of the batch gets the
+                // recorded result of each.
                 let idempotency_key = idempotency_key
                     .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
                 let outcome = execute_op(ctx, operation, idempotency_key, deadline).await;
@@ -182,6 +189,8 @@ impl BatchExecutor {
                 (queue, Some((index, kind, outcome)))
             }
         };
+
+        // A queue has one operation in flight at a time, which keeps the order within a key.
         for queue in waiting.by_ref().take(CONCURRENCY) {
             in_flight.push(next(queue));
         }
@@ -302,6 +311,7 @@ async fn execute_op(
         ),
         ValidatedOp::Delete { key, condition } => (key, condition, Mutation::Delete),
     };
+
     let outcome = match mutation {
         Mutation::Put { value, lease, .. } if lease.is_some() => {
             Box::pin(leased_put::execute(
@@ -324,6 +334,7 @@ async fn execute_op(
                 .map_err(Problem::from)
         }
     };
+
     match outcome {
         Ok(WriteOutcome::Created(revision)) => BatchOpResult::Written(201, Some(revision)),
         Ok(WriteOutcome::Replaced(revision)) => BatchOpResult::Written(204, Some(revision)),

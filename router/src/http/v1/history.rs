@@ -55,6 +55,7 @@ pub(crate) async fn handle(
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = HistoryQuery::parse(ctx.head.uri.query(), key.as_bytes())?;
     let _permit = ctx.reserve_scan()?;
+
     let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout);
     let mut snapshot = sender.resolve_snapshot(query.point, deadline).await?;
     let mut op = HistoryOp {
@@ -65,6 +66,7 @@ pub(crate) async fn handle(
         compact: snapshot.compact,
         limit: query.limit,
     };
+
     let json = loop {
         if op.through < op.compact {
             // The earlier pages contain all versions that are still retained.
@@ -87,6 +89,7 @@ pub(crate) async fn handle(
             },
         }
     };
+
     let response = kv::value_body(ctx, json.into())?.respond(JSON);
     Ok(revision::with_header(response, Some(snapshot.revision)))
 }

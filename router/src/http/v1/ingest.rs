@@ -112,6 +112,7 @@ impl Ingest {
                 .filter(|revision| (1..=max.0).contains(&revision.0))
                 .ok_or_else(|| invalid(format!("{name} must be between 1 and {max}")))
         };
+
         let revision = parse("revision", &item.revision, compact)?;
         let key = operations::decode_key(item.key, item.key_base64)?;
         let value = operations::decode_bytes("value", item.value, item.value_base64)?
@@ -127,6 +128,7 @@ impl Ingest {
         if record.version.cast_signed() < 1 {
             return Err(invalid("version must be positive and below 2^63"));
         }
+
         if record.lease.is_some() {
             if !self.leases.contains_key(&record.lease) {
                 return Err(invalid("the item's lease is not in `leases`"));

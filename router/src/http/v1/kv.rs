@@ -81,10 +81,12 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     let key = requested_key(&head.uri, key_offset)?;
     ctx.authorize_key(AccessAction::Read, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &GET_PARAMETERS)?;
+
     let (mut read_consistency, timeout) = (query.read_consistency()?, query.timeout()?);
     reject_headers(&head.headers, &[IF_MATCH])?;
     etag::validate_read_headers(&head.headers)?;
     let explain_requested = query.flag("explain")?;
+
     let point = query.read_point(None)?;
     if point != ReadPoint::Latest {
         let (sender, deadline) = (&ctx.service.sender, ctx.started + timeout);
@@ -98,6 +100,8 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
     } else {
         (read(ctx, key, read_consistency, timeout).await, None)
     };
+
+    // A missing key is a result of the snapshot too, so the 404 reports the revision.
     let (record, staleness_ms) = match result {
         Err(problem) if problem.code == ProblemCode::NotFound => {
             let response = problem.into_response(ctx.id.as_str()).map(Body::full);
@@ -105,12 +109,14 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
         }
         result => result?,
     };
+
     let not_modified = etag::is_not_modified(&head.headers, record.revision)?;
     let mut response = if not_modified {
         empty_response(StatusCode::NOT_MODIFIED)
     } else {
         value_response(ctx, record.value, "application/octet-stream")?
     };
+
     let headers = response.headers_mut();
     headers.insert(ETAG, etag::header(record.revision));
     headers.insert(CREATE_REVISION, record.create_revision.0.into());
@@ -135,6 +141,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let head = &ctx.head;
     let key = requested_key(&head.uri, key_offset)?;
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
+
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
     let timeout = query.timeout()?;
@@ -150,6 +157,8 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     if is_partial_upload(&head.headers) {
         reject_headers(&head.headers, &[CONTENT_RANGE])?;
     }
+
+    // The body is read last, so that an invalid request takes none of the memory budget.
     let ReceivedBody {
         bytes: value,
         reservation,
@@ -169,6 +178,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         ));
         return write_response(put.await?);
     }
+
     let mutation = Mutation::Put {
         value,
         ttl_ms,

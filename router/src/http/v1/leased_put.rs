@@ -29,6 +29,7 @@ pub(super) async fn execute(
     let is_large = value.len() > SMALL_BYTES;
     let reserve = || ctx.reserve_memory(value.len());
     let reservation = is_large.then(reserve).transpose()?;
+
     let branch = |kind| {
         vec![Action {
             key: key.clone(),
@@ -56,12 +57,15 @@ pub(super) async fn execute(
         otherwise,
     };
     txn::check_size(&txn)?;
+
     let result = txn::run(ctx, txn, idempotency_key, deadline, reservation).await?;
     if let [ActionResult::Read(record)] = &result.results[..] {
         return Ok(WriteOutcome::ConditionFailed(
             record.as_ref().map(|record| record.revision),
         ));
     }
+
+    // A transaction's result does not state whether a put created its key.
     let is_created = match requires_absence {
         Some(requires_absence) => requires_absence && result.succeeded,
         None => {

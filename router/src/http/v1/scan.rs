@@ -74,6 +74,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let default_limit = if count { usize::MAX } else { default_limit };
     let ((options, point), timeout) = (parse_options(&query, default_limit)?, query.timeout()?);
     let options = authorize_at(ctx, options, point, timeout).await?;
+
     if head.method == Method::HEAD {
         // A `HEAD` response has no body, so there is nothing to read.
         let response = ListingWriter::new(format, false).response(Body::Empty);
@@ -185,6 +186,8 @@ fn parse_options(
     let Some(cursor) = query.owned("cursor") else {
         return Ok((requested, query.read_point(None)?));
     };
+
+    // The cursor replaces the span and the direction, so it must agree with the other parameters.
     let cursor =
         ScanCursor::decode(&cursor).map_err(|error| invalid(format!("cursor: {error}")))?;
     let same_direction = query.bytes("reverse").is_none() || cursor.reverse == reverse;
@@ -197,6 +200,7 @@ fn parse_options(
             "cursor belongs to a scan with a different key range or direction",
         ));
     }
+
     let point = query.read_point(cursor.revision)?;
     if cursor.revision.is_none() && point != ReadPoint::Latest {
         return Err(invalid(
@@ -302,6 +306,7 @@ impl ScanResponder {
                 // cursor.
                 break;
             }
+
             for chunk in rows.chunks(ROWS_PER_CHUNK) {
                 self.listing.write_rows(&mut out, chunk);
                 tokio::task::yield_now().await;
@@ -310,6 +315,7 @@ impl ScanResponder {
                 return Err(Problem::memory_exhausted());
             }
         }
+
         self.write_end(&mut out);
         let is_compressed = self.gzip.is_some();
         let (_, out) = gzip::compress(self.gzip.take(), out.into(), true).await;

@@ -52,6 +52,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let idempotency_key = idempotency::key(ctx)?;
     let (request, reservation): (TxnRequest, _) = operations::read_json_body(ctx).await?;
     let txn = validate(request)?;
+
+    // Check both branches, because the branch is chosen only during the commit.
     for (key, _) in &txn.conditions {
         ctx.authorize_key(Read, key.as_bytes())?;
     }
@@ -69,9 +71,11 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     if txn.keys().next().is_none() {
         return Err(invalid("a transaction must contain at least one key"));
     }
+
     let deadline = clock::now() + timeout;
     let conditions = txn.conditions.len();
     let txn_result = run(ctx, txn, idempotency_key, deadline, reservation).await?;
+
     let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
     let gets = txn_result.results.iter().filter(is_get).count();
     let writes = txn_result.results.len() - gets;
@@ -104,6 +108,7 @@ pub(super) async fn run(
         }
         fits
     };
+
     let result = execute(
         &service.sender,
         txn,

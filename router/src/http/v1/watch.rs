@@ -62,9 +62,11 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
         previous: query.flag("prev")?,
     };
     let deadline = ctx.started + query.timeout()?;
+
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
     let permit = ctx.reserve_watch()?;
     let filter = WatchFilter { span, projection };
+
     let responder = WatchResponder {
         watch: watch::start(&service.feeds, filter, from, ctx.memory(), deadline).await?,
         projection,
@@ -149,10 +151,14 @@ impl WatchResponder {
         }
         let mut out = Vec::new();
         let mut result = self.fill(&mut out).await;
+
+        // The credential may have been revoked during the wait. Its client then gets neither the
+        // events nor their revision.
         if let Err(problem) = self.requester.revalidate() {
             out.clear();
             (self.progress, result) = (None, Err(problem));
         }
+
         self.is_ended = result.is_err() || self.shutdown.is_cancelled();
         if let Some(revision) = self.progress.take_if(|_| out.is_empty() || self.is_ended) {
             sse::write_progress(&mut out, revision);
@@ -162,6 +168,7 @@ impl WatchResponder {
             metrics.record_stream_error(RequestOp::Watch, problem.code.status());
             sse::write_end(&mut out, &problem.to_json(self.requester.id.as_str()));
         }
+
         match out.is_empty() {
             true => out.extend_from_slice(sse::KEEPALIVE),
             false => self.next_progress_at = now + PROGRESS_DELAY,

@@ -72,6 +72,7 @@ impl Http2Connection<'_> {
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .handshake(socket)
             .await?;
+
         let mut close_requested = pin!(self.conn_state.close_requested().fuse());
         let mut requests = FuturesUnordered::new();
         let mut is_first = true;
@@ -79,6 +80,7 @@ impl Http2Connection<'_> {
             if close_requested.as_mut().poll(context).is_ready() {
                 connection.graceful_shutdown();
             }
+
             // Read the clocks once for all requests in this poll.
             let mut received_at = None;
             date::refresh();
@@ -98,9 +100,12 @@ impl Http2Connection<'_> {
                     Poll::Pending => break,
                 }
             }
+
+            // At the limit, `poll_accept` has not returned `Pending`, so it may not wake this task.
             if requests.len() == MAX_PENDING_REQUESTS {
                 context.waker().wake_by_ref();
             }
+
             while let Poll::Ready(Some(())) = requests.poll_next_unpin(context) {}
             Poll::Pending
         })

@@ -60,6 +60,7 @@ pub(super) async fn send(
     if let (Some(length @ 1..), None) = (length, &trailers) {
         head.headers.insert(CONTENT_LENGTH, length.into());
     }
+
     let mut stream = reply.send_response(Response::from_parts(head, ()), length == Some(0))?;
     match body {
         _ if length == Some(0) => return Ok(()),
@@ -80,6 +81,7 @@ pub(super) async fn send(
             }
         }
     }
+
     if let Some(trailers) = trailers {
         stream.send_trailers(trailers.to_headers())?;
     }
