@@ -5,28 +5,28 @@
 //! router's open connections.
 //!
 //! # Modules
+//! The modules form layers. Each imports only the layers below it.
 //! ```text
-//! client ─▶ http ─▶ kv │ txn │ watch ─▶ dispatch ─▶ store, sequencer
-//!                                          ↕
-//!                   placement driver ─▶ routing
+//! server               startup, worker threads, HTTP/1 and HTTP/2 connections, shutdown
+//! http, etcd           the two APIs: parsing requests and encoding responses
+//! request              request context, authorization, the audit log, resource budgets
+//! transport            request and response bodies, connection timeouts
+//! problem, membership  client-facing errors; readiness and heartbeats to the placement driver
+//! lease, watch         client leases; changes from any number of ranges, in revision order
+//! txn                  transactions over any number of ranges (2PC), lock resolution
+//! kv                   point reads and writes, scans, counts, key history
+//! dispatch             the attempts of one operation: retries, write sessions, write batching
+//! diagnostics          the timeline of a request, for traces and the slow-request log
+//! routing, auth        the cached range map; the cached access rules and per-principal quotas
+//! config, metrics      startup configuration and instrumentation
 //! ```
-//! * `server` starts and stops the router and its threads. A connection, its requests and their
-//!   RPCs to stores stay on one thread.
-//! * `http` parses requests, writes responses and enforces request limits. A plain read or write
-//!   spawns no task: the connection's task polls the request until the store responds.
-//! * `kv` implements point reads, point writes, scans and key history.
-//! * `txn` runs transactions over any number of ranges (2PC) and resolves abandoned locks.
-//! * `lease` manages client leases and deletes their keys when they end.
-//! * `watch` streams changes from any number of ranges in revision order.
-//! * `dispatch` runs the attempts of one operation. It holds the retry policy, write batching, and
-//!   the write sessions that ensure that a resent write is applied only once. It also gets
-//!   snapshot revisions and history holds from the sequencer.
-//! * [`routing`] maps keys to ranges and stores. The placement driver's range map stream and the
-//!   stores' rejections keep it current.
-//! * `auth` checks requests against the access rules and limits the resources of each principal.
-//! * `membership` determines the router's readiness and reports it to the placement driver.
-//! * `diagnostics` records where the time of a request goes, for traces and the slow-request log.
-//! * `config` is the startup configuration, and [`metrics`] defines the Prometheus metrics.
+//!
+//! Both APIs use the same port and the same keys. `server` passes gRPC calls and requests to the
+//! JSON gateway (`/v3/`) to `etcd`, which translates them into the reads, transactions, leases and
+//! watches of the lower layers (`docs/internals/etcd-api.md`). All other requests go to `http`.
+//!
+//! A connection, its requests and their RPCs to stores stay on one thread. A plain read or write
+//! spawns no task: the connection's task polls the request until the store responds.
 //!
 //! The router keeps serving while the placement driver is unavailable: routes are cached, and
 //! stores return newer ones when they reject a request. If credentials are required, that holds
