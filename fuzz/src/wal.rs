@@ -7,7 +7,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use holdfast_raft::storage::wal;
-use holdfast_raft::storage::wal::{MARKER_KEY, SequenceMarker, WalCheckResult};
+use holdfast_raft::storage::wal::{MARKER_KEY, OpenError, SequenceMarker, WalCheckResult};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::input::{Input, with_temp_dir};
@@ -27,16 +27,17 @@ pub(crate) fn target(data: &[u8]) {
 fn check(dir: &Path, wal: &[u8]) -> io::Result<()> {
     let file = dir.join("0.jnl");
     fs::write(&file, wal)?;
-    let first = wal::check_wal_files(dir).map_err(io::Error::other)?;
+    let first = wal::check_wal_files(dir);
     let remaining = fs::read(&file)?;
-    match &first {
-        WalCheckResult::Clean | WalCheckResult::Corrupt { .. } => {
+    match first {
+        Ok(WalCheckResult::Clean) | Err(OpenError::Corrupt { .. }) => {
             assert_eq!(remaining, wal, "the file must not be modified")
         }
-        WalCheckResult::TornTail { offset, .. } => {
+        Err(error) => return Err(io::Error::other(error)),
+        Ok(WalCheckResult::TornTail { offset, .. }) => {
             assert_eq!(
                 Some(&remaining[..]),
-                wal.get(..usize::try_from(*offset).unwrap_or(usize::MAX))
+                wal.get(..usize::try_from(offset).unwrap_or(usize::MAX))
             );
             let second = wal::check_wal_files(dir).map_err(io::Error::other)?;
             assert_eq!(

@@ -8,7 +8,7 @@
 //! 2. [`storage`]: the LSM engine and the on-disk formats of keys and values.
 //! 3. [`fsm`]: a range's replicated state machine, with its commands, Raft snapshots and change
 //!    feed. The effect of a committed entry is a pure function ([`fsm::apply`]).
-//! 4. [`lifecycle`]: crash-safe changes to the set of replicas on disk.
+//! 4. `lifecycle`: crash-safe changes to the set of replicas on disk.
 //! 5. `context`: state shared by all replicas of the store.
 //! 6. `replica`: one running replica, with the write and read paths around its Raft group.
 //! 7. `host`: the set of running replicas, from creation to destruction.
@@ -34,7 +34,7 @@ pub mod fsm;
 mod health;
 mod hibernate;
 mod host;
-pub mod lifecycle;
+mod lifecycle;
 pub mod metrics;
 mod placement;
 mod replica;

@@ -19,6 +19,7 @@ use openraft::RaftTypeConfig;
 use openraft::errors::NodeNotFound;
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
 use openraft::raft::responder::Responder;
+use openraft::storage::RaftStateMachine;
 use openraft::vote::RaftLeaderId;
 use serde::{Deserialize, Serialize};
 
@@ -136,6 +137,11 @@ impl RaftTypeConfig for TypeConfig {
         T: Send + 'static;
     type ErrorSource = BoxedErrorSource;
 }
+
+/// A state machine that uses these types, so that the Raft transport can deliver messages to it.
+pub trait StateMachine: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData> {}
+
+impl<SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>> StateMachine for SM {}
 
 /// The handle of a group whose state machine is `SM`.
 pub type Raft<SM> = openraft::Raft<TypeConfig, SM>;

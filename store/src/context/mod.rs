@@ -21,7 +21,7 @@ use std::time::Duration;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::compaction::CompactionState;
 use holdfast_common::proto::txn::LockInfo;
-use holdfast_common::rpc::{Client, PeerLeases};
+use holdfast_common::rpc::{Client, Lane, Peer, PeerLeases};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::StoreId;
 use holdfast_raft::network::SnapshotStaging;
@@ -119,6 +119,11 @@ pub(crate) struct StoreContext {
 }
 
 impl StoreContext {
+    /// Returns the fast-lane connection to `store`, or `None` if its address is unknown.
+    pub(crate) fn peer(&self, store: StoreId) -> Option<Peer> {
+        Some(self.client.peer(&self.addresses.get(store)?, Lane::Fast))
+    }
+
     /// Returns the lease duration that local leaders may rely on: the shortest that this store or
     /// any peer grants.
     pub(crate) fn effective_lease_config(&self) -> LeaseConfig {

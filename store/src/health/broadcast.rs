@@ -7,7 +7,7 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
-use holdfast_common::rpc::{Lane, Peer};
+use holdfast_common::rpc::Peer;
 
 use crate::host::Host;
 
@@ -45,10 +45,8 @@ fn peer_stores(host: &Host) -> Vec<Peer> {
         .iter()
         .flat_map(|replica| replica.peer_stores())
         .collect();
-    let addresses = stores
+    stores
         .into_iter()
-        .filter_map(|store| ctx.addresses.get(store));
-    addresses
-        .map(|address| ctx.client.peer(&address, Lane::Fast))
+        .filter_map(|store| ctx.peer(store))
         .collect()
 }

@@ -16,7 +16,6 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::hibernation::PingRequest;
 use holdfast_common::proto::method;
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::{proto, rpc};
 use holdfast_raft::log::LogEngine;
@@ -53,7 +52,7 @@ pub(super) async fn run(host: &Arc<Host>) {
         let is_log_stalled =
             hibernation.log_progress.batch_duration(now) > host.ctx.lease_config.duration;
         stall_guard.tick(&hibernation.liveness, now, is_log_stalled, || {
-            probe_log(host.log.clone())
+            probe_log(host.db.log.clone())
         });
         check_log_stall(host, now);
 
@@ -166,11 +165,10 @@ fn resume_replication(host: &Host, before: &LivenessSnapshot, current: &Liveness
 
 /// Pings a store. A response proves liveness as of the time the ping was sent.
 fn ping(host: &Arc<Host>, store: StoreId, now: Instant) {
-    let Some(address) = host.ctx.addresses.get(store) else {
+    let Some(peer) = host.ctx.peer(store) else {
         return;
     };
     let host = host.clone();
-    let peer = host.ctx.client.peer(&address, Lane::Fast);
     // Late responses count too, so several pings may be in flight, each for at most the suspicion
     // timeout.
     let deadline = now + host.ctx.lease_config.duration;

@@ -61,8 +61,7 @@ impl Host {
     /// agree.
     pub(crate) fn handle_hibernate(&self, request: &HibernateRequest) -> HibernateResponse {
         let hibernated = request.replicas.iter().take(MAX_REPLICAS).map(|expected| {
-            let replica = self.replica(expected.route.range);
-            let replica = replica.filter(|replica| replica.id == expected.route.to);
+            let replica = self.find(expected.route.range, expected.route.to);
             replica.is_some_and(|replica| replica.hibernate_follower(expected, request.incarnation))
         });
         HibernateResponse {
@@ -73,8 +72,7 @@ impl Host {
 
     /// Wakes a replica at the request of another replica in its group.
     pub(crate) fn handle_wake(&self, request: WakeRequest) {
-        let replica = self.replica(request.route.range);
-        if let Some(replica) = replica.filter(|replica| replica.id == request.route.to) {
+        if let Some(replica) = self.find(request.route.range, request.route.to) {
             replica.wake(WakeCause::PeerRequest);
         }
     }

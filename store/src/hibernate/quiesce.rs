@@ -16,7 +16,6 @@ use holdfast_common::proto::hibernation::{
 };
 use holdfast_common::proto::raft::Route;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{ReplicaId, StoreId};
 
 use crate::host::Host;
@@ -112,7 +111,7 @@ async fn send_request(
     replicas: Vec<ExpectedLeader>,
 ) -> Vec<(ReplicaId, (StoreId, u64))> {
     let ctx = &host.ctx;
-    let Some(address) = ctx.addresses.get(store) else {
+    let Some(peer) = ctx.peer(store) else {
         return Vec::new();
     };
 
@@ -123,13 +122,7 @@ async fn send_request(
     let sent_at = clock::now();
     let deadline = sent_at + ctx.hibernation.election_min;
     let body = proto::encode(&request);
-    let response = ctx.client.call(
-        &address,
-        Lane::Fast,
-        method::STORE_HIBERNATE,
-        body,
-        deadline,
-    );
+    let response = peer.call(method::STORE_HIBERNATE, body, deadline);
 
     let response = response
         .await

@@ -15,7 +15,6 @@ use holdfast_common::proto::hibernation::{
     ExpectedLeader, MAX_REPLICAS, SupportRequest, SupportResponse,
 };
 use holdfast_common::proto::method;
-use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 
 use crate::host::Host;
@@ -35,8 +34,7 @@ impl Host {
         // new epoch, so later responses don't cover it.
         let epoch = support.renew(now);
         let replicas = request.replicas.iter().take(MAX_REPLICAS).map(|expected| {
-            let replica = self.replica(expected.route.range);
-            let replica = replica.filter(|replica| replica.id == expected.route.to);
+            let replica = self.find(expected.route.range, expected.route.to);
             replica.is_some_and(|replica| replica.fortify_leader(expected, request.store, &support))
         });
         Some(SupportResponse {
@@ -66,7 +64,7 @@ pub(super) fn renew(host: &Arc<Host>, now: Instant) {
 
 /// Asks a store to support this store's hibernated leaders.
 fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>, now: Instant) {
-    let Some(address) = host.ctx.addresses.get(store) else {
+    let Some(peer) = host.ctx.peer(store) else {
         return;
     };
 
@@ -75,7 +73,7 @@ fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>,
         replicas,
     };
     let body = proto::encode(&request);
-    let (host, peer) = (host.clone(), host.ctx.client.peer(&address, Lane::Fast));
+    let host = host.clone();
     let deadline = now + host.ctx.lease_config.duration;
 
     peer.call_with(method::STORE_SUPPORT, body, deadline, move |response| {
@@ -98,8 +96,7 @@ fn send_request(host: &Arc<Host>, store: StoreId, replicas: Vec<ExpectedLeader>,
 
         let pairs = request.replicas.iter().zip(response.fortified);
         for (expected, _) in pairs.filter(|(_, is_fortified)| *is_fortified) {
-            let leader = host.replica(expected.route.range);
-            if let Some(leader) = leader.filter(|leader| leader.id == expected.route.from) {
+            if let Some(leader) = host.find(expected.route.range, expected.route.from) {
                 leader.record_fortifier(expected, response.epoch);
             }
         }

@@ -17,7 +17,6 @@ use crate::fsm::apply::INITIAL_LOG_INDEX;
 use crate::fsm::range_row;
 use crate::fsm::state::RangeState;
 use crate::fsm::transactions::TxnTable;
-use crate::replica::Replica;
 use crate::storage::engine::WriteBatch;
 use crate::storage::keys;
 
@@ -61,7 +60,7 @@ impl Host {
         }
         let (replica, span) = (order.to, order.span.clone());
         let overlapping = self.ctx.ranges.overlaps(replica, &span);
-        if let Some(other) = overlapping.or_else(|| self.local_state.overlapping_intent(&span)) {
+        if let Some(other) = overlapping.or_else(|| self.db.local_state.overlapping_intent(&span)) {
             return Err(StepError::Busy(format!(
                 "range {other} overlaps {span} on this store"
             )));
@@ -98,7 +97,8 @@ impl Host {
 
     /// Returns true if there is no sign that the replica ever ran on this store.
     pub(super) fn is_fresh(&self, range: RangeId, replica: ReplicaId) -> bool {
-        self.log
+        self.db
+            .log
             .log_bounds(range, replica)
             .is_ok_and(|bounds| bounds.vote.is_none())
     }
@@ -106,10 +106,7 @@ impl Host {
     /// Raises a fatal error: a replica that cannot start leaves the store without part of its
     /// state.
     pub(super) fn start_failed(&self, range: RangeId, error: &Error) -> StepError {
-        self.ctx
-            .fatal
-            .raise(format!("failed to start range {range}: {error}"));
-        StepError::Busy("the store has hit a fatal error".to_owned())
+        self.fail(format!("failed to start range {range}: {error}"))
     }
 
     /// Returns true if the replica is already running. Fails with `Busy` if another replica of the
@@ -121,9 +118,9 @@ impl Host {
                 "replica {} of the range already exists on this store",
                 running.id
             ))),
-            None if self.local_state.is_tombstoned(replica) => Err(StepError::Rejected(format!(
-                "replica {replica} was destroyed on this store"
-            ))),
+            None if self.db.local_state.is_tombstoned(replica) => Err(StepError::Rejected(
+                format!("replica {replica} was destroyed on this store"),
+            )),
             None => Ok(false),
         }
     }
@@ -141,23 +138,6 @@ impl Host {
         span: Span,
         epoch: Epoch,
     ) -> Result<(), StepError> {
-        let created = self
-            .write_and_start(guard, range, replica, span, epoch)
-            .await;
-        let created = created.map_err(|error| self.start_failed(range, &error))?;
-        // As the only voter, it wins immediately.
-        let elected = created.raft.trigger().elect(false).await;
-        elected.map_err(|_| StepError::Busy("the replica is stopping".to_owned()))
-    }
-
-    async fn write_and_start(
-        &self,
-        guard: &RangeGuard,
-        range: RangeId,
-        replica: ReplicaId,
-        span: Span,
-        epoch: Epoch,
-    ) -> Result<Arc<Replica>, Error> {
         let store = self.ctx.store;
         let members = vec![Member {
             id: replica,
@@ -194,10 +174,16 @@ impl Host {
             range_row::encode(&state, Some(initial), &membership),
         );
         self.ctx.engine.write(batch);
-        self.ctx.engine.persist().await?;
+        let persisted = self.ctx.engine.persist().await;
+        persisted.map_err(|error| self.start_failed(range, &error.into()))?;
         failpoint::reached(failpoint::CrashPoint::RangeBootstrapped);
 
         let embargo_until = self.embargo_until(range, replica);
-        self.start(guard, range, replica, embargo_until).await
+        let created = self.start(guard, range, replica, embargo_until).await;
+        let created = created.map_err(|error| self.start_failed(range, &error))?;
+
+        // As the only voter, it wins immediately.
+        let elected = created.raft.trigger().elect(false).await;
+        elected.map_err(|_| StepError::Busy("the replica is stopping".to_owned()))
     }
 }

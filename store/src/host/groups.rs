@@ -49,7 +49,7 @@ impl RaftGroups<RangeStateMachine> for Host {
         let superseded = self
             .replica(range)
             .is_some_and(|running| running.id > replica);
-        (!superseded && !self.local_state.is_tombstoned(replica))
+        (!superseded && !self.db.local_state.is_tombstoned(replica))
             .then(|| self.replica_added.clone())
     }
 
@@ -63,7 +63,7 @@ impl RaftGroups<RangeStateMachine> for Host {
         replica: ReplicaId,
         _: &SnapshotHeader,
     ) -> Result<(), String> {
-        if self.local_state.is_tombstoned(replica) {
+        if self.db.local_state.is_tombstoned(replica) {
             return Err(format!("replica {replica} was destroyed on this store"));
         }
         // The system range is small, and the deletes that free space depend on it.
@@ -79,7 +79,7 @@ impl RaftGroups<RangeStateMachine> for Host {
         let overlap_error = |other: RangeId| {
             format!("range {other} holds or has reserved part of {span} on this store")
         };
-        if let Some(other) = self.local_state.overlapping_intent(span) {
+        if let Some(other) = self.db.local_state.overlapping_intent(span) {
             return Err(overlap_error(other));
         }
         let displaced = self.displaced(replica, &header.row);

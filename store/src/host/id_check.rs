@@ -30,7 +30,7 @@ impl Host {
                 let descriptor = |range| self.replica(range)?.descriptor();
                 let mut ids = replicas.iter().map(|(_, id)| *id);
                 let is_used = descriptor(*right).is_some()
-                    || ids.clone().any(|id| self.local_state.is_tombstoned(id));
+                    || ids.clone().any(|id| self.db.local_state.is_tombstoned(id));
                 // A retried step finds the IDs in use by its own split, which has changed the
                 // bounds. Read the bounds last, in case that split is applied during this check.
                 if is_used && descriptor(*range).is_some_and(|left| left.epoch.bounds == *bounds) {

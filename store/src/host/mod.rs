@@ -30,65 +30,29 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use holdfast_raft::log::LogEngine;
 use holdfast_raft::network::{CanDelayCommit, Outbound, RaftTimings};
 use holdfast_raft::rollback::RollbackDetector;
-use holdfast_raft::types::{Raft, TypeConfig};
-use openraft::errors::RaftError;
+use holdfast_raft::types::Raft;
 use openraft::{Config, ConfigError};
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
 
-use self::range_host::HostHandle;
 use self::replica_map::ReplicaMap;
 use self::subsume::SubsumedReplica;
 use crate::context::StoreContext;
 use crate::fsm::command;
 use crate::fsm::state::ReplicaIdentity;
-use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine, initial_log_id};
+use crate::fsm::state_machine::{RangeStateMachine, initial_log_id};
 use crate::lifecycle::created_replicas::CreatedReplicas;
+use crate::lifecycle::databases::Databases;
 use crate::lifecycle::destroy;
-use crate::lifecycle::local_state::LocalState;
+use crate::lifecycle::error::Error;
 use crate::lifecycle::startup::LocalReplicas;
 use crate::replica::read::lease::VoterStatus;
 use crate::replica::{RaftGroup, Replica, log_retention};
 
 /// Maximum number of Raft groups that are opened or shut down concurrently.
 const MAX_CONCURRENT_GROUP_OPS: usize = 16;
-
-/// Failure to start a replica.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The state machine cannot be opened.
-    #[error(transparent)]
-    Machine(#[from] OpenError),
-    /// The Raft log engine failed.
-    #[error(transparent)]
-    Log(#[from] holdfast_raft::log::Error),
-    /// The data engine failed.
-    #[error(transparent)]
-    Engine(#[from] crate::storage::engine::Error),
-    /// The Raft group cannot be started.
-    #[error("failed to start the Raft group of range {range}: {error}")]
-    Group {
-        /// ID of the range.
-        range: RangeId,
-        /// The underlying error.
-        error: RaftError<TypeConfig, ConfigError>,
-    },
-}
-
-impl Error {
-    /// Returns true if the error indicates on-disk corruption.
-    pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::Machine(error) => error.is_corruption(),
-            Self::Log(error) => error.is_corruption(),
-            Self::Engine(error) => error.is_corruption(),
-            Self::Group { .. } => false,
-        }
-    }
-}
 
 /// Guard of a range lock, which is required to start or stop a replica of the range.
 type RangeGuard = OwnedMutexGuard<()>;
@@ -97,9 +61,8 @@ type RangeGuard = OwnedMutexGuard<()>;
 pub(crate) struct Host {
     weak_self: Weak<Self>,
     pub ctx: Arc<StoreContext>,
-    pub log: LogEngine,
+    pub db: Databases,
     pub rollback_detector: Arc<RollbackDetector>,
-    local_state: LocalState,
     created: CreatedReplicas,
     outbound: Outbound,
     replicas: ReplicaMap,
@@ -125,9 +88,8 @@ impl Host {
     /// Fails if the Raft timings are inconsistent.
     pub(crate) fn new(
         ctx: Arc<StoreContext>,
-        log: LogEngine,
+        db: Databases,
         rollback_detector: Arc<RollbackDetector>,
-        local_state: LocalState,
         outbound: Outbound,
         timings: &RaftTimings,
     ) -> Result<Arc<Self>, ConfigError> {
@@ -141,13 +103,12 @@ impl Host {
         };
 
         let embargo_ends = ctx.started + ctx.vote_embargo;
-        let created = CreatedReplicas::new(log.clone());
+        let created = CreatedReplicas::new(db.log.clone());
         Ok(Arc::new_cyclic(|weak_self| Self {
             weak_self: weak_self.clone(),
             ctx,
-            log,
+            db,
             rollback_detector,
-            local_state,
             created,
             outbound,
             replicas: ReplicaMap::default(),
@@ -163,7 +124,7 @@ impl Host {
 
     /// Updates the size and activity metrics of the Raft log engine and the data engine.
     pub(crate) fn observe_storage(&self) {
-        self.log.update_metrics();
+        self.db.log.update_metrics();
         self.ctx.engine.record_metrics();
     }
 
@@ -187,7 +148,7 @@ impl Host {
             }
             let superseded = all.iter().any(|(other, _)| *other == range)
                 || local.pending_split.contains(&(range, replica));
-            if superseded || self.local_state.is_tombstoned(replica) {
+            if superseded || self.db.local_state.is_tombstoned(replica) {
                 self.created.remove(replica).await?;
             } else {
                 all.push((range, replica));
@@ -197,7 +158,9 @@ impl Host {
         let count = all.len();
         let started = stream::iter(all).map(|(range, replica)| async move {
             let guard = self.lock_range(range).await;
-            if self.local_state.is_subsumed(replica) || self.local_state.is_tombstoned(replica) {
+            if self.db.local_state.is_subsumed(replica)
+                || self.db.local_state.is_tombstoned(replica)
+            {
                 // Its left neighbor started earlier and has already subsumed it.
                 return Ok(());
             }
@@ -219,6 +182,11 @@ impl Host {
         self.replicas.get(&range).map(|replica| replica.clone())
     }
 
+    /// Returns the running replica of `range` only if it has the ID `replica`.
+    pub(crate) fn find(&self, range: RangeId, replica: ReplicaId) -> Option<Arc<Replica>> {
+        self.replica(range).filter(|running| running.id == replica)
+    }
+
     /// Returns all running replicas.
     pub(crate) fn replicas(&self) -> Arc<[Arc<Replica>]> {
         self.replicas.all()
@@ -233,7 +201,7 @@ impl Host {
         range: RangeId,
         replica: ReplicaId,
     ) -> Result<(), StepError> {
-        if let Some(running) = self.replica(range).filter(|running| running.id == replica)
+        if let Some(running) = self.find(range, replica)
             && running.is_leader()
             && running.leader_status().voter_status != VoterStatus::NonVoter
             && let Ok(Ok(())) =
@@ -249,35 +217,20 @@ impl Host {
     /// Destroys a replica even if it is the leader. For ranges that are known to no longer exist,
     /// and for groups that were abandoned.
     pub(crate) async fn fence(&self, range: RangeId, replica: ReplicaId) -> Result<(), StepError> {
-        if self.local_state.is_tombstoned(replica)
-            && self
-                .replica(range)
-                .is_none_or(|running| running.id != replica)
-        {
+        if self.db.local_state.is_tombstoned(replica) && self.find(range, replica).is_none() {
             return Ok(());
         }
 
         // Stop the replica first, so that apply cannot write rows behind the deletion.
         let lock = self.lock_range(range).await;
-        let running = self.replica(range).filter(|running| running.id == replica);
+        let running = self.find(range, replica);
         if let Some(running) = &running {
             self.stop(&lock, running).await;
         }
-        let result = destroy::destroy(
-            &self.ctx.engine,
-            &self.log,
-            &self.local_state,
-            range,
-            replica,
-        )
-        .await;
-        if let Err(error) = result {
-            self.ctx.fatal.raise(format!(
+        if let Err(error) = destroy::destroy(&self.db, range, replica).await {
+            return Err(self.fail(format!(
                 "failed to destroy replica {replica} of range {range}: {error}"
-            ));
-            return Err(StepError::Busy(
-                "the store has hit a fatal error".to_owned(),
-            ));
+            )));
         }
 
         // Release the span only now. The deletion would otherwise remove the rows of a snapshot
@@ -346,7 +299,7 @@ impl Host {
             store: self.ctx.store,
         };
         let machines = TaskTracker::new();
-        let host: Arc<dyn RangeHost> = Arc::new(HostHandle::new(self.weak_self.clone(), &machines));
+        let host = self.range_host(&machines);
         let machine = RangeStateMachine::open(identity, self.ctx.engine.clone(), host).await?;
         let shared = machine.shared();
 
@@ -356,7 +309,7 @@ impl Host {
             .get()
             .applied
             .filter(|applied| applied.leader_id.term == initial_log_id().leader_id.term);
-        let log = self.log.group(range, replica, origin);
+        let log = self.db.log.group(range, replica, origin);
         let fortification = log.fortification();
         if let Some(applied) = shared.get().applied {
             log.reset_if_conflicting(applied).await?;
@@ -411,9 +364,12 @@ impl Host {
     }
 
     fn log_failed(&self, error: &holdfast_raft::log::Error) -> StepError {
-        self.ctx
-            .fatal
-            .raise(format!("Raft log engine failed: {error}"));
+        self.fail(format!("Raft log engine failed: {error}"))
+    }
+
+    /// Stops the store, and returns the error for the step that was running.
+    fn fail(&self, reason: String) -> StepError {
+        self.ctx.fatal.raise(reason);
         StepError::Busy("the store has hit a fatal error".to_owned())
     }
 }

@@ -25,32 +25,23 @@ use crate::fsm::state_machine::RangeHost;
 
 /// A state machine's handle to the host. The reference is weak because the host owns the state
 /// machine.
-pub(super) struct HostHandle {
+struct HostHandle {
     host: Weak<Host>,
     /// Dropped together with the state machine.
     _machine: TaskTrackerToken,
 }
 
 impl HostHandle {
-    /// Creates a handle. `machines` tracks the state machine for as long as the handle lives.
-    pub(super) fn new(host: Weak<Host>, machines: &TaskTracker) -> Self {
-        Self {
-            host,
-            _machine: machines.token(),
-        }
+    fn upgrade(&self) -> io::Result<Arc<Host>> {
+        self.host
+            .upgrade()
+            .ok_or_else(|| io::Error::other("the store is stopping"))
     }
 }
 
 impl RangeHost for HostHandle {
     fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
-        async {
-            let host = self
-                .host
-                .upgrade()
-                .ok_or_else(|| io::Error::other("the store is stopping"))?;
-            host.before_split(child).await
-        }
-        .boxed()
+        async { self.upgrade()?.before_split(child).await }.boxed()
     }
 
     fn after_split(&self, child: SplitChild) {
@@ -63,14 +54,7 @@ impl RangeHost for HostHandle {
         &'a self,
         commit_merge: &'a CommitMerge,
     ) -> BoxFuture<'a, io::Result<RangeState>> {
-        async {
-            let host = self
-                .host
-                .upgrade()
-                .ok_or_else(|| io::Error::other("the store is stopping"))?;
-            host.subsume(commit_merge).await
-        }
-        .boxed()
+        async { self.upgrade()?.subsume(commit_merge).await }.boxed()
     }
 
     fn after_merge(&self, source: RangeId) {
@@ -82,7 +66,7 @@ impl RangeHost for HostHandle {
     fn is_tombstoned(&self, replica: ReplicaId) -> bool {
         self.host
             .upgrade()
-            .is_some_and(|host| host.local_state.is_tombstoned(replica))
+            .is_some_and(|host| host.db.local_state.is_tombstoned(replica))
     }
 
     fn find_overlap(&self, this: ReplicaId, span: &Span) -> Option<RangeId> {
@@ -94,7 +78,7 @@ impl RangeHost for HostHandle {
             .overlapping(this, span)
             .find(|other| !host.subsumed.contains_key(&other.id));
         live.map(|other| other.id)
-            .or_else(|| host.local_state.overlapping_intent(span))
+            .or_else(|| host.db.local_state.overlapping_intent(span))
     }
 
     fn stop_merged_sources<'a>(
@@ -102,14 +86,7 @@ impl RangeHost for HostHandle {
         this: ReplicaId,
         snapshot: &'a RangeRow,
     ) -> BoxFuture<'a, io::Result<Vec<(RangeId, Span)>>> {
-        async move {
-            let host = self
-                .host
-                .upgrade()
-                .ok_or_else(|| io::Error::other("the store is stopping"))?;
-            host.displace(this, snapshot).await
-        }
-        .boxed()
+        async move { self.upgrade()?.displace(this, snapshot).await }.boxed()
     }
 
     fn is_watched(&self, span: &Span) -> bool {
@@ -160,6 +137,14 @@ impl RangeHost for HostHandle {
 }
 
 impl Host {
+    /// Creates a handle for a state machine, which `machines` tracks while the handle lives.
+    pub(super) fn range_host(&self, machines: &TaskTracker) -> Arc<dyn RangeHost> {
+        Arc::new(HostHandle {
+            host: self.weak_self.clone(),
+            _machine: machines.token(),
+        })
+    }
+
     /// Acquires the child's range lock, which [`after_split`](Self::after_split) passes on to start
     /// the child, and stops any uninitialized replica of the child range. Returns false if the
     /// store has a newer replica of that range, which the child must not replace.

@@ -12,15 +12,13 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 use tokio_util::task::TaskTracker;
 
-use super::range_host::HostHandle;
 use super::{Host, RangeGuard};
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::snapshot::SnapshotHeader;
 use crate::fsm::state::RangeState;
-use crate::fsm::state_machine::RangeHost;
-use crate::lifecycle::subsume::SubsumeContext;
-use crate::lifecycle::{destroy, subsume};
+use crate::lifecycle::error::Error;
+use crate::lifecycle::subsume;
 use crate::replica::Replica;
 
 /// Timeout for asking another store whether a local replica's bounds are current.
@@ -41,15 +39,8 @@ impl Host {
         if let Some(running) = self.replica(range) {
             self.stop(&guard, &running).await;
         }
-        let host: Arc<dyn RangeHost> =
-            Arc::new(HostHandle::new(self.weak_self.clone(), &TaskTracker::new()));
-        let ctx = SubsumeContext {
-            engine: &self.ctx.engine,
-            log: &self.log,
-            local_state: &self.local_state,
-            store: self.ctx.store,
-        };
-        let state = subsume::prepare_subsume(ctx, host, commit_merge).await?;
+        let host = self.range_host(&TaskTracker::new());
+        let state = subsume::prepare_subsume(&self.db, host, commit_merge).await?;
         let replica = state.identity.replica;
         self.subsumed
             .insert(range, SubsumedReplica { replica, guard });
@@ -72,10 +63,9 @@ impl Host {
         replica: ReplicaId,
         guard: RangeGuard,
     ) {
-        let (engine, log, local_state) = (&self.ctx.engine, &self.log, &self.local_state);
         let destroy = async {
-            subsume::destroy_subsumed(engine, log, local_state, range, replica).await?;
-            Ok::<_, destroy::Error>(self.created.remove(replica).await?)
+            subsume::destroy_subsumed(&self.db, range, replica).await?;
+            Ok::<_, Error>(self.created.remove(replica).await?)
         };
         if let Err(error) = destroy.await {
             self.ctx.fatal.raise(format!(
@@ -119,8 +109,7 @@ impl Host {
             if let Some(running) = self.replica(range) {
                 self.stop(&guard, &running).await;
             }
-            let (replica, span) =
-                subsume::prepare_displace(&self.ctx.engine, &self.local_state, range).await?;
+            let (replica, span) = subsume::prepare_displace(&self.db, range).await?;
             tracing::info!(%range, %replica, "snapshot displaces replica of a merged range");
             self.subsumed
                 .insert(range, SubsumedReplica { replica, guard });

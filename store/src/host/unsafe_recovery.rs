@@ -18,9 +18,8 @@ use holdfast_raft::log;
 use openraft::LinearizerOption;
 use tokio_util::task::TaskTracker;
 
-use super::range_host::HostHandle;
 use super::{Host, RangeGuard};
-use crate::fsm::state_machine::RangeHost;
+use crate::lifecycle::error::Error;
 use crate::lifecycle::local_state::RecoveryIntent;
 use crate::lifecycle::unsafe_recovery;
 use crate::replica::Replica;
@@ -64,11 +63,6 @@ impl Host {
         revisions.fold(self.ctx.engine.gc_revision(), Revision::max)
     }
 
-    #[cfg(test)]
-    pub(crate) fn local_state_for_tests(&self) -> crate::lifecycle::local_state::LocalState {
-        self.local_state.clone()
-    }
-
     fn describe_survivor(
         &self,
         replica: &Replica,
@@ -98,7 +92,7 @@ impl Host {
     }
 
     fn log_end(&self, range: RangeId, replica: ReplicaId) -> Result<LogEnd, log::Error> {
-        let last = self.log.log_bounds(range, replica)?.last;
+        let last = self.db.log.log_bounds(range, replica)?.last;
         Ok(last.map_or(LogEnd::default(), |last| LogEnd {
             term: last.leader_id.term,
             index: last.index,
@@ -124,12 +118,10 @@ impl Host {
             return self.recreate_empty_range(range, order).await;
         }
 
-        if let Some(survivor) = self
-            .replica(range)
-            .filter(|running| running.id == order.from)
+        if let Some(survivor) = self.find(range, order.from)
             && has_quorum(&survivor).await
         {
-            return Err(rejected("the range still has a quorum".to_owned()));
+            return Err(rejected("the range still has a quorum"));
         }
 
         // The placement driver resends the step, so the successor may already be running.
@@ -160,14 +152,8 @@ impl Host {
             .log_end(range, order.from)
             .map_err(|error| self.log_failed(&error))?;
         if last != order.log_end {
-            let restarted = self
-                .start(
-                    &guard,
-                    range,
-                    order.from,
-                    self.embargo_until(range, order.from),
-                )
-                .await;
+            let embargo_until = self.embargo_until(range, order.from);
+            let restarted = self.start(&guard, range, order.from, embargo_until).await;
             restarted.map_err(|error| self.start_failed(range, &error))?;
             return Err(rejected(format!(
                 "the survivor's log advanced from {} to {last} since it was chosen: its Raft group \
@@ -183,12 +169,8 @@ impl Host {
             span: order.span,
         };
         let result = self.replace_survivor(&guard, range, intent).await;
-        result.map_err(|error| {
-            self.ctx
-                .fatal
-                .raise(format!("unsafe recovery of range {range} failed: {error}"));
-            StepError::Busy("the store has hit a fatal error".to_owned())
-        })
+        result
+            .map_err(|error| self.fail(format!("unsafe recovery of range {range} failed: {error}")))
     }
 
     /// Compacts all history before a user range continues without some of its writes, so that no
@@ -222,28 +204,18 @@ impl Host {
         guard: &RangeGuard,
         range: RangeId,
         intent: RecoveryIntent,
-    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    ) -> Result<(), Error> {
         let (from, to) = (intent.from, intent.to);
 
         // Record the intent before any change, so that a restart completes the recovery instead of
         // returning the survivor to its old group.
-        self.local_state
+        self.db
+            .local_state
             .begin_recovery(range, intent.clone())
             .await?;
 
-        let machines = TaskTracker::new();
-        let handle: Arc<dyn RangeHost> =
-            Arc::new(HostHandle::new(self.weak_self.clone(), &machines));
-        unsafe_recovery::replace_survivor(
-            &self.ctx.engine,
-            &self.log,
-            &self.local_state,
-            self.ctx.store,
-            handle,
-            range,
-            &intent,
-        )
-        .await?;
+        let host = self.range_host(&TaskTracker::new());
+        unsafe_recovery::replace_survivor(&self.db, host, range, &intent).await?;
         self.created.remove(from).await?;
 
         let successor = self.start(guard, range, to, None).await?;
@@ -277,13 +249,11 @@ async fn has_quorum(replica: &Replica) -> bool {
 fn validate_order(survivor: &Replica, order: &RecoverRequest) -> Result<(), StepError> {
     let Some(descriptor) = survivor.descriptor() else {
         return Err(rejected(
-            "the replica is still waiting for its first snapshot".to_owned(),
+            "the replica is still waiting for its first snapshot",
         ));
     };
     if survivor.lease() == LeaseState::Valid {
-        return Err(rejected(
-            "the replica is the leader and has a quorum".to_owned(),
-        ));
+        return Err(rejected("the replica is the leader and has a quorum"));
     }
     if !descriptor.span.overlaps(&order.span) {
         return Err(rejected(format!(
@@ -302,6 +272,6 @@ fn validate_order(survivor: &Replica, order: &RecoverRequest) -> Result<(), Step
     Ok(())
 }
 
-fn rejected(reason: String) -> StepError {
-    StepError::Rejected(reason)
+fn rejected(reason: impl Into<String>) -> StepError {
+    StepError::Rejected(reason.into())
 }

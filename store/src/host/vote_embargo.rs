@@ -94,7 +94,8 @@ impl Host {
                 replica.allow_elections();
             }
         }
-        if let Err(error) = save_lease_duration(&self.log, self.ctx.lease_config.duration).await {
+        if let Err(error) = save_lease_duration(&self.db.log, self.ctx.lease_config.duration).await
+        {
             self.log_failed(&error);
         }
     }

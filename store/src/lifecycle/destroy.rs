@@ -10,22 +10,16 @@
 //!
 //! Startup repeats the procedure for every intent it finds. The range row is deleted in the first
 //! chunk, so a partially deleted range is never opened. No other replica may claim the span until
-//! the intent is gone ([`LocalState::overlapping_intent`]).
-
-use std::io;
+//! the intent is gone (`LocalState::overlapping_intent`).
 
 use bytes::Bytes;
-use holdfast_common::env::blocking;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
-use holdfast_raft::log::LogEngine;
 
-use super::local_state;
-use super::local_state::LocalState;
-use crate::fsm::range_row::RangeRow;
-use crate::storage::corruption::Corruption;
+use super::databases::Databases;
+use super::error::Error;
 use crate::storage::engine::{Engine, EngineSnapshot, WriteBatch};
 use crate::storage::keys::Interval;
 use crate::storage::{engine, expiry_index, keys};
@@ -37,113 +31,64 @@ const CHUNK_ROWS: usize = 4096;
 /// how long an engine snapshot is held.
 const CHUNK_BYTES: usize = 4 << 20;
 
-/// Failure to destroy a replica. The process must exit; the next start resumes from the recorded
-/// intent.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The data engine failed.
-    #[error(transparent)]
-    Engine(#[from] engine::Error),
-    /// The Raft log engine failed.
-    #[error(transparent)]
-    Log(#[from] holdfast_raft::log::Error),
-    /// The store's local state could not be read or written.
-    #[error(transparent)]
-    LocalState(#[from] local_state::Error),
-    /// The range row cannot be decoded.
-    #[error(transparent)]
-    Corrupt(#[from] Corruption),
-}
-
-impl Error {
-    /// Returns true if the error indicates on-disk corruption.
-    pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::Engine(error) => error.is_corruption(),
-            Self::Log(error) => error.is_corruption(),
-            Self::LocalState(error) => error.is_corruption(),
-            Self::Corrupt(_) => true,
-        }
-    }
-}
-
-impl From<Error> for io::Error {
-    fn from(error: Error) -> Self {
-        io::Error::other(error)
-    }
-}
-
 /// Destroys a replica whose Raft group has been shut down. If the replica never existed on this
 /// store, only writes its tombstone. Idempotent.
-pub async fn destroy(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
+pub(crate) async fn destroy(
+    db: &Databases,
     range: RangeId,
     replica: ReplicaId,
 ) -> Result<(), Error> {
-    let span = match engine.snapshot().await?.get(&keys::range_row(range))? {
-        Some(encoded) => Some(RangeRow::decode(encoded)?)
-            .filter(|row| row.replica == replica)
-            .map(|row| row.span),
-        None => None,
-    };
+    let row = db.range_row(range).await?;
+    let span = row.filter(|row| row.replica == replica).map(|row| row.span);
 
     // The intent stores the span, because the range row is the first to be deleted.
-    local_state
+    db.local_state
         .begin_destroy(range, replica, span.clone())
         .await?;
     failpoint::reached(CrashPoint::DestroyStarted);
-    finish_destroy(engine, log, local_state, range, replica, span).await
+    finish_destroy(db, range, replica, span).await
 }
 
 /// Completes destructions that a crash interrupted. Call at startup, before any replica runs.
-pub async fn resume(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
-) -> Result<(), Error> {
-    for (range, replica, span) in local_state.destroy_intents() {
+pub(crate) async fn resume(db: &Databases) -> Result<(), Error> {
+    for (range, replica, span) in db.local_state.destroy_intents() {
         tracing::info!(%range, %replica, "resuming interrupted replica destruction");
-        finish_destroy(engine, log, local_state, range, replica, span).await?;
+        finish_destroy(db, range, replica, span).await?;
     }
     Ok(())
 }
 
 async fn finish_destroy(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
+    db: &Databases,
     range: RangeId,
     replica: ReplicaId,
     span: Option<Span>,
 ) -> Result<(), Error> {
     if let Some(span) = span {
-        delete_interval(engine, keys::range_row_interval(range)).await?;
-        delete_interval(engine, keys::all_outcomes(range)).await?;
+        delete_interval(&db.engine, keys::range_row_interval(range)).await?;
+        delete_interval(&db.engine, keys::all_outcomes(range)).await?;
         // The engine deletes the index entry of each undo row with it.
         for interval in keys::SPAN_INTERVALS.map(|rows| rows(&span)) {
-            delete_interval(engine, interval).await?;
+            delete_interval(&db.engine, interval).await?;
         }
         // Make the deletions durable before dropping the log: a replica must never have rows
         // without a log.
-        engine.persist().await?;
+        db.engine.persist().await?;
     }
     failpoint::reached(CrashPoint::RowsDeleted);
 
-    log.drop_group(range, replica).await?;
+    db.log.drop_group(range, replica).await?;
     failpoint::reached(CrashPoint::LogDeleted);
-    Ok(local_state.finish_destroy(range, replica).await?)
+    db.local_state.finish_destroy(range, replica).await
 }
 
 async fn delete_interval(engine: &Engine, mut interval: Interval) -> Result<(), engine::Error> {
     loop {
         engine.admit().await;
-        let (view, remaining) = (engine.snapshot().await?, interval.clone());
-        // Scan on a blocking thread: this reads SSTs, and all other ranges share the current
-        // thread.
-        let result = blocking::run(move || next_delete_batch(&view, &remaining)).await;
-        let batch = result.unwrap_or(Err(engine::Error::Closed))?;
+        let remaining = interval.clone();
+        let batch = engine
+            .read(move |view| next_delete_batch(view, &remaining))
+            .await?;
         let Some(last) = batch.rows().last() else {
             return Ok(());
         };

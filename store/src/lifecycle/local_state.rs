@@ -10,16 +10,16 @@
 //! | `recovering/` range ID (8 bytes, big endian) | version u8 = 1, from and to u64, epoch u64 + u64, start and end (u16 + bytes) |
 
 use std::collections::{BTreeMap, HashSet};
-use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Epoch;
-use holdfast_raft::log::{self, LocalWrite, LogEngine};
+use holdfast_raft::log::{LocalWrite, LogEngine};
 use parking_lot::RwLock;
 
+use super::error::Error;
 use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
 use crate::storage::corruption::Corruption;
 
@@ -29,40 +29,10 @@ const SUBSUMING: &[u8] = b"takeover/";
 const RECOVERING: &[u8] = b"recovering/";
 const VERSION: u8 = 1;
 
-/// Failure to read or write a local record.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The Raft log engine failed. The process must exit.
-    #[error(transparent)]
-    Log(#[from] log::Error),
-    /// A record cannot be decoded.
-    #[error(transparent)]
-    Corrupt(#[from] Corruption),
-}
-
-impl Error {
-    /// Returns true if the error indicates on-disk corruption.
-    pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::Log(error) => error.is_corruption(),
-            Self::Corrupt(_) => true,
-        }
-    }
-}
-
-impl From<Error> for io::Error {
-    fn from(error: Error) -> Self {
-        match error {
-            Error::Log(error) => io::Error::other(error),
-            Error::Corrupt(corruption) => corruption.into(),
-        }
-    }
-}
-
 /// Intent to replace a surviving replica with a new sole voter that inherits its data; see [unsafe
 /// recovery](crate::lifecycle::unsafe_recovery).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecoveryIntent {
+pub(crate) struct RecoveryIntent {
     /// The surviving replica, which is tombstoned.
     pub from: ReplicaId,
     /// The replica that replaces it.
@@ -75,11 +45,9 @@ pub struct RecoveryIntent {
 
 /// The store's tombstones and intents. Cheap to clone.
 #[derive(Clone)]
-pub struct LocalState(Arc<Inner>);
-
-struct Inner {
+pub(crate) struct LocalState {
     log: LogEngine,
-    records: RwLock<LocalRecords>,
+    records: Arc<RwLock<LocalRecords>>,
 }
 
 /// In-memory copy of the records, kept because applying a split consults them.
@@ -93,59 +61,42 @@ struct LocalRecords {
 
 impl LocalState {
     /// Loads the records from the Raft log engine.
-    pub fn open(log: LogEngine) -> Result<Self, Error> {
+    pub(crate) fn open(log: LogEngine) -> Result<Self, Error> {
         let mut records = LocalRecords::default();
         for (key, _) in log.local_scan(TOMBSTONE)? {
-            let mut reader = Reader::new(key.slice(TOMBSTONE.len()..), "tombstone");
-            records.tombstones.insert(ReplicaId(read_id(&mut reader)?));
-            reader.finish()?;
+            let [replica] = decode_key(&key, TOMBSTONE, "tombstone")?;
+            records.tombstones.insert(ReplicaId(replica));
         }
 
         for (key, value) in log.local_scan(DESTROYING)? {
-            let mut reader = Reader::new(key.slice(DESTROYING.len()..), "destroy intent");
-            let (range, replica) = (
-                RangeId(read_id(&mut reader)?),
-                ReplicaId(read_id(&mut reader)?),
-            );
-            reader.finish()?;
-            records
-                .destroying
-                .insert((range, replica), decode_destroy_intent(value)?);
+            let [range, replica] = decode_key(&key, DESTROYING, "destroy intent")?;
+            let id = (RangeId(range), ReplicaId(replica));
+            records.destroying.insert(id, decode_destroy_intent(value)?);
         }
 
         for (key, _) in log.local_scan(SUBSUMING)? {
-            let mut reader = Reader::new(key.slice(SUBSUMING.len()..), "subsume intent");
-            let (range, replica) = (
-                RangeId(read_id(&mut reader)?),
-                ReplicaId(read_id(&mut reader)?),
-            );
-            reader.finish()?;
-            records.subsuming.insert(replica, range);
+            let [range, replica] = decode_key(&key, SUBSUMING, "subsume intent")?;
+            records.subsuming.insert(ReplicaId(replica), RangeId(range));
         }
 
         for (key, value) in log.local_scan(RECOVERING)? {
-            let mut reader = Reader::new(key.slice(RECOVERING.len()..), "recovery intent");
-            let range = RangeId(read_id(&mut reader)?);
-            reader.finish()?;
-            records
-                .recovering
-                .insert(range, decode_recovery_intent(value)?);
+            let [range] = decode_key(&key, RECOVERING, "recovery intent")?;
+            let intent = decode_recovery_intent(value)?;
+            records.recovering.insert(RangeId(range), intent);
         }
 
-        Ok(Self(Arc::new(Inner {
-            log,
-            records: RwLock::new(records),
-        })))
+        let records = Arc::new(RwLock::new(records));
+        Ok(Self { log, records })
     }
 
     /// Returns true if the replica was destroyed on this store and must never be recreated.
-    pub fn is_tombstoned(&self, replica: ReplicaId) -> bool {
-        self.0.records.read().tombstones.contains(&replica)
+    pub(crate) fn is_tombstoned(&self, replica: ReplicaId) -> bool {
+        self.records.read().tombstones.contains(&replica)
     }
 
     /// Returns a range whose unfinished destruction or unsafe recovery overlaps `span`, if any.
-    pub fn overlapping_intent(&self, span: &Span) -> Option<RangeId> {
-        let records = self.0.records.read();
+    pub(crate) fn overlapping_intent(&self, span: &Span) -> Option<RangeId> {
+        let records = self.records.read();
         let mut destroying = records.destroying.iter();
         let destroyed = destroying
             .find(|(_, held)| held.as_ref().is_some_and(|held| held.overlaps(span)))
@@ -159,8 +110,8 @@ impl LocalState {
     }
 
     /// Returns the replicas whose destruction is unfinished, with the spans they held.
-    pub fn destroy_intents(&self) -> Vec<(RangeId, ReplicaId, Option<Span>)> {
-        let records = self.0.records.read();
+    pub(crate) fn destroy_intents(&self) -> Vec<(RangeId, ReplicaId, Option<Span>)> {
+        let records = self.records.read();
         records
             .destroying
             .iter()
@@ -169,13 +120,13 @@ impl LocalState {
     }
 
     /// Returns true if the replica is being subsumed on this store. Its Raft group has stopped.
-    pub fn is_subsumed(&self, replica: ReplicaId) -> bool {
-        self.0.records.read().subsuming.contains_key(&replica)
+    pub(crate) fn is_subsumed(&self, replica: ReplicaId) -> bool {
+        self.records.read().subsuming.contains_key(&replica)
     }
 
     /// Returns the replicas whose subsumption is unfinished.
-    pub fn subsume_intents(&self) -> Vec<(RangeId, ReplicaId)> {
-        let records = self.0.records.read();
+    pub(crate) fn subsume_intents(&self) -> Vec<(RangeId, ReplicaId)> {
+        let records = self.records.read();
         let intents = records.subsuming.iter();
         intents.map(|(replica, range)| (*range, *replica)).collect()
     }
@@ -186,12 +137,12 @@ impl LocalState {
         range: RangeId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
-        self.0.records.write().subsuming.insert(replica, range);
+        self.records.write().subsuming.insert(replica, range);
         let intent = LocalWrite::Put(
-            subsuming_key(range, replica),
+            replica_key(SUBSUMING, range, replica),
             Bytes::from_static(&[VERSION]),
         );
-        Ok(self.0.log.local_commit(vec![intent]).await?)
+        Ok(self.log.local_commit(vec![intent]).await?)
     }
 
     /// Durably deletes the subsume intent, after the replica was tombstoned or the merge turned out
@@ -201,12 +152,9 @@ impl LocalState {
         range: RangeId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
-        let key = subsuming_key(range, replica);
-        self.0
-            .log
-            .local_commit(vec![LocalWrite::Delete(key)])
-            .await?;
-        self.0.records.write().subsuming.remove(&replica);
+        let key = replica_key(SUBSUMING, range, replica);
+        self.log.local_commit(vec![LocalWrite::Delete(key)]).await?;
+        self.records.write().subsuming.remove(&replica);
         Ok(())
     }
 
@@ -227,16 +175,16 @@ impl LocalState {
         }
         let writes = vec![
             LocalWrite::Put(tombstone_key(replica), tombstone(range)),
-            LocalWrite::Put(destroying_key(range, replica), intent.freeze()),
+            LocalWrite::Put(replica_key(DESTROYING, range, replica), intent.freeze()),
         ];
         // Update memory before the disk, never after, so that the replica cannot be recreated while
         // its tombstone is being written.
         {
-            let mut records = self.0.records.write();
+            let mut records = self.records.write();
             records.tombstones.insert(replica);
             records.destroying.insert((range, replica), span);
         }
-        Ok(self.0.log.local_commit(writes).await?)
+        Ok(self.log.local_commit(writes).await?)
     }
 
     /// Durably deletes the destroy intent. Only the replica's tombstone remains.
@@ -245,17 +193,18 @@ impl LocalState {
         range: RangeId,
         replica: ReplicaId,
     ) -> Result<(), Error> {
-        self.0
-            .log
-            .local_commit(vec![LocalWrite::Delete(destroying_key(range, replica))])
+        self.log
+            .local_commit(vec![LocalWrite::Delete(replica_key(
+                DESTROYING, range, replica,
+            ))])
             .await?;
-        self.0.records.write().destroying.remove(&(range, replica));
+        self.records.write().destroying.remove(&(range, replica));
         Ok(())
     }
 
     /// Returns the ranges whose unsafe recovery may be unfinished.
     pub(crate) fn recovery_intents(&self) -> Vec<(RangeId, RecoveryIntent)> {
-        let records = self.0.records.read();
+        let records = self.records.read();
         records
             .recovering
             .iter()
@@ -284,20 +233,19 @@ impl LocalState {
             LocalWrite::Put(recovering_key(range), value.freeze()),
         ];
         {
-            let mut records = self.0.records.write();
+            let mut records = self.records.write();
             records.tombstones.insert(intent.from);
             records.recovering.insert(range, intent);
         }
-        Ok(self.0.log.local_commit(writes).await?)
+        Ok(self.log.local_commit(writes).await?)
     }
 
     /// Durably deletes the recovery intent, after the replica has been replaced.
     pub(crate) async fn finish_recovery(&self, range: RangeId) -> Result<(), Error> {
-        self.0
-            .log
+        self.log
             .local_commit(vec![LocalWrite::Delete(recovering_key(range))])
             .await?;
-        self.0.records.write().recovering.remove(&range);
+        self.records.write().recovering.remove(&range);
         Ok(())
     }
 }
@@ -317,22 +265,24 @@ fn tombstone_key(replica: ReplicaId) -> Bytes {
     [TOMBSTONE, &replica.0.to_be_bytes()].concat().into()
 }
 
-fn destroying_key(range: RangeId, replica: ReplicaId) -> Bytes {
-    replica_key(DESTROYING, range, replica)
-}
-
-fn subsuming_key(range: RangeId, replica: ReplicaId) -> Bytes {
-    replica_key(SUBSUMING, range, replica)
-}
-
 fn replica_key(prefix: &[u8], range: RangeId, replica: ReplicaId) -> Bytes {
     [prefix, &range.0.to_be_bytes(), &replica.0.to_be_bytes()]
         .concat()
         .into()
 }
 
-fn read_id(reader: &mut Reader) -> Result<u64, Corruption> {
-    Ok(reader.u64()?.swap_bytes())
+/// Returns the big-endian IDs that follow `prefix` in the key of an `object`.
+fn decode_key<const N: usize>(
+    key: &Bytes,
+    prefix: &[u8],
+    object: &'static str,
+) -> Result<[u64; N], Corruption> {
+    let (mut reader, mut ids) = (Reader::new(key.slice(prefix.len()..), object), [0; N]);
+    for id in &mut ids {
+        *id = reader.u64()?.swap_bytes();
+    }
+    reader.finish()?;
+    Ok(ids)
 }
 
 pub(crate) fn decode_destroy_intent(value: Bytes) -> Result<Option<Span>, Corruption> {
@@ -343,13 +293,9 @@ pub(crate) fn decode_destroy_intent(value: Bytes) -> Result<Option<Span>, Corrup
             "unsupported version {version} or span flag {has_span}"
         )));
     }
-    if has_span == 0 {
-        reader.finish()?;
-        return Ok(None);
-    }
-    let span = reader.span()?;
+    let span = (has_span == 1).then(|| reader.span()).transpose()?;
     reader.finish()?;
-    Ok(Some(span))
+    Ok(span)
 }
 
 pub(crate) fn decode_recovery_intent(value: Bytes) -> Result<RecoveryIntent, Corruption> {

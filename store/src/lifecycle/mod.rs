@@ -2,8 +2,10 @@
 //! and unsafe recovery.
 
 pub(crate) mod created_replicas;
-pub mod destroy;
-pub mod local_state;
-pub mod startup;
+pub(crate) mod databases;
+pub(crate) mod destroy;
+pub(crate) mod error;
+pub(crate) mod local_state;
+pub(crate) mod startup;
 pub(crate) mod subsume;
-pub mod unsafe_recovery;
+pub(crate) mod unsafe_recovery;

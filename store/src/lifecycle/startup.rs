@@ -7,76 +7,21 @@
 
 use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
-use holdfast_raft::log::{LogBounds, LogEngine};
+use holdfast_raft::log::LogBounds;
 use holdfast_raft::types::LogId;
 
-use super::local_state::LocalState;
-use super::{destroy, local_state, subsume};
+use super::databases::Databases;
+use super::error::Error;
+use super::{destroy, subsume};
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state_machine::initial_log_id;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::Engine;
-use crate::storage::{engine, keys};
-
-/// Reason that a store must not start from its on-disk state.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The data lacks entries that were already purged from the Raft log.
-    #[error(
-        "range {range} (replica {replica}) has applied index {applied}, but its Raft log is purged \
-         through index {purged}: the data engine lost synced writes; move the data directory aside \
-         and start with an empty one to rejoin as a new store and rebuild the replicas from their \
-         peers"
-    )]
-    DataBehindLog {
-        /// ID of the range.
-        range: RangeId,
-        /// ID of the replica.
-        replica: ReplicaId,
-        /// Index of the last applied entry, or 0 if there is none.
-        applied: u64,
-        /// Index of the last purged entry.
-        purged: u64,
-    },
-    /// Two ranges claim the same keys.
-    #[error(
-        "ranges {0} and {1} overlap in the data engine: move the data directory aside and start \
-         with an empty one"
-    )]
-    Overlap(RangeId, RangeId),
-    /// A row cannot be decoded.
-    #[error(transparent)]
-    Corrupt(#[from] Corruption),
-    /// The data engine failed.
-    #[error(transparent)]
-    Engine(#[from] engine::Error),
-    /// The Raft log engine failed.
-    #[error(transparent)]
-    Log(#[from] holdfast_raft::log::Error),
-    /// The store's local state could not be read or written.
-    #[error(transparent)]
-    LocalState(#[from] local_state::Error),
-    /// An interrupted replica destruction could not be completed.
-    #[error(transparent)]
-    Destroy(#[from] destroy::Error),
-}
-
-impl Error {
-    /// Returns true if the error indicates on-disk corruption.
-    pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::DataBehindLog { .. } | Self::Overlap(..) | Self::Corrupt(_) => true,
-            Self::Engine(error) => error.is_corruption(),
-            Self::Log(error) => error.is_corruption(),
-            Self::LocalState(error) => error.is_corruption(),
-            Self::Destroy(error) => error.is_corruption(),
-        }
-    }
-}
+use crate::storage::keys;
 
 /// An initialized replica found on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StoredReplica {
+pub(crate) struct StoredReplica {
     /// ID of the range.
     pub range: RangeId,
     /// ID of the replica.
@@ -89,7 +34,7 @@ pub struct StoredReplica {
 
 /// The replicas found on disk at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LocalReplicas {
+pub(crate) struct LocalReplicas {
     /// Replicas to start that have data, ordered by range ID.
     pub initialized: Vec<StoredReplica>,
     /// Replicas to start that have a vote or a log but are still waiting for their first snapshot.
@@ -100,47 +45,33 @@ pub struct LocalReplicas {
 }
 
 /// Completes operations that a crash interrupted, and lists the local replicas.
-pub async fn recover(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
-) -> Result<LocalReplicas, Error> {
+pub(crate) async fn recover(db: &Databases) -> Result<LocalReplicas, Error> {
     // Finish deletions first: the checks below would take a partly deleted replica for corruption.
-    destroy::resume(engine, log, local_state).await?;
-    subsume::resume(engine, log, local_state).await?;
+    destroy::resume(db).await?;
+    subsume::resume(db).await?;
 
     let mut replicas = LocalReplicas {
-        initialized: load_range_rows(engine).await?,
+        initialized: load_range_rows(&db.engine).await?,
         ..LocalReplicas::default()
     };
     for index in (0..replicas.initialized.len()).rev() {
         let StoredReplica { range, replica, .. } = replicas.initialized[index];
-        if local_state.is_tombstoned(replica) {
+        if db.local_state.is_tombstoned(replica) {
             // Its rows had been deleted, but a corrupt WAL brought them back.
-            destroy::destroy(engine, log, local_state, range, replica).await?;
+            destroy::destroy(db, range, replica).await?;
             replicas.initialized.remove(index);
         }
     }
 
     check_no_overlap(&replicas.initialized)?;
-    for StoredReplica {
-        range,
-        replica,
-        applied,
-        ..
-    } in &replicas.initialized
-    {
-        check_log_covers_data(
-            *range,
-            *replica,
-            *applied,
-            log.log_bounds(*range, *replica)?,
-        )?;
+    for stored in &replicas.initialized {
+        let bounds = db.log.log_bounds(stored.range, stored.replica)?;
+        check_log_covers_data(stored.range, stored.replica, stored.applied, bounds)?;
     }
 
     // A log without data is valid only if no entry was purged from it.
-    for (range, replica) in log.groups()? {
-        if local_state.is_tombstoned(replica)
+    for (range, replica) in db.log.groups()? {
+        if db.local_state.is_tombstoned(replica)
             || replicas
                 .initialized
                 .iter()
@@ -148,7 +79,7 @@ pub async fn recover(
         {
             continue;
         }
-        match log.log_bounds(range, replica)?.purged {
+        match db.log.log_bounds(range, replica)?.purged {
             None => replicas.uninitialized.push((range, replica)),
             Some(purged) if purged == initial_log_id() => {
                 replicas.pending_split.push((range, replica))
@@ -172,17 +103,12 @@ async fn load_range_rows(engine: &Engine) -> Result<Vec<StoredReplica>, Error> {
         let (key, value) = row?;
         let range = keys::decode_range_row_key(&key)
             .ok_or_else(|| Corruption::new("range row", "invalid key"))?;
-        let RangeRow {
-            replica,
-            applied,
-            span,
-            ..
-        } = RangeRow::decode(value)?;
+        let row = RangeRow::decode(value)?;
         Ok(StoredReplica {
             range,
-            replica,
-            applied,
-            span,
+            replica: row.replica,
+            applied: row.applied,
+            span: row.span,
         })
     });
     rows.collect()
@@ -229,7 +155,7 @@ mod tests {
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Key;
     use holdfast_common::types::range::{Descriptor, Epoch};
-    use holdfast_raft::log::LogOptions;
+    use holdfast_raft::log::{LogEngine, LogOptions};
     use holdfast_raft::types::{StoredMembership, Vote};
     use openraft::storage::RaftLogStorage;
     use tempfile::TempDir;
@@ -241,9 +167,7 @@ mod tests {
     use crate::tests::kill::crash_image;
 
     struct TestStorage {
-        engine: Engine,
-        log: LogEngine,
-        local_state: LocalState,
+        db: Databases,
         dir: TempDir,
     }
 
@@ -255,23 +179,18 @@ mod tests {
         fn open(dir: TempDir) -> Self {
             let engine = Engine::open(&dir.path().join("data"), Options::default()).unwrap();
             let log = LogEngine::open(&dir.path().join("raft"), LogOptions::default()).unwrap();
-            let local_state = LocalState::open(log.clone()).unwrap();
-            Self {
-                engine,
-                log,
-                local_state,
-                dir,
-            }
+            let db = Databases::load(StoreId(1), engine, log).unwrap();
+            Self { db, dir }
         }
 
         /// Reopens a copy of the directory, as if the process had been killed.
         async fn restart_after_kill(&self) -> Self {
-            drop(self.engine.snapshot().await.unwrap());
+            drop(self.db.engine.snapshot().await.unwrap());
             Self::open(crash_image(self.dir.path()))
         }
 
         async fn recover(&self) -> Result<LocalReplicas, Error> {
-            recover(&self.engine, &self.log, &self.local_state).await
+            recover(&self.db).await
         }
 
         /// Writes a range row and one record per key.
@@ -297,11 +216,14 @@ mod tests {
                     Bytes::from_static(b"v"),
                 );
             }
-            self.engine.write(batch);
+            self.db.engine.write(batch);
         }
 
         async fn save_vote(&self, range: u64, replica: u64, origin: Option<LogId>) {
-            let mut group = self.log.group(RangeId(range), ReplicaId(replica), origin);
+            let mut group = self
+                .db
+                .log
+                .group(RangeId(range), ReplicaId(replica), origin);
             group
                 .save_vote(&Vote::new(3, ReplicaId(replica)))
                 .await
@@ -310,19 +232,13 @@ mod tests {
 
         /// Destroys a replica of range 5.
         async fn destroy(&self, replica: ReplicaId) {
-            let result = destroy::destroy(
-                &self.engine,
-                &self.log,
-                &self.local_state,
-                RangeId(5),
-                replica,
-            )
-            .await;
+            let result = destroy::destroy(&self.db, RangeId(5), replica).await;
             result.unwrap();
         }
 
         async fn row_count(&self) -> usize {
-            self.engine
+            self.db
+                .engine
                 .snapshot()
                 .await
                 .unwrap()
@@ -383,7 +299,7 @@ mod tests {
     async fn data_behind_purged_log_is_rejected() {
         let storage = TestStorage::new();
         storage.write_range(5, Span::everything(), 7, &[]);
-        let mut group = storage.log.group(RangeId(5), replica_of(5), None);
+        let mut group = storage.db.log.group(RangeId(5), replica_of(5), None);
         group.purge(LogId::new_term_index(1, 7)).await.unwrap();
         storage.save_vote(5, 105, None).await;
         storage.recover().await.unwrap();
@@ -406,7 +322,7 @@ mod tests {
     #[tokio::test]
     async fn purged_log_without_data_is_rejected() {
         let storage = TestStorage::new();
-        let mut group = storage.log.group(RangeId(5), replica_of(5), None);
+        let mut group = storage.db.log.group(RangeId(5), replica_of(5), None);
         group.purge(LogId::new_term_index(1, 7)).await.unwrap();
         storage.save_vote(5, 105, None).await;
         assert!(matches!(
@@ -449,14 +365,14 @@ mod tests {
             4,
             "only the neighbor's rows remain"
         );
-        assert!(storage.local_state.is_tombstoned(replica_of(5)));
-        assert_eq!(storage.local_state.destroy_intents(), []);
-        assert_eq!(storage.local_state.overlapping_intent(&left), None);
+        assert!(storage.db.local_state.is_tombstoned(replica_of(5)));
+        assert_eq!(storage.db.local_state.destroy_intents(), []);
+        assert_eq!(storage.db.local_state.overlapping_intent(&left), None);
 
         let restarted = storage.restart_after_kill().await;
         assert!(
-            restarted.local_state.is_tombstoned(replica_of(5))
-                && !restarted.local_state.is_tombstoned(replica_of(6))
+            restarted.db.local_state.is_tombstoned(replica_of(5))
+                && !restarted.db.local_state.is_tombstoned(replica_of(6))
         );
         let replicas = restarted.recover().await.unwrap();
         assert_eq!(
@@ -479,6 +395,7 @@ mod tests {
             storage
                 .restart_after_kill()
                 .await
+                .db
                 .local_state
                 .is_tombstoned(ReplicaId(999))
         );
@@ -494,6 +411,7 @@ mod tests {
             storage.write_range(6, right, 7, &["x"]);
             storage.save_vote(5, 105, None).await;
             storage
+                .db
                 .local_state
                 .begin_destroy(RangeId(5), replica_of(5), Some(left.clone()))
                 .await
@@ -501,15 +419,16 @@ mod tests {
             if crash_point >= 1 {
                 let mut batch = WriteBatch::default();
                 batch.delete(Bytes::copy_from_slice(&keys::range_row(RangeId(5))));
-                storage.engine.write(batch);
+                storage.db.engine.write(batch);
             }
             if crash_point >= 2 {
                 let mut batch = WriteBatch::default();
                 batch.delete(Bytes::copy_from_slice(keys::RecordKey::new(b"a").as_ref()));
-                storage.engine.write(batch);
+                storage.db.engine.write(batch);
             }
             if crash_point >= 3 {
                 storage
+                    .db
                     .log
                     .drop_group(RangeId(5), replica_of(5))
                     .await
@@ -517,7 +436,7 @@ mod tests {
             }
             let restarted = storage.restart_after_kill().await;
             assert_eq!(
-                restarted.local_state.overlapping_intent(&left),
+                restarted.db.local_state.overlapping_intent(&left),
                 Some(RangeId(5)),
                 "crash point {crash_point}"
             );
@@ -535,11 +454,12 @@ mod tests {
                 (vec![], vec![])
             );
             assert_eq!(restarted.row_count().await, 3, "crash point {crash_point}");
-            assert_eq!(restarted.local_state.destroy_intents(), []);
+            assert_eq!(restarted.db.local_state.destroy_intents(), []);
             assert!(
                 restarted
                     .restart_after_kill()
                     .await
+                    .db
                     .local_state
                     .is_tombstoned(replica_of(5))
             );
@@ -565,8 +485,9 @@ mod tests {
         storage.write_range(5, left, 7, &["a"]);
         storage.write_range(6, right, 9, &["x"]);
         storage.save_vote(6, 106, Some(initial_log_id())).await;
-        storage.engine.persist().await.unwrap();
+        storage.db.engine.persist().await.unwrap();
         storage
+            .db
             .local_state
             .begin_subsume(RangeId(6), replica_of(6))
             .await
@@ -579,11 +500,12 @@ mod tests {
             ] {
                 batch.delete(Bytes::copy_from_slice(key));
             }
-            storage.engine.write(batch);
+            storage.db.engine.write(batch);
             storage.write_range(5, Span::everything(), 8, &[]);
         }
         if tombstone {
             let result = storage
+                .db
                 .local_state
                 .begin_destroy(RangeId(6), replica_of(6), None)
                 .await;
@@ -602,8 +524,8 @@ mod tests {
             .map(|stored| stored.range)
             .collect();
         assert_eq!(ranges, [RangeId(5), RangeId(6)]);
-        assert_eq!(restarted.local_state.subsume_intents(), []);
-        assert!(!restarted.local_state.is_tombstoned(replica_of(6)));
+        assert_eq!(restarted.db.local_state.subsume_intents(), []);
+        assert!(!restarted.db.local_state.is_tombstoned(replica_of(6)));
     }
 
     #[tokio::test]
@@ -621,11 +543,12 @@ mod tests {
                 (replicas.uninitialized, replicas.pending_split),
                 (vec![], vec![])
             );
-            assert_eq!(restarted.local_state.subsume_intents(), []);
+            assert_eq!(restarted.db.local_state.subsume_intents(), []);
             assert!(
                 restarted
                     .restart_after_kill()
                     .await
+                    .db
                     .local_state
                     .is_tombstoned(replica_of(6))
             );

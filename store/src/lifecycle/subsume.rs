@@ -17,26 +17,15 @@ use std::sync::Arc;
 
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
-use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::Span;
-use holdfast_raft::log::LogEngine;
 
+use super::databases::Databases;
 use super::destroy;
-use super::local_state::LocalState;
+use super::error::Error;
 use crate::fsm::command::CommitMerge;
-use crate::fsm::range_row::RangeRow;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
 use crate::fsm::state_machine::{RangeHost, RangeStateMachine};
-use crate::storage::engine::Engine;
-use crate::storage::keys;
-
-/// The storage that holds the source replica.
-pub(crate) struct SubsumeContext<'a> {
-    pub engine: &'a Engine,
-    pub log: &'a LogEngine,
-    pub local_state: &'a LocalState,
-    pub store: StoreId,
-}
 
 /// Replays the source replica's log up to the freeze and records the subsume intent. The source's
 /// Raft group must be shut down.
@@ -45,28 +34,28 @@ pub(crate) struct SubsumeContext<'a> {
 /// Fails if the source has no data on this store or its log ends before the freeze. Either
 /// indicates a bug.
 pub(crate) async fn prepare_subsume(
-    ctx: SubsumeContext<'_>,
+    db: &Databases,
     host: Arc<dyn RangeHost>,
     commit_merge: &CommitMerge,
 ) -> io::Result<RangeState> {
     let range = commit_merge.source;
-    let row = ctx.engine.snapshot().await?.get(&keys::range_row(range))?;
+
     let missing = || no_data(range);
-    let replica = RangeRow::decode(row.ok_or_else(missing)?)?.replica;
+    let replica = db.range_row(range).await?.ok_or_else(missing)?.replica;
     let identity = ReplicaIdentity {
         range,
         replica,
-        store: ctx.store,
+        store: db.store,
     };
 
     // Opening syncs the applied state. From here on, a missing range row means that the source was
     // subsumed.
-    let machine = RangeStateMachine::open(identity, ctx.engine.clone(), host).await;
+    let machine = RangeStateMachine::open(identity, db.engine.clone(), host).await;
     let mut machine = machine.map_err(io::Error::other)?;
-    let mut log = ctx.log.group(range, replica, None);
+    let mut log = db.log.group(range, replica, None);
     machine.replay(&mut log, commit_merge.freeze_index).await?;
     let state = machine.into_state().ok_or_else(missing)?;
-    ctx.local_state.begin_subsume(range, replica).await?;
+    db.local_state.begin_subsume(range, replica).await?;
     failpoint::reached(CrashPoint::MergeCleanupStarted);
     Ok(state)
 }
@@ -77,15 +66,13 @@ pub(crate) async fn prepare_subsume(
 /// # Errors
 /// Fails if a database fails or the range has no data on this store.
 pub(crate) async fn prepare_displace(
-    engine: &Engine,
-    local_state: &LocalState,
+    db: &Databases,
     range: RangeId,
 ) -> io::Result<(ReplicaId, Span)> {
     // After this sync, a missing range row means that the snapshot was installed.
-    engine.persist().await?;
-    let row = engine.snapshot().await?.get(&keys::range_row(range))?;
-    let row = RangeRow::decode(row.ok_or_else(|| no_data(range))?)?;
-    local_state.begin_subsume(range, row.replica).await?;
+    db.engine.persist().await?;
+    let row = db.range_row(range).await?.ok_or_else(|| no_data(range))?;
+    db.local_state.begin_subsume(range, row.replica).await?;
     failpoint::reached(CrashPoint::MergeCleanupStarted);
     Ok((row.replica, row.span))
 }
@@ -101,36 +88,29 @@ fn no_data(range: RangeId) -> io::Error {
 /// # Errors
 /// On failure the process must exit; the next start resumes from the recorded intent.
 pub(crate) async fn destroy_subsumed(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
+    db: &Databases,
     range: RangeId,
     replica: ReplicaId,
-) -> Result<(), destroy::Error> {
+) -> Result<(), Error> {
     // The merge must be durable first. If a crash undid it, the target would need the source again.
-    engine.persist().await?;
+    db.engine.persist().await?;
     failpoint::reached(CrashPoint::MergeSourceDestroying);
-    destroy::destroy(engine, log, local_state, range, replica).await?;
-    Ok(local_state.finish_subsume(range, replica).await?)
+    destroy::destroy(db, range, replica).await?;
+    db.local_state.finish_subsume(range, replica).await
 }
 
 /// Completes subsumptions that a crash interrupted. Call at startup, before any replica runs.
 ///
 /// If the merge batch was lost, the source still has its range row, so it is started and subsumed
 /// again. Otherwise only its log is left to delete.
-pub(crate) async fn resume(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
-) -> Result<(), destroy::Error> {
-    for (range, replica) in local_state.subsume_intents() {
-        let row = engine.snapshot().await?.get(&keys::range_row(range))?;
-        let row = row.map(RangeRow::decode).transpose()?;
+pub(crate) async fn resume(db: &Databases) -> Result<(), Error> {
+    for (range, replica) in db.local_state.subsume_intents() {
+        let row = db.range_row(range).await?;
         if row.is_none_or(|row| row.replica != replica) {
             tracing::info!(%range, %replica, "destroying subsumed replica after restart");
-            destroy::destroy(engine, log, local_state, range, replica).await?;
+            destroy::destroy(db, range, replica).await?;
         }
-        local_state.finish_subsume(range, replica).await?;
+        db.local_state.finish_subsume(range, replica).await?;
     }
     Ok(())
 }

@@ -20,69 +20,31 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, stream};
-use holdfast_common::env::{blocking, clock};
+use holdfast_common::env::clock;
 use holdfast_common::proto::txn::TxnTimestamp;
-use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{RangeId, ReplicaId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Epoch, Replica, Role};
-use holdfast_raft::log::LogEngine;
 use holdfast_raft::types::{LogId, StoredMembership};
 use openraft::RaftLogReader;
 use openraft::storage::RaftStateMachine;
 
 use super::created_replicas::CreatedReplicas;
-use super::local_state::{LocalState, RecoveryIntent};
-use super::subsume::SubsumeContext;
-use super::{local_state, subsume};
+use super::databases::Databases;
+use super::error::Error;
+use super::local_state::RecoveryIntent;
+use super::subsume;
 use crate::fsm::apply::SplitChild;
 use crate::fsm::command::CommitMerge;
 use crate::fsm::range_row;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::sequencer::SequencerState;
 use crate::fsm::state::{RangeState, ReplicaIdentity};
-use crate::fsm::state_machine::{OpenError, RangeHost, RangeStateMachine};
+use crate::fsm::state_machine::{RangeHost, RangeStateMachine};
 use crate::fsm::transactions::{TxnTable, TxnWatermarks};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, IngestRequest, WriteBatch};
 use crate::storage::{engine, keys, split_check};
-
-/// Failure of an unsafe recovery. The process must exit; the next start resumes from the recorded
-/// intent.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The data engine failed.
-    #[error(transparent)]
-    Engine(#[from] engine::Error),
-    /// The Raft log engine failed.
-    #[error(transparent)]
-    Log(#[from] holdfast_raft::log::Error),
-    /// The store's local state could not be read or written.
-    #[error(transparent)]
-    LocalState(#[from] local_state::Error),
-    /// The range row cannot be decoded or does not match the intent.
-    #[error(transparent)]
-    Corrupt(#[from] Corruption),
-    /// The survivor's state machine cannot be opened.
-    #[error(transparent)]
-    Machine(#[from] OpenError),
-    /// An entry of the survivor's log could not be read or applied.
-    #[error("failed to apply the survivor's log: {0}")]
-    Apply(#[from] io::Error),
-}
-
-impl Error {
-    /// Returns true if the error indicates on-disk corruption.
-    pub fn is_corruption(&self) -> bool {
-        match self {
-            Self::Engine(error) => error.is_corruption(),
-            Self::Log(error) => error.is_corruption(),
-            Self::LocalState(error) => error.is_corruption(),
-            Self::Machine(error) => error.is_corruption(),
-            Self::Corrupt(_) => true,
-            Self::Apply(_) => false,
-        }
-    }
-}
 
 /// Returns the log position at which a recovered range starts. No leader ever wrote an entry there.
 fn recovered_log_id(intent: &RecoveryIntent) -> LogId {
@@ -90,22 +52,12 @@ fn recovered_log_id(intent: &RecoveryIntent) -> LogId {
 }
 
 /// Completes recoveries that a crash interrupted. Call at startup, before any replica runs.
-pub async fn resume(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
-    store: StoreId,
-) -> Result<(), Error> {
-    for (range, intent) in local_state.recovery_intents() {
+pub(crate) async fn resume(db: &Databases) -> Result<(), Error> {
+    for (range, intent) in db.local_state.recovery_intents() {
         tracing::warn!(%range, from = %intent.from, to = %intent.to, "resuming interrupted unsafe \
             recovery");
-        let host = Arc::new(StartupHost {
-            engine: engine.clone(),
-            log: log.clone(),
-            local_state: local_state.clone(),
-            store,
-        });
-        replace_survivor(engine, log, local_state, store, host, range, &intent).await?;
+        let host = Arc::new(StartupHost(db.clone()));
+        replace_survivor(db, host, range, &intent).await?;
     }
     Ok(())
 }
@@ -113,25 +65,22 @@ pub async fn resume(
 /// Replaces the survivor with its successor. The survivor's Raft group must be shut down and the
 /// intent must be recorded.
 pub(crate) async fn replace_survivor(
-    engine: &Engine,
-    log: &LogEngine,
-    local_state: &LocalState,
-    store: StoreId,
+    db: &Databases,
     host: Arc<dyn RangeHost>,
     range: RangeId,
     intent: &RecoveryIntent,
 ) -> Result<(), Error> {
-    let is_subsumed = |replica| local_state.is_subsumed(replica);
-    match read_range_row(engine, range).await? {
+    let is_subsumed = |replica| db.local_state.is_subsumed(replica);
+    match db.range_row(range).await? {
         Some(row) if row.replica == intent.to => {}
         Some(_) => {
             let survivor = ReplicaIdentity {
                 range,
                 replica: intent.from,
-                store,
+                store: db.store,
             };
-            apply_remaining_log(engine, log, host, survivor).await?;
-            write_successor_row(engine, store, range, intent).await?;
+            apply_remaining_log(db, host, survivor).await?;
+            write_successor_row(db, range, intent).await?;
         }
         // The left neighbor was also being recovered, and the tail of its log merged this range.
         // The replica is tombstoned with the other subsumed replicas.
@@ -141,48 +90,45 @@ pub(crate) async fn replace_survivor(
 
     // The old log is needed until the successor's row is durable, and the intent until the log is
     // gone.
-    log.drop_group(range, intent.from).await?;
-    Ok(local_state.finish_recovery(range).await?)
+    db.log.drop_group(range, intent.from).await?;
+    db.local_state.finish_recovery(range).await
 }
 
 /// Applies all of the survivor's log entries that are not yet applied.
 async fn apply_remaining_log(
-    engine: &Engine,
-    log: &LogEngine,
+    db: &Databases,
     host: Arc<dyn RangeHost>,
     survivor: ReplicaIdentity,
 ) -> Result<(), Error> {
-    let mut machine = RangeStateMachine::open(survivor, engine.clone(), host).await?;
-    let end = log.log_bounds(survivor.range, survivor.replica)?.last;
-    let mut reader = log.group(survivor.range, survivor.replica, None);
+    let mut machine = RangeStateMachine::open(survivor, db.engine.clone(), host).await?;
+    let end = db.log.log_bounds(survivor.range, survivor.replica)?.last;
+    let mut reader = db.log.group(survivor.range, survivor.replica, None);
     loop {
-        let (applied, _) = machine.applied_state().await?;
+        let (applied, _) = machine.applied_state().await.map_err(Error::Apply)?;
         let next = applied.map_or(0, |applied| applied.index + 1);
         let Some(end) = end.filter(|end| end.index >= next) else {
             return Ok(());
         };
-        let entries = reader.try_get_log_entries(next..=end.index).await?;
+        let entries = reader.try_get_log_entries(next..=end.index).await;
+        let entries = entries.map_err(Error::Apply)?;
         if entries.first().map(|entry| entry.log_id.index) != Some(next) {
             return Err(
                 Corruption::new("survivor's log", format!("entry {next} is missing")).into(),
             );
         }
-        machine
-            .apply(stream::iter(
-                entries.into_iter().map(|entry| Ok((entry, None))),
-            ))
-            .await?;
+        let entries = stream::iter(entries.into_iter().map(|entry| Ok((entry, None))));
+        machine.apply(entries).await.map_err(Error::Apply)?;
     }
 }
 
 /// Reassigns the range row to the successor, and deletes any data outside the span that it keeps.
 async fn write_successor_row(
-    engine: &Engine,
-    store: StoreId,
+    db: &Databases,
     range: RangeId,
     intent: &RecoveryIntent,
 ) -> Result<(), Error> {
-    let survivor = read_range_row(engine, range)
+    let survivor = db
+        .range_row(range)
         .await?
         .ok_or_else(|| missing_row(range))?;
     let no_overlap =
@@ -192,7 +138,7 @@ async fn write_successor_row(
 
     let sole_voter = Replica {
         id: intent.to,
-        store,
+        store: db.store,
         role: Role::Voter,
     };
     let initial = recovered_log_id(intent);
@@ -204,9 +150,9 @@ async fn write_successor_row(
 
     let dropped = span_difference(&survivor.span, &span);
     if !dropped.is_empty() {
-        cut_span_locks(engine, &survivor.span, &span).await?;
+        cut_span_locks(&db.engine, &survivor.span, &span).await?;
     }
-    let (dropped_bytes, dropped_keys) = span_totals(engine, dropped.clone()).await?;
+    let (dropped_bytes, dropped_keys) = span_totals(&db.engine, dropped.clone()).await?;
 
     let successor = RangeRow {
         replica: intent.to,
@@ -229,8 +175,8 @@ async fn write_successor_row(
     if dropped.is_empty() {
         let mut batch = WriteBatch::with_capacity(1);
         batch.put(key, successor.encode());
-        engine.write(batch);
-        return Ok(engine.persist().await?);
+        db.engine.write(batch);
+        return Ok(db.engine.persist().await?);
     }
 
     // One ingestion replaces the row and deletes the dropped spans, so a crash cannot leave rows
@@ -240,15 +186,15 @@ async fn write_successor_row(
         intervals.extend(dropped.iter().map(rows));
     }
     let rows = Box::new(std::iter::once(Ok((key, successor.encode()))));
-    Ok(engine.ingest(IngestRequest { intervals, rows }).await?)
+    Ok(db.engine.ingest(IngestRequest { intervals, rows }).await?)
 }
 
 /// Cuts the span locks in `whole` at the bounds of `kept`, so that each is either kept or deleted.
 async fn cut_span_locks(engine: &Engine, whole: &Span, kept: &Span) -> Result<(), engine::Error> {
-    let (view, locks) = (engine.snapshot().await?, keys::locks(whole));
-    let read =
-        blocking::run(move || TxnTable::rebuild(TxnWatermarks::default(), view.rows(&locks), []));
-    let mut table = read.await.unwrap_or(Err(engine::Error::Closed))?;
+    let locks = keys::locks(whole);
+    let mut table = engine
+        .read(move |view| TxnTable::rebuild(TxnWatermarks::default(), view.rows(&locks), []))
+        .await?;
     let mut rows = WriteBatch::default();
     for bound in [kept.start(), kept.end()] {
         if let Ok(at) = Key::new(bound.clone()) {
@@ -278,16 +224,15 @@ fn inherited_span(current: &Span, bounds: u64, intent: &RecoveryIntent) -> Optio
 
 /// Returns the total bytes and rows in `spans`.
 async fn span_totals(engine: &Engine, spans: Vec<Span>) -> Result<(u64, u64), engine::Error> {
-    let view = engine.snapshot().await?;
-    let read = blocking::run(move || -> Result<(u64, u64), engine::Error> {
+    let read = engine.read(move |view| {
         let (mut size, mut keys) = (0, 0);
         for span in &spans {
-            let (bytes, rows) = split_check::span_size(&view, span)?;
+            let (bytes, rows) = split_check::span_size(view, span)?;
             (size, keys) = (size + bytes, keys + rows);
         }
         Ok((size, keys))
     });
-    read.await.unwrap_or(Err(engine::Error::Closed))
+    read.await
 }
 
 /// Returns the parts of `whole` that are outside `kept`, in key order.
@@ -302,11 +247,6 @@ fn span_difference(whole: &Span, kept: &Span) -> Vec<Span> {
         .collect()
 }
 
-async fn read_range_row(engine: &Engine, range: RangeId) -> Result<Option<RangeRow>, Error> {
-    let encoded = engine.snapshot().await?.get(&keys::range_row(range))?;
-    Ok(encoded.map(RangeRow::decode).transpose()?)
-}
-
 fn missing_row(range: RangeId) -> Corruption {
     Corruption::new("range row", format!("missing for range {range}"))
 }
@@ -315,16 +255,11 @@ fn missing_row(range: RangeId) -> Corruption {
 /// survivor's log are started later with all other replicas, and the replicas it subsumes are
 /// tombstoned afterwards.
 #[derive(Clone)]
-struct StartupHost {
-    engine: Engine,
-    log: LogEngine,
-    local_state: LocalState,
-    store: StoreId,
-}
+struct StartupHost(Databases);
 
 impl RangeHost for StartupHost {
     fn before_split<'a>(&'a self, child: &'a SplitChild) -> BoxFuture<'a, io::Result<bool>> {
-        let created = CreatedReplicas::new(self.log.clone());
+        let created = CreatedReplicas::new(self.0.log.clone());
         let has_later = child
             .replica()
             .map(|replica| created.has_newer(child.descriptor.id, replica));
@@ -342,26 +277,17 @@ impl RangeHost for StartupHost {
         commit_merge: &'a CommitMerge,
     ) -> BoxFuture<'a, io::Result<RangeState>> {
         let host = Arc::new(self.clone());
-        async move {
-            let ctx = SubsumeContext {
-                engine: &self.engine,
-                log: &self.log,
-                local_state: &self.local_state,
-                store: self.store,
-            };
-            subsume::prepare_subsume(ctx, host, commit_merge).await
-        }
-        .boxed()
+        subsume::prepare_subsume(&self.0, host, commit_merge).boxed()
     }
 
     fn after_merge(&self, _: RangeId) {}
 
     fn is_tombstoned(&self, replica: ReplicaId) -> bool {
-        self.local_state.is_tombstoned(replica)
+        self.0.local_state.is_tombstoned(replica)
     }
 
     fn find_overlap(&self, _: ReplicaId, span: &Span) -> Option<RangeId> {
-        self.local_state.overlapping_intent(span)
+        self.0.local_state.overlapping_intent(span)
     }
 
     fn descriptor_changed(&self, _: RangeId) {}

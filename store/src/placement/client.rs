@@ -111,7 +111,7 @@ async fn report_stopping(host: &Host, placement: &PlacementClient) {
 async fn watch_store_addresses(host: &Host, placement: &PlacementClient) {
     let mut map = placement.watch_map();
     while let Some(event) = map.next().await {
-        if let Err(error) = host.ctx.addresses.update(&host.log, event.stores).await {
+        if let Err(error) = host.ctx.addresses.update(&host.db.log, event.stores).await {
             host.ctx.fatal.raise(format!("Raft log engine: {error}"));
         }
     }

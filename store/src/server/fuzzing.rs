@@ -7,7 +7,6 @@ use holdfast_raft::identity::{IDENTITY_FILE, Identity};
 
 use super::identity::StoreFields;
 use crate::lifecycle::local_state;
-use crate::lifecycle::local_state::RecoveryIntent;
 use crate::storage::corruption::Corruption;
 
 /// Decodes a destroy intent. Returns the span that the replica held, if any.
@@ -22,8 +21,8 @@ pub fn destroy_intent(record: Bytes) -> Result<Option<Span>, Corruption> {
 ///
 /// # Errors
 /// Fails if the record is corrupt.
-pub fn recovery_intent(record: Bytes) -> Result<RecoveryIntent, Corruption> {
-    local_state::decode_recovery_intent(record)
+pub fn recovery_intent(record: Bytes) -> Result<(), Corruption> {
+    local_state::decode_recovery_intent(record).map(drop)
 }
 
 /// Returns true if `text` is a valid `IDENTITY` file of a store.

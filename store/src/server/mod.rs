@@ -1,6 +1,6 @@
 //! The store process: configuration, identity, startup and shutdown, and the RPC and HTTP servers.
 
-pub mod config;
+pub(crate) mod config;
 pub mod fuzzing;
 pub(crate) mod graceful_shutdown;
 pub(crate) mod http;

@@ -46,13 +46,13 @@ use crate::context::{
 };
 use crate::fsm::change_feed::Subscriptions;
 use crate::host::{Host, vote_embargo};
-use crate::lifecycle::local_state::LocalState;
-use crate::lifecycle::{local_state, startup, unsafe_recovery};
+use crate::lifecycle::databases::Databases;
+use crate::lifecycle::{startup, unsafe_recovery};
 use crate::sequencer::Sequencer;
 use crate::storage::engine;
 use crate::storage::engine::Engine;
 use crate::worker::{consistency_check, expiry, full_compaction, history_gc, tick};
-use crate::{hibernate, host};
+use crate::{hibernate, lifecycle};
 
 /// Failure to start a store.
 #[derive(Debug, thiserror::Error)]
@@ -74,18 +74,9 @@ pub enum Error {
     /// The data engine cannot be opened.
     #[error(transparent)]
     OpenData(#[from] engine::OpenError),
-    /// The store's local state cannot be read.
+    /// Crash recovery failed, or a replica cannot be started.
     #[error(transparent)]
-    LocalState(#[from] local_state::Error),
-    /// Crash recovery failed or found inconsistent on-disk state.
-    #[error(transparent)]
-    Startup(#[from] startup::Error),
-    /// An interrupted unsafe recovery cannot be completed.
-    #[error(transparent)]
-    UnsafeRecovery(#[from] unsafe_recovery::Error),
-    /// A replica cannot be started.
-    #[error(transparent)]
-    Replica(#[from] host::Error),
+    Replica(#[from] lifecycle::error::Error),
     /// A peer has seen a newer state of the data directory.
     #[error(transparent)]
     RolledBack(#[from] DiskRollback),
@@ -113,9 +104,6 @@ impl Error {
             Self::OpenLog(error) => matches!(error, wal::OpenError::Corrupt { .. }),
             Self::Log(error) => error.is_corruption(),
             Self::OpenData(error) => error.is_corruption(),
-            Self::LocalState(error) => error.is_corruption(),
-            Self::Startup(error) => error.is_corruption(),
-            Self::UnsafeRecovery(error) => error.is_corruption(),
             Self::Replica(error) => error.is_corruption(),
             Self::Io { .. } | Self::RolledBack(_) | Self::Timings(_) | Self::Interrupted => false,
         };
@@ -187,12 +175,12 @@ impl Store {
 
         // Unsafe recovery goes first. Its survivor is already tombstoned, so crash recovery would
         // delete the survivor's data.
-        let local_state = LocalState::open(log.clone())?;
-        unsafe_recovery::resume(&engine, &log, &local_state, store).await?;
-        let replicas = startup::recover(&engine, &log, &local_state).await?;
+        let db = Databases::load(store, engine.clone(), log.clone())?;
+        unsafe_recovery::resume(&db).await?;
+        let replicas = startup::recover(&db).await?;
         let staging = dir.join("snapshots");
         let staging = SnapshotStaging::open(&staging, SnapshotLimits::default())
-            .map_err(io_error(|| display(&staging)))?;
+            .map_err(io_error(staging.display()))?;
 
         let sequencer = Sequencer::new();
         // Not the number of CPUs, which would make a simulation depend on its host.
@@ -240,7 +228,7 @@ impl Store {
             staging.clone(),
             timings.clone(),
         );
-        let host = Host::new(ctx, log.clone(), detector, local_state, outbound, &timings)?;
+        let host = Host::new(ctx, db, detector, outbound, &timings)?;
         sequencer.attach(&host);
         let inbound = Inbound::new(host.clone(), staging);
         let service = Arc::new(StoreService::new(host.clone(), sequencer.clone(), inbound));
@@ -255,10 +243,8 @@ impl Store {
         };
         let server = Server::bind(&config.rpc, server, service)
             .await
-            .map_err(io_error(|| config.rpc.clone()))?;
-        let rpc = server
-            .local_addr()
-            .map_err(io_error(|| config.rpc.clone()))?;
+            .map_err(io_error(&config.rpc))?;
+        let rpc = server.local_addr().map_err(io_error(&config.rpc))?;
         host.start_all(replicas).await?;
 
         let started = Self {
@@ -275,9 +261,7 @@ impl Store {
         started
             .service
             .spawn(server.serve(started.stop_rpc.clone()));
-        started
-            .tasks
-            .spawn(sequencer.run(started.stop_background.clone()));
+        started.spawn(|_, stop| sequencer.run(stop));
         started.spawn_background_tasks();
         Ok(started)
     }
@@ -326,44 +310,31 @@ impl Store {
         self.log.close().await;
     }
 
+    /// Starts a background task. Shutdown cancels its token and waits for it.
+    fn spawn<F>(&self, task: impl FnOnce(Arc<Host>, CancellationToken) -> F)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        self.tasks
+            .spawn(task(self.host.clone(), self.stop_background.clone()));
+    }
+
     fn spawn_background_tasks(&self) {
-        let ctx = &self.host.ctx;
-        self.tasks
-            .spawn(tick::run(self.host.clone(), self.stop_background.clone()));
-        self.tasks.spawn(hibernate::run(
-            self.host.clone(),
-            self.stop_background.clone(),
-        ));
-        self.tasks.spawn(consistency_check::scheduler::run(
-            self.host.clone(),
-            self.stop_background.clone(),
-        ));
-        self.tasks
-            .spawn(expiry::run(self.host.clone(), self.stop_background.clone()));
-        let (host, stopped) = (self.host.clone(), self.stop_background.clone());
-        self.tasks.spawn(async move {
-            stopped
-                .run_until_cancelled(host.end_startup_embargo())
-                .await
+        self.spawn(tick::run);
+        self.spawn(hibernate::run);
+        self.spawn(consistency_check::scheduler::run);
+        self.spawn(expiry::run);
+        self.spawn(|host, stop| async move {
+            stop.run_until_cancelled(host.end_startup_embargo()).await;
         });
-        self.tasks.spawn(
-            ctx.disk
-                .clone()
-                .run(ctx.engine.clone(), self.stop_background.clone()),
-        );
-        self.tasks.spawn(history_gc::run(
-            self.host.clone(),
-            self.stop_background.clone(),
-        ));
-        self.tasks.spawn(full_compaction::run(
-            self.host.clone(),
-            self.stop_background.clone(),
-        ));
-        let (host, stopped) = (self.host.clone(), self.stop_background.clone());
-        self.tasks.spawn(async move {
+        self.spawn(|host, stop| host.ctx.disk.clone().run(host.ctx.engine.clone(), stop));
+        self.spawn(history_gc::run);
+        self.spawn(full_compaction::run);
+
+        self.spawn(|host, stop| async move {
             let peers = || host.ctx.addresses.peers_of(host.ctx.store);
             let detection = host.rollback_detector.run(peers);
-            if let Some(rollback) = stopped.run_until_cancelled(detection).await {
+            if let Some(rollback) = stop.run_until_cancelled(detection).await {
                 host.ctx.fatal.raise(rollback.to_string());
             }
         });
@@ -438,7 +409,7 @@ async fn open_storage(
         DiskLimits::new(config.disk_reserve_bytes, config.disk_soft_limit_bytes),
     );
     let open_all = move || {
-        disk_guard::release_reserve_if_full(&dir).map_err(io_error(|| display(&dir)))?;
+        disk_guard::release_reserve_if_full(&dir).map_err(io_error(dir.display()))?;
         if let Some(reason) = quarantine::verification_reason(&dir) {
             tracing::warn!(
                 reason,
@@ -453,7 +424,7 @@ async fn open_storage(
         );
         let (log, engine) = (log?, engine?);
 
-        let disk = DiskGuard::new(&dir, limits).map_err(io_error(|| display(&dir)))?;
+        let disk = DiskGuard::new(&dir, limits).map_err(io_error(dir.display()))?;
         engine.set_history_budget(disk.history_budget());
         Ok((log, engine, Arc::new(disk)))
     };
@@ -462,13 +433,9 @@ async fn open_storage(
         .map_err(|_| Error::Interrupted)?
 }
 
-fn io_error(target: impl FnOnce() -> String) -> impl FnOnce(std::io::Error) -> Error {
+fn io_error(target: impl ToString) -> impl FnOnce(std::io::Error) -> Error {
     move |error| Error::Io {
-        target: target(),
+        target: target.to_string(),
         error,
     }
-}
-
-fn display(path: &Path) -> String {
-    path.display().to_string()
 }

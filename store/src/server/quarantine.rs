@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use holdfast_common::env::{clock, data_dir};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use holdfast_raft::identity::QUARANTINE_DIR_PREFIX;
-use holdfast_raft::storage::wal;
+use holdfast_raft::storage::{remove_if_exists, wal};
 use rustix::fs::Advice;
 use serde::{Deserialize, Serialize};
 
@@ -143,10 +143,7 @@ pub(crate) fn verification_reason(dir: &Path) -> Option<String> {
 
 /// Removes the verification request after a verification found no corruption.
 pub(crate) fn clear_verification_request(dir: &Path) -> io::Result<()> {
-    match fs::remove_file(dir.join(VERIFY_REQUEST_FILE)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    remove_if_exists(&dir.join(VERIFY_REQUEST_FILE))
 }
 
 /// Verifies every SST of both databases in full. Also drops the page cache for their files, so that
@@ -159,9 +156,7 @@ pub(crate) fn verify_ssts(dir: &Path) -> Result<(), wal::OpenError> {
         let database = dir.join(database);
         drop_page_cache(&database).map_err(|error| wal::OpenError::io(&database, error))?;
         for sst in wal::list_ssts(&database)? {
-            if let Some(defect) = wal::verify_sst(&sst, |_| {})? {
-                return Err(defect.into());
-            }
+            wal::verify_sst(&sst)?;
         }
     }
     Ok(())

@@ -30,7 +30,7 @@ use crate::fsm::leases::StoredRow;
 use crate::fsm::range_row::RangeRow;
 use crate::fsm::state_machine;
 use crate::lifecycle::local_state::LocalState;
-use crate::lifecycle::startup;
+use crate::lifecycle::{self, startup};
 use crate::storage::engine::{Engine, EngineSnapshot};
 use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::keys::Interval;
@@ -101,6 +101,13 @@ impl VerifyReport {
     /// Returns the value, or records the error as a corruption.
     fn ok_or_record<T>(&mut self, result: Result<T, impl fmt::Display>) -> Option<T> {
         result.map_err(|error| self.add_corruption(error)).ok()
+    }
+
+    /// Counts `key` as an orphan if it is outside `spans`, which are sorted, system span last.
+    fn count_if_orphan(&mut self, spans: &[Span], key: &[u8]) {
+        let after = spans.partition_point(|span| !span.is_system() && span.start() <= key);
+        let is_owned = spans[..after].last().is_some_and(|span| span.contains(key));
+        self.orphans += u64::from(!is_owned);
     }
 
     fn rows(&self) -> u64 {
@@ -193,11 +200,13 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         for sst in ssts {
             self.report.ssts += 1;
             (self.progress)(&self.report);
-            let verified = wal::verify_sst(&sst, |_| {});
-            if let Some(Some(defect)) = self.report.ok_or_record(verified) {
-                self.report
-                    .add_corruption(format!("{}: {}", defect.file.display(), defect.reason));
-            }
+            let verified = wal::verify_sst(&sst).map_err(|error| match error {
+                wal::OpenError::Corrupt { file, reason, .. } => {
+                    format!("{}: {reason}", file.display())
+                }
+                error => error.to_string(),
+            });
+            self.report.ok_or_record(verified);
         }
     }
 
@@ -244,26 +253,20 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         for pair in spans.windows(2) {
             if pair[0].0.overlaps(&pair[1].0) {
                 self.report
-                    .add_corruption(startup::Error::Overlap(pair[0].1, pair[1].1));
+                    .add_corruption(lifecycle::error::Error::Overlap(pair[0].1, pair[1].1));
             }
         }
 
         let spans: Vec<Span> = spans.into_iter().map(|(span, _)| span).collect();
-        self.verify_records(snapshot, &spans);
-        self.verify_idempotency_keys(snapshot, &spans);
-        self.verify_locks(snapshot, &spans);
+        self.verify_user_rows(snapshot, &spans);
         self.verify_history(snapshot, &spans);
-        self.verify_decisions(snapshot, &spans);
 
         let leases = keys::lease_rows(&Span::system());
         self.for_each_row(snapshot, &leases, |_, key, value| {
             let row = StoredRow::decode(key, value.clone());
             row.map(drop).map_err(|error| error.to_string())
         });
-        let outcomes = Interval {
-            start: Bytes::from_static(&[keys::OUTCOMES]),
-            end: Bytes::from_static(&[keys::OUTCOMES + 1]),
-        };
+        let outcomes = Interval::of_tag(keys::OUTCOMES);
         self.for_each_row(snapshot, &outcomes, |report, _, _| {
             report.outcomes += 1;
             Ok(())
@@ -298,77 +301,52 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         }
     }
 
-    fn verify_records(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
-        let mut cursor = SpanCursor::new(spans);
-        self.for_each_row(
-            snapshot,
-            &keys::records(&Span::everything()),
-            |report, key, value| {
-                report.records += 1;
-                let key = &key[1..];
-                report.orphans += u64::from(!cursor.covers(key));
-                Header::read(value).map_err(|error| {
-                    format!("record {:?}: {error}", key.escape_ascii().to_string())
-                })?;
-                Ok(())
-            },
-        );
-    }
+    /// Checks and counts the rows that belong to a range through their user key.
+    fn verify_user_rows(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
+        let all = Span::everything();
+        self.for_each_row(snapshot, &keys::records(&all), |report, key, value| {
+            report.records += 1;
+            let key = &key[1..];
+            report.count_if_orphan(spans, key);
+            Header::read(value)
+                .map_err(|error| format!("record {:?}: {error}", key.escape_ascii().to_string()))?;
+            Ok(())
+        });
 
-    fn verify_idempotency_keys(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
-        let mut cursor = SpanCursor::new(spans);
-        self.for_each_row(
-            snapshot,
-            &keys::idempotency_keys(&Span::everything()),
-            |report, key, _| {
-                report.idempotency_keys += 1;
-                let (key, _) = keys::decode_idempotency_key(key)
-                    .ok_or("idempotency row has an invalid key")?;
-                report.orphans += u64::from(!cursor.covers(&key));
-                Ok(())
-            },
-        );
-    }
+        self.for_each_row(snapshot, &keys::idempotency_keys(&all), |report, key, _| {
+            report.idempotency_keys += 1;
+            let (key, _) =
+                keys::decode_idempotency_key(key).ok_or("idempotency row has an invalid key")?;
+            report.count_if_orphan(spans, &key);
+            Ok(())
+        });
 
-    fn verify_locks(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
-        let mut cursor = SpanCursor::new(spans);
-        self.for_each_row(
-            snapshot,
-            &keys::locks(&Span::everything()),
-            |report, key, _| {
-                report.locks += 1;
-                report.orphans += u64::from(!cursor.covers(&key[1..]));
-                Ok(())
-            },
-        );
-    }
+        self.for_each_row(snapshot, &keys::locks(&all), |report, key, _| {
+            report.locks += 1;
+            report.count_if_orphan(spans, &key[1..]);
+            Ok(())
+        });
 
-    fn verify_decisions(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
-        let mut cursor = SpanCursor::new(spans);
-        self.for_each_row(
-            snapshot,
-            &keys::decisions(&Span::everything()),
-            |report, key, _| {
-                report.decisions += 1;
-                let (anchor, _) =
-                    keys::decode_decision_key(key).ok_or("decision row has an invalid key")?;
-                report.orphans += u64::from(!cursor.covers(&anchor));
-                Ok(())
-            },
-        );
+        self.for_each_row(snapshot, &keys::decisions(&all), |report, key, _| {
+            report.decisions += 1;
+            let (anchor, _) =
+                keys::decode_decision_key(key).ok_or("decision row has an invalid key")?;
+            report.count_if_orphan(spans, &anchor);
+            Ok(())
+        });
     }
 
     /// Checks that each retained undo row is indexed, and holds the record that the key's previous
     /// change left.
     fn verify_history(&mut self, snapshot: &EngineSnapshot, spans: &[Span]) {
-        let (all, mut cursor, mut last) = (Span::everything(), SpanCursor::new(spans), None);
+        let (all, mut last) = (Span::everything(), None);
         self.for_each_row(snapshot, &keys::undo_rows(&all), |report, key, value| {
             let undo = UndoKey::decode(key).map_err(|error| error.to_string())?;
             if undo.revision < snapshot.gc_revision() {
                 return Ok(());
             }
             report.changes += 1;
-            report.orphans += u64::from(!cursor.covers(undo.key.as_bytes()));
+            report.count_if_orphan(spans, undo.key.as_bytes());
             let result = check_undo_row(snapshot, key, value, &undo, last.as_ref());
             let UndoKey { key, revision, .. } = last.insert(undo);
             result.map_err(|error| format!("change to {key} at revision {revision}: {error}"))
@@ -435,32 +413,5 @@ fn decode_entry(entry: &Entry) -> Result<(), String> {
             .map(drop)
             .map_err(|error| error.to_string()),
         Payload::Blank | Payload::Membership(_) => Ok(()),
-    }
-}
-
-/// Tests keys, given in ascending order, for membership in a sorted list of spans.
-struct SpanCursor<'a> {
-    spans: std::slice::Iter<'a, Span>,
-    current: Option<&'a Span>,
-}
-
-impl<'a> SpanCursor<'a> {
-    fn new(spans: &'a [Span]) -> Self {
-        let mut spans = spans.iter();
-        let current = spans.next();
-        Self { spans, current }
-    }
-
-    fn covers(&mut self, key: &[u8]) -> bool {
-        while let Some(span) = self.current {
-            if span.contains(key) {
-                return true;
-            }
-            if key < span.start() {
-                return false;
-            }
-            self.current = self.spans.next();
-        }
-        false
     }
 }

@@ -34,10 +34,7 @@ pub(crate) fn decode_key(key: &[u8]) -> Option<(u64, &[u8])> {
 
 /// Returns the interval of all index rows.
 pub(crate) fn all() -> Interval {
-    Interval {
-        start: Bytes::from_static(&[EXPIRY]),
-        end: Bytes::from_static(&[EXPIRY + 1]),
-    }
+    Interval::of_tag(EXPIRY)
 }
 
 /// Returns the index key for a stored row, if that row is a record with a TTL.

@@ -95,6 +95,14 @@ pub struct Interval {
 }
 
 impl Interval {
+    /// Returns the interval of all keys with `tag`.
+    pub(crate) fn of_tag(tag: u8) -> Self {
+        Self {
+            start: tagged(tag, &[]),
+            end: tagged(tag + 1, &[]),
+        }
+    }
+
     /// Returns the interval with `prefix` before each of its keys.
     pub(super) fn prefixed(&self, prefix: &[u8]) -> Self {
         Self {
@@ -125,10 +133,7 @@ pub fn decode_range_row_key(key: &[u8]) -> Option<RangeId> {
 
 /// Returns the interval of all range rows.
 pub fn all_range_rows() -> Interval {
-    Interval {
-        start: Bytes::from_static(&[RANGE]),
-        end: Bytes::from_static(&[RANGE + 1]),
-    }
+    Interval::of_tag(RANGE)
 }
 
 /// Returns the interval that contains only this range's row.
@@ -338,17 +343,11 @@ pub(super) fn unescape(tag: u8, key: &[u8]) -> Option<(Bytes, &[u8])> {
 
 /// Returns the smallest key greater than `key`.
 pub fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    Bytes::from(next)
+    [key, &[0]].concat().into()
 }
 
 fn tagged(tag: u8, rest: &[u8]) -> Bytes {
-    let mut key = Vec::with_capacity(1 + rest.len());
-    key.push(tag);
-    key.extend_from_slice(rest);
-    Bytes::from(key)
+    [&[tag], rest].concat().into()
 }
 
 /// A record's key for a point read, stored on the stack unless it is long.

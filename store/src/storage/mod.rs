@@ -7,4 +7,4 @@ pub(crate) mod expiry_index;
 pub mod history;
 pub mod keys;
 pub mod record;
-pub mod split_check;
+pub(crate) mod split_check;

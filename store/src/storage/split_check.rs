@@ -21,7 +21,7 @@ pub(crate) const MAX_AUTO_SPLIT_KEY_BYTES: usize = 256;
 /// A split key and the amount of data on each side. Sizes are key plus record bytes, as in
 /// [`crate::fsm::state::RangeState`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SplitPoint {
+pub(crate) struct SplitPoint {
     /// First key of the right range.
     pub at: Key,
     /// Bytes left of the split key.
@@ -57,7 +57,7 @@ fn share(current: u64, left: u64, right: u64) -> u64 {
 
 /// Finds the key that best halves the bytes of `span`, in one scan. Returns `None` if the span has
 /// fewer than two rows. Scans the whole span, so call it on a blocking thread.
-pub fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoint>, Error> {
+pub(crate) fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoint>, Error> {
     let mut samples = SplitKeySampler::default();
     let (mut size, mut keys) = (0, 0);
     for row in view.rows(&keys::records(span)) {
@@ -70,24 +70,22 @@ pub fn find_middle(view: &EngineSnapshot, span: &Span) -> Result<Option<SplitPoi
         .candidates
         .into_iter()
         .min_by_key(|sample| sample.left_size.abs_diff(size / 2));
-    Ok(best.map(
-        |SplitKeySample {
-             at,
-             left_size,
-             left_keys,
-         }| SplitPoint {
-            at,
-            left_size,
-            left_keys,
-            right_size: size - left_size,
-            right_keys: keys - left_keys,
-        },
-    ))
+    Ok(best.map(|best| SplitPoint {
+        at: best.at,
+        left_size: best.left_size,
+        left_keys: best.left_keys,
+        right_size: size - best.left_size,
+        right_keys: keys - best.left_keys,
+    }))
 }
 
 /// Measures the data on each side of `at`. Returns `None` unless `at` is strictly inside the span.
 /// Scans the whole span.
-pub fn sizes_at(view: &EngineSnapshot, span: &Span, at: &Key) -> Result<Option<SplitPoint>, Error> {
+pub(crate) fn sizes_at(
+    view: &EngineSnapshot,
+    span: &Span,
+    at: &Key,
+) -> Result<Option<SplitPoint>, Error> {
     let Some((left, right)) = span.split_at(at) else {
         return Ok(None);
     };

@@ -313,7 +313,7 @@ async fn checksum_of_a_replica_without_data_does_not_stop_the_store() {
         store: ctx.store,
     };
     checksum::start_checksum(ctx, identity, 1, Revision::MAX).await;
-    let tasks = &ctx.consistency_checks.0.tasks;
+    let tasks = &ctx.consistency_checks.tasks;
     tasks.close();
     tasks.wait().await;
     assert_eq!(ctx.fatal.wait().now_or_never(), None);

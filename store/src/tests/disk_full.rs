@@ -69,8 +69,8 @@ impl Cluster {
 
     /// Returns the size of the store's SSTs on disk.
     fn sst_bytes(&self, store: usize) -> u64 {
-        let usage = self.store(store).host.ctx.engine.usage();
-        usage.disk_bytes.saturating_sub(usage.wal_bytes)
+        let stats = self.store(store).host.ctx.engine.stats();
+        stats.ssts.iter().map(|sst| sst.bytes).sum()
     }
 }
 

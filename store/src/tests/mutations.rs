@@ -110,7 +110,7 @@ async fn write_data(dir: &Path, rng: &mut Rng) {
     let key = |number: u64| Bytes::from(format!("\u{2}key{number:05}"));
     // Write until some data is in SSTs and more is only in the WAL.
     let mut number = 0;
-    while engine.usage().ssts < 3 {
+    while engine.stats().ssts.len() < 3 {
         let mut batch = WriteBatch::default();
         for _ in 0..20 {
             let len = 200 + rng.below(3_000) as usize;
@@ -270,7 +270,10 @@ fn scrub(dir: &Path) -> Result<bool, wal::OpenError> {
     let mut detected = false;
     for database in ["raft", "data"] {
         for table in wal::list_ssts(&dir.join(database))? {
-            detected |= wal::verify_sst(&table, |_| {})?.is_some();
+            match wal::verify_sst(&table) {
+                Err(wal::OpenError::Corrupt { .. }) => detected = true,
+                result => result?,
+            }
         }
     }
     Ok(detected)

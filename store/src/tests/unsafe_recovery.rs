@@ -296,7 +296,7 @@ async fn interrupted_recovery_completes_at_restart() {
     };
     // Crash right after recording the intent.
     let store = cluster.store(1);
-    let local_state = store.host.local_state_for_tests();
+    let local_state = store.host.db.local_state.clone();
     local_state
         .begin_recovery(FIRST, intent.clone())
         .await
@@ -309,7 +309,7 @@ async fn interrupted_recovery_completes_at_restart() {
     let recovered = cluster.survivor(1).await.descriptor;
 
     // Crash with only the intent left to delete.
-    let local_state = cluster.store(1).host.local_state_for_tests();
+    let local_state = cluster.store(1).host.db.local_state.clone();
     local_state.begin_recovery(FIRST, intent).await.unwrap();
     drop(local_state);
     cluster.write("after", "1").await;
@@ -453,7 +453,7 @@ async fn recovering_neighbors_may_merge_after_crash() {
     let (mut cluster, left) = lose_quorum_during_merge().await;
     let host = cluster.store(1).host.clone();
     let right = host.survey(&[RIGHT]).await.unwrap().remove(0);
-    let local_state = host.local_state_for_tests();
+    let local_state = host.db.local_state.clone();
     drop(host);
     // Crash right after recording both intents.
     for (survivor, to) in [(left, SUCCESSOR), (right, ReplicaId(901))] {

@@ -13,8 +13,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::compaction::{
     CompactionRequest, CompactionState, CompactionStatus, MAX_WAIT,
 };
@@ -356,8 +356,7 @@ async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
     let mut total = 0;
     let mut intervals = vec![keys::lease_rows(&Span::system()), expiry_index::all()];
     while let Some(interval) = intervals.pop() {
-        let snapshot = engine.snapshot().await?;
-        let page = blocking::run(move || -> Result<_, Error> {
+        let page = engine.read(move |snapshot| {
             let (mut rows, mut bytes) = (snapshot.rows(&interval), 0_u64);
             for row in rows.by_ref().take(MEASUREMENT_PAGE_ROWS) {
                 let (key, value) = row?;
@@ -367,7 +366,7 @@ async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
             let rest = next.map(|(start, _)| keys::Interval { start, ..interval });
             Ok((bytes, rest))
         });
-        let (bytes, rest) = page.await.unwrap_or(Err(Error::Closed))?;
+        let (bytes, rest) = page.await?;
         total += bytes;
         intervals.extend(rest);
     }
@@ -377,7 +376,7 @@ async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
 /// Runs one round. The log goes first: it is small, and the data compaction can use the space that
 /// it frees.
 async fn reclaim(host: &Host, sample: SpaceSample) -> CompactionResult {
-    host.log.reclaim_space().await;
+    host.db.log.reclaim_space().await;
     if sample.fits && host.ctx.engine.reclaim_space().await {
         return CompactionResult::Succeeded;
     }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::env::{blocking, clock};
+use holdfast_common::env::clock;
 use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
@@ -82,9 +82,9 @@ async fn measure(host: &Host) -> Result<u64, Error> {
         .collect();
     replicas.sort_by(|a, b| a.0.start().cmp(b.0.start()));
     let (spans, states): (Vec<_>, Vec<_>) = replicas.into_iter().unzip();
-    let view = host.ctx.engine.snapshot().await?;
-    let sizes = blocking::run(move || history::retained_bytes(&view, &spans)).await;
-    let sizes = sizes.unwrap_or(Err(Error::Closed))?;
+    let engine = &host.ctx.engine;
+    let sizes = engine.read(move |view| history::retained_bytes(view, &spans));
+    let sizes = sizes.await?;
     for (state, bytes) in states.iter().zip(&sizes) {
         state.set_history_bytes(*bytes);
     }

@@ -55,6 +55,11 @@ pub enum Error {
 }
 
 impl Error {
+    pub(super) fn missing_entry(group: GroupId, index: u64) -> Self {
+        let reason = format!("entry {index} is missing");
+        Self::CorruptGroup { group, reason }
+    }
+
     /// Returns true if the error indicates corrupt data on disk.
     pub fn is_corruption(&self) -> bool {
         matches!(self, Self::CorruptDatabase(_) | Self::CorruptGroup { .. })

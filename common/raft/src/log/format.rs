@@ -1,7 +1,7 @@
 //! The `FORMAT` file, which identifies a Raft log directory and its format version. It is checked
 //! before any other file is touched.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
@@ -36,11 +36,7 @@ pub(super) fn check_or_create(dir: &Path) -> Result<(), OpenError> {
 
 fn write_format_file(dir: &Path, path: &Path) -> Result<(), OpenError> {
     let write = || -> io::Result<()> {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(path)?;
+        let mut file = File::create(path)?;
         file.write_all(CONTENT.as_bytes())?;
         file.sync_all()?;
         File::open(dir)?.sync_all()

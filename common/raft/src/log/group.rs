@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures::Stream;
 use holdfast_common::env::clock;
+use openraft::errors::LeaderChanged;
 use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use parking_lot::Mutex;
@@ -16,8 +17,8 @@ use tokio_util::task::TaskTracker;
 use super::compaction_filter::PurgeFilterUpdate;
 use super::error::Error;
 use super::keys::GroupId;
-use super::queue::{LogWrite, WriteCompletion};
-use super::reader::EntryStream;
+use super::queue::{LogRows, LogWrite, WriteCompletion};
+use super::reader::stream_chunks;
 use super::state::{GroupLogState, StoredWatermark};
 use super::{CommitterHandle, LogShared};
 use crate::fortification::Fortification;
@@ -117,16 +118,29 @@ impl GroupLog {
                 its uncommitted tail conflicts with the applied state");
             let mut rows = state.truncate_after(None);
             rows.extend(state.purge(applied));
-            Ok(Some(LogWrite {
-                rows: rows.into(),
-                entries: 0,
-                durable: true,
-                filter_update: None,
-                completion: WriteCompletion::Detached {
-                    _group: Arc::clone(&self.group),
-                },
-            }))
+            Ok(Some(self.detached_write(rows)))
         })
+    }
+
+    /// Returns a durable write that has no waiter.
+    fn detached_write(&self, rows: impl Into<LogRows>) -> LogWrite {
+        let _group = Arc::clone(&self.group);
+        LogWrite::durable(rows, WriteCompletion::Detached { _group })
+    }
+
+    fn read_chunk(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        Ok(self.group.read(range, MAX_READ_BYTES)?)
+    }
+
+    /// Fails unless the saved vote is the committed vote for `leader`.
+    fn check_leader(&self, leader: LeaderId) -> Result<(), LeaderChanged<TypeConfig>> {
+        match self.group.state.lock().vote {
+            Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
+            current_vote => Err(LeaderChanged {
+                expected_leader: leader,
+                current_vote,
+            }),
+        }
     }
 }
 
@@ -145,7 +159,16 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        EntryStream::bounded_by(self.clone(), to_index_range(&range), leader)
+        let log = self.clone();
+        stream_chunks(to_index_range(&range), move |range| {
+            log.check_leader(leader)?;
+            let entries = log
+                .read_chunk(range)
+                .map_err(LeaderBoundedStreamError::IoError)?;
+            // If the leader changed during the read, the entries may have been overwritten.
+            log.check_leader(leader)?;
+            Ok(entries)
+        })
     }
 
     async fn entries_stream<RB>(
@@ -155,7 +178,8 @@ impl RaftLogReader<TypeConfig> for GroupLog {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        EntryStream::new(self.clone(), to_index_range(&range))
+        let log = self.clone();
+        stream_chunks(to_index_range(&range), move |range| log.read_chunk(range))
     }
 
     async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
@@ -251,13 +275,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 vote: *vote,
                 waiter,
             };
-            Ok(Some(LogWrite {
-                rows: state.save_vote(vote).into(),
-                entries: 0,
-                durable: true,
-                filter_update: None,
-                completion,
-            }))
+            Ok(Some(LogWrite::durable(state.save_vote(vote), completion)))
         })?;
 
         // A replica that forgot its vote in a crash could vote twice in one term.
@@ -290,11 +308,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                     submitted_at,
                 };
                 Ok(Some(LogWrite {
-                    rows: appended.rows,
                     entries: appended.entries,
-                    durable: true,
-                    filter_update: None,
-                    completion,
+                    ..LogWrite::durable(appended.rows, completion)
                 }))
             }),
         };
@@ -312,16 +327,7 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {
             let rows = state.truncate_after(last_log_id);
-            let completion = WriteCompletion::Detached {
-                _group: Arc::clone(&self.group),
-            };
-            Ok((!rows.is_empty()).then_some(LogWrite {
-                rows: rows.into(),
-                entries: 0,
-                durable: true,
-                filter_update: None,
-                completion,
-            }))
+            Ok((!rows.is_empty()).then(|| self.detached_write(rows)))
         })?)
     }
 
@@ -330,13 +336,9 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.group.shared.queue.admit().await?;
         Ok(self.group.write(|state| {
             Ok(state.purge(log_id).map(|row| LogWrite {
-                rows: [row].into(),
-                entries: 0,
                 durable: false,
                 filter_update: Some(PurgeFilterUpdate::Purged(self.group.id, log_id.index)),
-                completion: WriteCompletion::Detached {
-                    _group: Arc::clone(&self.group),
-                },
+                ..self.detached_write([row])
             }))
         })?)
     }

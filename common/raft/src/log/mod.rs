@@ -110,7 +110,7 @@ impl Default for LogOptions {
 }
 
 /// The bounds of a group's log, and its vote.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogBounds {
     /// The last purged entry.
     pub purged: Option<LogId>,
@@ -221,14 +221,7 @@ impl LogEngine {
 
         // Do not cache the result: the caller that first opens the group determines its origin.
         let stored = self.shared.load(id)?;
-        Ok(stored.map_or(
-            LogBounds {
-                purged: None,
-                last: None,
-                vote: None,
-            },
-            |state| state.bounds(),
-        ))
+        Ok(stored.map(|state| state.bounds()).unwrap_or_default())
     }
 
     /// Calls `visit` on every stored entry of a replica's log, in order, for corruption checks. The
@@ -499,11 +492,9 @@ impl LogShared {
         self.health.check()?;
         let (waiter, receiver) = oneshot::channel();
         self.queue.push(LogWrite {
-            rows: rows.into(),
-            entries: 0,
             durable,
             filter_update,
-            completion: WriteCompletion::Waiter(waiter),
+            ..LogWrite::durable(rows, WriteCompletion::Waiter(waiter))
         })?;
         receiver.await.map_err(|_| Error::Closed)?
     }

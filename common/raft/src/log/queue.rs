@@ -66,6 +66,17 @@ pub(super) enum WriteCompletion {
 }
 
 impl LogWrite {
+    /// Creates a write that requires an fsync and has no log entries.
+    pub(super) fn durable(rows: impl Into<LogRows>, completion: WriteCompletion) -> Self {
+        Self {
+            rows: rows.into(),
+            entries: 0,
+            durable: true,
+            filter_update: None,
+            completion,
+        }
+    }
+
     /// Returns the size that counts towards the batch and queue limits, in bytes.
     pub(super) fn bytes(&self) -> usize {
         WRITE_OVERHEAD_BYTES + self.rows.iter().map(LogRow::bytes).sum::<usize>()

@@ -1,21 +1,17 @@
 //! Read path of the Raft log: recent entries come from the cache, older ones from the database.
 
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
-use std::{io, vec};
+use std::{iter, mem};
 
-use futures::Stream;
+use futures::{Stream, stream};
 use holdfast_common::env::blocking;
-use openraft::errors::LeaderChanged;
-use openraft::storage::LeaderBoundedStreamError;
 
 use super::error::Error;
-use super::group::{GroupInner, GroupLog, MAX_READ_BYTES};
+use super::group::{GroupInner, MAX_READ_BYTES};
 use super::records;
 use super::state::GroupLogState;
-use crate::types::{Entry, LeaderId, TypeConfig, Vote};
+use crate::types::Entry;
 
 /// Maximum number of concurrent reads on blocking threads.
 pub(super) const MAX_BLOCKING_READS: u32 = 4;
@@ -99,14 +95,8 @@ impl GroupInner {
                 .read_from_disk(disk_range, &mut read)
                 .map_err(|error| self.fail(error))?;
             if !is_complete && self.state.lock().read_generation() == generation {
-                let reason = format!(
-                    "entry {} is missing",
-                    read.next_index().unwrap_or(disk_range.0)
-                );
-                return Err(self.fail(Error::CorruptGroup {
-                    group: self.id,
-                    reason,
-                }));
+                let index = read.next_index().unwrap_or(disk_range.0);
+                return Err(self.fail(Error::missing_entry(self.id, index)));
             }
         }
     }
@@ -189,129 +179,25 @@ impl RangeRead {
     }
 }
 
-/// A stream over a range of entries. It reads in size-limited chunks, so a long range is never in
-/// memory all at once.
-pub(super) struct EntryStream<L> {
-    log: GroupLog,
-    range: Range<u64>,
-    /// Entries that have been read but not yet yielded.
-    entries: vec::IntoIter<Entry>,
-    leader: L,
-}
-
-/// Marker for a stream that ignores leader changes.
-pub(super) struct AnyLeader;
-
-impl EntryStream<AnyLeader> {
-    pub(super) fn new(log: GroupLog, range: Range<u64>) -> Self {
-        Self {
-            log,
-            range,
-            entries: Vec::new().into_iter(),
-            leader: AnyLeader,
+/// Streams the entries in `range`. `read` returns a size-limited chunk from the start of the
+/// remaining range, so a long range is never in memory all at once.
+pub(super) fn stream_chunks<E>(
+    mut range: Range<u64>,
+    read: impl Fn(Range<u64>) -> Result<Vec<Entry>, E>,
+) -> impl Stream<Item = Result<Entry, E>> {
+    let mut chunk = Vec::<Entry>::new().into_iter();
+    stream::iter(iter::from_fn(move || {
+        if chunk.as_slice().is_empty() && !range.is_empty() {
+            // After an error or an empty chunk, `range` stays empty, which ends the stream.
+            let remaining = mem::take(&mut range);
+            chunk = match read(remaining.clone()) {
+                Ok(entries) => entries.into_iter(),
+                Err(error) => return Some(Err(error)),
+            };
+            range = chunk.as_slice().last()?.log_id.index + 1..remaining.end;
         }
-    }
-}
-
-impl EntryStream<LeaderId> {
-    /// Creates a stream that ends with an error once `leader` is no longer the leader.
-    pub(super) fn bounded_by(log: GroupLog, range: Range<u64>, leader: LeaderId) -> Self {
-        Self {
-            log,
-            range,
-            entries: Vec::new().into_iter(),
-            leader,
-        }
-    }
-
-    fn check_leader(&self) -> Result<(), LeaderChanged<TypeConfig>> {
-        let vote = self.log.group.state.lock().vote;
-        match vote {
-            Some(Vote {
-                leader_id,
-                committed: true,
-            }) if leader_id == self.leader => Ok(()),
-            _ => Err(LeaderChanged {
-                expected_leader: self.leader,
-                current_vote: vote,
-            }),
-        }
-    }
-}
-
-impl<L> EntryStream<L> {
-    /// Returns the next buffered entry.
-    fn pop(&mut self) -> Option<Entry> {
-        let entry = self.entries.next()?;
-        self.range.start = entry.log_id.index + 1;
-        Some(entry)
-    }
-
-    fn refill(&mut self) -> Result<(), Error> {
-        self.entries = self
-            .log
-            .group
-            .read(self.range.clone(), MAX_READ_BYTES)?
-            .into_iter();
-        Ok(())
-    }
-
-    /// Ends the stream.
-    fn finish(&mut self) {
-        self.range.start = self.range.end;
-    }
-
-    fn is_finished(&self) -> bool {
-        self.range.is_empty()
-    }
-}
-
-impl<L: Unpin> EntryStream<L> {
-    /// Yields the next entry, calling `refill` if the buffer is empty. An error from `refill` ends
-    /// the stream.
-    fn advance<E>(
-        &mut self,
-        refill: impl FnOnce(&mut Self) -> Result<(), E>,
-    ) -> Option<Result<Entry, E>> {
-        if self.entries.as_slice().is_empty() {
-            if self.is_finished() {
-                return None;
-            }
-            if let Err(error) = refill(self) {
-                self.finish();
-                return Some(Err(error));
-            }
-        }
-        let entry = self.pop();
-        if entry.is_none() {
-            self.finish();
-        }
-        entry.map(Ok)
-    }
-}
-
-impl Stream for EntryStream<AnyLeader> {
-    type Item = Result<Entry, io::Error>;
-
-    fn poll_next(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Poll::Ready(self.get_mut().advance(|stream| Ok(stream.refill()?)))
-    }
-}
-
-impl Stream for EntryStream<LeaderId> {
-    type Item = Result<Entry, LeaderBoundedStreamError<TypeConfig>>;
-
-    fn poll_next(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Poll::Ready(self.get_mut().advance(|stream| {
-            stream.check_leader()?;
-            stream
-                .refill()
-                .map_err(|error| LeaderBoundedStreamError::IoError(error.into()))?;
-            // If the leader changed during the read, the entries may have been overwritten.
-            stream.check_leader()?;
-            Ok(())
-        }))
-    }
+        chunk.next().map(Ok)
+    }))
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
 
     // Verify the WAL before fjall replays it, because fjall silently drops everything after an
     // invalid batch.
-    wal::check(dir, KEYSPACES)?.require_intact()?;
+    wal::check(dir, KEYSPACES)?;
     let database = Arc::new(LogDatabase::open(dir, &options)?);
 
     // A WAL that lost its last batches looks intact. Only the acknowledged batch number reveals the
@@ -94,11 +94,7 @@ fn open_error(dir: &Path, error: Error) -> OpenError {
     if !error.is_corruption() {
         return OpenError::io(dir, error.into());
     }
-    OpenError::Corrupt {
-        file: dir.to_owned(),
-        offset: 0,
-        reason: error.to_string(),
-    }
+    OpenError::corrupt(dir, error.to_string())
 }
 
 /// Returns all groups that have at least one row, in order.
@@ -172,10 +168,7 @@ impl LogShared {
             .next()
             .transpose()?;
         if purged.is_some() && oldest.is_some() {
-            return Err(Error::CorruptGroup {
-                group,
-                reason: format!("entry {first} is missing"),
-            });
+            return Err(Error::missing_entry(group, first));
         }
         Ok(oldest)
     }
@@ -242,14 +235,10 @@ impl LogShared {
         let mut expected = None;
         for row in self.database.entries(group, first, u64::MAX) {
             let (index, row) = row?;
-            if expected.is_some_and(|expected| expected != index) {
-                return Err(Error::CorruptGroup {
-                    group,
-                    reason: format!(
-                        "gap in the log: entry {index} follows entry {}",
-                        expected.unwrap_or(index) - 1
-                    ),
-                });
+            if let Some(expected) = expected.filter(|expected| *expected != index) {
+                let last = expected - 1;
+                let reason = format!("gap in the log: entry {index} follows entry {last}");
+                return Err(Error::CorruptGroup { group, reason });
             }
             expected = Some(index + 1);
             visit(&records::decode_entry(index, &row).map_err(|error| corrupt(group, error))?);

@@ -83,7 +83,10 @@ pub(super) struct StoredWatermark {
 impl GroupLogState {
     /// Creates the state of a group that is not in the database yet. Its log starts after `origin`.
     pub(super) fn new(group: GroupId, origin: Option<LogId>, budget: Arc<CacheBudget>) -> Self {
-        Self::from_stored(group, None, origin, None, budget).not_yet_persisted()
+        Self {
+            is_persisted: false,
+            ..Self::from_stored(group, None, origin, None, budget)
+        }
     }
 
     /// Creates the state of a group loaded from the database. `span` holds the index of the oldest
@@ -109,11 +112,6 @@ impl GroupLogState {
             is_persisted: true,
             is_dropped: false,
         }
-    }
-
-    fn not_yet_persisted(mut self) -> Self {
-        self.is_persisted = false;
-        self
     }
 
     pub(super) fn bounds(&self) -> LogBounds {

@@ -1,8 +1,8 @@
 //! The staging directory for snapshot files in transit, and the concurrency and rate limits on
 //! transfers.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,12 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use holdfast_common::env::blocking;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use xxhash_rust::xxh3::Xxh3;
 
 use super::rate_limiter::RateLimiter;
-
-/// Size of the read buffer for checksumming a file.
-const READ_BUFFER_BYTES: usize = 256 * 1024;
+use crate::storage::remove_if_exists;
 
 /// Per-process limits on snapshot transfers.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +58,7 @@ impl SnapshotStaging {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
-                remove(&entry.path())?;
+                remove_if_exists(&entry.path())?;
             }
         }
         Ok(Arc::new(Self {
@@ -104,35 +101,15 @@ impl Drop for TempFile {
     /// Deleting a large file can be slow, so it runs on a blocking thread if there is a runtime.
     fn drop(&mut self) {
         let path = std::mem::take(&mut self.path);
+        // The file may never have been created, or the state machine may have consumed it.
         let removal = move || {
-            if let Err(error) = remove(&path) {
+            if let Err(error) = remove_if_exists(&path) {
                 tracing::warn!(path = %path.display(), %error, "failed to remove snapshot file");
             }
         };
         match Handle::try_current() {
             Ok(_) => blocking::spawn(removal),
             Err(_) => removal(),
-        }
-    }
-}
-
-/// Removes a file if it exists. It may never have been created, or the state machine may have
-/// consumed it.
-fn remove(file: &Path) -> io::Result<()> {
-    match fs::remove_file(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
-}
-
-/// Computes the XXH3 checksum of a whole file. Performs blocking I/O.
-pub(super) fn checksum(file: &mut File) -> io::Result<u64> {
-    let mut hasher = Xxh3::new();
-    let mut buffer = vec![0; READ_BUFFER_BYTES];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(hasher.digest()),
-            len => hasher.update(&buffer[..len]),
         }
     }
 }

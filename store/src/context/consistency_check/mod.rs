@@ -31,12 +31,8 @@ pub(crate) struct ConsistencyCheckConfig {
     pub(crate) bytes_per_second: u64,
 }
 
-/// A store's running consistency checks and their results. Cheap to clone; clones share the state.
-#[derive(Clone)]
-pub(crate) struct ConsistencyChecker(pub Arc<CheckerState>);
-
-/// The state behind a [`ConsistencyChecker`].
-pub(crate) struct CheckerState {
+/// A store's running consistency checks and their results.
+pub(crate) struct ConsistencyChecker {
     pub config: ConsistencyCheckConfig,
     /// Limits the number of engine snapshots held.
     pub snapshot_slots: Arc<Semaphore>,
@@ -51,7 +47,7 @@ pub(crate) struct CheckerState {
 
 impl ConsistencyChecker {
     pub(crate) fn new(config: ConsistencyCheckConfig) -> Self {
-        Self(Arc::new(CheckerState {
+        Self {
             config,
             snapshot_slots: Arc::new(Semaphore::new(MAX_SNAPSHOTS)),
             hash_slot: Semaphore::new(1),
@@ -60,19 +56,14 @@ impl ConsistencyChecker {
             divergences: Mutex::default(),
             stopped: CancellationToken::new(),
             tasks: TaskTracker::new(),
-        }))
-    }
-
-    /// Returns the interval between checks of a range.
-    pub(crate) fn interval(&self) -> Option<Duration> {
-        self.0.config.interval
+        }
     }
 
     /// Cancels running checks. All engine snapshots are released when this returns.
     pub(crate) async fn stop(&self) {
-        self.0.stopped.cancel();
-        self.0.tasks.close();
-        self.0.tasks.wait().await;
+        self.stopped.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
     }
 }
 

@@ -9,7 +9,6 @@
 //! Undo rows follow, from the revision that the check names: below it, each store collects garbage
 //! on its own schedule. Index entries and size samples are derived data and are not hashed.
 
-use bytes::{BufMut, Bytes};
 use holdfast_common::proto::consistency_check::ReplicaChecksum;
 use holdfast_common::proto::raft::LogId;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
@@ -114,7 +113,8 @@ impl RangeHasher {
                 }
                 visited += (key.len() + value.len()) as u64;
                 if visited >= bytes {
-                    self.remaining.push(interval_after(&key, interval));
+                    let start = keys::successor(&key);
+                    self.remaining.push(Interval { start, ..interval });
                     return Ok(None);
                 }
             }
@@ -135,19 +135,9 @@ impl RangeHasher {
     }
 }
 
-/// Returns the part of `interval` after `key`.
-fn interval_after(key: &Bytes, interval: Interval) -> Interval {
-    let mut start = Vec::with_capacity(key.len() + 1);
-    start.put_slice(key);
-    start.put_u8(0);
-    Interval {
-        start: start.into(),
-        end: interval.end,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
     use holdfast_common::types::ids::StoreId;
     use holdfast_common::types::key::Span;

@@ -29,11 +29,10 @@ const CHUNK_BYTES: u64 = 1 << 20;
 /// Marks a check as in progress. Must be called before the applied index reaches the check entry,
 /// so that the replica can report that it has seen the check.
 pub(super) fn mark_pending(ctx: &StoreContext, identity: ReplicaIdentity, check: u64) {
-    ctx.consistency_checks.0.results.lock().insert(
-        identity.replica,
-        check,
-        ChecksumStatus::Pending,
-    );
+    ctx.consistency_checks
+        .results
+        .lock()
+        .insert(identity.replica, check, ChecksumStatus::Pending);
 }
 
 /// Takes an engine snapshot and hashes it in the background. Must be called after applying the
@@ -45,19 +44,18 @@ pub(crate) async fn start_checksum(
     check: u64,
     history_from: Revision,
 ) {
-    let checker = ctx.consistency_checks.clone();
+    let checker = &ctx.consistency_checks;
     let finish = |status| {
         checker
-            .0
             .results
             .lock()
             .finish(identity.replica, check, status)
     };
 
-    if checker.0.stopped.is_cancelled() {
+    if checker.stopped.is_cancelled() {
         return finish(ChecksumStatus::Unavailable(stopping_reason()));
     }
-    let Ok(permit) = checker.0.snapshot_slots.clone().try_acquire_owned() else {
+    let Ok(permit) = checker.snapshot_slots.clone().try_acquire_owned() else {
         return finish(unavailable("the store has too many checksums queued"));
     };
     let snapshot = match clock::timeout(SNAPSHOT_TIMEOUT, ctx.engine.snapshot()).await {
@@ -68,8 +66,9 @@ pub(crate) async fn start_checksum(
     };
 
     // The snapshot fixes the state, so apply can continue while it is hashed.
-    let (ctx, tasks) = (ctx.clone(), checker.0.tasks.clone());
-    tasks.spawn(async move {
+    let ctx = ctx.clone();
+    checker.tasks.spawn(async move {
+        let checker = &ctx.consistency_checks;
         let status = match checker
             .compute_checksum(identity.range, history_from, snapshot, permit)
             .await
@@ -89,7 +88,6 @@ pub(crate) async fn start_checksum(
             }
         };
         checker
-            .0
             .results
             .lock()
             .finish(identity.replica, check, status);
@@ -114,10 +112,8 @@ impl ConsistencyChecker {
         snapshot: EngineSnapshot,
         _permit: OwnedSemaphorePermit,
     ) -> Result<ReplicaChecksum, HashError> {
-        let stopped = &self.0.stopped;
-        let Some(Ok(_hash_permit)) = stopped
-            .run_until_cancelled(self.0.hash_slot.acquire())
-            .await
+        let stopped = &self.stopped;
+        let Some(Ok(_hash_permit)) = stopped.run_until_cancelled(self.hash_slot.acquire()).await
         else {
             return Err(HashError::Shutdown);
         };
@@ -141,7 +137,7 @@ impl ConsistencyChecker {
             let throttle = clock::sleep_until(rate_limit_deadline(
                 started,
                 hasher.bytes(),
-                self.0.config.bytes_per_second,
+                self.config.bytes_per_second,
             ));
             if stopped.run_until_cancelled(throttle).await.is_none() {
                 return Err(HashError::Shutdown);

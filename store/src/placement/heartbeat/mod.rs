@@ -108,7 +108,7 @@ impl Heartbeater {
     ) -> Self {
         Self {
             delta: DeltaEncoder::new(host.ctx.store, host.ctx.hibernation.incarnation),
-            retained: RetainedState::load(host.log.clone(), &registration),
+            retained: RetainedState::load(host.db.log.clone(), &registration),
             host,
             placement,
             registration,

@@ -10,25 +10,20 @@ mod writes;
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use futures::FutureExt;
 use holdfast_common::env::clock;
-use holdfast_common::proto::compaction::CompactionRequest;
-use holdfast_common::proto::consistency_check::{
-    CheckReport, ChecksumRequest, ConsistencyCheckRequest,
-};
-use holdfast_common::proto::hibernation::{
-    HibernateRequest, PingRequest, SupportRequest, WakeRequest,
-};
+use holdfast_common::proto::consistency_check::ConsistencyCheckRequest;
+use holdfast_common::proto::hibernation::{PingRequest, SupportRequest};
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
     CountRequest, Error, GetRequest, IdempotentWriteRequest, ScanRequest, TargetRange, WriteRequest,
 };
-use holdfast_common::proto::merge::CommitMergeRequest;
-use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::types::ids::{IdHash, StoreId};
 use holdfast_raft::network::{Inbound, is_raft};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use smallvec::SmallVec;
 
@@ -172,26 +167,20 @@ impl StoreService {
         self.sequencer.serve(call, reply);
     }
 
-    fn step(&self, request: &Request, reply: Reply) {
-        let Some((step, reply)) = decode::<Step>(request, reply) else {
-            return;
-        };
-        let host = self.host.clone();
-        tokio::spawn(async move {
-            let result: Result<(), StepError> = host.execute_step(step).await;
-            reply.send(proto::encode(&result));
-        });
-    }
-
-    fn commit_merge(&self, request: &Request, reply: Reply) {
-        let Some((commit_merge, reply)) = decode::<CommitMergeRequest>(request, reply) else {
-            return;
-        };
-        let host = self.host.clone();
-        tokio::spawn(async move {
-            let result: Result<(), StepError> = host.commit_merge(commit_merge).await;
-            reply.send(proto::encode(&result));
-        });
+    /// Decodes a request, runs `handler` in a new task and responds with its result. The task
+    /// continues even if the caller goes away.
+    fn spawn<T: DeserializeOwned, F>(
+        &self,
+        request: &Request,
+        reply: Reply,
+        handler: impl FnOnce(Arc<Host>, T) -> F,
+    ) where
+        F: Future<Output: Serialize> + Send + 'static,
+    {
+        if let Some((message, reply)) = decode(request, reply) {
+            let response = handler(self.host.clone(), message);
+            tokio::spawn(response.map(|response| reply.send(proto::encode(&response))));
+        }
     }
 
     fn survey(&self, request: &Request, reply: Reply) {
@@ -208,22 +197,6 @@ impl StoreService {
                 Err(error) => reply.fail(ErrorCode::Unavailable, &error.to_string()),
             }
         });
-    }
-
-    fn hibernate(&self, request: &Request, reply: Reply) {
-        if let Some((hibernate, reply)) = decode::<HibernateRequest>(request, reply) {
-            let host = self.host.clone();
-            tokio::spawn(
-                async move { reply.send(proto::encode(&host.handle_hibernate(&hibernate))) },
-            );
-        }
-    }
-
-    fn wake(&self, request: &Request, reply: Reply) {
-        if let Some((wake, reply)) = decode::<WakeRequest>(request, reply) {
-            self.host.handle_wake(wake);
-            reply.send(proto::encode(&()));
-        }
     }
 
     fn ping(&self, request: &Request, reply: Reply) {
@@ -244,38 +217,6 @@ impl StoreService {
                 Some(response) => reply.send(proto::encode(&response)),
                 None => reply.fail(ErrorCode::Unavailable, "unknown store"),
             }
-        }
-    }
-
-    fn check(&self, request: &Request, reply: Reply) {
-        let Some((check, reply)) = decode::<ConsistencyCheckRequest>(request, reply) else {
-            return;
-        };
-        let host = self.host.clone();
-        // The check continues even if the caller goes away, because its result must be reported.
-        tokio::spawn(async move {
-            let result: Result<CheckReport, StepError> = host.check_consistency(check.range).await;
-            reply.send(proto::encode(&result));
-        });
-    }
-
-    fn compact(&self, request: &Request, reply: Reply) {
-        if let Some((request, reply)) = decode::<CompactionRequest>(request, reply) {
-            let status = full_compaction::serve(self.host.clone(), request);
-            tokio::spawn(async move { reply.send(proto::encode(&status.await)) });
-        }
-    }
-
-    fn checksum(&self, request: &Request, reply: Reply) {
-        if let Some((query, reply)) = decode::<ChecksumRequest>(request, reply) {
-            reply.send(proto::encode(&self.host.checksum_status(&query)));
-        }
-    }
-
-    fn check_report(&self, request: &Request, reply: Reply) {
-        if let Some((report, reply)) = decode::<CheckReport>(request, reply) {
-            self.host.record_check_report(&report);
-            reply.send(proto::encode(&()));
         }
     }
 
@@ -307,17 +248,33 @@ impl StoreService {
                     self.sequencer.serve_lease(request, reply);
                 }
             }
-            method::STORE_STEP => self.step(request, reply),
-            method::STORE_COMMIT_MERGE => self.commit_merge(request, reply),
+            method::STORE_STEP => self.spawn(request, reply, |host, step| async move {
+                host.execute_step(step).await
+            }),
+            method::STORE_COMMIT_MERGE => self.spawn(request, reply, |host, merge| async move {
+                host.commit_merge(merge).await
+            }),
             method::STORE_RECOVERY_STATUS => self.survey(request, reply),
-            method::STORE_HIBERNATE => self.hibernate(request, reply),
-            method::STORE_WAKE => self.wake(request, reply),
+            method::STORE_HIBERNATE => self.spawn(request, reply, |host, query| async move {
+                host.handle_hibernate(&query)
+            }),
+            method::STORE_WAKE => respond(request, reply, |wake| self.host.handle_wake(wake)),
             method::STORE_PING => self.ping(request, reply),
             method::STORE_SUPPORT => self.support(request, reply),
-            method::STORE_CONSISTENCY_CHECK => self.check(request, reply),
-            method::STORE_COMPACT => self.compact(request, reply),
-            method::STORE_CHECKSUM => self.checksum(request, reply),
-            method::STORE_CHECK_REPORT => self.check_report(request, reply),
+            method::STORE_CONSISTENCY_CHECK => self.spawn(
+                request,
+                reply,
+                |host, check: ConsistencyCheckRequest| async move {
+                    host.check_consistency(check.range).await
+                },
+            ),
+            method::STORE_COMPACT => self.spawn(request, reply, full_compaction::serve),
+            method::STORE_CHECKSUM => {
+                respond(request, reply, |query| self.host.checksum_status(&query))
+            }
+            method::STORE_CHECK_REPORT => respond(request, reply, |report| {
+                self.host.record_check_report(&report)
+            }),
             method::STORE_DISK_ALMOST_FULL => {
                 update_peer_status(&self.host.ctx.almost_full_stores, request, reply)
             }
@@ -338,9 +295,19 @@ impl StoreService {
 
 /// Records a status flag that another store set or cleared.
 fn update_peer_status(statuses: &PeerStatus, request: &Request, reply: Reply) {
-    if let Some((is_set, reply)) = decode::<bool>(request, reply) {
-        statuses.record(StoreId(request.peer.node_id), is_set, clock::now());
-        reply.send(proto::encode(&()));
+    respond(request, reply, |is_set| {
+        statuses.record(StoreId(request.peer.node_id), is_set, clock::now())
+    });
+}
+
+/// Decodes a request and responds with the result of `handler`.
+fn respond<T: DeserializeOwned, R: Serialize>(
+    request: &Request,
+    reply: Reply,
+    handler: impl FnOnce(T) -> R,
+) {
+    if let Some((message, reply)) = decode(request, reply) {
+        reply.send(proto::encode(&handler(message)));
     }
 }
 

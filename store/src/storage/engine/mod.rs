@@ -36,7 +36,7 @@ use bytes::Bytes;
 use committer::{Committer, CommitterRequest, EngineShared};
 pub(crate) use cursor::Cursor;
 pub use error::{Error, OpenError};
-use holdfast_common::env::clock;
+use holdfast_common::env::{blocking, clock};
 use holdfast_raft::storage::lsm::{KeyspaceId, KeyspaceStats};
 use holdfast_raft::storage::stats::CompactionBacklog;
 pub use ingest::IngestRequest;
@@ -92,17 +92,6 @@ struct Inner {
     committer: Committer,
 }
 
-/// The engine's disk usage.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EngineUsage {
-    /// Total bytes on disk, including the WAL.
-    pub disk_bytes: u64,
-    /// Size of the WAL, in bytes.
-    pub wal_bytes: u64,
-    /// Number of SSTs.
-    pub ssts: usize,
-}
-
 /// Backlog of the engine's commits, flushes and compactions, for flow control.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EnginePressure {
@@ -130,15 +119,7 @@ impl Engine {
     /// Opens or creates the database in `dir`. An incomplete WAL tail left by a crash is dropped;
     /// Raft log replay restores those writes. Blocks while it reads the WAL.
     pub fn open(dir: &Path, options: Options) -> Result<Engine, OpenError> {
-        let opened = open::open(dir, &options)?;
-        let shared = Arc::new(EngineShared::new(opened.db, opened.history, &options));
-        let committer = Committer::start(
-            shared.clone(),
-            &options,
-            opened.commits,
-            opened.acknowledged,
-        );
-        let committer = committer.map_err(OpenError::Thread)?;
+        let (shared, committer) = open::open(dir, &options)?;
         Ok(Engine(Arc::new(Inner {
             shared,
             overlay_bytes: options.overlay_bytes,
@@ -215,6 +196,17 @@ impl Engine {
         self.request(CommitterRequest::Snapshot).await
     }
 
+    /// Runs `read` on a new [snapshot](Self::snapshot), on a blocking thread. Use it for scans,
+    /// which would otherwise stall all ranges that share the calling thread.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&EngineSnapshot) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let snapshot = self.snapshot().await?;
+        let result = blocking::run(move || read(&snapshot)).await;
+        result.unwrap_or(Err(Error::Closed))
+    }
+
     /// Syncs every write made before the call to disk. The log entries of those writes may then be
     /// truncated.
     pub async fn persist(&self) -> Result<(), Error> {
@@ -231,17 +223,6 @@ impl Engine {
     /// must exit.
     pub fn failure(&self) -> watch::Receiver<Option<Error>> {
         self.0.shared.failure.subscribe()
-    }
-
-    /// Returns the disk usage. Blocks while the WAL is being written or synced.
-    pub fn usage(&self) -> EngineUsage {
-        let ssts = self.stats().ssts;
-        let wal_bytes = self.0.shared.db.wal_bytes().unwrap_or(0);
-        EngineUsage {
-            disk_bytes: wal_bytes + ssts.iter().map(|sst| sst.bytes).sum::<u64>(),
-            wal_bytes,
-            ssts: ssts.len(),
-        }
     }
 
     /// The state of the memtables and SSTs. Never waits for the disk.

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_common::types::revision::Revision;
-use holdfast_raft::storage::lsm::Database;
 use holdfast_raft::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 use holdfast_raft::storage::{lsm, wal};
 
+use super::committer::{Committer, EngineShared};
 use super::error::OpenError;
 use super::history::HistoryState;
 use super::{DATA, Options};
@@ -19,24 +19,17 @@ use crate::storage::keys;
 /// Name of the keyspace.
 const KEYSPACE: &str = "data";
 
-/// An open database.
-pub(super) struct OpenedDatabase {
-    pub(super) db: Arc<dyn Database>,
-    pub(super) history: Arc<HistoryState>,
-    /// Number of batches committed over the life of the directory. All that survived are durable.
-    pub(super) commits: u64,
-    /// The file that records how many batches were known to be durable.
-    pub(super) acknowledged: AckFile,
-}
-
-/// Verifies the WAL, truncates an incomplete tail left by a crash, and opens or creates the
-/// database.
+/// Verifies the WAL, truncates an incomplete tail left by a crash, opens or creates the database
+/// and starts the data thread.
 ///
 /// Losing the unsynced tail of the WAL is harmless. Losing synced batches is an error: the sequence
 /// marker in every batch reveals gaps, and the recorded durable count reveals missing batches at
 /// the end.
-pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, OpenError> {
-    wal::check(dir, 1)?.require_intact()?;
+pub(super) fn open(
+    dir: &Path,
+    options: &Options,
+) -> Result<(Arc<EngineShared>, Committer), OpenError> {
+    wal::check(dir, 1)?;
 
     let map_error = |error| match error {
         // A full disk is no reason to advise discarding the directory.
@@ -50,14 +43,14 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
     };
 
     let history = HistoryState::new();
-    let options = lsm::Options {
+    let lsm_options = lsm::Options {
         keyspaces: vec![(KEYSPACE, Some(history.clone().garbage_filter()))],
         cache_bytes: options.cache_bytes,
         memtable_bytes: options.memtable_bytes.max(1 << 20),
         compression: true,
         is_mostly_garbage: false,
     };
-    let db = lsm::open(dir, &options).map_err(map_error)?;
+    let db = lsm::open(dir, &lsm_options).map_err(map_error)?;
 
     let commits = match db.get(DATA, MARKER_KEY).map_err(map_error)? {
         None => 0,
@@ -74,10 +67,7 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<OpenedDatabase, Open
         history.set_gc_revision(Revision(decode_u64(&stored, "GC revision")?));
     }
 
-    Ok(OpenedDatabase {
-        db,
-        history,
-        commits,
-        acknowledged,
-    })
+    let shared = Arc::new(EngineShared::new(db, history, options));
+    let committer = Committer::start(shared.clone(), options, commits, acknowledged);
+    Ok((shared, committer.map_err(OpenError::Thread)?))
 }

@@ -13,7 +13,7 @@ use holdfast_common::proto::consistency_check::{
 };
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::{Error as NetError, Lane};
+use holdfast_common::rpc::Error as NetError;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
@@ -69,7 +69,7 @@ impl Host {
         range: RangeId,
     ) -> Result<CheckReport, StepError> {
         let replica = self.replica(range).ok_or(StepError::NoSuchRange(range))?;
-        let checker = &self.ctx.consistency_checks.0;
+        let checker = &self.ctx.consistency_checks;
         let busy = |reason: String| StepError::Busy(reason);
         let permit = checker
             .stopped
@@ -125,7 +125,7 @@ impl Host {
         check_id: u64,
         index: u64,
     ) -> Vec<ChecksumPollResult> {
-        let rate = self.ctx.consistency_checks.0.config.bytes_per_second.max(1);
+        let rate = self.ctx.consistency_checks.config.bytes_per_second.max(1);
         let bytes = replica.shared.read().size_bytes + replica.shared.history_bytes();
         let hash_seconds = bytes.saturating_mul(2 + MAX_QUEUED_AHEAD) / rate;
         let deadline = clock::now() + CHECKSUM_TIMEOUT + Duration::from_secs(hash_seconds);
@@ -200,19 +200,16 @@ impl Host {
             addr: format!("store {store}").into(),
             reason: reason.into(),
         };
-        let address = self.ctx.addresses.get(store);
-        let address = address.ok_or_else(|| unreachable("store address is unknown"))?;
+        let peer = self.ctx.peer(store);
+        let peer = peer.ok_or_else(|| unreachable("store address is unknown"))?;
         let (body, deadline) = (proto::encode(request), clock::now() + RPC_TIMEOUT);
-        let client = &self.ctx.client;
-        let response = client
-            .call(&address, Lane::Fast, method::STORE_CHECKSUM, body, deadline)
-            .await?;
+        let response = peer.call(method::STORE_CHECKSUM, body, deadline).await?;
         proto::decode(&response).map_err(|error| unreachable(&error.to_string()))
     }
 
     /// Returns the local replica's checksum status for a check.
     pub(crate) fn checksum_status(&self, request: &ChecksumRequest) -> ChecksumResponse {
-        let checker = &self.ctx.consistency_checks.0;
+        let checker = &self.ctx.consistency_checks;
         let cached = checker
             .results
             .lock()
@@ -226,8 +223,7 @@ impl Host {
 
     /// Returns the status of a check that the replica has not applied yet, or whose result is gone.
     fn status_without_result(&self, request: &ChecksumRequest) -> ChecksumStatus {
-        let replica = self.replica(request.range);
-        let Some(replica) = replica.filter(|replica| replica.id == request.replica) else {
+        let Some(replica) = self.find(request.range, request.replica) else {
             return ChecksumStatus::Unavailable("replica not found on this store".to_owned());
         };
 
@@ -245,7 +241,6 @@ impl Host {
         let cached = self
             .ctx
             .consistency_checks
-            .0
             .results
             .lock()
             .get(request.replica, request.check_id);
@@ -304,7 +299,6 @@ impl Host {
         let is_new = self
             .ctx
             .consistency_checks
-            .0
             .divergences
             .lock()
             .record(report);
@@ -331,20 +325,11 @@ impl Host {
             .iter()
             .filter(|other| other.store != local_store);
         let delivery = others.map(|other| async move {
-            let Some(address) = self.ctx.addresses.get(other.store) else {
+            let Some(peer) = self.ctx.peer(other.store) else {
                 return;
             };
             let (body, deadline) = (proto::encode(report), clock::now() + RPC_TIMEOUT);
-            let client = &self.ctx.client;
-            let delivery = client
-                .call(
-                    &address,
-                    Lane::Fast,
-                    method::STORE_CHECK_REPORT,
-                    body,
-                    deadline,
-                )
-                .await;
+            let delivery = peer.call(method::STORE_CHECK_REPORT, body, deadline).await;
             if let Err(error) = delivery {
                 tracing::warn!(store = %other.store, %error, "failed to send the consistency check \
                     report to a store");
@@ -355,7 +340,7 @@ impl Host {
 
     /// Returns the reports of local ranges whose replicas are known to be still diverged.
     pub(crate) fn diverged_ranges(&self) -> Vec<CheckReport> {
-        let mut divergences = self.ctx.consistency_checks.0.divergences.lock();
+        let mut divergences = self.ctx.consistency_checks.divergences.lock();
         divergences.retain(|range| self.replica(range)?.descriptor());
         metrics::set_divergent_ranges(divergences.len());
         divergences.to_vec()
@@ -375,16 +360,10 @@ struct DisplayChecksums<'a>(&'a CheckReport);
 impl std::fmt::Display for DisplayChecksums<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         for (index, member) in self.0.replicas.iter().enumerate() {
-            let (
-                separator,
-                ReplicaCheckResult {
-                    replica,
-                    store,
-                    checksum,
-                },
-            ) = (if index > 0 { ", " } else { "" }, member);
+            let separator = if index > 0 { ", " } else { "" };
+            let (replica, store) = (member.replica, member.store);
             write!(f, "{separator}replica {replica} on store {store}: ")?;
-            match checksum {
+            match &member.checksum {
                 Ok(sum) => write!(
                     f,
                     "checksum {:032x}, {} rows, {} bytes at index {}, term {}",

@@ -76,7 +76,7 @@ impl CheckScheduler {
 
 /// Checks ranges one at a time until `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
-    let Some(interval) = host.ctx.consistency_checks.interval() else {
+    let Some(interval) = host.ctx.consistency_checks.config.interval else {
         return shutdown.cancelled().await;
     };
 

@@ -15,7 +15,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_common::env::{blocking, clock};
+use holdfast_common::env::clock;
 use holdfast_common::proto::kv;
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::types::ids::RangeId;
@@ -133,9 +133,9 @@ impl ExpiryWorker {
         start: IndexPosition,
         now_ms: u64,
     ) -> Result<(IndexPosition, bool), Error> {
-        let snapshot = self.host.ctx.engine.snapshot().await?;
-        let chunk = blocking::run(move || OverdueChunk::read(&snapshot, &start, now_ms)).await;
-        let chunk = chunk.unwrap_or(Err(Error::Closed))?;
+        let engine = &self.host.ctx.engine;
+        let chunk = engine.read(move |view| OverdueChunk::read(view, &start, now_ms));
+        let chunk = chunk.await?;
         if chunk.keys.is_empty() {
             return Ok((chunk.next, false));
         }

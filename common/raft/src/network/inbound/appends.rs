@@ -7,23 +7,20 @@ use futures::FutureExt;
 use holdfast_common::proto::raft::{AppendResponse, RaftRejection};
 use holdfast_common::rpc::Reply;
 use openraft::raft::AppendEntriesRequest;
-use openraft::storage::RaftStateMachine;
 use tokio::task::unconstrained;
 
 use super::respond;
 use crate::network::convert;
-use crate::types::{Raft, SnapshotData, TypeConfig};
+use crate::types::{Raft, StateMachine, TypeConfig};
 
 /// Queues `append` for the core before returning, and responds once its entries are durable.
 ///
 /// Responses may leave in any order, because each one names its request.
-pub(super) fn submit<SM>(
+pub(super) fn submit<SM: StateMachine>(
     raft: Arc<Raft<SM>>,
     append: AppendEntriesRequest<TypeConfig>,
     reply: Reply,
-) where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) {
     let mut task = Box::pin(async move {
         let result = raft.append_entries(append).await;
         respond::<AppendResponse>(

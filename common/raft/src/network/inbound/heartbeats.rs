@@ -10,12 +10,11 @@ use holdfast_common::proto::raft::{
 };
 use holdfast_common::proto::{self, DecodeError};
 use holdfast_common::rpc::Reply;
-use openraft::storage::RaftStateMachine;
 
 use super::ReplicaLookup;
 use crate::network::{RaftTimings, convert};
 use crate::rollback::RollbackDetector;
-use crate::types::{SnapshotData, TypeConfig};
+use crate::types::StateMachine;
 
 /// Decodes a heartbeat batch and checks its length.
 pub(super) fn decode_batch(body: &[u8]) -> Result<HeartbeatBatch, DecodeError> {
@@ -30,14 +29,12 @@ pub(super) fn decode_batch(body: &[u8]) -> Result<HeartbeatBatch, DecodeError> {
 
 /// Delivers the heartbeats and responds when all groups have, or after half of the sender's
 /// timeout. One slow group must not cost the others their leases.
-pub(super) async fn handle_batch<SM>(
+pub(super) async fn handle_batch<SM: StateMachine>(
     heartbeats: Vec<(GroupHeartbeat, ReplicaLookup<SM>)>,
     detector: Option<&RollbackDetector>,
     deadline: Option<Instant>,
     reply: Reply,
-) where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) {
     let now = clock::now();
     let timeout = deadline.map_or(RaftTimings::default().heartbeat, |deadline| deadline - now) / 2;
     let mut responses = vec![Err(RaftRejection::TimedOut); heartbeats.len()];
@@ -58,14 +55,11 @@ pub(super) async fn handle_batch<SM>(
     super::respond(reply, &Ok(HeartbeatBatchResponse { responses }));
 }
 
-async fn deliver<SM>(
+async fn deliver<SM: StateMachine>(
     raft: ReplicaLookup<SM>,
     heartbeat: GroupHeartbeat,
     detector: Option<&RollbackDetector>,
-) -> Result<AppendResponse, RaftRejection>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) -> Result<AppendResponse, RaftRejection> {
     let response = raft?
         .append_entries(convert::from_heartbeat(heartbeat))
         .await;

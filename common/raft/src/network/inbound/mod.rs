@@ -21,7 +21,6 @@ use holdfast_common::proto::raft::{
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ErrorCode, Reply, Request};
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use openraft::storage::RaftStateMachine;
 use serde::Serialize;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
@@ -30,7 +29,7 @@ use self::votes::PendingVotes;
 use super::metrics::ReceiveMetrics;
 use super::{SnapshotStaging, convert};
 use crate::rollback::RollbackDetector;
-use crate::types::{Raft, SnapshotData, TypeConfig};
+use crate::types::{Raft, StateMachine};
 
 /// Maximum number of votes, leadership transfers and heartbeat batches handled concurrently.
 const MAX_TASKS: usize = 1024;
@@ -45,10 +44,7 @@ pub struct MessageLeader {
 }
 
 /// The transport's view of the Raft groups in this process.
-pub trait RaftGroups<SM>: Send + Sync + 'static
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+pub trait RaftGroups<SM: StateMachine>: Send + Sync + 'static {
     /// Returns the local replica of `range` if it is running and has exactly this ID. Called before
     /// each message is dispatched. `leader` is the sender of an append or heartbeat, and `None` for
     /// other messages.
@@ -123,10 +119,7 @@ type AdmittedVoter<SM> = (Arc<Raft<SM>>, OwnedSemaphorePermit);
 type VoterAdmission<SM> = Result<AdmittedVoter<SM>, RaftRejection>;
 
 /// Receives the Raft messages of all groups in a process.
-pub struct Inbound<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+pub struct Inbound<SM: StateMachine> {
     groups: Arc<dyn RaftGroups<SM>>,
     metrics: Arc<ReceiveMetrics>,
     snapshots: SnapshotReceiver<SM>,
@@ -134,10 +127,7 @@ where
     task_permits: Arc<Semaphore>,
 }
 
-impl<SM> Inbound<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+impl<SM: StateMachine> Inbound<SM> {
     /// Creates the receiver. Must be called after the metrics recorder is installed.
     pub fn new(groups: Arc<dyn RaftGroups<SM>>, staging: Arc<SnapshotStaging>) -> Self {
         let metrics = Arc::new(ReceiveMetrics::new());

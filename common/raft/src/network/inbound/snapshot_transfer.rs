@@ -14,14 +14,14 @@ use holdfast_common::proto::raft::{
 };
 use holdfast_common::rpc::Reply;
 use holdfast_common::telemetry::disk;
-use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::{RaftGroups, respond};
-use crate::network::staging::{self, TempFile};
+use crate::network::staging::TempFile;
 use crate::network::{convert, metrics};
-use crate::types::{Raft, Snapshot, SnapshotData, TypeConfig};
+use crate::storage::hash_file;
+use crate::types::{Raft, Snapshot, SnapshotData, StateMachine};
 
 /// A transfer that receives no message for this long is abandoned and its file removed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,10 +49,7 @@ impl TransferCommand {
 }
 
 /// An incoming transfer. It ends when it times out, is replaced by another transfer, or fails.
-pub(super) struct IncomingTransfer<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+pub(super) struct IncomingTransfer<SM: StateMachine> {
     groups: Arc<dyn RaftGroups<SM>>,
     raft: Arc<Raft<SM>>,
     header: SnapshotHeader,
@@ -92,10 +89,7 @@ impl ReceiveSlot {
     }
 }
 
-impl<SM> IncomingTransfer<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+impl<SM: StateMachine> IncomingTransfer<SM> {
     pub(super) fn new(
         groups: Arc<dyn RaftGroups<SM>>,
         raft: Arc<Raft<SM>>,
@@ -276,7 +270,7 @@ impl StagedFile {
         let path = self.temp_file.path().to_owned();
         blocking(move || {
             file.sync_all()?;
-            staging::checksum(&mut File::open(path)?)
+            Ok(hash_file(&path)?.digest())
         })
         .await
     }

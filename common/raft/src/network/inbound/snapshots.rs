@@ -6,24 +6,20 @@ use std::sync::{Arc, Weak};
 use holdfast_common::proto::raft::{RaftRejection, Route, SnapshotHeader, SnapshotMessage};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::ids::{RangeId, ReplicaId};
-use openraft::storage::RaftStateMachine;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use super::RaftGroups;
 use super::snapshot_transfer::{IncomingTransfer, ReceiveSlot, TransferCommand};
 use crate::network::{SnapshotStaging, metrics};
-use crate::types::{SnapshotData, TypeConfig};
+use crate::types::StateMachine;
 
 /// Capacity of a transfer's command queue. It exceeds the number of requests that a sender keeps in
 /// flight.
 const MAX_QUEUED_COMMANDS: usize = 16;
 
 /// All incoming transfers, at most one per replica.
-pub(super) struct SnapshotReceiver<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+pub(super) struct SnapshotReceiver<SM: StateMachine> {
     groups: Arc<dyn RaftGroups<SM>>,
     staging: Arc<SnapshotStaging>,
     metrics: metrics::SnapshotMetrics,
@@ -39,10 +35,7 @@ struct TransferHandle {
     slot: Weak<ReceiveSlot>,
 }
 
-impl<SM> SnapshotReceiver<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+impl<SM: StateMachine> SnapshotReceiver<SM> {
     pub(super) fn new(
         groups: Arc<dyn RaftGroups<SM>>,
         staging: Arc<SnapshotStaging>,

@@ -11,12 +11,11 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::raft::{RaftRejection, Route, VoteReply, VoteRequest};
 use holdfast_common::rpc::Reply;
-use openraft::storage::RaftStateMachine;
 use tokio::sync::Semaphore;
 
 use super::{AdmittedVoter, RaftGroups, ReplicaLookup, VoterAdmission, respond};
 use crate::network::convert;
-use crate::types::{SnapshotData, TypeConfig};
+use crate::types::StateMachine;
 
 /// Maximum number of vote requests waiting for their replica.
 const MAX_PENDING_VOTES: usize = 1024;
@@ -27,10 +26,7 @@ pub(super) struct PendingVotes<SM> {
     permits: Arc<Semaphore>,
 }
 
-impl<SM> PendingVotes<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+impl<SM: StateMachine> PendingVotes<SM> {
     pub(super) fn new(groups: Arc<dyn RaftGroups<SM>>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_PENDING_VOTES));
         Self { groups, permits }
@@ -74,14 +70,11 @@ pub(super) fn transfer_term(request: &VoteRequest) -> Option<u64> {
 }
 
 /// Returns the target replica of `route` if it exists here and may vote.
-pub(super) fn find_voter<SM>(
+pub(super) fn find_voter<SM: StateMachine>(
     groups: &dyn RaftGroups<SM>,
     route: Route,
     transfer_term: Option<u64>,
-) -> ReplicaLookup<SM>
-where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) -> ReplicaLookup<SM> {
     let raft = groups
         .raft(route.range, route.to, None)
         .ok_or(RaftRejection::UnknownReplica)?;
@@ -93,13 +86,11 @@ where
 }
 
 /// Passes the request to the replica and sends its decision to the candidate.
-pub(super) async fn handle<SM>(
+pub(super) async fn handle<SM: StateMachine>(
     (raft, _permit): AdmittedVoter<SM>,
     message: VoteRequest,
     reply: Reply,
-) where
-    SM: RaftStateMachine<TypeConfig, SnapshotData = SnapshotData>,
-{
+) {
     let rpc = convert::from_vote_request(&message);
     let response = if message.pre_vote {
         raft.pre_vote(rpc).await

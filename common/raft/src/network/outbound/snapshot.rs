@@ -30,7 +30,8 @@ use openraft::errors::StreamingError;
 use super::OutboundShared;
 use super::failure::SendFailure;
 use crate::network::convert;
-use crate::network::staging::{self, SnapshotStaging, TempFile};
+use crate::network::staging::{SnapshotStaging, TempFile};
+use crate::storage::hash_file;
 use crate::types::{Snapshot, SnapshotData, Spool, TypeConfig, Vote};
 
 /// Chunk size in bytes.
@@ -152,14 +153,14 @@ impl SpooledFile {
         let temp_file = staging.temp_file("spool");
         let task = blocking::run(move || {
             let len = spool.spool(temp_file.path())?;
-            let mut file = File::open(temp_file.path())?;
+            let file = File::open(temp_file.path())?;
             let actual = file.metadata()?.len();
             if len != actual {
                 return Err(io::Error::other(format!(
                     "snapshot file has {actual} bytes, but {len} were written"
                 )));
             }
-            let checksum = staging::checksum(&mut file)?;
+            let checksum = hash_file(temp_file.path())?.digest();
             Ok(Self {
                 file: Arc::new(file),
                 _temp_file: temp_file,

@@ -433,10 +433,6 @@ impl Database for FjallDatabase {
         self.shared.keyspaces[keyspace].stats()
     }
 
-    fn wal_bytes(&self) -> Result<u64> {
-        self.shared.db.journal_disk_space()
-    }
-
     fn block_writes(&self, wait: &mut dyn FnMut()) {
         let _writer = self.shared.writer.lock();
         wait();

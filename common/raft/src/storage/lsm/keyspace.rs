@@ -10,6 +10,7 @@ use parking_lot::{Mutex, RwLock};
 
 use super::KeyspaceStats;
 use super::version::{Version, VersionAt};
+use crate::storage::remove_if_exists;
 
 /// fjall blocks a commit, with no way to fail, while level 0 has this many runs.
 const STALL_RUNS: usize = 30;
@@ -199,10 +200,7 @@ impl Keyspace {
         for file in listed {
             let id = file.file_name().to_str().and_then(|name| name.parse().ok());
             if id.is_some_and(|id| !live.contains(&id)) {
-                match fs::remove_file(file.path()) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
+                remove_if_exists(&file.path())?;
             }
         }
         Ok(true)

@@ -128,11 +128,6 @@ pub trait Database: Send + Sync {
         KeyspaceStats::default()
     }
 
-    /// Returns the size of the WAL files, in bytes. Blocks while the WAL is written or synced.
-    fn wal_bytes(&self) -> Result<u64> {
-        Ok(0)
-    }
-
     /// For tests: blocks all writes, as a hanging fsync does, until `wait` returns.
     fn block_writes(&self, wait: &mut dyn FnMut()) {
         wait();

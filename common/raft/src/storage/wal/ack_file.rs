@@ -54,20 +54,14 @@ impl AckFile {
             .truncate(false)
             .open(&path)
             .map_err(io_error)?;
-        let AckFileContents {
-            batch_number,
-            secret,
-        } = AckFileContents::read(&file).map_err(io_error)?;
-        if let Some(batch_number) = batch_number.filter(|batch_number| *batch_number > last_batch) {
-            return Err(OpenError::Corrupt {
-                file: dir.to_owned(),
-                offset: 0,
-                reason: format!(
-                    "batch {batch_number} was acknowledged, but the WAL ends at batch {last_batch}"
-                ),
-            });
+        let stored = AckFileContents::read(&file).map_err(io_error)?;
+        if let Some(number) = stored.batch_number.filter(|number| *number > last_batch) {
+            let reason =
+                format!("batch {number} was acknowledged, but the WAL ends at batch {last_batch}");
+            return Err(OpenError::corrupt(dir, reason));
         }
-        let secret = match secret {
+
+        let secret = match stored.secret {
             Some(secret) => secret,
             None => init_secret(dir, &file, last_batch).map_err(io_error)?,
         };

@@ -60,6 +60,15 @@ impl OpenError {
         }
     }
 
+    /// Reports corruption of `file` that has no known offset.
+    pub(crate) fn corrupt(file: &Path, reason: impl Into<String>) -> Self {
+        Self::Corrupt {
+            file: file.to_owned(),
+            offset: 0,
+            reason: reason.into(),
+        }
+    }
+
     /// Classifies an error that fjall returned when opening `dir`.
     pub fn from_fjall(dir: &Path, error: fjall::Error) -> Self {
         let dir = dir.to_owned();
@@ -70,18 +79,11 @@ impl OpenError {
                 found: format!("fjall format {version}"),
                 expected: "fjall format 3".to_owned(),
             },
-            error if is_corruption(&error) => Self::Corrupt {
-                file: dir,
-                offset: 0,
-                reason: error.to_string(),
-            },
+            error if is_corruption(&error) => Self::corrupt(&dir, error.to_string()),
             fjall::Error::Io(source) | fjall::Error::Storage(fjall::LsmError::Io(source)) => {
                 Self::Io { path: dir, source }
             }
-            error => Self::Io {
-                path: dir,
-                source: io::Error::other(error),
-            },
+            error => Self::io(&dir, io::Error::other(error)),
         }
     }
 }

@@ -17,13 +17,13 @@
 //! Integers are little-endian. Keyspace 0 is internal to fjall and stores the names and settings of
 //! the others.
 
-use std::fs::File;
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::error::OpenError;
+use crate::storage::hash_file;
 
 const KEYSPACES_DIR: &str = "keyspaces";
 const CURRENT_FILE: &str = "current";
@@ -34,8 +34,6 @@ const CURRENT_BYTES: usize = 25;
 const NFS_REMOVED_PREFIX: &str = ".nfs";
 /// ID of fjall's internal keyspace.
 const META_KEYSPACE: u64 = 0;
-/// Size of the read buffer, in bytes.
-const BUFFER_BYTES: usize = 256 << 10;
 
 /// An SST as listed in its keyspace's manifest.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,96 +44,37 @@ pub struct ManifestSst {
     checksum: u128,
 }
 
-/// Corruption found in a manifest or an SST.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileCorruption {
-    /// The corrupt or missing file.
-    pub file: PathBuf,
-    /// Description of the corruption.
-    pub reason: String,
-}
-
-impl From<FileCorruption> for OpenError {
-    fn from(FileCorruption { file, reason }: FileCorruption) -> Self {
-        Self::Corrupt {
-            file,
-            offset: 0,
-            reason,
-        }
-    }
-}
-
-/// Error from reading a manifest.
-enum ManifestError {
-    Corrupt(FileCorruption),
-    Io(OpenError),
-}
-
-impl From<OpenError> for ManifestError {
-    fn from(error: OpenError) -> Self {
-        Self::Io(error)
-    }
-}
-
-fn corruption(file: &Path, reason: impl Into<String>) -> ManifestError {
-    let (file, reason) = (file.to_owned(), reason.into());
-    ManifestError::Corrupt(FileCorruption { file, reason })
-}
-
 /// Checks the manifests of the database in `dir`. Once it has been written to (`has_wal_data`), the
 /// database must have at least `keyspaces` user keyspaces. Also verifies the SSTs of fjall's
 /// internal keyspace, which are tiny.
-pub(super) fn check(
-    dir: &Path,
-    keyspaces: usize,
-    has_wal_data: bool,
-) -> Result<Option<FileCorruption>, OpenError> {
-    let result = read_manifests(dir, has_wal_data).and_then(|manifests| {
-        let user_keyspaces = manifests
-            .iter()
-            .filter(|keyspace| keyspace.id != META_KEYSPACE)
-            .count();
-        let is_used = has_wal_data || manifests.iter().any(KeyspaceManifest::is_used);
-        if is_used && (user_keyspaces < keyspaces || manifests.len() == user_keyspaces) {
-            return Err(corruption(
-                &dir.join(KEYSPACES_DIR),
-                "a keyspace is missing",
-            ));
-        }
-
-        for sst in manifests
-            .iter()
-            .filter(|keyspace| keyspace.id == META_KEYSPACE)
-            .flat_map(|meta| &meta.ssts)
-        {
-            if let Some(corruption) = verify_sst(sst, |_| {})? {
-                return Err(ManifestError::Corrupt(corruption));
-            }
-        }
-        Ok(())
-    });
-
-    match result {
-        Ok(()) => Ok(None),
-        Err(ManifestError::Corrupt(corruption)) => Ok(Some(corruption)),
-        Err(ManifestError::Io(error)) => Err(error),
+pub(super) fn check(dir: &Path, keyspaces: usize, has_wal_data: bool) -> Result<(), OpenError> {
+    let manifests = read_manifests(dir, has_wal_data)?;
+    let is_used = has_wal_data || manifests.iter().any(KeyspaceManifest::is_used);
+    let (meta, user): (Vec<_>, Vec<_>) = manifests
+        .iter()
+        .partition(|keyspace| keyspace.id == META_KEYSPACE);
+    if is_used && (user.len() < keyspaces || meta.is_empty()) {
+        let path = dir.join(KEYSPACES_DIR);
+        return Err(OpenError::corrupt(&path, "a keyspace is missing"));
     }
+
+    meta.iter()
+        .flat_map(|meta| &meta.ssts)
+        .try_for_each(verify_sst)
 }
 
 /// Returns the path of the first keyspace, if any. fjall creates keyspaces after the version
 /// marker.
 pub(super) fn first_keyspace(dir: &Path) -> Result<Option<PathBuf>, OpenError> {
-    let entries = list_dir(&dir.join(KEYSPACES_DIR), |_| Some(()))?;
-    Ok(entries.into_iter().map(|(_, path)| path).next())
+    Ok(list_dir(&dir.join(KEYSPACES_DIR))?.into_iter().next())
 }
 
 /// Removes NFS leftovers of deleted SSTs, which fjall would treat as corruption. The database in
 /// `dir` must be closed.
 pub(super) fn remove_nfs_leftovers(dir: &Path) -> Result<(), OpenError> {
-    for (_, keyspace) in list_dir(&dir.join(KEYSPACES_DIR), |_| Some(()))? {
-        let is_leftover = |name: &str| name.starts_with(NFS_REMOVED_PREFIX).then_some(());
-        for (leftover, path) in list_dir(&keyspace.join(SST_DIR), is_leftover)? {
-            if leftover.is_some() {
+    for keyspace in list_dir(&dir.join(KEYSPACES_DIR))? {
+        for path in list_dir(&keyspace.join(SST_DIR))? {
+            if file_name(&path).starts_with(NFS_REMOVED_PREFIX) {
                 std::fs::remove_file(&path).map_err(|error| OpenError::io(&path, error))?;
             }
         }
@@ -149,55 +88,23 @@ pub(super) fn remove_nfs_leftovers(dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// Fails if a manifest is corrupt or unreadable.
 pub fn list_ssts(dir: &Path) -> Result<Vec<ManifestSst>, OpenError> {
-    match read_manifests(dir, false) {
-        Ok(manifests) => Ok(manifests
-            .into_iter()
-            .flat_map(|keyspace| keyspace.ssts)
-            .collect()),
-        Err(ManifestError::Corrupt(corruption)) => Err(corruption.into()),
-        Err(ManifestError::Io(error)) => Err(error),
-    }
+    let manifests = read_manifests(dir, false)?.into_iter();
+    Ok(manifests.flat_map(|keyspace| keyspace.ssts).collect())
 }
 
-/// Reads an entire SST and verifies its checksum, calling `progress` with the length of each chunk.
-/// Returns the corruption found, if any. A missing SST is real corruption only if the database is
-/// closed, because compactions delete their inputs.
+/// Reads an entire SST and verifies its checksum. A missing SST is real corruption only if the
+/// database is closed, because compactions delete their inputs.
 ///
 /// # Errors
-/// Fails on an I/O error.
-pub fn verify_sst(
-    sst: &ManifestSst,
-    mut progress: impl FnMut(u64),
-) -> Result<Option<FileCorruption>, OpenError> {
-    let io_error = |error| OpenError::io(&sst.path, error);
-    let corrupt = |reason: &str| {
-        let (file, reason) = (sst.path.clone(), reason.to_owned());
-        Ok(Some(FileCorruption { file, reason }))
-    };
-
-    let mut file = match File::open(&sst.path) {
-        Ok(file) => file,
-        Err(error) if error.kind() == ErrorKind::NotFound => return corrupt(SST_MISSING),
-        Err(error) => return Err(io_error(error)),
-    };
-
-    let mut hasher = Xxh3::new();
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        match file.read(&mut buffer) {
-            Ok(0) => break,
-            Ok(bytes) => {
-                hasher.update(&buffer[..bytes]);
-                progress(bytes as u64);
-            }
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(io_error(error)),
+/// [`OpenError::Corrupt`] if the SST is missing or modified, or [`OpenError::Io`].
+pub fn verify_sst(ManifestSst { path, checksum }: &ManifestSst) -> Result<(), OpenError> {
+    match hash_file(path) {
+        Ok(hash) if hash.digest128() == *checksum => Ok(()),
+        Ok(_) => Err(OpenError::corrupt(path, "SST checksum mismatch")),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(OpenError::corrupt(path, SST_MISSING))
         }
-    }
-
-    match hasher.digest128() == sst.checksum {
-        true => Ok(None),
-        false => corrupt("SST checksum mismatch"),
+        Err(error) => Err(OpenError::io(path, error)),
     }
 }
 
@@ -220,14 +127,15 @@ impl KeyspaceManifest {
 
 /// Reads the manifests of all keyspaces. A keyspace without one is skipped as an interrupted
 /// creation, unless the WAL has data or the keyspace has content, which makes it corruption.
-fn read_manifests(dir: &Path, has_wal_data: bool) -> Result<Vec<KeyspaceManifest>, ManifestError> {
+fn read_manifests(dir: &Path, has_wal_data: bool) -> Result<Vec<KeyspaceManifest>, OpenError> {
     let mut manifests = Vec::new();
-    for (id, path) in list_dir(&dir.join(KEYSPACES_DIR), parse_id)? {
-        let id = id.ok_or_else(|| corruption(&path, "unexpected file name"))?;
+    for path in list_dir(&dir.join(KEYSPACES_DIR))? {
+        let id =
+            parse_id(&path).ok_or_else(|| OpenError::corrupt(&path, "unexpected file name"))?;
         match read_manifest(id, &path)? {
             Some(keyspace) => manifests.push(keyspace),
             None if has_wal_data || has_content(&path)? => {
-                return Err(corruption(
+                return Err(OpenError::corrupt(
                     &path.join(CURRENT_FILE),
                     "keyspace manifest is missing",
                 ));
@@ -239,24 +147,24 @@ fn read_manifests(dir: &Path, has_wal_data: bool) -> Result<Vec<KeyspaceManifest
 }
 
 /// Reads the manifest of the keyspace at `path`. Returns `None` if it has no manifest.
-fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, ManifestError> {
+fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, OpenError> {
     let current = path.join(CURRENT_FILE);
     let Some(content) = read_if_exists(&current)? else {
         return Ok(None);
     };
     let content: [u8; CURRENT_BYTES] = content
         .try_into()
-        .map_err(|_| corruption(&current, "invalid file length"))?;
+        .map_err(|_| OpenError::corrupt(&current, "invalid file length"))?;
     let mut content = &content[..];
     let mut next_uint = |bytes: usize| {
-        take_uint(&mut content, bytes).ok_or_else(|| corruption(&current, UNEXPECTED_EOF))
+        take_uint(&mut content, bytes).ok_or_else(|| OpenError::corrupt(&current, UNEXPECTED_EOF))
     };
     let (version, checksum, kind) = (next_uint(8)?, next_uint(16)?, next_uint(1)?);
     let version = u64::try_from(version).unwrap_or(u64::MAX);
 
     let file = path.join(format!("v{version}"));
     let Some(bytes) = read_if_exists(&file)? else {
-        return Err(corruption(
+        return Err(OpenError::corrupt(
             &file,
             format!(
                 "version file referenced by {} is missing",
@@ -265,10 +173,8 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, Manif
         ));
     };
 
-    let mut hasher = Xxh3::new();
-    hasher.update(&bytes);
-    if kind != 0 || hasher.digest128() != checksum {
-        return Err(corruption(
+    if kind != 0 || xxh3_128(&bytes) != checksum {
+        return Err(OpenError::corrupt(
             &file,
             format!("checksum does not match the one in {}", current.display()),
         ));
@@ -278,38 +184,31 @@ fn read_manifest(id: u64, path: &Path) -> Result<Option<KeyspaceManifest>, Manif
     for sst in &ssts {
         match sst.path.try_exists() {
             Ok(true) => {}
-            Ok(false) => return Err(corruption(&sst.path, SST_MISSING)),
-            Err(error) => return Err(OpenError::io(&sst.path, error).into()),
+            Ok(false) => return Err(OpenError::corrupt(&sst.path, SST_MISSING)),
+            Err(error) => return Err(OpenError::io(&sst.path, error)),
         }
     }
 
-    let is_expected_name = |name: &str| {
-        (parse_id(name).is_some() || name.starts_with(NFS_REMOVED_PREFIX)).then_some(())
-    };
-    for (sst, path) in list_dir(&path.join(SST_DIR), is_expected_name)? {
-        if sst.is_none() {
-            return Err(corruption(&path, "unexpected file name"));
+    for path in list_dir(&path.join(SST_DIR))? {
+        if parse_id(&path).is_none() && !file_name(&path).starts_with(NFS_REMOVED_PREFIX) {
+            return Err(OpenError::corrupt(&path, "unexpected file name"));
         }
     }
     Ok(Some(KeyspaceManifest { id, version, ssts }))
 }
 
 /// Parses the list of SSTs from a version file whose checksum has been verified.
-fn parse_ssts(
-    file: &Path,
-    keyspace: &Path,
-    bytes: &[u8],
-) -> Result<Vec<ManifestSst>, ManifestError> {
-    let invalid_archive = |_| corruption(file, "version file is not a valid archive");
+fn parse_ssts(file: &Path, keyspace: &Path, bytes: &[u8]) -> Result<Vec<ManifestSst>, OpenError> {
+    let invalid_archive = |_| OpenError::corrupt(file, "version file is not a valid archive");
     let archive = sfa::Reader::from_reader(&mut io::Cursor::new(bytes)).map_err(invalid_archive)?;
     let section = archive.toc().section(b"tables").and_then(|section| {
         let start = usize::try_from(section.pos()).ok()?;
         bytes.get(start..start.checked_add(usize::try_from(section.len()).ok()?)?)
     });
-    let mut section =
-        section.ok_or_else(|| corruption(file, "version file has no valid `tables` section"))?;
+    let mut section = section
+        .ok_or_else(|| OpenError::corrupt(file, "version file has no valid `tables` section"))?;
     let mut next_uint = |bytes: usize| {
-        take_uint(&mut section, bytes).ok_or_else(|| corruption(file, UNEXPECTED_EOF))
+        take_uint(&mut section, bytes).ok_or_else(|| OpenError::corrupt(file, UNEXPECTED_EOF))
     };
     let mut ssts = Vec::new();
     for _ in 0..next_uint(1)? {
@@ -341,40 +240,34 @@ fn take_uint(input: &mut &[u8], bytes: usize) -> Option<u128> {
 
 /// Returns true if a keyspace without a manifest holds more than an interrupted creation leaves
 /// behind.
-fn has_content(path: &Path) -> Result<bool, ManifestError> {
-    let is_later_version = |name: &str| Some(name.starts_with('v') && name != "v0");
-    let versions = list_dir(path, is_later_version)?;
-    let ssts = list_dir(&path.join(SST_DIR), |_| Some(()))?;
-    Ok(!ssts.is_empty()
-        || versions
-            .iter()
-            .any(|(is_later_version, _)| *is_later_version == Some(true)))
+fn has_content(path: &Path) -> Result<bool, OpenError> {
+    let files = list_dir(path)?;
+    let mut names = files.iter().map(|file| file_name(file));
+    let has_later_version = names.any(|name| name.starts_with('v') && name != "v0");
+    Ok(!list_dir(&path.join(SST_DIR))?.is_empty() || has_later_version)
 }
 
 /// Parses the name of a keyspace directory or an SST file, which is its ID.
-fn parse_id(name: &str) -> Option<u64> {
-    name.parse().ok()
+fn parse_id(path: &Path) -> Option<u64> {
+    file_name(path).parse().ok()
 }
 
-/// Lists a directory in path order, pairing each path with the result of `number` on its file name.
-/// A missing directory is treated as empty.
-fn list_dir<T>(
-    dir: &Path,
-    number: impl Fn(&str) -> Option<T>,
-) -> Result<Vec<(Option<T>, PathBuf)>, OpenError> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(OpenError::io(dir, error)),
+/// Returns the last component of `path`, or an empty string if it is not UTF-8.
+pub(super) fn file_name(path: &Path) -> &str {
+    let name = path.file_name().and_then(|name| name.to_str());
+    name.unwrap_or_default()
+}
+
+/// Lists a directory in path order. A missing directory is treated as empty.
+pub(super) fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, OpenError> {
+    let paths = match std::fs::read_dir(dir) {
+        Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
     };
-    let mut listing = Vec::new();
-    for entry in entries {
-        let entry = entry.map_err(|error| OpenError::io(dir, error))?;
-        let number = entry.file_name().to_str().and_then(&number);
-        listing.push((number, entry.path()));
-    }
-    listing.sort_by(|a, b| a.1.cmp(&b.1));
-    Ok(listing)
+    let mut paths = paths.map_err(|error| OpenError::io(dir, error))?;
+    paths.sort();
+    Ok(paths)
 }
 
 /// Reads a small file. Returns `None` if it does not exist.
@@ -426,12 +319,12 @@ mod tests {
 
     /// Runs the check and returns a description of the corruption, if any.
     fn find_corruption(dir: &TempDir) -> Option<String> {
-        match super::super::check(dir.path(), 1).expect("check the WAL") {
-            WalCheckResult::Corrupt { file, reason, .. } => {
+        match super::super::check(dir.path(), 1) {
+            Err(OpenError::Corrupt { file, reason, .. }) => {
                 Some(format!("{}: {reason}", file.display()))
             }
-            WalCheckResult::Clean => None,
-            WalCheckResult::TornTail { .. } => panic!("unexpected torn tail"),
+            Ok(WalCheckResult::Clean) => None,
+            other => panic!("unexpected result: {other:?}"),
         }
     }
 
@@ -457,9 +350,7 @@ mod tests {
             .filter(|sst| sst.path.starts_with(keyspace_dir(&dir)));
         assert_eq!(user_ssts.count(), 2);
         for sst in &ssts {
-            let mut bytes = 0;
-            assert_eq!(verify_sst(sst, |read| bytes += read).expect("read"), None);
-            assert_eq!(bytes, sst.path.metadata().expect("read metadata").len());
+            verify_sst(sst).expect("verify");
         }
     }
 
@@ -501,15 +392,15 @@ mod tests {
         for offset in (0..original.len()).step_by(97) {
             flip_bit(&sst.path, offset);
             assert!(
-                verify_sst(&sst, |_| {}).expect("read").is_some(),
+                matches!(verify_sst(&sst), Err(OpenError::Corrupt { .. })),
                 "byte {offset}"
             );
             fs::write(&sst.path, &original).expect("write");
         }
         fs::write(&sst.path, &original[..original.len() - 1]).expect("truncate");
-        assert!(verify_sst(&sst, |_| {}).expect("read").is_some());
+        assert!(matches!(verify_sst(&sst), Err(OpenError::Corrupt { .. })));
         fs::remove_file(&sst.path).expect("remove");
-        assert!(verify_sst(&sst, |_| {}).expect("read").is_some());
+        assert!(matches!(verify_sst(&sst), Err(OpenError::Corrupt { .. })));
         assert!(find_corruption(&dir).is_some_and(|message| message.contains("missing")));
     }
 

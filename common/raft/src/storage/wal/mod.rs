@@ -21,7 +21,7 @@
 //! valid-looking batches, so a marker is trusted as evidence about other batches only if this
 //! database's own writer produced it (see [`AckFile`]).
 //!
-//! The check has three possible results ([`WalCheckResult`]):
+//! The check has three possible results:
 //!
 //! * The WAL is clean.
 //! * The WAL has a torn tail. It was never acknowledged, so the file is truncated to the last
@@ -43,7 +43,7 @@ use std::path::{Path, PathBuf};
 pub use self::ack_file::AckFile;
 use self::ack_file::AckFileContents;
 pub use self::error::{OpenError, is_corruption};
-pub use self::manifest::{FileCorruption, ManifestSst, list_ssts, verify_sst};
+pub use self::manifest::{ManifestSst, list_ssts, verify_sst};
 pub use self::marker::{MARKER_KEY, SequenceMarker};
 use self::scan::{ScanResult, SequenceValidator};
 
@@ -66,43 +66,15 @@ pub enum WalCheckResult {
         /// New length of the file, in bytes.
         offset: u64,
     },
-    /// A durable batch or a manifest is invalid or missing. No data has been modified.
-    Corrupt {
-        /// The corrupt file, or the directory if a file is missing.
-        file: PathBuf,
-        /// Byte offset at which the corruption starts.
-        offset: u64,
-        /// Description of the corruption.
-        reason: String,
-    },
-}
-
-impl WalCheckResult {
-    /// Returns [`OpenError::Corrupt`] if corruption was found. A torn tail is only logged.
-    pub fn require_intact(self) -> Result<(), OpenError> {
-        match self {
-            Self::Clean => Ok(()),
-            Self::TornTail { file, offset } => {
-                tracing::info!(file = %file.display(), offset, "truncated an unacknowledged WAL \
-                    tail");
-                Ok(())
-            }
-            Self::Corrupt {
-                file,
-                offset,
-                reason,
-            } => Err(OpenError::Corrupt {
-                file,
-                offset,
-                reason,
-            }),
-        }
-    }
 }
 
 /// Checks the manifests (see [`list_ssts`]) and then the WAL of the fjall database in `dir`, which
 /// must be closed and have `keyspaces` keyspaces. A directory without a database is clean. Reads
 /// every WAL file once, in constant memory.
+///
+/// # Errors
+/// [`OpenError::Corrupt`] if a durable batch or a manifest is invalid or missing; no data has then
+/// been modified. Also fails if the directory is locked, or on an I/O error.
 pub fn check(dir: &Path, keyspaces: usize) -> Result<WalCheckResult, OpenError> {
     let _lock = lock(dir)?;
     if !is_created(dir)? {
@@ -110,38 +82,19 @@ pub fn check(dir: &Path, keyspaces: usize) -> Result<WalCheckResult, OpenError> 
     }
 
     let wal_files = list_wal_files(dir)?;
-    if let Some(result) = check_missing_wal(dir, &wal_files) {
-        return Ok(result);
-    }
+    check_missing_wal(dir, &wal_files)?;
 
     let has_wal_data = first_nonempty_wal(&wal_files)?.is_some();
-    if let Some(FileCorruption { file, reason }) = manifest::check(dir, keyspaces, has_wal_data)? {
-        return Ok(WalCheckResult::Corrupt {
-            file,
-            offset: 0,
-            reason,
-        });
-    }
+    manifest::check(dir, keyspaces, has_wal_data)?;
 
     manifest::remove_nfs_leftovers(dir)?;
-    scan_all(
-        &wal_files,
-        SequenceValidator::new(AckFileContents::load(dir)),
-    )
+    check_wal_files(dir)
 }
 
 /// Like [`check`], but checks only the WAL files and not the manifests.
 pub fn check_wal_files(dir: &Path) -> Result<WalCheckResult, OpenError> {
-    scan_all(
-        &list_wal_files(dir)?,
-        SequenceValidator::new(AckFileContents::load(dir)),
-    )
-}
-
-fn scan_all(
-    wal_files: &[(u64, PathBuf)],
-    mut validator: SequenceValidator,
-) -> Result<WalCheckResult, OpenError> {
+    let wal_files = list_wal_files(dir)?;
+    let mut validator = SequenceValidator::new(AckFileContents::load(dir));
     let mut result = WalCheckResult::Clean;
     for (position, (_, path)) in wal_files.iter().enumerate() {
         let is_active = position + 1 == wal_files.len();
@@ -153,19 +106,19 @@ fn scan_all(
 
         match scan::scan(&file, &mut validator, is_active).map_err(|e| OpenError::io(path, e))? {
             ScanResult::Clean => {}
-            ScanResult::Torn { offset: at } => {
+            ScanResult::Torn { offset } => {
                 // Sync the truncation, so that the torn bytes cannot reappear behind new batches.
-                let truncate_result = file.set_len(at).and_then(|()| file.sync_all());
+                let truncate_result = file.set_len(offset).and_then(|()| file.sync_all());
                 truncate_result.map_err(|e| OpenError::io(path, e))?;
-                result = WalCheckResult::TornTail {
-                    file: path.clone(),
-                    offset: at,
-                };
+                let file = path.clone();
+                tracing::info!(file = %file.display(), offset, "truncated an unacknowledged WAL \
+                    tail");
+                result = WalCheckResult::TornTail { file, offset };
             }
-            ScanResult::Corrupt { offset: at, reason } => {
-                return Ok(WalCheckResult::Corrupt {
+            ScanResult::Corrupt { offset, reason } => {
+                return Err(OpenError::Corrupt {
                     file: path.clone(),
-                    offset: at,
+                    offset,
                     reason,
                 });
             }
@@ -188,21 +141,14 @@ fn is_created(dir: &Path) -> Result<bool, OpenError> {
 /// database has never been written to, so any WAL data or keyspace means that the version marker
 /// was lost, which is corruption.
 fn clean_up_incomplete_creation(dir: &Path) -> Result<WalCheckResult, OpenError> {
-    if !dir.try_exists().map_err(|e| OpenError::io(dir, e))? {
-        return Ok(WalCheckResult::Clean);
-    }
-
     let wal_files = list_wal_files(dir)?;
     let nonempty_file = match first_nonempty_wal(&wal_files)? {
         None => manifest::first_keyspace(dir)?,
         nonempty_file => nonempty_file,
     };
     if let Some(file) = nonempty_file {
-        return Ok(WalCheckResult::Corrupt {
-            file,
-            offset: 0,
-            reason: "the database's version marker is missing".to_owned(),
-        });
+        let reason = "the database's version marker is missing";
+        return Err(OpenError::corrupt(&file, reason));
     }
 
     let leftovers = wal_files
@@ -210,12 +156,7 @@ fn clean_up_incomplete_creation(dir: &Path) -> Result<WalCheckResult, OpenError>
         .map(|(_, path)| path)
         .chain([dir.join(VERSION_MARKER)]);
     for path in leftovers {
-        match std::fs::remove_file(&path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(OpenError::io(&path, error));
-            }
-            _ => {}
-        }
+        super::remove_if_exists(&path).map_err(|e| OpenError::io(&path, e))?;
     }
     Ok(WalCheckResult::Clean)
 }
@@ -252,14 +193,9 @@ fn lock(dir: &Path) -> Result<Option<File>, OpenError> {
 /// Returns the IDs and paths of the WAL files, oldest first.
 fn list_wal_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     let mut wal_files = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(|e| OpenError::io(dir, e))? {
-        let path = entry.map_err(|e| OpenError::io(dir, e))?.path();
-        let id = path
-            .file_name()
-            .and_then(|name| name.to_str())
-            .and_then(|name| name.strip_suffix(".jnl"))
-            .and_then(|id| id.parse().ok());
-        if let Some(id) = id {
+    for path in manifest::list_dir(dir)? {
+        let id = manifest::file_name(&path).strip_suffix(".jnl");
+        if let Some(Ok(id)) = id.map(str::parse) {
             wal_files.push((id, path));
         }
     }
@@ -269,7 +205,7 @@ fn list_wal_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
 
 /// Reports a missing WAL file. fjall deletes WAL files oldest first and always keeps the active
 /// one, so the IDs never have a gap.
-fn check_missing_wal(dir: &Path, wal_files: &[(u64, PathBuf)]) -> Option<WalCheckResult> {
+fn check_missing_wal(dir: &Path, wal_files: &[(u64, PathBuf)]) -> Result<(), OpenError> {
     let gap = wal_files
         .windows(2)
         .map(|pair| (pair[0].0.saturating_add(1), pair[1].0))
@@ -278,13 +214,9 @@ fn check_missing_wal(dir: &Path, wal_files: &[(u64, PathBuf)]) -> Option<WalChec
     let reason = match gap {
         Some(id) => format!("WAL file {id}.jnl is missing"),
         None if wal_files.is_empty() => "all WAL files are missing".to_owned(),
-        None => return None,
+        None => return Ok(()),
     };
-    Some(WalCheckResult::Corrupt {
-        file: dir.to_owned(),
-        offset: 0,
-        reason,
-    })
+    Err(OpenError::corrupt(dir, reason))
 }
 
 #[cfg(test)]

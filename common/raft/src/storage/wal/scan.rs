@@ -153,7 +153,6 @@ fn find_durability_evidence(
     // The invalid batch's length is unknown, so try every byte that could be a start tag.
     while cursor.find(|byte| byte == 1)? {
         let candidate = cursor.position();
-        cursor.seek(candidate);
         if batch::looks_like_start(cursor)? {
             cursor.seek(candidate);
             match batch::read(cursor) {

@@ -162,7 +162,7 @@ fn bit_flip_before_last_batch_is_corruption() {
         let file = open_wal(dir.path());
         file.write_all_at(&[byte ^ (1 << (offset % 8))], offset as u64)
             .expect("write");
-        let result = check(dir.path(), 1).expect("check the WAL");
+        let result = check(dir.path(), 1);
         assert!(
             is_corrupt_or_harmless(&result, offset, &original),
             "byte {offset}: {result:?}"
@@ -177,14 +177,18 @@ fn bit_flip_before_last_batch_is_corruption() {
 
 /// A flipped sequence number that still lies between its neighbors is harmless, because fjall only
 /// compares sequence numbers.
-fn is_corrupt_or_harmless(result: &WalCheckResult, offset: usize, original: &[u8]) -> bool {
+fn is_corrupt_or_harmless(
+    result: &Result<WalCheckResult, OpenError>,
+    offset: usize,
+    original: &[u8],
+) -> bool {
     let in_seqno = (0..=offset).rev().take(13).any(|start| {
         original[start] == 1
             && (5..13).contains(&(offset - start))
             && (start == 0 || original[..start].ends_with(b"FJL\x03"))
     });
-    matches!(result, WalCheckResult::Corrupt { .. })
-        || (in_seqno && *result == WalCheckResult::Clean)
+    matches!(result, Err(OpenError::Corrupt { .. }))
+        || (in_seqno && matches!(result, Ok(WalCheckResult::Clean)))
 }
 
 #[test]
@@ -196,8 +200,8 @@ fn corruption_in_large_batch_is_detected() {
     batch[40] ^= 0xff;
     open_wal(dir.path()).write_all_at(&batch, 0).expect("write");
     assert!(matches!(
-        check(dir.path(), 1).expect("check the WAL"),
-        WalCheckResult::Corrupt { offset: 0, .. }
+        check(dir.path(), 1),
+        Err(OpenError::Corrupt { offset: 0, .. })
     ));
 }
 
@@ -218,9 +222,9 @@ fn missing_batch_is_corruption() {
     let file = open_wal(dir.path());
     file.set_len(0).expect("truncate");
     file.write_all_at(&spliced, 0).expect("write");
-    let result = check(dir.path(), 1).expect("check the WAL");
+    let result = check(dir.path(), 1);
     assert!(
-        matches!(&result, WalCheckResult::Corrupt { reason, .. } if reason.contains("missing")),
+        matches!(&result, Err(OpenError::Corrupt { reason, .. }) if reason.contains("missing")),
         "{result:?}"
     );
 }
@@ -229,16 +233,16 @@ fn missing_batch_is_corruption() {
 fn missing_wal_file_is_corruption() {
     let dir = create_database(2, true, b"v");
     std::fs::copy(dir.path().join("0.jnl"), dir.path().join("2.jnl")).expect("copy");
-    let result = check(dir.path(), 1).expect("check the WAL");
+    let result = check(dir.path(), 1);
     assert!(
-        matches!(&result, WalCheckResult::Corrupt { reason, .. } if reason.contains("1.jnl")),
+        matches!(&result, Err(OpenError::Corrupt { reason, .. }) if reason.contains("1.jnl")),
         "{result:?}"
     );
     std::fs::remove_file(dir.path().join("0.jnl")).expect("remove");
     std::fs::remove_file(dir.path().join("2.jnl")).expect("remove");
     assert!(matches!(
-        check(dir.path(), 1).expect("check the WAL"),
-        WalCheckResult::Corrupt { .. }
+        check(dir.path(), 1),
+        Err(OpenError::Corrupt { .. })
     ));
 }
 
@@ -251,8 +255,8 @@ fn invalid_tail_of_synced_wal_file_is_corruption() {
         .expect("write");
     std::fs::write(dir.path().join("1.jnl"), [0; 100]).expect("write");
     assert!(matches!(
-        check(dir.path(), 1).expect("check the WAL"),
-        WalCheckResult::Corrupt { offset, .. } if offset == last_end
+        check(dir.path(), 1),
+        Err(OpenError::Corrupt { offset, .. }) if offset == last_end
     ));
 }
 
@@ -281,7 +285,7 @@ fn missing_version_marker_is_corruption() {
     let dir = create_database(2, true, b"v");
     std::fs::remove_file(dir.path().join("version")).expect("remove");
     assert!(matches!(
-        check(dir.path(), 1).expect("check the WAL"),
-        WalCheckResult::Corrupt { .. }
+        check(dir.path(), 1),
+        Err(OpenError::Corrupt { .. })
     ));
 }

@@ -50,9 +50,9 @@ fn setup() -> (TempDir, AckFile, Vec<u8>) {
 }
 
 /// Writes a WAL that consists of `prefix` and `tail`, and checks it.
-fn check_with_tail(dir: &TempDir, prefix: &[u8], tail: &[u8]) -> WalCheckResult {
+fn check_with_tail(dir: &TempDir, prefix: &[u8], tail: &[u8]) -> Result<WalCheckResult, OpenError> {
     fs::write(dir.path().join("0.jnl"), [prefix, tail].concat()).expect("write");
-    check_wal_files(dir.path()).expect("check the WAL")
+    check_wal_files(dir.path())
 }
 
 /// Returns the result for a WAL that is truncated to `prefix`.
@@ -72,7 +72,7 @@ fn forged_batch_in_value_is_not_trusted() {
     ] {
         let tail = [b"the rest of a torn value", &forged[..]].concat();
         assert_eq!(
-            check_with_tail(&dir, &prefix, &tail),
+            check_with_tail(&dir, &prefix, &tail).expect("check the WAL"),
             torn_after(&dir, &prefix),
             "{tail:?}"
         );
@@ -91,12 +91,12 @@ fn authentic_marker_proves_earlier_batch_was_durable() {
         .concat()
     };
     assert_eq!(
-        check_with_tail(&dir, &prefix, &tail_with_durable(2)),
+        check_with_tail(&dir, &prefix, &tail_with_durable(2)).expect("check the WAL"),
         torn_after(&dir, &prefix)
     );
     let result = check_with_tail(&dir, &prefix, &tail_with_durable(3));
     assert!(
-        matches!(result, WalCheckResult::Corrupt { offset, .. } if offset == prefix.len() as u64)
+        matches!(result, Err(OpenError::Corrupt { offset, .. }) if offset == prefix.len() as u64)
     );
 }
 
@@ -114,11 +114,11 @@ fn search_limit_is_corruption_only_if_acked_batch_missing() {
     ack_file.record(3).expect("record the batch number");
     let result = check_with_tail(&dir, &prefix, &tail);
     assert!(
-        matches!(&result, WalCheckResult::Corrupt { reason, .. } if reason.contains("search limit"))
+        matches!(&result, Err(OpenError::Corrupt { reason, .. }) if reason.contains("search limit"))
     );
     ack_file.record(2).expect("record the batch number");
     assert_eq!(
-        check_with_tail(&dir, &prefix, &tail),
+        check_with_tail(&dir, &prefix, &tail).expect("check the WAL"),
         torn_after(&dir, &prefix)
     );
 }
