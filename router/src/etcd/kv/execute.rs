@@ -268,7 +268,7 @@ async fn commit_locked(
                 ));
             };
 
-            // Each attempt evaluates anew, because the data can change while the locks are
+            // Each attempt evaluates again, because the data can change while the locks are
             // released.
             let reader = Reader::new(call, deadline);
             let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
