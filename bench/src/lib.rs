@@ -25,7 +25,7 @@
 #![forbid(unsafe_code)]
 
 mod args;
-pub mod etcd;
+mod error;
 pub mod http;
 mod pacing;
 mod preload;
@@ -33,57 +33,22 @@ mod recorder;
 mod report;
 mod runner;
 mod session;
+mod streams;
 mod watch;
 mod workload;
 
 pub use args::{LoadArgs, parse_clients_per_connection};
+pub use error::{Error, Failure};
 pub use http::Credentials;
 pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, RunReport};
 pub use runner::run;
+pub use session::Target;
+pub use session::etcd::{EtcdTarget, MemberStatus};
 pub use session::holdfast::HttpTarget;
 pub use session::library::LibraryTarget;
-pub use session::{Failure, Target};
 pub use watch::{WatchReport, measure_watch};
 pub use workload::keys::{Key, KeySpace};
 pub use workload::{
     Consistency, Distribution, InvalidWorkload, StreamKind, Workload, WorkloadKind, Ycsb,
 };
-
-/// An error that prevents a run from producing a report.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The workload's parameters are inconsistent or out of bounds.
-    #[error(transparent)]
-    InvalidWorkload(#[from] InvalidWorkload),
-    /// The target's address is invalid.
-    #[error("invalid target {target:?}: {reason}")]
-    InvalidTarget {
-        /// The address as specified.
-        target: String,
-        /// The reason the address is invalid.
-        reason: String,
-    },
-    /// A client could not connect before the load started.
-    #[error("cannot connect to {target}: {failure}")]
-    Connect {
-        /// The address that was dialed.
-        target: String,
-        /// The cause of the failure.
-        failure: Failure,
-    },
-    /// Writing a key of the initial key set failed after all retries.
-    #[error("cannot load key {key}: {failure}")]
-    Load {
-        /// The key as text.
-        key: String,
-        /// The failure of the last attempt.
-        failure: Failure,
-    },
-    /// A workload with streaming calls failed.
-    #[error("{0:#}")]
-    Stream(anyhow::Error),
-    /// Creating a runtime, thread or timer failed.
-    #[error("cannot start the load generator: {0}")]
-    System(#[from] std::io::Error),
-}

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 
-use crate::session::{Failure, OpOutcome};
+use crate::error::Failure;
+use crate::session::OpOutcome;
 use crate::workload::generator::Operation;
 
 /// Largest trackable latency, in microseconds. Larger latencies are clamped to it.

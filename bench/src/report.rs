@@ -237,8 +237,9 @@ mod tests {
     }
 
     use super::*;
+    use crate::error::Failure;
     use crate::recorder::OperationKind;
-    use crate::session::{Failure, OpOutcome};
+    use crate::session::OpOutcome;
     use crate::workload::WorkloadKind;
 
     fn report() -> RunReport {

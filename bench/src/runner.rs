@@ -15,9 +15,10 @@ use parking_lot::Mutex;
 use tokio::runtime;
 use tokio::time::sleep;
 
+use crate::error::Failure;
 use crate::pacing::Pacer;
 use crate::recorder::LatencyRecorder;
-use crate::session::{Failure, OpOutcome, Session, Target, connect};
+use crate::session::{OpOutcome, Session, Target, connect};
 use crate::workload::Workload;
 use crate::workload::generator::{Operation, OperationGenerator, WorkloadPlan};
 use crate::workload::keys::KeySpace;
@@ -50,7 +51,7 @@ pub fn run(workload: &Workload, target: &Target) -> Result<RunReport, Error> {
     workload.validate()?;
     if let crate::WorkloadKind::Stream(kind, count) = workload.kind {
         let recorder = run_on_threads(1, 1, |_, _| {
-            crate::etcd::streams::run(kind, count as usize, workload, target)
+            crate::streams::run(kind, count as usize, workload, target)
         })?;
         return Ok(RunReport::new(workload, target, &recorder));
     }

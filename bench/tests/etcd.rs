@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream;
-use holdfast_bench::etcd::EtcdTarget;
-use holdfast_bench::{Target, Workload, run};
+use holdfast_bench::{EtcdTarget, Target, Workload, run};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::header::HeaderValue;

@@ -3,10 +3,9 @@
 use std::sync::Arc;
 
 use clap::{Args, ValueEnum};
-use holdfast_bench::etcd::EtcdTarget;
 use holdfast_bench::{
-    Credentials, Error, Failure as RequestFailure, LibraryTarget, LoadArgs, Target, Workload,
-    WorkloadKind,
+    Credentials, Error, EtcdTarget, Failure as RequestFailure, LibraryTarget, LoadArgs, Target,
+    Workload, WorkloadKind,
 };
 use holdfast_client::{Client, ClientOptions};
 

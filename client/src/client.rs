@@ -1,18 +1,15 @@
-//! The [`Client`] type, its options, and single-key reads.
+//! The [`Client`] type and its options.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use reqwest::header::HeaderMap;
+use reqwest::ClientBuilder;
 use reqwest::redirect::Policy;
-use reqwest::{ClientBuilder, Method};
 
 use crate::error::Error;
-use crate::history::ReadAt;
 use crate::idempotency::KeyGenerator;
+use crate::routers::RouterSet;
 use crate::security::{TlsOptions, Token, apply_security};
-use crate::transport::encoding::{append_query, key_path};
-use crate::transport::routers::RouterSet;
 
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,9 +17,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// HTTP/2 flow-control windows, per stream and per connection.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-
-/// Largest staleness bound that a router accepts (one day).
-const MAX_STALENESS: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Configuration of a [`Client`].
 #[derive(Clone, Debug)]
@@ -147,55 +141,6 @@ impl Client {
             options,
             key_generator: KeyGenerator::new(),
         })
-    }
-
-    /// Reads a key, returning `None` if it does not exist. The read is linearizable: it sees every
-    /// write acknowledged before it started.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Record>, Error> {
-        self.read(&key_path("kv", key.as_ref())).await
-    }
-
-    /// Reads a key as of a revision or time.
-    ///
-    /// # Errors
-    /// See [`Error`], [`Error::is_compacted`] and [`Error::is_future_revision`].
-    pub async fn get_at(
-        &self,
-        key: impl AsRef<[u8]>,
-        at: impl Into<ReadAt>,
-    ) -> Result<Option<Record>, Error> {
-        let path = append_query(&key_path("kv", key.as_ref()), &at.into().to_query());
-        self.read(&path).await
-    }
-
-    /// Reads a key from any replica. The value may be stale by up to `max_staleness`, which is
-    /// capped at one day.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get_stale(
-        &self,
-        key: impl AsRef<[u8]>,
-        max_staleness: Duration,
-    ) -> Result<Option<Record>, Error> {
-        let staleness_ms = max_staleness.min(MAX_STALENESS).as_millis();
-        let parameters = format!("consistency=stale&max_staleness={staleness_ms}");
-        self.read(&append_query(&key_path("kv", key.as_ref()), &parameters))
-            .await
-    }
-
-    async fn read(&self, path: &str) -> Result<Option<Record>, Error> {
-        match self
-            .send(Method::GET, path, HeaderMap::new(), Bytes::new())
-            .await
-        {
-            Ok(response) => response.into_record().map(Some),
-            Err(Error::Rejected(problem)) if problem.code == "not_found" => Ok(None),
-            Err(error) => Err(error),
-        }
     }
 }
 

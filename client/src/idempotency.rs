@@ -34,6 +34,17 @@ pub(crate) struct KeyGuard {
     pub(crate) done_below: u64,
 }
 
+/// Source of the idempotency key that a range uses to deduplicate a retried write.
+#[derive(Clone, Debug)]
+pub(crate) enum IdempotencyMode {
+    /// The client generates a unique key.
+    Generated,
+    /// The caller supplies the key.
+    Explicit(String),
+    /// No key is sent, so a retry may apply the write again.
+    Disabled,
+}
+
 impl KeyGenerator {
     /// Creates a generator with random prefixes.
     pub(crate) fn new() -> Self {

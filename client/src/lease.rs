@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::idempotency::IdempotencyMode;
 use crate::transport::encoding;
-use crate::write::IdempotencyMode;
 
 /// A lease. When it expires or is revoked, its keys are deleted at one revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

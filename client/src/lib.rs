@@ -133,6 +133,8 @@ mod lock;
 #[cfg(test)]
 mod mock_router;
 mod operations;
+mod read;
+mod routers;
 mod scan;
 mod security;
 mod session;

@@ -6,8 +6,8 @@ use serde_json::{Map, Value, json};
 
 use crate::client::{Client, Record};
 use crate::error::{Error, Problem};
+use crate::idempotency::IdempotencyMode;
 use crate::transport::encoding;
-use crate::write::IdempotencyMode;
 
 /// A precondition on a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

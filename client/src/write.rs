@@ -6,7 +6,7 @@ use reqwest::{Method, StatusCode};
 
 use crate::client::Client;
 use crate::error::Error;
-use crate::idempotency::KeyGuard;
+use crate::idempotency::{IdempotencyMode, KeyGuard};
 use crate::operations::{Condition, Operation, Txn};
 use crate::transport::encoding::{append_query, key_path};
 
@@ -114,17 +114,6 @@ pub struct PutBuilder<'a> {
     lease: Option<u64>,
     condition: Option<Condition>,
     idempotency: IdempotencyMode,
-}
-
-/// Source of the idempotency key that a range uses to deduplicate a retried write.
-#[derive(Clone, Debug)]
-pub(crate) enum IdempotencyMode {
-    /// The client generates a unique key.
-    Generated,
-    /// The caller supplies the key.
-    Explicit(String),
-    /// No key is sent, so a retry may apply the write again.
-    Disabled,
 }
 
 impl PutBuilder<'_> {

@@ -3,8 +3,8 @@
 
 use holdfast_router::fuzzing as router;
 
-use crate::MEMORY;
 use crate::input::Input;
+use crate::memory;
 
 /// Gateway routes, selected by the first byte of the input.
 const ROUTES: [&str; 4] = ["kv/txn", "watch", "lease/keepalive", "election/proclaim"];
@@ -26,10 +26,7 @@ pub(crate) fn gateway_target(data: &[u8]) {
 fn check_reservation(input: &[u8], decode: impl FnOnce(&[u8]) -> usize) {
     // The first call loads the descriptors.
     router::grpc(&[]);
-    let before = MEMORY.current_usage();
-    MEMORY.reset_peak_usage();
-    let reserved = decode(input);
-    let used = MEMORY.peak_usage().saturating_sub(before);
+    let (reserved, used) = memory::measure(|| decode(input));
     assert!(
         used <= reserved + SLACK_BYTES + SLACK_PER_BYTE * input.len(),
         "decoding used {used} bytes, but the router reserves {reserved}"

@@ -17,6 +17,7 @@ mod grpc;
 mod http;
 mod input;
 mod log;
+mod memory;
 mod messages;
 mod placement;
 mod range;
@@ -24,12 +25,6 @@ pub mod seeds;
 mod snapshots;
 mod store;
 mod wal;
-
-use peak_alloc::PeakAlloc;
-
-/// Allocator that tracks peak memory use.
-#[global_allocator]
-static MEMORY: PeakAlloc = PeakAlloc;
 
 /// A fuzz target and its memory budget.
 pub struct Target {
@@ -132,10 +127,7 @@ pub fn target(name: &str) -> Option<&'static Target> {
 /// # Panics
 /// Panics if one of the target's checks fails or it exceeds its memory budget.
 pub fn run(target: &Target, data: &[u8]) {
-    let before = MEMORY.current_usage();
-    MEMORY.reset_peak_usage();
-    (target.run)(data);
-    let used = MEMORY.peak_usage().saturating_sub(before);
+    let ((), used) = memory::measure(|| (target.run)(data));
     let limit = target.base_memory_bytes + target.memory_per_input_byte * data.len();
     assert!(
         used <= limit,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Failure;
+use crate::error::Failure;
 use crate::http::{Http2Sender, HttpError, SharedConnection};
 
 /// Delay after a failed connection attempt, so that a dead target does not turn the closed loop

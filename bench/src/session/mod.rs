@@ -2,17 +2,16 @@
 //! responses.
 
 pub(crate) mod connection_handle;
+pub(crate) mod etcd;
 pub(crate) mod holdfast;
 pub(crate) mod library;
 
-use std::io;
-
 use self::holdfast::{HoldfastSession, HttpTarget};
 use self::library::{LibrarySession, LibraryTarget};
-use crate::Error;
-use crate::http::{Credentials, HttpError};
+use crate::http::Credentials;
 use crate::workload::Consistency;
 use crate::workload::keys::Key;
+use crate::{Error, Failure};
 
 /// The system under test.
 #[derive(Clone, Debug)]
@@ -22,7 +21,7 @@ pub enum Target {
     /// A Holdfast cluster, through the client library.
     Library(LibraryTarget),
     /// An etcd member or a Holdfast router, through the etcd API.
-    Etcd(crate::etcd::EtcdTarget),
+    Etcd(etcd::EtcdTarget),
 }
 
 /// The outcome of a successful operation.
@@ -32,44 +31,12 @@ pub(crate) enum OpOutcome {
     NotFound,
 }
 
-/// The reason an operation failed. Reports group failures by this value.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
-pub enum Failure {
-    /// An unexpected HTTP status.
-    #[error("status {0}")]
-    Status(u16),
-    /// A gRPC status code other than OK.
-    #[error("grpc code {0}")]
-    Grpc(i32),
-    /// No response within the workload's timeout.
-    #[error("timeout")]
-    Timeout,
-    /// Connecting failed, for example because the connection was refused.
-    #[error("connect: {0}")]
-    Connect(io::ErrorKind),
-    /// The target closed the connection before responding.
-    #[error("connection closed")]
-    Closed,
-    /// A socket error.
-    #[error("socket: {0}")]
-    Io(io::ErrorKind),
-    /// The client library ran out of retries. Nothing was applied.
-    #[error("unavailable")]
-    Unavailable,
-    /// The client library ran out of retries for a write that may have been applied.
-    #[error("outcome unknown")]
-    OutcomeUnknown,
-    /// The response could not be parsed.
-    #[error("malformed response")]
-    Malformed,
-}
-
 /// One client.
 #[derive(Debug)]
 pub(crate) enum Session {
     Holdfast(HoldfastSession),
     Library(LibrarySession),
-    Etcd(crate::etcd::EtcdSession),
+    Etcd(etcd::EtcdSession),
 }
 
 impl Target {
@@ -132,7 +99,7 @@ pub(crate) async fn connect(
             Ok(sessions.into_iter().map(Session::Library).collect())
         }
         Target::Etcd(endpoint) => {
-            let sessions = crate::etcd::connect(endpoint, clients.len(), consistency).await?;
+            let sessions = etcd::connect(endpoint, clients.len(), consistency).await?;
             Ok(sessions.into_iter().map(Session::Etcd).collect())
         }
     }
@@ -160,18 +127,6 @@ impl Session {
             Self::Holdfast(session) => session.scan(from, limit).await,
             Self::Library(session) => session.scan(from, limit).await,
             Self::Etcd(session) => session.scan(from, limit).await,
-        }
-    }
-}
-
-impl From<HttpError> for Failure {
-    fn from(error: HttpError) -> Self {
-        match error {
-            HttpError::Closed | HttpError::NotSent => Self::Closed,
-            HttpError::Io(error) => Self::Io(error.kind()),
-            HttpError::Malformed(_) | HttpError::Http2(_) | HttpError::InvalidRequest => {
-                Self::Malformed
-            }
         }
     }
 }

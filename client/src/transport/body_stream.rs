@@ -9,8 +9,8 @@ use reqwest::Response;
 use reqwest::header::HeaderMap;
 
 use super::encoding;
-use super::routers::RouterSet;
 use crate::error::Error;
+use crate::routers::RouterSet;
 
 /// A response body that is being received.
 pub(crate) struct BodyStream {

@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use holdfast_bench::EtcdTarget;
 use holdfast_bench::Target;
-use holdfast_bench::etcd::EtcdTarget;
 
 use crate::cpu::Processes;
 use crate::ports;

@@ -9,8 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use holdfast_bench::etcd::EtcdTarget;
-use holdfast_bench::{Key, KeySpace, Target};
+use holdfast_bench::{EtcdTarget, Key, KeySpace, Target};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

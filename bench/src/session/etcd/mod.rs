@@ -6,7 +6,6 @@
 //! library used twice the CPU per call, at the servers' expense.
 
 mod grpc;
-pub(crate) mod streams;
 
 use std::io;
 use std::sync::Arc;
@@ -34,8 +33,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// An etcd member or a Holdfast router, and its connection settings.
 #[derive(Clone, Debug)]
 pub struct EtcdTarget {
-    member: http::Endpoint,
-    clients_per_connection: usize,
+    pub(crate) member: http::Endpoint,
+    pub(crate) clients_per_connection: usize,
 }
 
 /// The status reported by an etcd member.

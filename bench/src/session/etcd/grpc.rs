@@ -9,8 +9,8 @@ use h2::RecvStream;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use prost::Message;
 
+use crate::error::Failure;
 use crate::http::{Http2Sender, HttpError};
-use crate::session::Failure;
 use crate::session::connection_handle::ConnectionHandle;
 
 /// Success, from `google.rpc.Code`.

@@ -22,10 +22,10 @@ use tokio::time::timeout;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
-use super::EtcdTarget;
 use crate::pacing::Pacer;
 use crate::recorder::{LatencyRecorder, OperationKind};
 use crate::session::OpOutcome;
+use crate::session::etcd::{self, EtcdTarget};
 use crate::{Error, KeySpace, StreamKind, Target, Workload};
 
 /// Number of watchers that share a stream and its connection.
@@ -82,7 +82,7 @@ impl StreamRun<'_> {
         for first in (0..self.count).step_by(WATCHERS_PER_STREAM) {
             streams.push(self.open_watches(first, is_fanout).await?);
         }
-        let sessions = super::connect(
+        let sessions = etcd::connect(
             self.target,
             self.workload.clients,
             self.workload.consistency,

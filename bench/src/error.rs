@@ -1,0 +1,88 @@
+//! Errors of a whole run, and failures of single operations.
+
+use std::io;
+
+use crate::http::HttpError;
+use crate::workload::InvalidWorkload;
+
+/// An error that prevents a run from producing a report.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The workload's parameters are inconsistent or out of bounds.
+    #[error(transparent)]
+    InvalidWorkload(#[from] InvalidWorkload),
+    /// The target's address is invalid.
+    #[error("invalid target {target:?}: {reason}")]
+    InvalidTarget {
+        /// The address as specified.
+        target: String,
+        /// The reason the address is invalid.
+        reason: String,
+    },
+    /// A client could not connect before the load started.
+    #[error("cannot connect to {target}: {failure}")]
+    Connect {
+        /// The address that was dialed.
+        target: String,
+        /// The cause of the failure.
+        failure: Failure,
+    },
+    /// Writing a key of the initial key set failed after all retries.
+    #[error("cannot load key {key}: {failure}")]
+    Load {
+        /// The key as text.
+        key: String,
+        /// The failure of the last attempt.
+        failure: Failure,
+    },
+    /// A workload with streaming calls failed.
+    #[error("{0:#}")]
+    Stream(anyhow::Error),
+    /// Creating a runtime, thread or timer failed.
+    #[error("cannot start the load generator: {0}")]
+    System(#[from] io::Error),
+}
+
+/// The reason an operation failed. Reports group failures by this value.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, thiserror::Error)]
+pub enum Failure {
+    /// An unexpected HTTP status.
+    #[error("status {0}")]
+    Status(u16),
+    /// A gRPC status code other than OK.
+    #[error("grpc code {0}")]
+    Grpc(i32),
+    /// No response within the workload's timeout.
+    #[error("timeout")]
+    Timeout,
+    /// Connecting failed, for example because the connection was refused.
+    #[error("connect: {0}")]
+    Connect(io::ErrorKind),
+    /// The target closed the connection before responding.
+    #[error("connection closed")]
+    Closed,
+    /// A socket error.
+    #[error("socket: {0}")]
+    Io(io::ErrorKind),
+    /// The client library ran out of retries. Nothing was applied.
+    #[error("unavailable")]
+    Unavailable,
+    /// The client library ran out of retries for a write that may have been applied.
+    #[error("outcome unknown")]
+    OutcomeUnknown,
+    /// The response could not be parsed.
+    #[error("malformed response")]
+    Malformed,
+}
+
+impl From<HttpError> for Failure {
+    fn from(error: HttpError) -> Self {
+        match error {
+            HttpError::Closed | HttpError::NotSent => Self::Closed,
+            HttpError::Io(error) => Self::Io(error.kind()),
+            HttpError::Malformed(_) | HttpError::Http2(_) | HttpError::InvalidRequest => {
+                Self::Malformed
+            }
+        }
+    }
+}
