@@ -119,6 +119,7 @@ impl Client {
         // The connect timeout must fire first. A write that hits the request timeout while
         // connecting would be treated as possibly sent.
         options.connect_timeout = options.connect_timeout.min(options.timeout / 2);
+
         let addresses = addresses
             .into_iter()
             .map(|address| validate_address(address.as_ref(), &options))
@@ -126,6 +127,7 @@ impl Client {
         if addresses.is_empty() {
             return Err(Error::InvalidAddress(String::new()));
         }
+
         let mut http = reqwest::Client::builder()
             .http2_keep_alive_interval(PING_INTERVAL)
             .http2_keep_alive_timeout(PING_TIMEOUT)
@@ -134,6 +136,7 @@ impl Client {
         if options.http2 {
             http = http.http2_prior_knowledge();
         }
+
         Ok(Self {
             routers: RouterSet::new(addresses),
             http: build_http_client(http, &options)?,

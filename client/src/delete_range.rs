@@ -89,6 +89,7 @@ impl DeleteRangeState {
                     self.lines.insert(opened)
                 }
             };
+
             match lines.next().await {
                 Ok(line) => {
                     let previous = self.deleted;

@@ -185,6 +185,7 @@ impl Client {
             Some(at) => append_query(&path, &at.to_query()),
             None => path.clone(),
         };
+
         let pages = stream::try_unfold(Some(first), move |request| {
             let (client, path) = (client.clone(), path.clone());
             async move {
@@ -194,6 +195,7 @@ impl Client {
                 let page = client.get_json(&request).await?;
                 let cursor = page["next_cursor"].as_str();
                 let next = cursor.map(|cursor| append_query(&path, &format!("cursor={cursor}")));
+
                 let items = page["items"].as_array();
                 let changes: Vec<_> = items
                     .ok_or_else(|| encoding::missing("items"))?

@@ -115,9 +115,13 @@ async fn renew(mut client: Client, lease: Lease, deadline: &watch::Sender<Instan
     // Shorten the timeout, so that the client has time to try another router if one does not
     // respond.
     client.options.timeout = client.options.timeout.min(ttl / 4);
+
     loop {
         let current = *deadline.borrow();
         sleep_until(current - ttl * 2 / 3).await;
+
+        // The cluster restarts the TTL after the request is sent. Counting from here thus ends the
+        // session no later than the lease.
         let sent = Instant::now();
         match timeout_at(current, client.keep_alive(lease.id)).await {
             Ok(Ok(renewed)) if renewed.ttl == lease.ttl => {

@@ -82,6 +82,8 @@ impl Client {
                     None => Ok((result?, rw_set.into_txn())),
                 }
             };
+
+            // Without writes there is nothing to commit, because all reads saw one snapshot.
             attempts += 1;
             let error = match attempt {
                 Ok((output, None)) => return Ok(output),
@@ -95,6 +97,7 @@ impl Client {
                 }
                 Err(error) => error,
             };
+
             let remaining = self.options.timeout.saturating_sub(started.elapsed());
             let Some(delay) = retry_delay(attempts, remaining) else {
                 return Err(error.into());

@@ -159,9 +159,12 @@ impl PutBuilder<'_> {
     /// # Errors
     /// See [`Error`]. [`Error::is_precondition_failed`] is true if the condition did not hold.
     pub async fn send(mut self) -> Result<PutResponse, Error> {
+        // Without an idempotency key, a retry after a lost response could fail its condition
+        // because of its own write.
         if matches!(self.idempotency, IdempotencyMode::Disabled) && self.condition.is_some() {
             self.idempotency = IdempotencyMode::Generated;
         }
+
         let condition = match &self.condition {
             None => None,
             Some(Condition::Absent) => Some((IF_NONE_MATCH, "*".to_owned())),
@@ -173,6 +176,7 @@ impl PutBuilder<'_> {
         if let Some((header, value)) = condition {
             insert_header(&mut headers, header, &value);
         }
+
         let mut path = key_path("kv", &self.key);
         if let Some(seconds) = self.ttl {
             path = append_query(&path, &format!("ttl={seconds}"));
@@ -180,6 +184,7 @@ impl PutBuilder<'_> {
         if let Some(id) = self.lease {
             path = append_query(&path, &format!("lease={id}"));
         }
+
         let response = self
             .client
             .send(Method::PUT, &path, headers, self.value)

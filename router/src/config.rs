@@ -222,6 +222,7 @@ impl Config {
             let reason = "expected a number from 0 to 1".to_owned();
             return Err(ConfigError::Tracing("trace_sample_ratio", reason));
         }
+
         let limits = &self.limits;
         let must_be_positive = [
             ("max_connections", limits.max_connections as u64),
@@ -241,6 +242,7 @@ impl Config {
         for (name, value) in must_be_positive {
             check_limit(name, value, value > 0, || "greater than 0".to_owned())?;
         }
+
         let value = limits.max_value_bytes as u64;
         let max = MAX_VALUE_BYTES as u64;
         check_limit("max_value_bytes", value, value <= max, || {
@@ -253,6 +255,7 @@ impl Config {
             in_flight >= value,
             || format!("at least {value} (limits.max_value_bytes)"),
         )?;
+
         let batch_delay = limits.write_batch_max_delay_ms;
         check_limit(
             "write_batch_max_delay_ms",
@@ -260,6 +263,7 @@ impl Config {
             batch_delay <= MAX_WRITE_BATCH_DELAY_MS,
             || format!("at most {MAX_WRITE_BATCH_DELAY_MS}"),
         )?;
+
         let max_deadline = MAX_DEADLINE.as_millis() as u64;
         let idle = limits.idle_timeout_ms;
         check_limit("idle_timeout_ms", idle, idle > max_deadline, || {

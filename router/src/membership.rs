@@ -170,6 +170,7 @@ impl Membership {
                 unreachable_stores: self.unreachable_stores(),
                 slow_requests: self.diagnostics.slow_log.flush(),
             };
+
             let deadline = clock::now() + CALL_TIMEOUT;
             let call =
                 self.placement
@@ -180,6 +181,7 @@ impl Membership {
                 *self.summary.lock() = Arc::new(summary);
             });
             *is_registered |= result.is_ok();
+
             let delay = match result {
                 Ok(()) if heartbeat.not_ready.is_none() => HEARTBEAT_INTERVAL,
                 Ok(()) | Err(Error::DeadlineExceeded { .. }) => NOT_READY_INTERVAL,

@@ -130,6 +130,7 @@ impl Client {
                 .headers(headers.clone())
                 .body(body.clone())
                 .timeout(limit);
+
             match send_once_buffered(request).await {
                 Ok(response) => {
                     self.routers.mark_reached();
@@ -158,6 +159,7 @@ impl Client {
             let request = http
                 .request(method.clone(), format!("{}{path}", router.1))
                 .header(ACCEPT, accept);
+
             // reqwest's request timeout would also cover the body and end the stream.
             let response = tokio::time::timeout(retries.start_attempt(), send_once(request)).await;
             match response.unwrap_or(Err(AttemptError::Timeout)) {
@@ -297,6 +299,9 @@ impl<'a> RequestRetries<'a> {
         if outcome != AttemptOutcome::ConnectFailed {
             self.client.routers.mark_reached();
         }
+
+        // A later rejection does not prove that this attempt was not applied, so this is never
+        // reset.
         if self.is_write && retry::may_have_applied(outcome) {
             self.maybe_applied_since.get_or_insert(self.attempt_started);
         }
@@ -304,6 +309,7 @@ impl<'a> RequestRetries<'a> {
         if retry::should_fail_over(outcome) {
             self.client.routers.fail_over(router.0);
         }
+
         let remaining = self.retry_budget(outcome);
         let decision = retry::decide(
             outcome,
@@ -312,6 +318,7 @@ impl<'a> RequestRetries<'a> {
             remaining,
             maybe_applied,
         );
+
         let reason = match attempt_error {
             AttemptError::Rejected(problem, _) if decision == BackoffDecision::Return => {
                 return Err(Error::Rejected(problem));
@@ -330,6 +337,7 @@ impl<'a> RequestRetries<'a> {
                 self.last_rejection.clone().unwrap_or_else(timeout_reason)
             }
         };
+
         if let BackoffDecision::Retry(delay) = decision {
             retry::sleep_with_jitter(delay, remaining).await;
             if !self.remaining().is_zero() {

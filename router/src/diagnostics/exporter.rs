@@ -137,6 +137,7 @@ impl Collector {
                 () = stopping.cancelled() => queue.try_recv().ok(),
             };
             let Some((first, _)) = first else { return };
+
             stopping
                 .run_until_cancelled(clock::sleep(BATCH_DELAY))
                 .await;
@@ -148,6 +149,7 @@ impl Collector {
                 batch.add(&request);
                 traces += 1;
             }
+
             let result = self.export(batch).await;
             match &result {
                 Err(error) if !is_failing => {

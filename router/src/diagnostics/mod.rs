@@ -115,11 +115,13 @@ impl Diagnostics {
         if !recording.is_authenticated || (!is_slow && recording.trace.is_none()) {
             return;
         }
+
         let calls = recording.timeline.take(total_us);
         // Requests such as `MemberList` would only displace useful entries.
         if calls.count == 0 && op == RequestOp::Other {
             return;
         }
+
         let request = Arc::new(FinishedRequest {
             id: id.to_owned(),
             principal: principal.clone(),
@@ -133,6 +135,7 @@ impl Diagnostics {
             total_us,
             calls,
         });
+
         if let Some(exporter) = &self.exporter {
             exporter.enqueue(&request);
         }

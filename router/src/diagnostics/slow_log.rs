@@ -60,6 +60,7 @@ fn describe(request: &FinishedRequest) -> SlowRequest {
         failed: call.failure.clone().map(String::from),
         store: call.store,
     });
+
     SlowRequest {
         at_ms: request.ended_us / 1_000,
         request_id: request.id.clone(),

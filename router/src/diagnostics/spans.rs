@@ -97,6 +97,7 @@ impl SpanBatch {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 ..InstrumentationScope::default()
             });
+
             ResourceSpans {
                 resource: Some(Resource {
                     attributes,
@@ -110,6 +111,7 @@ impl SpanBatch {
                 ..ResourceSpans::default()
             }
         });
+
         ExportTraceServiceRequest {
             resource_spans: resource_spans.collect(),
         }

@@ -393,25 +393,31 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         may_be_applied,
         has_new_destination,
     } = context;
+
     let delay = restart_backoff(attempts);
     let reroute_delay = if has_new_destination && attempts_since_backoff <= MAX_IMMEDIATE_RETRIES {
         Duration::ZERO
     } else {
         delay
     };
+
     // The leader makes a request wait for locks and revisions before it rejects it. That wait
     // counts toward the backoff, so the router resends such a request at once.
     let remaining_delay = delay.saturating_sub(attempt_time);
+
     // A write attempt that runs into the deadline has an unknown outcome. It is better to fail as
     // "not applied" while that is certain. The delay counts twice because of its jitter.
     let would_become_ambiguous = write_rejection_time.is_some_and(|time| {
         !may_be_applied && time_left <= 2 * remaining_delay + time * 5 / 4 + REJECTION_MARGIN
     });
-    let retry = |backoff, action| {
-        retry_within(time_left, backoff, action)
-            .unwrap_or(RetryDecision::Fail(final_code(failure, context)))
+
+    let fail = RetryDecision::Fail(final_code(failure, context));
+    let retry = |backoff, action| match backoff < time_left {
+        true => RetryDecision::Retry { backoff, action },
+        false => fail,
     };
     match failure {
+        // Resending the same request does not help. The caller or the client decides what follows.
         F::ShuttingDown
         | F::IdempotencyKeyReused
         | F::CrossRange
@@ -426,61 +432,56 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         | F::TooManyLeases
         | F::TooManyLeaseKeys(_)
         | F::TxnTooLarge
-        | F::TooManyHolds => RetryDecision::Fail(final_code(failure, context)),
-        F::TxnAborted { .. } | F::RouterOverloaded => {
-            RetryDecision::Fail(final_code(failure, context))
-        }
+        | F::TooManyHolds
+        | F::TxnAborted { .. }
+        | F::RouterOverloaded => fail,
+
         F::NoRoute => retry(Duration::ZERO, RetryAction::WaitForRoute),
         F::NoAddress | F::SequencerUnavailable | F::OutcomeUnknown => {
             retry(delay, RetryAction::Reroute)
         }
-        F::NotReady | F::Locked if would_become_ambiguous => {
-            RetryDecision::Fail(final_code(failure, context))
-        }
+
+        F::NotReady | F::Locked if would_become_ambiguous => fail,
         // A lock wait can be long. Keeping the old sequence number would force the range to retain
         // the outcome of every later write in the session.
         F::Locked if !may_be_applied => retry(remaining_delay, RetryAction::NewSequence),
         F::Locked | F::NotReady => retry(remaining_delay, RetryAction::Reroute),
+
+        // Another store or range may serve the request. A write keeps its sequence number, so it is
+        // safe to resend even if this attempt was applied.
         F::NotLeader | F::StaleEpoch | F::NoSuchRange => retry(reroute_delay, RetryAction::Reroute),
         F::Unreachable | F::SendTimeout | F::ResponseTimeout | F::ConnectionLost => {
             retry(reroute_delay, RetryAction::Reroute)
         }
-        F::SequenceRetired if may_be_applied || attempts >= MAX_RETIRED_SEQUENCE_ATTEMPTS => {
-            RetryDecision::Fail(final_code(failure, context))
-        }
+
+        // The range can no longer recognize an earlier attempt. If one may have been applied, a new
+        // sequence number could apply the write twice.
+        F::SequenceRetired if may_be_applied || attempts >= MAX_RETIRED_SEQUENCE_ATTEMPTS => fail,
         F::SequenceRetired => retry(Duration::ZERO, RetryAction::NewSequence),
+
+        // Retries add to an overload, so the client gets the error early. An ambiguous write
+        // continues, because only the range can report its outcome.
         F::Busy { .. } | F::StoreQueueFull
             if !may_be_applied && busy_attempts >= MAX_BUSY_ATTEMPTS =>
         {
-            RetryDecision::Fail(final_code(failure, context))
+            fail
         }
         F::Busy { retry_after_ms } => retry(
             delay.max(Duration::from_millis(retry_after_ms.into())),
             RetryAction::Reroute,
         ),
         F::StoreQueueFull => retry(delay, RetryAction::Reroute),
+
         // This rejection proves nothing about the earlier attempt. Only the outcome that the range
         // recorded for it does.
         F::DiskFull | F::InvalidRequest | F::Unsupported if may_be_applied => {
             retry(delay, RetryAction::Reroute)
         }
-        F::DiskFull | F::InvalidRequest | F::Unsupported => {
-            RetryDecision::Fail(final_code(failure, context))
-        }
-        F::InvalidResponse if attempts >= MAX_INVALID_RESPONSE_ATTEMPTS => {
-            RetryDecision::Fail(final_code(failure, context))
-        }
+        F::DiskFull | F::InvalidRequest | F::Unsupported => fail,
+
+        F::InvalidResponse if attempts >= MAX_INVALID_RESPONSE_ATTEMPTS => fail,
         F::InvalidResponse => retry(delay, RetryAction::Reroute),
     }
-}
-
-/// Returns a retry, unless the backoff would reach the deadline.
-fn retry_within(
-    time_left: Duration,
-    backoff: Duration,
-    action: RetryAction,
-) -> Option<RetryDecision> {
-    (backoff < time_left).then_some(RetryDecision::Retry { backoff, action })
 }
 
 /// Returns the error code for a request whose last attempt ended with `failure`.

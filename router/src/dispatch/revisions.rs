@@ -112,6 +112,7 @@ impl RequestSender {
             ReadPoint::Revision(revision) => revision,
             ReadPoint::Time(unix_ms) => self.sequencer.revision_at(unix_ms, deadline).await?,
         };
+
         let known = self.known_revisions.bounds();
         let bounds = if revision <= known.current {
             // The revision is known to be allocated, so this call only refreshes the compact
@@ -122,6 +123,7 @@ impl RequestSender {
         } else {
             self.revision_bounds(deadline).await?
         };
+
         bounds.check(revision)?;
         Ok(Snapshot {
             revision,

@@ -52,7 +52,9 @@ pub(crate) trait Operation {
     fn method(&self) -> u16;
 
     /// Returns the replicas that may serve the operation.
-    fn selector(&self) -> ReplicaSelector;
+    fn selector(&self) -> ReplicaSelector {
+        ReplicaSelector::Leader
+    }
 
     /// Returns the connection lane to use.
     fn lane(&self) -> Lane;
@@ -279,6 +281,7 @@ impl RequestSender {
             ..RetryState::default()
         };
         loop {
+            // Each attempt is routed again, because failures and the map stream update the cache.
             let destination = self.select_destination(operation, &retry_state);
             let result = match &destination {
                 Ok(destination) => {
@@ -291,6 +294,7 @@ impl RequestSender {
                     Err(failure)
                 }
             };
+
             let failure = match result {
                 Ok(response) => {
                     if let (Ok(destination), ReplicaSelector::Leader) =
@@ -305,6 +309,7 @@ impl RequestSender {
                 }
                 Err(failure) => failure,
             };
+
             let (backoff, action) = self.on_failure(
                 operation,
                 destination.ok().as_ref(),
@@ -352,10 +357,13 @@ impl RequestSender {
             true => Some(self.batcher.admit(deadline).await),
             false => None,
         };
+
+        // The attempt has its own timeout, so that a hung store leaves time to try another.
         let request = operation.encode_request(&destination.route);
         let now = clock::now();
         retry_state.sent_at = Some(now);
         let deadline = deadline.min(now + self.attempt_timeout(retry_state));
+
         let (RouteKey::At(key) | RouteKey::Before(key)) = operation.route_key();
         let target = (destination.route.descriptor.id, destination.store);
         let mut timer = CallTimer::start(operation.method(), Some(target), key, now);
@@ -365,6 +373,7 @@ impl RequestSender {
             .peer(self.worker, operation.lane())
             .call_at(now, operation.method(), request, deadline)
             .await;
+
         let result = result
             .map_err(|error| transport_failure(destination, &error))
             .and_then(|response| {
@@ -456,7 +465,10 @@ impl RequestSender {
             failure,
             AttemptFailure::Busy { .. } | AttemptFailure::StoreQueueFull
         ));
+
+        // This is never reset: a later rejection proves nothing about an earlier attempt.
         retry_state.may_be_applied |= O::IS_WRITE && failure.may_have_applied();
+
         let attempt_time = retry_state
             .sent_at
             .take()
@@ -470,6 +482,7 @@ impl RequestSender {
         if failure == AttemptFailure::NotReady {
             retry_state.not_ready_time = retry_state.not_ready_time.max(attempt_time);
         }
+
         let request_error = |code| RequestError {
             last_target: destination
                 .map(|destination| (destination.route.descriptor.id, destination.store)),
@@ -478,6 +491,8 @@ impl RequestSender {
         if !O::RETRY_IF_AMBIGUOUS && retry_state.may_be_applied {
             return Err(request_error(FailureCode::OutcomeUnknown));
         }
+
+        // An operation that no caller awaits is treated as if its deadline had passed.
         let time_left = match operation.is_awaited() {
             true => deadline.saturating_duration_since(clock::now()),
             false => Duration::ZERO,
@@ -492,6 +507,7 @@ impl RequestSender {
             may_be_applied: retry_state.may_be_applied,
             has_new_destination,
         };
+
         match retry::decide(failure, context) {
             RetryDecision::Fail(code) => Err(request_error(code)),
             RetryDecision::Retry { backoff, action } => {
@@ -520,6 +536,9 @@ impl RequestSender {
         if !failure.should_try_another_store() {
             return false;
         }
+
+        // A store that gave no valid response loses its place as the cached leader, so that other
+        // requests do not wait for it too.
         if matches!(
             failure,
             AttemptFailure::NotLeader | AttemptFailure::StaleEpoch | AttemptFailure::NoSuchRange
@@ -529,30 +548,19 @@ impl RequestSender {
             self.routing.invalidate_leader(destination);
         }
         retry_state.tried.push(destination.store);
-        match self
-            .routing
-            .select(operation.route_key(), operation.selector(), &[])
-        {
-            Ok(next) if next.route.target() != destination.route.target() => {
-                retry_state.tried.clear();
-                true
-            }
-            Ok(_) => {
-                let has_untried = self
-                    .routing
-                    .select(
-                        operation.route_key(),
-                        operation.selector(),
-                        &retry_state.tried,
-                    )
-                    .is_ok();
-                if !has_untried {
-                    retry_state.tried.clear();
-                }
-                has_untried
-            }
-            Err(_) => false,
+
+        // After a split or a merge, a store that failed for the old range may lead the new one.
+        let (key, selector) = (operation.route_key(), operation.selector());
+        let Ok(next) = self.routing.select(key, selector, &[]) else {
+            return false;
+        };
+        let is_new_range = next.route.target() != destination.route.target();
+        let tried = &mut retry_state.tried;
+        let has_untried = self.routing.select(key, selector, tried).is_ok();
+        if is_new_range || !has_untried {
+            tried.clear();
         }
+        is_new_range || has_untried
     }
 
     /// Performs `action` and the backoff. Returns when the next attempt of `operation` may start.
@@ -590,6 +598,19 @@ impl RequestSender {
 }
 
 /// Retry history of one request.
+///
+/// A write to a range on stores 1, 2 and 3, whose leader on store 1 hangs:
+///
+/// ```text
+/// store  result           tried   timeouts  may_be_applied  next
+/// 1      ResponseTimeout  [1]     1         true            store 2 at once, with twice the time
+/// 2      NotLeader        [1, 2]  1         true            store 3 at once
+/// 3      NotLeader        []      1         true            the round is over: back off
+/// 2      success
+/// ```
+///
+/// All four attempts carry one sequence number. If the deadline had passed after the third, the
+/// error would be `OutcomeUnknown`, because the first may have been applied.
 #[derive(Debug, Default)]
 struct RetryState {
     attempts: u32,

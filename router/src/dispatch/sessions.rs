@@ -91,6 +91,17 @@ pub(crate) struct SessionWriteId {
 /// One session: tracks which sequence numbers from the floor upward are finished. Performs no I/O.
 ///
 /// Invariant: the window is empty, or its first number is unfinished.
+///
+/// ```text
+/// event          floor  finished       sent with the write
+/// begin 1, 2, 3  1      [no, no, no]   finished_below = 1
+/// finish 2       1      [no, yes, no]
+/// finish 1       3      [no]
+/// begin 4        3      [no, no]       finished_below = 3
+/// ```
+///
+/// The range that applies write 4 can forget the outcomes of 1 and 2. It must keep that of 3, which
+/// the router may still resend.
 #[derive(Debug)]
 struct SessionWindow {
     session: SessionId,
@@ -108,9 +119,11 @@ impl SessionWindow {
     }
 
     fn begin(&mut self, new_session_id: impl FnOnce() -> SessionId) -> SessionWriteId {
+        // Raising the floor instead would let ranges forget a write that may still be resent.
         if self.finished.len() >= MAX_WINDOW_LEN {
             *self = Self::new(new_session_id());
         }
+
         let sequence = self.floor + self.finished.len() as u64;
         self.finished.push_back(false);
         SessionWriteId {
@@ -131,6 +144,8 @@ impl SessionWindow {
         if let Some(finished) = self.finished.get_mut(offset as usize) {
             *finished = true;
         }
+
+        // The floor stops at the first unfinished write, whose retry needs its recorded outcome.
         while self.finished.front() == Some(&true) {
             self.finished.pop_front();
             self.floor += 1;

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
-use crate::routing::directory::{ReplicaSelector, RouteKey, remaining_span};
+use crate::routing::directory::{RouteKey, remaining_span};
 use crate::routing::range_cache::CachedRoute;
 
 /// Maximum number of ranges that one request counts concurrently.
@@ -39,6 +39,7 @@ pub(crate) async fn count_next(
         // The sender waits for the missing route.
         parts.push(span.clone());
     }
+
     let counts = parts.into_iter().map(|part| async move {
         let mut op = CountOp {
             requested: part.clone(),
@@ -48,6 +49,9 @@ pub(crate) async fn count_next(
         };
         (op.run(sender, deadline).await, op)
     });
+
+    // Counts after the first failed part are discarded. The caller resumes there and would count
+    // those keys twice.
     let (mut count, mut rest) = (0, None);
     for (result, op) in join_all(counts).await {
         count += op.count;
@@ -100,10 +104,6 @@ impl Operation for CountOp {
 
     fn method(&self) -> u16 {
         method::KV_COUNT
-    }
-
-    fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {

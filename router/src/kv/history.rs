@@ -10,7 +10,7 @@ use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use holdfast_common::types::revision::Revision;
 
 use crate::dispatch::sender::Operation;
-use crate::routing::directory::{ReplicaSelector, RouteKey};
+use crate::routing::directory::RouteKey;
 use crate::routing::range_cache::CachedRoute;
 
 /// A request for one page. See [`HistoryRequest`] for the fields.
@@ -31,10 +31,6 @@ impl Operation for HistoryOp {
 
     fn method(&self) -> u16 {
         method::KV_HISTORY
-    }
-
-    fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {

@@ -205,10 +205,6 @@ impl Operation for WriteOp<'_> {
         }
     }
 
-    fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Leader
-    }
-
     fn lane(&self) -> Lane {
         lane_for_size(self.value_len())
     }

@@ -95,6 +95,10 @@ impl Scanner {
                     .await
                     .map(|()| Vec::new()),
             };
+
+            // A failure after skipped ranges returns an empty page, so that the client's cursor
+            // keeps the progress. A compacted snapshot cannot be resumed, so that error is always
+            // returned.
             match result {
                 Ok(rows) if rows.is_empty() => {
                     made_progress |= self.remaining.as_ref() != Some(&remaining)
@@ -137,6 +141,7 @@ impl Scanner {
         let read_consistency = self.options.read_consistency;
         let mut page = self.page_op(sender, remaining, read_consistency.consistency, max_bytes);
         let mut response = page.send(sender, deadline).await?;
+
         // If the replica was too stale, first try a stale read on the leader. That is usually fresh
         // enough and, unlike a linearizable read, needs no sequencer call.
         for consistency in [Consistency::Stale, Consistency::Linearizable] {
@@ -145,6 +150,7 @@ impl Scanner {
                 response = page.send(sender, deadline).await?;
             }
         }
+
         self.staleness_ms = self.staleness_ms.max(response.staleness_ms);
         self.remaining = page.remaining_after(&response);
         self.rows_left -= response.rows.len().min(self.rows_left);
@@ -227,6 +233,9 @@ impl Scanner {
                 Ok((is_empty, response.staleness_ms))
             }
         });
+
+        // The scan has one position, so it can skip only the empty ranges before the first one that
+        // has rows, has failed or is too stale.
         let mut skipped = 0;
         for (part, result) in parts.iter().zip(join_all(probes).await) {
             match result {
@@ -239,6 +248,7 @@ impl Scanner {
                 Ok(_) | Err(_) => break,
             }
         }
+
         let all_empty = skipped > 0 && skipped == parts.len();
         self.probe_width = if all_empty {
             (2 * self.probe_width).min(MAX_PROBE_WIDTH)

@@ -299,6 +299,8 @@ impl RoutingTable {
                 let mut state = self.state.write();
                 let range = descriptor.id;
                 state.ranges.insert((**descriptor).clone(), None);
+
+                // A hint that names the rejecting store would send the retry straight back to it.
                 match leader {
                     Some(hint) if hint.store != destination.store => {
                         if let Some(address) = &hint.address {
@@ -361,6 +363,7 @@ impl RoutingTable {
         if current.is_some_and(|current| current == address) {
             return;
         }
+
         let old_address = current.cloned();
         let lanes = |client: &Client| WorkerConnections {
             fast: client.peer(address, Lane::Fast),
@@ -371,6 +374,7 @@ impl RoutingTable {
             per_worker: self.clients.iter().map(lanes).collect(),
         };
         state.stores.insert(store, Arc::new(connections));
+
         // Another store may now be using the old address.
         if let Some(old_address) = old_address
             && state

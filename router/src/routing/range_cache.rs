@@ -14,6 +14,17 @@
 //!
 //! For the same reason routes are never evicted. When a range ceases to exist, the range that takes
 //! its keys has a newer descriptor, which replaces it.
+//!
+//! For example, range 1 splits at `m` and later merges again. `v` is the bounds version:
+//!
+//! ```text
+//! inserted        routes afterwards
+//! r1 v1 [a, z)    [a, z) r1 v1
+//! r1 v2 [a, m)    [a, m) r1 v2   [m, z) r1 v1     the right half is a remnant
+//! r2 v2 [m, z)    [a, m) r1 v2   [m, z) r2 v2     from the rejection of a request for key p
+//! r1 v1 [a, z)    [a, m) r1 v2   [m, z) r2 v2     a delayed descriptor changes nothing
+//! r1 v3 [a, z)    [a, z) r1 v3                    the merge replaces both
+//! ```
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -114,14 +125,18 @@ impl RangeCache {
         if descriptor.span.is_system() {
             return false;
         }
+
         let descriptor = Arc::new(descriptor);
         let leader = leader.filter(|store| descriptor.replica_on(*store).is_some());
         let mut changed = false;
+
         // Start of the part of the new span that has not been processed yet. `None` once the end of
         // the key space is reached.
         let mut uncovered = Some(descriptor.span.start().clone());
         for old in self.overlapping(&descriptor.span) {
             let recency = compare_epochs(&old.descriptor, &descriptor);
+
+            // A leader can change without a new epoch.
             if recency == Recency::Same && leader.is_some() && leader != old.leader {
                 self.put(CachedRoute {
                     leader,
@@ -129,6 +144,7 @@ impl RangeCache {
                 });
                 changed = true;
             }
+
             if recency == Recency::Older {
                 self.keep_remnants(&old, &descriptor.span);
                 let leader = leader
@@ -137,6 +153,9 @@ impl RangeCache {
                 let fragment = old.span.intersection(&descriptor.span);
                 changed |= self.put_fragment(fragment, &descriptor, leader);
             }
+
+            // Keys without any route get this descriptor, whatever its age. An empty start must not
+            // be used as the end of a gap, where it would mean the end of the key space.
             let gap = uncovered.and_then(|from| Span::new(from, old.span.start().clone()).ok());
             changed |= self.put_fragment(
                 gap.filter(|_| !old.span.start().is_empty()),
@@ -145,8 +164,10 @@ impl RangeCache {
             );
             uncovered = (!old.span.end().is_empty()).then(|| old.span.end().clone());
         }
+
         let tail = uncovered.and_then(|from| Span::new(from, descriptor.span.end().clone()).ok());
         changed |= self.put_fragment(tail, &descriptor, leader);
+
         if changed {
             self.merge_fragments(&descriptor);
         }

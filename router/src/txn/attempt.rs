@@ -100,6 +100,9 @@ impl<'a> TxnAttempt<'a> {
                     error,
                 ),
             };
+
+            // After a split of the anchor range, the attempt keeps its ID and its locks. The keys
+            // that it still needs are smaller than those that it holds, so it may wait for them.
             if next != NextStep::LockMore {
                 let mut locked = self.stray_locks;
                 locked.extend_from_slice(&self.ctx.keys[self.unlocked_len..]);
@@ -123,6 +126,7 @@ impl<'a> TxnAttempt<'a> {
             self.lock_next_range().await?;
         }
         failpoint::reached(CrashPoint::KeysLocked);
+
         // A transaction with leased puts locks all its keys, so its branch is already known. For
         // other transactions, `attach` does nothing.
         let branch = ctx.txn.branch(self.conditions_met);
@@ -139,11 +143,15 @@ impl<'a> TxnAttempt<'a> {
         if parts.len() < 2 || !sender.txn_manager().contention().allow_parallel() {
             return Ok(LockStrategy::Sequential);
         }
+
         let (id, timeouts) = (self.id, self.timeouts);
         let lock =
             |part: &Range<usize>| LockOp::parallel(ctx, id, &ctx.keys[part.clone()], timeouts);
         let mut locks: Vec<LockOp<'_>> = parts.iter().map(lock).collect();
         let results = join_all(locks.iter_mut().map(|lock| lock.send(sender, deadline))).await;
+
+        // The attempt continues only if the locked groups are the largest ones. Otherwise it would
+        // wait for a key while it holds a smaller one, and could deadlock.
         let locked = lock_order::locked_prefix_len(&results).inspect_err(|_| {
             sender.txn_manager().contention().record_conflict();
             for (part, result) in parts.iter().zip(&results) {
@@ -152,12 +160,16 @@ impl<'a> TxnAttempt<'a> {
                 }
             }
         })?;
+
+        // Record the locks before charging the reads, which can fail. The cleanup would otherwise
+        // miss them.
         if let Some(smallest) = parts[..locked].last() {
             self.unlocked_len = smallest.start;
         }
         for (lock, result) in locks.into_iter().zip(results).take(locked) {
             self.record_lock_result(lock, result?)?;
         }
+
         let all_locked = locked == parts.len();
         Ok(if all_locked {
             LockStrategy::Parallel

@@ -158,6 +158,7 @@ async fn resolve_ambiguous_commit(
     {
         return Err(error.clone());
     }
+
     // The range checks the commit's sequence number before it returns these errors. The idempotency
     // key alone is not proof, because it expires early if a clock is wrong.
     let is_known_uncommitted = matches!(

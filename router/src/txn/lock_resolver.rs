@@ -83,6 +83,8 @@ pub(super) async fn resolve_txn(
     mut keys: Vec<Key>,
     timeout: Duration,
 ) -> bool {
+    // The anchor range aborts a transaction that has not committed, so its response is final even
+    // if the coordinator is still running.
     let (is_resolved, outcome) = match decide(sender, id, anchor, timeout).await {
         Ok(WriteOutcome::Decided(Some(pending))) => {
             // The other written ranges may have span locks too.
@@ -102,6 +104,7 @@ pub(super) async fn resolve_txn(
             return false;
         }
     };
+
     if is_resolved {
         sender.metrics().record_lock_resolution(outcome);
     }
@@ -171,6 +174,7 @@ impl ConflictTracker {
                 self.entries.remove(&txn);
             }
         }
+
         let is_likely_abandoned = holder.grace_ms == 0 && self.is_likely_abandoned(txn);
         self.conflict_count += 1;
         let entry = self.entries.entry(txn).or_insert(ConflictEntry {
@@ -184,6 +188,9 @@ impl ConflictTracker {
         if entry.keys.len() < MAX_KEYS_PER_TXN {
             entry.keys.insert(holder.key.clone());
         }
+
+        // Retries get only some of the slots, so that transactions in an unavailable range cannot
+        // keep the others from being resolved.
         let (is_due, limit) = match entry.failures {
             0 => (is_likely_abandoned || now >= entry.due, MAX_RESOLVING),
             _ => (now >= entry.due, MAX_RESOLVING_RETRIES),

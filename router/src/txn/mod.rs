@@ -71,6 +71,9 @@ pub(crate) async fn execute(
         return Err(AttemptFailure::InvalidRequest.into());
     };
     let ctx = Arc::new(ctx);
+
+    // Use the cheapest protocol that applies. The range cache may have missed a split, so a one-
+    // phase commit can still be rejected and fall back to 2PC.
     let last = ctx.keys.last().unwrap_or(&ctx.anchor);
     let mut outcome = if !ctx.txn.actions().any(|action| action.kind.is_write()) {
         snapshot::execute_read_only(sender, &ctx, Box::new(reserve_reads)).await?
@@ -81,6 +84,7 @@ pub(crate) async fn execute(
     } else {
         coordinator::execute(sender, ctx.clone(), reservation, Box::new(reserve_reads)).await?
     };
+
     snapshot::repeat_missing_reads(sender, &ctx, &mut outcome).await?;
     Ok(outcome.into_result(&ctx.txn))
 }

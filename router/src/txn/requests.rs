@@ -19,7 +19,7 @@ use super::context::TxnContext;
 use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
 use crate::kv::point::{WriteOp, lane_for_size};
-use crate::routing::directory::{ReplicaSelector, RouteKey};
+use crate::routing::directory::RouteKey;
 use crate::routing::range_cache::CachedRoute;
 
 /// Commits at the anchor range, which executes the actions that `condition` does not defer.
@@ -165,10 +165,6 @@ impl Operation for LockOp<'_> {
         method::KV_WRITE
     }
 
-    fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Leader
-    }
-
     fn lane(&self) -> Lane {
         self.lane
     }
@@ -266,10 +262,6 @@ impl Operation for AnchorOp {
 
     fn method(&self) -> u16 {
         method::KV_WRITE
-    }
-
-    fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {

@@ -29,12 +29,15 @@ pub(super) async fn execute_read_only(
         revision,
         reads: BTreeMap::new(),
     };
+
+    // The conditions and the branch read at the same revision, which makes them atomic.
     let keys = txn.conditions.iter().map(|(key, _)| key.clone()).collect();
     let mut records = read_at(sender, keys, revision, *deadline);
     while let Some((key, record)) = records.try_next().await? {
         let mut on_key = txn.conditions.iter().filter(|(other, _)| *other == key);
         outcome.succeeded &= on_key.all(|(_, condition)| holds(condition, record.as_ref()));
     }
+
     let mut records = read_at(sender, outcome.missing_reads(txn), revision, *deadline);
     let mut read_bytes = 0;
     while let Some((key, record)) = records.try_next().await? {

@@ -34,7 +34,7 @@ use super::secondaries::one_per_range;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{Operation, RequestError};
 use crate::kv::point::WriteOp;
-use crate::routing::directory::{ReplicaSelector, RouteKey};
+use crate::routing::directory::RouteKey;
 use crate::routing::range_cache::CachedRoute;
 
 /// Maximum grace period of a lock, and thus the longest additional wait after a router failure.
@@ -167,6 +167,8 @@ impl SpanAttempt<'_> {
                 requested: Vec::new(),
             };
             let result = self.driver.sender.send(&mut op, self.driver.deadline).await;
+
+            // If the outcome is unknown, the spans may be locked and must be released later.
             let requested = op.requested;
             if may_be_locked(&result) {
                 self.held.extend_from_slice(&requested);
@@ -174,6 +176,7 @@ impl SpanAttempt<'_> {
             let (WriteOutcome::Locked(response), Some(first)) = (result?, requested.first()) else {
                 return Err(INVALID_RESPONSE);
             };
+
             truncate_at(&mut remaining, first.start());
             locked.extend(
                 requested
@@ -196,9 +199,12 @@ impl SpanAttempt<'_> {
         let (sender, deadline) = (&self.driver.sender, self.driver.deadline);
         let attached = attachments::attach(sender, self.caller, &writes, deadline).await;
         attached.map_err(|error| (NextStep::Fail, error))?;
+
+        // The commit carries all writes, so that any router can apply them if this one fails.
         let revision = self.send_commit(writes.clone()).await;
         let revision = revision.map_err(|error| (after_commit_failure(&error), error))?;
         failpoint::reached(CrashPoint::TxnDecided);
+
         let actions = (0..).zip(writes).collect();
         let pending = SecondaryActions { revision, actions };
         let locked = self.take_locked_keys();
@@ -264,10 +270,6 @@ impl Operation for LockSpansOp<'_> {
 
     fn method(&self) -> u16 {
         method::KV_WRITE
-    }
-
-    fn selector(&self) -> ReplicaSelector {
-        ReplicaSelector::Leader
     }
 
     fn lane(&self) -> Lane {

@@ -110,12 +110,16 @@ impl Feeds {
                 running.insert(key, Arc::downgrade(&feed));
                 feed
             });
+
+        // The lock keeps the feed from publishing in between. The watcher thus reads up to
+        // `resolved` itself and is sent every later batch.
         let inbox = Arc::new(Inbox::default());
         let mut state = feed.shared.state.lock();
         inbox.push(Arc::new(skip_to(state.resolved, budget)));
         state.inboxes.retain(|inbox| inbox.strong_count() > 0);
         state.inboxes.push(Arc::downgrade(&inbox));
         drop(state);
+
         feed.advance(current);
         (feed, inbox)
     }
@@ -188,12 +192,14 @@ async fn read_changes(shared: Arc<Shared>, mut reader: Reader) {
             shared.advanced.notified().await;
             continue;
         };
+
         let started = clock::now();
         // Boxed, so that an idle feed uses little memory.
         let batch = Box::pin(reader.read(after, through)).await;
         // After an error, each watcher reads these revisions itself. Only the watchers that need
         // them then get the error, and not those that joined later.
         shared.publish(batch.unwrap_or_else(|_| skip_to(through, &reader.budget)));
+
         let next = started + READ_INTERVAL_PER_RANGE * reader.ranges;
         if clock::now() < next {
             clock::sleep_until(next).await;
@@ -215,6 +221,7 @@ async fn refresh(shared: Arc<Shared>, sender: Arc<RequestSender>, request: Subsc
                 AbortOnDropHandle::new(tokio::spawn(task))
             });
         }
+
         clock::sleep(MIN_REFRESH_INTERVAL).await;
         let spread_us = MAX_SPREAD_US.min(SPREAD_US_PER_TASK * u64::from(task_count(&sender)));
         let interval = PROGRESS_INTERVAL + Duration::from_micros(clock::random_below(spread_us));

@@ -66,6 +66,8 @@ pub(crate) async fn start(
     budget: Budget,
     deadline: Instant,
 ) -> Result<Watch, RequestError> {
+    // Revisions are checked once here, so that an invalid start fails the request and not the
+    // stream.
     let bounds = feeds.sender.revision_bounds(deadline).await?;
     let position = from.map_or(bounds.current, Revision::previous);
     if position > bounds.current {
@@ -74,12 +76,15 @@ pub(crate) async fn start(
     if position.next() < bounds.compact {
         return Err(RequestError::compacted(bounds.compact));
     }
+
     let watcher = Watcher::new(feeds, filter, position, bounds.current, budget);
     let first = (position == bounds.current).then_some(Ok(WatchEvent::Progress(position)));
     let rest = stream::try_unfold((watcher, None), |(mut watcher, memory)| async move {
+        // Release the previous chunk's memory first, or the next chunk could wait for it forever.
         drop(memory);
         watcher.ready().await?;
         let chunk = watcher.take(Revision::MAX, inbox::PAGE_BYTES).await?;
+
         let last = chunk.changes.last().map(|change| change.revision);
         let (mut changes, mut events) = (chunk.changes.into_iter().peekable(), Vec::new());
         while let Some(change) = changes.next() {
@@ -91,10 +96,14 @@ pub(crate) async fn start(
                 ends_revision,
             }));
         }
+
+        // Progress lets the client resume after revisions that changed none of its keys. It is
+        // redundant if the last change already has that revision.
         if !watcher.has_changes() && last < Some(watcher.position()) {
             events.push(Ok(WatchEvent::Progress(watcher.position())));
         }
         Ok::<_, RequestError>(Some((stream::iter(events), (watcher, chunk.memory))))
     });
+
     Ok(stream::iter(first).chain(rest.try_flatten()).boxed())
 }

@@ -2,6 +2,19 @@
 //!
 //! The reader tracks the keys that it still has to read, not ranges. A split, a merge or a new
 //! leader only changes where it sends the next attempt.
+//!
+//! Each response is complete through some revision, and the merged page only through the lowest of
+//! them. For a read after revision 10 and through 20:
+//!
+//! ```text
+//!                changes           through
+//! keys [a, m)    b@12 c@18         20
+//! keys [m, z)    x@11 y@12         15        stopped by its size limit
+//! merged         x@11 b@12 y@12    15
+//! ```
+//!
+//! `c@18` is dropped and read again with the next page, because `[m, z)` may have a change at 16 or
+//! 17 that must come first. The transaction at 12 wrote to both ranges and is in one page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -135,6 +148,8 @@ impl Reader {
         after: Revision,
         through: Revision,
     ) -> Result<FeedPage, RequestError> {
+        // Pages are large only for a backlog. Without spare memory the read still proceeds, with a
+        // small page.
         let memory = self
             .window
             .and_then(|_| reserve_spare(&self.budget, MAX_FEED_PAGE_BYTES))
@@ -142,6 +157,9 @@ impl Reader {
         let max_bytes = memory.as_ref().map_or(UNRESERVED_BYTES, |it| it.amount());
         let window_end = Revision(after.0.saturating_add(self.window.unwrap_or(u64::MAX)));
         let mut page = FeedPage::empty(through.min(window_end));
+
+        // The page is complete only when every key has been read. Returning it earlier would move
+        // the watchers past the changes of the missing ranges.
         let (mut parts, mut failures) = (vec![Part::new(self.filter.span.clone())], 0);
         self.ranges = 0;
         while !parts.is_empty() {
@@ -150,8 +168,10 @@ impl Reader {
                 let backoff = restart_backoff(failures - 1).max(BACKOFF_PER_TASK * tasks);
                 clock::sleep(clock::jittered(backoff)).await;
             }
+
             let served = self.ranges;
             parts = self.attempt(parts, after, &mut page, max_bytes).await?;
+
             // Only the sequencer knows if an unsafe recovery or a restore has discarded changes. A
             // watcher that is catching up checks every page. A feed checks periodically, after a
             // failed attempt (as during a recovery), and after a large revision gap (as after a
@@ -162,12 +182,16 @@ impl Reader {
             {
                 self.check_retained(after).await?;
             }
+
+            // Progress resets the backoff. The first retry is immediate, because the rejection has
+            // usually corrected the route.
             failures = if self.ranges > served {
                 1
             } else {
                 failures + 1
             };
         }
+
         self.window =
             (page.through < through).then(|| (page.through.0 - after.0).saturating_mul(2));
         Ok(page)
@@ -208,11 +232,15 @@ impl Reader {
             };
             (call(sender, &group, request).await, group)
         });
+
         let mut responses = calls.buffer_unordered(MAX_IN_FLIGHT);
         while let Some((response, group)) = responses.next().await {
             let mut failures = vec![response.as_ref().err().copied(); group.len()];
             if let Ok(response) = response {
                 page.merge(response.page, max_bytes);
+
+                // A lock holds back the page until its transaction ends. If the coordinator has
+                // failed, no other request may ever run into it.
                 for lock in &response.locks {
                     sender.report_lock(lock);
                 }
@@ -220,6 +248,8 @@ impl Reader {
                     failures[index] = Some(sender.on_rejection(&group[index].1, &error));
                 }
             }
+
+            // Only the failed parts are requested again, so no change is merged twice.
             for ((part, destination), failure) in group.into_iter().zip(failures) {
                 if let Some(failure) = failure {
                     failed.push(prepare_retry(sender, part, &destination, failure)?);
@@ -316,6 +346,8 @@ fn prepare_retry(
         }
         _ => {}
     }
+
+    // A store that failed for the old range may lead the new one.
     let key = RouteKey::At(part.span.start());
     let next = sender.routing().select(key, ReplicaSelector::Leader, &[]);
     if next.is_ok_and(|next| next.route.target() != destination.route.target()) {

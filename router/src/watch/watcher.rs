@@ -88,11 +88,14 @@ impl Watcher {
         if self.has_changes() {
             return Ok(());
         }
+
         let batch = match self.inbox.next(self.position).await {
             Ok(batch) => batch,
             // Boxed, so that an idle watcher uses little memory.
             Err(gap_end) => Arc::new(Box::pin(self.reader.read(self.position, gap_end)).await?),
         };
+
+        // A shared batch can start before this watcher's position.
         let changes = &batch.page.changes;
         let index = changes.partition_point(|item| item.change.revision <= self.position);
         self.seek(batch, index);
@@ -141,11 +144,13 @@ impl Watcher {
         if bytes <= PAGE_BYTES && largest == 0 {
             return Ok((items.iter().map(|it| it.change.clone()).collect(), None));
         }
+
         let (sender, budget) = (self.reader.sender.clone(), self.reader.budget.clone());
         // Reserve at most half of the budget. Queued batches can hold the other half until this
         // watcher continues, so waiting for more could deadlock.
         let bytes = bytes.min(budget.limit() / 2);
         let memory = detach(async move { budget.reserve_when_available(bytes).await }).await?;
+
         let (items, concurrency) = (items.to_vec(), MAX_VALUE_READ_BYTES / largest.max(1));
         let reads = stream::iter(items)
             .map(move |item| read_values(sender.clone(), item))
