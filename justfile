@@ -239,7 +239,8 @@ build-to-compare:
 # Compare GET and PUT throughput on 1,000 active ranges with that on 10 (the `baseline` column)
 many-ranges rounds="7" *args: build-to-compare
     "{{bench_dir}}/compare" --holdfast "{{bench_dir}}/holdfast" --ranges 1000 \
-        --baseline "{{bench_dir}}/holdfast" --baseline-ranges 10 --cases get,put --clients 256 \
+        --baseline "{{bench_dir}}/holdfast" --baseline-base-port 0 --baseline-ranges 10 \
+        --cases get,put --clients 256 \
         --precondition 20 --warm-up 1 --seconds 2 --rounds {{rounds}} {{args}}
 
 # Benchmark Holdfast against etcd; see docs/benchmarks.md

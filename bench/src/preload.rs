@@ -54,6 +54,7 @@ async fn load_keys(workload: &Workload, target: &Target) -> Result<LoadReport, E
         Arc::new(WorkloadPlan::new(workload)),
         Arc::new(AtomicU64::new(0)),
     );
+
     let start = Instant::now();
     let loaders = sessions
         .into_iter()
@@ -74,6 +75,7 @@ async fn load_keys(workload: &Workload, target: &Target) -> Result<LoadReport, E
         .unwrap_or_else(|join_error| std::panic::resume_unwind(join_error.into_panic()))
         .into_iter()
         .sum::<Result<u64, Error>>()?;
+
     Ok(LoadReport {
         keys: keys.count(),
         seconds: start.elapsed().as_secs_f64(),

@@ -97,6 +97,7 @@ impl RunReport {
             };
             (op_kind.name(), report)
         });
+
         Self {
             target: target.name(),
             workload: workload.kind.to_string(),
@@ -143,6 +144,7 @@ impl RunReport {
             .column_iter_mut()
             .skip(1)
             .for_each(|column| column.set_cell_alignment(CellAlignment::Right));
+
         if self.by_operation.len() > 1 {
             for (name, operation) in &self.by_operation {
                 table.add_row(row(
@@ -184,6 +186,7 @@ impl fmt::Display for RunReport {
              {seconds} s"
         )?;
         writeln!(formatter, "{}", self.table())?;
+
         if self.not_found > 0 {
             writeln!(formatter, "reads of missing keys: {}", self.not_found)?;
         }

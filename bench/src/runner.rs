@@ -208,6 +208,7 @@ impl LoadClient {
                 recorder.lock().unsent += pacer.count_unsent(due, &window);
                 return Ok(());
             }
+
             let operation = self.generator.next_operation();
             // Pin the future where it is created. It is several kilobytes and would otherwise be
             // copied twice.
@@ -225,6 +226,7 @@ impl LoadClient {
                 result = request => result,
                 () = &mut timeout_timer => Err(Failure::Timeout),
             };
+
             recorder.lock().record(
                 operation.into(),
                 window.contains(&due),

@@ -88,6 +88,9 @@ impl StreamRun<'_> {
             self.workload.consistency,
         )
         .await?;
+
+        // Each value starts with the scheduled time of its write, from which the watcher computes
+        // the latency.
         let (start, writes, received) = (Instant::now(), &Cell::new(0), &watch::Sender::new(0));
         let watchers = streams.into_iter().map(|mut stream| async move {
             while let Some(response) = stream.message().await? {
@@ -99,6 +102,7 @@ impl StreamRun<'_> {
             }
             Err::<(), _>(anyhow::anyhow!("a watch stream ended"))
         });
+
         let writers = sessions
             .into_iter()
             .enumerate()
@@ -112,6 +116,7 @@ impl StreamRun<'_> {
                     Ok(())
                 })
             });
+
         let write_and_drain = async {
             try_join_all(writers).await?;
             let expected = writes.get() * if is_fanout { self.count } else { 1 };
@@ -127,6 +132,7 @@ impl StreamRun<'_> {
             );
             Ok(())
         };
+
         tokio::select! {
             result = try_join_all(watchers) => result.map(drop),
             result = write_and_drain => result,
@@ -154,10 +160,12 @@ impl StreamRun<'_> {
                 request_union: Some(RequestUnion::CreateRequest(create)),
             }
         });
+
         let requests = stream::iter(requests.collect::<Vec<_>>()).chain(stream::pending());
         let mut client =
             WatchClient::new(self.connect().await?).max_decoding_message_size(usize::MAX);
         let mut stream = client.watch(requests).await?.into_inner();
+
         for _ in watchers {
             let response = stream.message().await?.context("a watch stream ended")?;
             ensure!(
@@ -175,9 +183,11 @@ impl StreamRun<'_> {
             self.count >= clients,
             "there must be a lease for each client"
         );
+
         let connections = clients.div_ceil(self.target.clients_per_connection);
         let channels = try_join_all((0..connections).map(|_| self.connect())).await?;
         let channel = |client: usize| channels[client % connections].clone();
+
         let grant = async |client: usize| {
             let (mut leases, mut kv) = (
                 LeaseClient::new(channel(client)),
@@ -202,6 +212,7 @@ impl StreamRun<'_> {
             anyhow::Ok(ids)
         };
         let ids = try_join_all((0..clients).map(&grant)).await?;
+
         let start = Instant::now();
         let renew = async |client: usize| {
             let (mut leases, ids) = (LeaseClient::new(channel(client)), &ids[client]);
@@ -210,6 +221,7 @@ impl StreamRun<'_> {
             requests.try_send(LeaseKeepAliveRequest { id: ids[0] })?;
             let mut responses = leases.lease_keep_alive(receiver).await?.into_inner();
             responses.message().await?;
+
             let mut turn = 0;
             self.repeat(client, start, async |due| {
                 turn = (turn + 1) % ids.len();
@@ -227,6 +239,7 @@ impl StreamRun<'_> {
             .await
         };
         try_join_all((0..clients).map(&renew)).await?;
+
         let revoke = async |client: usize| {
             let mut leases = LeaseClient::new(channel(client));
             for &id in &ids[client] {

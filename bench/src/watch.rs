@@ -57,6 +57,7 @@ pub async fn measure_watch(workload: &Workload, client: &Client) -> anyhow::Resu
         Arc::new(WorkloadPlan::new(workload)),
     );
     let mut watch = client.watch(Scan::between("k0", "k:")).await?;
+
     let (writes, events) = (RefCell::new(new_histogram()), RefCell::new(new_histogram()));
     let start = Instant::now();
     let record = |histogram: &RefCell<Histogram<u64>>, due_us: u64| {
@@ -65,6 +66,7 @@ pub async fn measure_watch(workload: &Workload, client: &Client) -> anyhow::Resu
             histogram.borrow_mut().saturating_record(latency_us);
         }
     };
+
     let writer = async |index: usize| {
         let mut pacer = Pacer::new(workload.rate, index, workload.clients, start)?;
         let mut generator = OperationGenerator::new(plan.clone(), index);
@@ -86,6 +88,7 @@ pub async fn measure_watch(workload: &Workload, client: &Client) -> anyhow::Resu
         future::try_join_all((0..workload.clients).map(&writer)).await?;
         anyhow::Ok(client.put(keys.key(0).as_str(), LAST_VALUE).await?)
     };
+
     let watcher = async {
         loop {
             for change in watch.try_next().await?.context("the watch ended")?.changes {
@@ -102,6 +105,7 @@ pub async fn measure_watch(workload: &Workload, client: &Client) -> anyhow::Resu
             }
         }
     };
+
     future::try_join(writers, watcher).await?;
     let (writes, events) = (writes.borrow(), events.borrow());
     if writes.len() != events.len() {

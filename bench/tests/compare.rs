@@ -4,6 +4,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use parking_lot::Mutex;
+
 #[test]
 fn two_builds_are_measured_and_reported() {
     let holdfast =
@@ -30,7 +32,7 @@ fn two_builds_are_measured_and_reported() {
             .args([Path::new("--dir"), dir.path()])
             .args([Path::new("--json"), &results])
             .args([Path::new("--baseline"), holdfast.as_ref()])
-            .args(["--baseline-ranges", "2"])
+            .args(["--baseline-ranges", "2", "--baseline-base-port", "0"])
     });
     let report = compare(|command| {
         command
@@ -97,6 +99,10 @@ fn check_open_loop(mode: &str, cases: &str, target: &str) {
 
 /// Runs `compare`, asserts success and returns its stdout.
 fn compare(arguments: impl FnOnce(&mut Command) -> &mut Command) -> String {
+    // Launchers that start together could choose the same free ports.
+    static RUNNING: Mutex<()> = Mutex::new(());
+    let _running = RUNNING.lock();
+
     let output = arguments(&mut Command::new(env!("CARGO_BIN_EXE_compare")))
         .output()
         .expect("run compare");

@@ -80,7 +80,7 @@ impl Connection {
     }
 
     /// Sends one request and reads the whole response. The parts of `target` form the
-    /// percent-encoded path and query. The body of a `POST` is sent as `application/json`.
+    /// percent-encoded path and query.
     pub async fn request(
         &mut self,
         method: &str,
@@ -94,9 +94,6 @@ impl Connection {
         }
         if let Some(body) = body {
             request = request.header(header::CONTENT_LENGTH, body.len());
-            if method == "POST" {
-                request = request.header(header::CONTENT_TYPE, "application/json");
-            }
         }
         let body = Full::new(Bytes::copy_from_slice(body.unwrap_or_default()));
         let request = request.body(body).map_err(|_| HttpError::InvalidRequest)?;

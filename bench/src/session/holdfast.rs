@@ -93,6 +93,7 @@ impl HttpTarget {
             Consistency::Linearizable => "",
             Consistency::Stale => "?consistency=stale",
         };
+
         let mut sessions = Vec::with_capacity(clients.len());
         let mut shared = None;
         for (position, client) in clients.enumerate() {

@@ -163,6 +163,7 @@ impl OperationMix {
             read_modify_write: 0,
             scan_length: ScanLength::UpTo(100),
         };
+
         match kind {
             WorkloadKind::Put | WorkloadKind::Stream(..) => none,
             WorkloadKind::Get | WorkloadKind::Ycsb(Ycsb::C) => Self { read: 100, ..none },

@@ -173,6 +173,7 @@ impl Workload {
             ),
             (!self.timeout.is_zero(), "timeout must not be zero"),
         ];
+
         match bounds.iter().find(|(valid, _)| !valid) {
             Some((_, message)) => Err(InvalidWorkload((*message).to_owned())),
             None => Ok(()),
@@ -192,6 +193,7 @@ impl FromStr for WorkloadKind {
             let count = parse_bounded(text, number.unwrap_or_default(), 1, 100_000)?;
             return Ok(Self::Stream(kind, count));
         }
+
         match (name, number) {
             ("put", None) => Ok(Self::Put),
             ("get", None) => Ok(Self::Get),

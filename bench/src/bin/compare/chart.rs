@@ -49,6 +49,7 @@ pub(crate) fn draw(results: &[ComparisonResults], file: &Path) -> anyhow::Result
         System::Baseline => "the baseline",
         reference => reference.name(),
     };
+
     let labels: Vec<_> = cases
         .iter()
         .map(|(results, case, ..)| report::label(results, case))
@@ -71,6 +72,7 @@ pub(crate) fn draw(results: &[ComparisonResults], file: &Path) -> anyhow::Result
             .collect(),
         higher_is_better: false,
     };
+
     render(&labels, &throughput, &latency, file)
         .map_err(|error| anyhow!("cannot draw {}: {error}", file.display()))
 }
@@ -114,6 +116,7 @@ fn draw_panel(
         .light_line_style(TRANSPARENT)
         .x_label_style((FONT, 12).into_font().color(&TEXT_COLOR))
         .draw()?;
+
     let rectangle = |length: f64, rows: Range<f64>, color: &RGBColor| {
         Rectangle::new([(0.0, rows.start), (length, rows.end)], color.filled())
     };
@@ -133,6 +136,7 @@ fn draw_panel(
             + Text::new(format!("{value:.2}"), (4, 0), value_style);
         chart.draw_series([value_label])?;
     }
+
     chart.draw_series([PathElement::new(
         [(1.0, 0.0), (1.0, rows)],
         TEXT_COLOR.stroke_width(1),

@@ -1,108 +1,100 @@
 //! A local Holdfast cluster started with `holdfast up`, pre-split into ranges whose leaders are
 //! spread over the stores.
+//!
+//! The baseline may be an older release. This module therefore reads only the JSON fields that it
+//! needs, and not the current types of the admin API.
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
-use holdfast_bench::{EtcdTarget, Key, KeySpace, Target};
+use anyhow::{Context, ensure};
+use holdfast_bench::{Key, KeySpace};
+use reqwest::Method;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::admin::AdminClient;
 use crate::cpu::Processes;
-use crate::rounds::{System, TestCluster};
-use crate::supervisor::Supervisor;
+use crate::supervisor::{SETUP_TIMEOUT, Supervisor};
 
-/// Timeout for the router to become ready, and for the ranges to become healthy.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of split keys per request.
 const SPLIT_BATCH_SIZE: usize = 250;
-/// Offset of the placement driver's HTTP port from the base port.
-const PLACEMENT_PORT: u16 = 10;
 
 /// A running cluster.
-pub(crate) struct HoldfastCluster {
-    system: System,
-    router: SocketAddr,
-    placement: AdminClient,
-    data_dir: PathBuf,
+pub(crate) struct HoldfastCluster<'a> {
+    supervisor: &'a Supervisor,
+    http: reqwest::Client,
+    members: Vec<Member>,
 }
 
-/// The launcher's `cluster.json`.
+/// A member in the launcher's `cluster.json`.
 #[derive(Deserialize)]
-struct ClusterFile {
-    members: Vec<ClusterMember>,
-}
-
-#[derive(Deserialize)]
-struct ClusterMember {
+struct Member {
+    role: String,
     name: String,
-    pid: Option<u32>,
+    http: String,
+    pid: u32,
 }
 
 #[derive(Deserialize)]
-struct ListResponse<T> {
-    items: Vec<T>,
-}
-
-#[derive(Deserialize)]
-struct RangeJson {
-    id: Value,
+struct Range {
+    id: u64,
     start: Option<String>,
-    leader_store: Option<Value>,
+    leader_store: u64,
     state: String,
 }
 
 #[derive(Deserialize)]
-struct StoreJson {
-    id: Value,
+struct Store {
+    id: u64,
     state: String,
 }
 
-impl HoldfastCluster {
+impl<'a> HoldfastCluster<'a> {
     /// Starts the launcher and waits until the router is ready. The data directory is placed in the
     /// scratch directory, not in the launcher's temporary one, because it must be on the same disk
     /// as the reference system and it holds the member list.
     pub(crate) async fn start(
-        system: System,
-        supervisor: &Supervisor,
+        name: &str,
+        supervisor: &'a Supervisor,
         program: &Path,
         base_port: u16,
     ) -> anyhow::Result<Self> {
-        let data_dir = supervisor.scratch().join(system.name());
+        let data_dir = supervisor.scratch().join(name);
         let mut command = Command::new(program);
-        command
-            .arg("up")
-            .arg("--data-dir")
-            .arg(&data_dir)
-            .args(["--base-port", &base_port.to_string()]);
-        supervisor.spawn(&format!("{}-up", system.name()), &mut command)?;
+        command.args(["up", "--base-port", &base_port.to_string()]);
+        command.arg("--data-dir").arg(&data_dir);
+        supervisor.spawn(&format!("{name}-up"), &mut command)?;
 
-        let local_address = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let cluster = Self {
-            system,
-            router: local_address(base_port),
-            placement: AdminClient(local_address(base_port + PLACEMENT_PORT)),
-            data_dir,
+        // The launcher starts the router last, so a list that has the router is complete.
+        let connect = async || {
+            let file = fs::read(data_dir.join("cluster.json")).context("no cluster.json")?;
+            let http = reqwest::Client::builder().no_proxy().timeout(SETUP_TIMEOUT);
+            let cluster = Self {
+                supervisor,
+                http: http.build()?,
+                members: parse_list(&file, "members")?,
+            };
+            let ready = format!("{}/ready", cluster.url("router")?);
+            cluster.http.get(ready).send().await?.error_for_status()?;
+            Ok(cluster)
         };
-        let deadline = Instant::now() + TIMEOUT;
-        while !matches!(AdminClient(cluster.router).status("/ready").await, Ok(200)) {
-            supervisor.check()?;
-            if Instant::now() > deadline {
-                bail!(
-                    "Holdfast's router is not ready after {} s",
-                    TIMEOUT.as_secs()
-                );
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        Ok(cluster)
+        supervisor.retry(connect).await
+    }
+
+    /// Returns the URL of the first member with this role.
+    pub(crate) fn url(&self, role: &str) -> anyhow::Result<&str> {
+        let member = self.members.iter().find(|member| member.role == role);
+        Ok(&member
+            .with_context(|| format!("no {role} is running"))?
+            .http)
+    }
+
+    pub(crate) fn into_processes(self) -> Processes {
+        let members = self.members.into_iter();
+        Processes(members.map(|member| (member.name, member.pid)).collect())
     }
 
     /// Splits the key space evenly and spreads the leaders over the stores. Returns the leader
@@ -111,126 +103,86 @@ impl HoldfastCluster {
     pub(crate) async fn split_and_spread(
         &self,
         keys: u64,
-        ranges: u32,
-    ) -> anyhow::Result<BTreeMap<String, usize>> {
-        let disable_schedulers =
-            json!({ "schedulers": { "split_by_load": false, "hot": false, "merge": false } });
-        self.placement
-            .patch("/v1/config", &disable_schedulers)
-            .await?;
+        range_count: u32,
+    ) -> anyhow::Result<BTreeMap<u64, usize>> {
+        let body = json!({"schedulers": {"split_by_load": false, "hot": false, "merge": false}});
+        self.send(Method::PATCH, "/v1/config", Some(body)).await?;
+
         // Wait for full replication first, because a split inherits the parent's replicas.
-        self.wait_for_healthy_ranges(1).await?;
-        for split_keys in KeySpace::new(keys)
-            .split_points(ranges)
-            .chunks(SPLIT_BATCH_SIZE)
-        {
-            let keys: Vec<&str> = split_keys.iter().map(Key::as_str).collect();
-            self.placement
-                .post("/v1/ranges/split?wait=true", &json!({ "keys": keys }))
+        self.healthy_ranges(1).await?;
+        let split_keys = KeySpace::new(keys).split_points(range_count);
+        for batch in split_keys.chunks(SPLIT_BATCH_SIZE) {
+            let body = json!({"keys": Vec::from_iter(batch.iter().map(Key::as_str))});
+            self.send(Method::POST, "/v1/ranges/split?wait=true", Some(body))
                 .await?;
         }
-        let stores: Vec<StoreJson> = self.list("/v1/stores").await?;
-        let mut stores: Vec<_> = stores
-            .into_iter()
-            .filter(|store| store.state == "up")
-            .map(|store| store.id)
-            .collect();
-        stores.sort_by_key(id_text);
-        if stores.is_empty() {
-            bail!("no store is up");
-        }
-        for (range, store) in self
-            .wait_for_healthy_ranges(ranges)
-            .await?
-            .iter()
-            .zip(stores.iter().cycle())
-        {
-            if range.leader_store.as_ref() != Some(store) {
-                let path = format!(
-                    "/v1/ranges/{}/transfer-leader?wait=true",
-                    id_text(&range.id)
-                );
-                self.placement
-                    .post(&path, &json!({ "to_store": store }))
-                    .await?;
+
+        let mut stores: Vec<Store> = self.list("/v1/stores").await?;
+        stores.retain(|store| store.state == "up");
+        stores.sort_by_key(|store| store.id);
+        ensure!(!stores.is_empty(), "no store is up");
+        let ranges = self.healthy_ranges(range_count).await?;
+        for (range, store) in ranges.iter().zip(stores.iter().cycle()) {
+            if range.leader_store != store.id {
+                let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
+                let body = json!({"to_store": store.id});
+                self.send(Method::POST, &path, Some(body)).await?;
             }
         }
+
         let mut leaders = BTreeMap::new();
-        for store in self
-            .wait_for_healthy_ranges(ranges)
-            .await?
-            .iter()
-            .filter_map(|range| range.leader_store.as_ref())
-        {
-            *leaders.entry(id_text(store)).or_default() += 1;
+        for range in self.healthy_ranges(range_count).await? {
+            *leaders.entry(range.leader_store).or_default() += 1;
         }
         Ok(leaders)
     }
 
-    /// Returns a target that sends HTTP requests to the router.
-    pub(crate) fn router_target(&self, clients_per_connection: usize) -> anyhow::Result<Target> {
-        let target = Target::holdfast([self.router.to_string()])?;
-        Ok(target.with_clients_per_connection(clients_per_connection))
-    }
-
-    /// Returns a target that calls the router's etcd API.
-    pub(crate) fn grpc_target(&self, clients_per_connection: usize) -> anyhow::Result<Target> {
-        let target = EtcdTarget::new(&self.router.to_string())?;
-        Ok(Target::Etcd(
-            target.with_clients_per_connection(clients_per_connection),
-        ))
-    }
-
-    /// Returns the cluster as one side of the comparison.
-    pub(crate) fn to_test_cluster(&self, target: Target) -> anyhow::Result<TestCluster> {
-        let file = self.data_dir.join("cluster.json");
-        let text =
-            fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        let members = serde_json::from_str::<ClusterFile>(&text)
-            .with_context(|| format!("cannot parse {}", file.display()))?
-            .members;
-        let servers = members
-            .into_iter()
-            .filter_map(|member| Some((member.name, member.pid?)))
-            .collect();
-        Ok(TestCluster {
-            system: self.system,
-            target,
-            servers: Processes(servers),
-        })
-    }
-
     /// Waits until there are at least `min_count` ranges, each with a leader and all replicas.
     /// Returns them in key order.
-    async fn wait_for_healthy_ranges(&self, min_count: u32) -> anyhow::Result<Vec<RangeJson>> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let mut ranges: Vec<RangeJson> = self.list("/v1/ranges?limit=1000").await?;
-            if ranges.len() >= min_count as usize && ranges.iter().all(|range| range.state == "ok")
-            {
-                ranges.sort_by(|a, b| a.start.cmp(&b.start));
-                return Ok(ranges);
-            }
-            if Instant::now() > deadline {
-                bail!(
-                    "timed out waiting for healthy ranges: found {}, need at least {min_count}, \
-                     each with a leader and all replicas",
-                    ranges.len()
-                );
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    async fn healthy_ranges(&self, min_count: u32) -> anyhow::Result<Vec<Range>> {
+        let check = async || {
+            let mut ranges: Vec<Range> = self.list("/v1/ranges?limit=1000").await?;
+            let healthy = ranges.iter().filter(|range| range.state == "ok").count();
+            let needed = ranges.len().max(min_count as usize);
+            ensure!(
+                healthy == needed,
+                "{healthy} of {needed} ranges are healthy"
+            );
+            ranges.sort_by(|a, b| a.start.cmp(&b.start));
+            Ok(ranges)
+        };
+        self.supervisor.retry(check).await
     }
 
-    async fn list<T: serde::de::DeserializeOwned>(&self, path: &str) -> anyhow::Result<Vec<T>> {
-        let response = self.placement.get(path).await?;
-        Ok(serde_json::from_value::<ListResponse<T>>(response)
-            .with_context(|| format!("GET {path}"))?
-            .items)
+    async fn list<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<Vec<T>> {
+        let response = self.send(Method::GET, path, None).await?;
+        parse_list(response.as_bytes(), "items").with_context(|| format!("GET {path}"))
+    }
+
+    /// Calls the admin API, with retries, because a new cluster may reject a change at first.
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> anyhow::Result<String> {
+        let url = format!("{}{path}", self.url("placement")?);
+        let attempt = async || {
+            let mut request = self.http.request(method.clone(), &url);
+            if let Some(body) = &body {
+                request = request.json(body);
+            }
+            let response = request.send().await?;
+            let (status, text) = (response.status(), response.text().await?);
+            ensure!(status.is_success(), "{method} {path}: {status} {text}");
+            Ok(text)
+        };
+        self.supervisor.retry(attempt).await
     }
 }
 
-/// Formats an ID for use in a URL path. Accepts a JSON number or string.
-fn id_text(id: &Value) -> String {
-    id.as_str().map_or_else(|| id.to_string(), str::to_owned)
+/// Parses the array in one field of a JSON object.
+fn parse_list<T: DeserializeOwned>(json: &[u8], field: &str) -> anyhow::Result<Vec<T>> {
+    let object: Value = serde_json::from_slice(json)?;
+    Ok(Vec::deserialize(&object[field])?)
 }

@@ -1,7 +1,7 @@
 //! `compare`: benchmarks Holdfast against etcd, or two Holdfast builds against each other, on one
 //! machine with the same load generator.
 //!
-//! Starts three members of each system on free loopback ports. Both store their data in one scratch
+//! Starts three members of each system on loopback ports. Both store their data in one scratch
 //! directory, and therefore on the same disk. Loads the same keys into both, then runs every case
 //! against each system for several rounds. The order alternates between rounds, so that drift in
 //! the machine's speed favors neither. On any exit, the program stops all processes that it started
@@ -9,7 +9,7 @@
 //!
 //! * [`supervisor`]: starts and stops child processes.
 //! * [`binaries`]: locates the binaries of both systems.
-//! * [`etcd_cluster`], [`holdfast_cluster`] (through [`admin`]): start and prepare each cluster.
+//! * [`etcd_cluster`], [`holdfast_cluster`]: start and prepare each cluster.
 //! * [`rounds`]: runs the measurements. [`cpu`]: CPU time per process.
 //! * [`summary`]: medians, spread and ratio. [`host`]: machine description. [`results`]: the JSON
 //!   file that holds both.
@@ -17,29 +17,27 @@
 
 #![forbid(unsafe_code)]
 
-mod admin;
 mod binaries;
 mod chart;
 mod cpu;
 mod etcd_cluster;
 mod holdfast_cluster;
 mod host;
-mod ports;
 mod report;
 mod results;
 mod rounds;
 mod summary;
 mod supervisor;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::bail;
 use clap::{Parser, Subcommand};
-use holdfast_bench::{Workload, WorkloadKind, load};
+use holdfast_bench::{EtcdTarget, Target, Workload, WorkloadKind, load};
 
-use crate::etcd_cluster::EtcdCluster;
+use crate::cpu::Processes;
 use crate::holdfast_cluster::HoldfastCluster;
 use crate::host::HostInfo;
 use crate::report::ReportArgs;
@@ -115,9 +113,12 @@ struct Args {
     /// Path to the Holdfast binary [default: `holdfast` in the same directory as this binary]
     #[arg(long, env = "HOLDFAST_BIN", value_name = "PATH")]
     holdfast: Option<PathBuf>,
-    /// First of the 100 consecutive ports that Holdfast uses [default: any free block]
-    #[arg(long)]
-    base_port: Option<u16>,
+    /// First of the 100 consecutive ports that Holdfast uses; 0 chooses free ports
+    #[arg(long, default_value_t = 0)]
+    base_port: u16,
+    /// The same for the baseline; Holdfast 0.1 does not accept 0
+    #[arg(long, default_value_t = 9400)]
+    baseline_base_port: u16,
     /// Parent of the scratch directory; both systems fsync to its disk [default: the system temp
     /// directory]
     #[arg(long, value_name = "DIR")]
@@ -169,6 +170,7 @@ fn compare(args: &Args, cases: &[Workload], supervisor: &Supervisor) -> anyhow::
     let host = HostInfo::describe(supervisor.scratch())?;
     let build = args.describe_build();
     println!("{build}: {host}");
+
     let clusters = start(args, supervisor)?;
     for cluster in &clusters {
         let load_report = load(
@@ -193,6 +195,7 @@ fn compare(args: &Args, cases: &[Workload], supervisor: &Supervisor) -> anyhow::
             );
         }
     }
+
     let runs = rounds::run(cases, args.rounds, &clusters, supervisor)?;
     let summary = Summary::from_runs(&runs);
     println!(
@@ -200,6 +203,7 @@ fn compare(args: &Args, cases: &[Workload], supervisor: &Supervisor) -> anyhow::
         summary.throughput_table(),
         summary.cpu_table()
     );
+
     if let Some(file) = &args.json {
         let results = ComparisonResults {
             date: time::OffsetDateTime::now_utc().date().to_string(),
@@ -218,58 +222,54 @@ fn compare(args: &Args, cases: &[Workload], supervisor: &Supervisor) -> anyhow::
 }
 
 /// Starts the selected systems and prepares them for load.
-fn start(args: &Args, supervisor: &Supervisor) -> anyhow::Result<Vec<TestCluster>> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
-    runtime.block_on(async {
-        let mut clusters = Vec::new();
-        for system in args.systems() {
-            clusters.push(match system {
-                System::Holdfast => {
-                    start_holdfast(system, args.holdfast.as_deref(), args, supervisor).await?
-                }
-                System::Baseline => {
-                    start_holdfast(system, args.baseline.as_deref(), args, supervisor).await?
-                }
-                System::Etcd => {
-                    let program = binaries::etcd(args.etcd.as_deref())?;
-                    let etcd = EtcdCluster::start(supervisor, &program).await?;
-                    println!("etcd: {}, leader {}", program.display(), etcd.leader());
-                    etcd.into_test_cluster(args.etcd_clients_per_connection)?
-                }
-            });
-        }
-        Ok(clusters)
-    })
+#[tokio::main(flavor = "current_thread")]
+async fn start(args: &Args, supervisor: &Supervisor) -> anyhow::Result<Vec<TestCluster>> {
+    let mut clusters = Vec::new();
+    for system in args.systems() {
+        let (url, servers) = if system == System::Etcd {
+            etcd_cluster::start(supervisor, &binaries::etcd(args.etcd.as_deref())?).await?
+        } else {
+            start_holdfast(system, args, supervisor).await?
+        };
+
+        let target = if system == System::Etcd || args.holdfast_grpc {
+            let clients = args.etcd_clients_per_connection;
+            Target::Etcd(EtcdTarget::new(&url)?.with_clients_per_connection(clients))
+        } else {
+            Target::holdfast([url])?
+                .with_clients_per_connection(args.holdfast_clients_per_connection)
+        };
+        clusters.push(TestCluster {
+            system,
+            target,
+            servers,
+        });
+    }
+    Ok(clusters)
 }
 
+/// Starts Holdfast or the baseline, and returns the router's URL and the processes.
 async fn start_holdfast(
     system: System,
-    program: Option<&Path>,
     args: &Args,
     supervisor: &Supervisor,
-) -> anyhow::Result<TestCluster> {
-    let program = binaries::holdfast(program)?;
-    let configured = args.base_port.filter(|_| system == System::Holdfast);
-    // Keep the reservation until the cluster has bound its ports.
-    let (base_port, _reservation) = match configured {
-        Some(configured) => (configured, None),
-        None => {
-            let block = ports::reserve_block(100)?;
-            (block.base, Some(block))
-        }
+) -> anyhow::Result<(String, Processes)> {
+    let (program, base_port, ranges) = match system {
+        System::Baseline => (
+            &args.baseline,
+            args.baseline_base_port,
+            args.baseline_ranges,
+        ),
+        _ => (&args.holdfast, args.base_port, None),
     };
-    let cluster = HoldfastCluster::start(system, supervisor, &program, base_port).await?;
-    let ranges = args.range_count(system);
+    let (name, program) = (system.name(), binaries::holdfast(program.as_deref())?);
+    let cluster = HoldfastCluster::start(name, supervisor, &program, base_port).await?;
+
+    let ranges = ranges.unwrap_or(args.ranges);
     let leaders = cluster.split_and_spread(args.keys, ranges).await?;
-    let name = system.name();
-    println!("{name}: router on port {base_port}; leaders by store: {leaders:?}");
-    cluster.to_test_cluster(if args.holdfast_grpc {
-        cluster.grpc_target(args.etcd_clients_per_connection)?
-    } else {
-        cluster.router_target(args.holdfast_clients_per_connection)?
-    })
+    let router = cluster.url("router")?.to_owned();
+    println!("{name}: router at {router}; leaders by store: {leaders:?}");
+    Ok((router, cluster.into_processes()))
 }
 
 impl Args {
@@ -293,12 +293,6 @@ impl Args {
             ([], None) => vec![System::Holdfast, System::Etcd],
             (configured, _) => configured.to_vec(),
         }
-    }
-
-    /// Returns the number of ranges for `system`.
-    fn range_count(&self, system: System) -> u32 {
-        let baseline_ranges = self.baseline_ranges.filter(|_| system == System::Baseline);
-        baseline_ranges.unwrap_or(self.ranges)
     }
 
     /// Returns the preconditioning workload over the keys of `case`, if enabled.

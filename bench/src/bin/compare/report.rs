@@ -61,6 +61,7 @@ fn table(results: &[ComparisonResults]) -> Table {
         "p99",
         &format!("servers + client, µs/op ({reference})"),
     ]);
+
     for (results, case, holdfast, reference) in cases(results) {
         table.add_row([
             label(results, case),

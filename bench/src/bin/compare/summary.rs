@@ -97,6 +97,7 @@ impl Summary {
             "by round",
             "errors",
         ]);
+
         for case in &self.cases {
             let mut row = vec![case.workload.clone(), case.clients.to_string()];
             for system in [System::Holdfast, self.reference] {
@@ -136,6 +137,7 @@ impl Summary {
             "per process",
             "other cores",
         ]);
+
         for case in &self.cases {
             for (system, result) in &case.systems {
                 let per_process: Vec<_> = result
@@ -175,6 +177,7 @@ impl CaseSummary {
                 systems.insert(system, SystemSummary::from_runs(&system_runs));
             }
         }
+
         let rate = |system| {
             systems
                 .get(&system)
@@ -184,6 +187,7 @@ impl CaseSummary {
             (Some(holdfast), Some(reference)) if reference > 0.0 => Some(holdfast / reference),
             _ => None,
         };
+
         Self {
             workload: workload.to_owned(),
             clients,

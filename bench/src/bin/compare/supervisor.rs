@@ -22,6 +22,9 @@ use tokio::signal::unix::{SignalKind, signal};
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks for their exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Timeout for each condition that a starting cluster must reach, and the interval between checks.
+pub(crate) const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of log lines shown for a child that exited unexpectedly.
 const LOG_TAIL_LINES: usize = 15;
 
@@ -109,6 +112,23 @@ impl Supervisor {
             }
         }
         Ok(())
+    }
+
+    /// Repeats `attempt` until it succeeds. Fails if a child exits, or with the last error after
+    /// [`SETUP_TIMEOUT`].
+    pub(crate) async fn retry<T>(
+        &self,
+        attempt: impl AsyncFn() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let deadline = Instant::now() + SETUP_TIMEOUT;
+        loop {
+            self.check()?;
+            let result = attempt().await;
+            if result.is_ok() || Instant::now() > deadline {
+                return result.context("cluster setup timed out");
+            }
+            tokio::time::sleep(SETUP_POLL_INTERVAL).await;
+        }
     }
 
     /// Stops every child and removes the scratch directory. Idempotent.
