@@ -46,7 +46,7 @@ pub(super) async fn execute(
         order: LockStrategy::Parallel,
         timeouts: 0,
         reserve_reads,
-        _reservation: Box::new(reservation),
+        reservation: Box::new(reservation),
     };
     let (anchor, disconnected) = (ctx.anchor.clone(), ctx.client_disconnected.clone());
     driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await
@@ -59,11 +59,15 @@ struct KeyLocks {
     /// Number of attempts that timed out waiting for a response.
     timeouts: u32,
     reserve_reads: ReserveReadBytes,
-    _reservation: Box<dyn Send>,
+    reservation: Box<dyn Send>,
 }
 
 impl Protocol<TxnOutcome, RequestError> for KeyLocks {
     const WAITS_FOR_UNLOCK: bool = true;
+
+    fn into_cleanup_guard(self) -> impl Send {
+        self.reservation
+    }
 
     async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<TxnOutcome, RequestError> {
         let (sender, ctx) = (&driver.sender.clone_handle(), &*self.ctx);

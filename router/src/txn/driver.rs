@@ -66,14 +66,17 @@ pub(super) type Failure = (NextStep, RequestError);
 /// an error that ends the transaction.
 pub(super) type AttemptResult<T, E> = Result<ControlFlow<T, Failure>, E>;
 
-/// A way of locking and committing a transaction with result `T` and error `E`. The driver drops it
-/// only after the transaction's cleanup tasks have ended.
+/// A way of locking and committing a transaction with result `T` and error `E`.
 pub(super) trait Protocol<T, E>: Send + 'static {
     /// True if a new attempt starts only after the previous one has released its locks.
     const WAITS_FOR_UNLOCK: bool;
 
     /// Runs one attempt, and passes its locks to [`Driver::finish`] or [`Driver::abandon`].
     fn attempt(&mut self, driver: &mut Driver) -> impl Future<Output = AttemptResult<T, E>> + Send;
+
+    /// Returns the resources to hold until the cleanup ends. The others are released before the
+    /// result is returned, because the response may need their memory.
+    fn into_cleanup_guard(self) -> impl Send;
 }
 
 /// The retry state of one transaction.
@@ -130,6 +133,7 @@ pub(super) fn spawn<T: Send + 'static, E: From<RequestError> + Send + 'static>(
             Ok(_) => CrossRangeTxnResult::Committed,
             Err(_) => CrossRangeTxnResult::Failed,
         });
+        let _guard = protocol.into_cleanup_guard();
         let _ = result_tx.send(result);
         driver.wait_for_cleanup().await;
     }));

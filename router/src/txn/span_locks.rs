@@ -111,6 +111,10 @@ where
 {
     const WAITS_FOR_UNLOCK: bool = false;
 
+    fn into_cleanup_guard(self) -> impl Send {
+        self.plan
+    }
+
     async fn attempt(&mut self, driver: &mut Driver) -> AttemptResult<(Revision, T), E> {
         let started = clock::now();
         let mut attempt = SpanAttempt {
