@@ -1,7 +1,7 @@
 //! Load phase: writes every key of the key set once, with bounded retries.
 
+use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::runtime;
@@ -10,23 +10,13 @@ use tokio::time::timeout;
 use crate::session::{Session, Target, connect};
 use crate::workload::Workload;
 use crate::workload::generator::{OperationGenerator, WorkloadPlan};
-use crate::workload::keys::KeySpace;
+use crate::workload::keys::{Key, KeySpace};
 use crate::{Error, LoadReport};
 
 /// Maximum number of attempts per key.
-const MAX_ATTEMPTS: u32 = 50;
+const MAX_ATTEMPTS: u64 = 50;
 /// Delay after a failed attempt. 50 attempts take longer than a leader election.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-
-/// A client that writes keys until none are left.
-struct Loader {
-    session: Session,
-    generator: OperationGenerator,
-    keys: KeySpace,
-    /// Index of the next unclaimed key, shared by all loaders.
-    next_index: Arc<AtomicU64>,
-    timeout: Duration,
-}
 
 /// Writes every key of the workload's key set once, using the workload's clients, and blocks until
 /// done. Failed writes are retried. Returns an error if one key fails 50 times.
@@ -49,75 +39,44 @@ pub fn load(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
 
 async fn load_keys(workload: &Workload, target: &Target) -> Result<LoadReport, Error> {
     let sessions = connect(target, 0..workload.clients, workload.consistency).await?;
-    let (keys, plan, next_index) = (
-        KeySpace::new(workload.keys),
-        Arc::new(WorkloadPlan::new(workload)),
-        Arc::new(AtomicU64::new(0)),
-    );
+    let keys = KeySpace::new(workload.keys);
+    let plan = Arc::new(WorkloadPlan::new(workload));
 
-    let start = Instant::now();
-    let loaders = sessions
-        .into_iter()
-        .enumerate()
-        .map(|(client_index, session)| {
-            let generator = OperationGenerator::new(Arc::clone(&plan), client_index);
-            Loader {
-                session,
-                generator,
-                keys,
-                next_index: Arc::clone(&next_index),
-                timeout: workload.timeout,
-            }
-            .run()
-        });
-    let retries = futures::future::try_join_all(loaders.map(tokio::spawn))
-        .await
-        .unwrap_or_else(|join_error| std::panic::resume_unwind(join_error.into_panic()))
-        .into_iter()
-        .sum::<Result<u64, Error>>()?;
+    // Each client takes the next unclaimed key until none are left.
+    let (start, next_index) = (Instant::now(), Cell::new(0));
+    let loader = async |(client, mut session): (usize, Session)| {
+        let mut generator = OperationGenerator::new(plan.clone(), client);
+        let mut retries = 0;
+        while next_index.get() < keys.count() {
+            let key = keys.key(next_index.replace(next_index.get() + 1));
+            retries += put(&mut session, key, generator.next_value(), workload.timeout).await?;
+        }
+        Ok::<_, Error>(retries)
+    };
+    let loaders = sessions.into_iter().enumerate().map(&loader);
+    let retries = futures::future::try_join_all(loaders).await?;
 
     Ok(LoadReport {
         keys: keys.count(),
         seconds: start.elapsed().as_secs_f64(),
-        retries,
+        retries: retries.iter().sum(),
     })
 }
 
-impl Loader {
-    /// Returns the number of retries.
-    async fn run(mut self) -> Result<u64, Error> {
-        let mut retries = 0;
-        loop {
-            let index = self.next_index.fetch_add(1, Ordering::Relaxed);
-            if index >= self.keys.count() {
-                return Ok(retries);
-            }
-            retries += self.put(index).await?;
-        }
-    }
+/// Writes one key and returns the number of retries. Each attempt may take up to `limit`.
+async fn put(session: &mut Session, key: Key, value: &[u8], limit: Duration) -> Result<u64, Error> {
+    let mut retries = 0;
+    loop {
+        let result = timeout(limit, session.put(key, value)).await;
+        let Err(failure) = result.unwrap_or(Err(crate::Failure::Timeout)) else {
+            return Ok(retries);
+        };
 
-    async fn put(&mut self, index: u64) -> Result<u64, Error> {
-        let key = self.keys.key(index);
-        let mut retries = 0;
-        loop {
-            let failure = match timeout(
-                self.timeout,
-                self.session.put(key, self.generator.next_value()),
-            )
-            .await
-            {
-                Ok(Ok(_)) => return Ok(retries),
-                Ok(Err(failure)) => failure,
-                Err(_elapsed) => crate::Failure::Timeout,
-            };
-            retries += 1;
-            if retries >= u64::from(MAX_ATTEMPTS) {
-                return Err(Error::Load {
-                    key: key.to_string(),
-                    failure,
-                });
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
+        retries += 1;
+        if retries >= MAX_ATTEMPTS {
+            let key = key.to_string();
+            return Err(Error::Load { key, failure });
         }
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }

@@ -95,44 +95,30 @@ impl HttpTarget {
         };
 
         let mut sessions = Vec::with_capacity(clients.len());
-        let mut shared = None;
-        for (position, client) in clients.enumerate() {
-            let to_error = |error: io::Error| self.connect_error(client, &error);
-            let transport = if self.clients_per_connection == 1 {
-                Transport::Dedicated(
-                    DedicatedConnection::connect(&self.routers, client)
-                        .await
-                        .map_err(to_error)?,
-                )
-            } else {
-                if position % self.clients_per_connection == 0 {
-                    let connect_result = SharedConnection::connect(
-                        &self.routers,
-                        client / self.clients_per_connection,
-                    )
-                    .await;
-                    shared = Some(Arc::new(connect_result.map_err(to_error)?));
-                }
-                let Some(shared) = shared.clone() else {
-                    continue;
-                };
-                Transport::Shared(ConnectionHandle::new(shared))
+        let session = |transport| HoldfastSession {
+            transport,
+            read_query,
+        };
+        for group in Vec::from_iter(clients).chunks(self.clients_per_connection) {
+            let index = group[0] / self.clients_per_connection;
+            let to_error = |error: io::Error| Error::Connect {
+                target: self.routers[index % self.routers.len()].address.to_string(),
+                failure: Failure::Connect(error.kind()),
             };
-            sessions.push(HoldfastSession {
-                transport,
-                read_query,
-            });
+
+            if self.clients_per_connection == 1 {
+                let connection = DedicatedConnection::connect(&self.routers, index).await;
+                sessions.push(session(Transport::Dedicated(connection.map_err(to_error)?)));
+            } else {
+                let connection = SharedConnection::connect(&self.routers, index).await;
+                let connection = Arc::new(connection.map_err(to_error)?);
+                let handles = group
+                    .iter()
+                    .map(|_| ConnectionHandle::new(connection.clone()));
+                sessions.extend(handles.map(Transport::Shared).map(session));
+            }
         }
         Ok(sessions)
-    }
-
-    fn connect_error(&self, client: usize, error: &io::Error) -> Error {
-        Error::Connect {
-            target: self.routers[client / self.clients_per_connection % self.routers.len()]
-                .address
-                .to_string(),
-            failure: Failure::Connect(error.kind()),
-        }
     }
 }
 

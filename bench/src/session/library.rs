@@ -26,7 +26,7 @@ pub struct LibraryTarget {
 }
 
 /// One load client, with a possibly shared library client.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LibrarySession {
     client: Client,
     consistency: Consistency,
@@ -60,18 +60,13 @@ impl LibraryTarget {
     ) -> Result<Vec<LibrarySession>, Error> {
         let clients_per_connection = self.clients_per_connection.max(1);
         let mut sessions = Vec::with_capacity(clients.len());
-        let mut shared = None;
-        for (position, client) in clients.enumerate() {
-            if position % clients_per_connection == 0 {
-                shared = Some(self.connect_one(client / clients_per_connection).await?);
-            }
-            let Some(client) = shared.clone() else {
-                continue;
-            };
-            sessions.push(LibrarySession {
+        for group in Vec::from_iter(clients).chunks(clients_per_connection) {
+            let client = self.connect_one(group[0] / clients_per_connection).await?;
+            let session = LibrarySession {
                 client,
                 consistency,
-            });
+            };
+            sessions.extend(std::iter::repeat_n(session, group.len()));
         }
         Ok(sessions)
     }
@@ -92,9 +87,8 @@ impl LibraryTarget {
 impl LibrarySession {
     pub(crate) async fn put(&self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         let result = self.client.put(key.as_str(), value.to_vec()).await;
-        result
-            .map(|_| OpOutcome::Done)
-            .map_err(|error| to_failure(&error))
+        result.map_err(|error| to_failure(&error))?;
+        Ok(OpOutcome::Done)
     }
 
     pub(crate) async fn get(&self, key: Key) -> Result<OpOutcome, Failure> {
@@ -113,9 +107,8 @@ impl LibrarySession {
         let rows = Scan::all().bounds(Some(from.as_str().to_owned().into()), None);
         let rows = self.client.scan(rows.limit(limit.into()));
         let result = rows.try_for_each(|_| future::ready(Ok(()))).await;
-        result
-            .map(|()| OpOutcome::Done)
-            .map_err(|error| to_failure(&error))
+        result.map_err(|error| to_failure(&error))?;
+        Ok(OpOutcome::Done)
     }
 }
 

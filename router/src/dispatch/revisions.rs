@@ -14,7 +14,7 @@ use holdfast_common::proto::method;
 use holdfast_common::proto::sequencer::{self, RevisionBounds};
 use holdfast_common::types::revision::Revision;
 
-use super::retry::{AttemptFailure, FailureCode};
+use super::retry::AttemptFailure;
 use super::sender::{RequestError, RequestSender};
 use crate::diagnostics::timeline::CallTimer;
 
@@ -145,15 +145,10 @@ impl From<sequencer::Error> for RequestError {
             sequencer::Error::Compacted(compact) => Self::compacted(compact),
             sequencer::Error::Future(current) => Self::future_revision(current),
             sequencer::Error::TargetTooHigh(_) => AttemptFailure::InvalidRequest.into(),
-            sequencer::Error::TooManyHolds => {
-                Self::new(FailureCode::Overloaded, AttemptFailure::TooManyHolds)
-            }
+            sequencer::Error::TooManyHolds => AttemptFailure::TooManyHolds.into(),
             sequencer::Error::Unavailable(reason) => {
                 tracing::debug!(reason, "sequencer call failed");
-                Self::new(
-                    FailureCode::Unavailable,
-                    AttemptFailure::SequencerUnavailable,
-                )
+                AttemptFailure::SequencerUnavailable.into()
             }
         }
     }

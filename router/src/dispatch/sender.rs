@@ -419,24 +419,14 @@ impl RequestSender {
         destination: &Destination,
         error: &kv::Error,
     ) -> AttemptFailure {
+        let (store, range) = (destination.store, destination.route.descriptor.id);
         match error {
             kv::Error::Invalid(reason) => {
-                tracing::error!(
-                    store = %destination.store,
-                    range = %destination.route.descriptor.id,
-                    reason,
-                    "invalid request"
-                );
+                tracing::error!(%store, %range, reason, "invalid request")
             }
-            _ => {
-                tracing::debug!(
-                    store = %destination.store,
-                    range = %destination.route.descriptor.id,
-                    %error,
-                    "store rejected request"
-                )
-            }
+            _ => tracing::debug!(%store, %range, %error, "store rejected request"),
         }
+
         self.routing.on_rejection(destination, error);
         if let kv::Error::Locked(holder) = error {
             self.report_lock(holder);

@@ -213,13 +213,10 @@ impl Operation for WriteOp<'_> {
         let request = self.write_request(route);
         match &self.idempotency_key {
             None => proto::encode(&request),
-            Some(idempotency_key) => {
-                let (write, idempotency_key) = (request, idempotency_key.clone());
-                proto::encode(&IdempotentWriteRequest {
-                    write,
-                    idempotency_key,
-                })
-            }
+            Some(idempotency_key) => proto::encode(&IdempotentWriteRequest {
+                write: request,
+                idempotency_key: idempotency_key.clone(),
+            }),
         }
     }
 

@@ -297,7 +297,7 @@ impl RoutingTable {
         match error {
             kv::Error::NotLeader { leader, descriptor } => {
                 let mut state = self.state.write();
-                let range = descriptor.id;
+                let (range, span) = (descriptor.id, &destination.route.span);
                 state.ranges.insert((**descriptor).clone(), None);
 
                 // A hint that names the rejecting store would send the retry straight back to it.
@@ -306,16 +306,10 @@ impl RoutingTable {
                         if let Some(address) = &hint.address {
                             self.set_address(&mut state, hint.store, address);
                         }
-                        state
-                            .ranges
-                            .set_leader(range, &destination.route.span, hint.store);
+                        state.ranges.set_leader(range, span, hint.store);
                     }
                     _ => {
-                        state.ranges.clear_leader(
-                            range,
-                            &destination.route.span,
-                            destination.store,
-                        );
+                        state.ranges.clear_leader(range, span, destination.store);
                     }
                 }
                 self.notify_change(&state);

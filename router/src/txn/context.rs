@@ -13,7 +13,7 @@ use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
 use super::attachments::keys_by_lease;
-use crate::dispatch::retry::{AttemptFailure, FailureCode};
+use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};
 
 /// Result of a committed transaction.
@@ -47,17 +47,13 @@ pub(super) fn charge_reads(
     reserve: &mut ReserveReadBytes,
     total_bytes: usize,
 ) -> Result<(), RequestError> {
-    let (code, failure) = if total_bytes > MAX_TXN_BYTES {
-        (
-            FailureCode::ResponseTooLarge,
-            AttemptFailure::ResponseTooLarge,
-        )
+    if total_bytes > MAX_TXN_BYTES {
+        Err(AttemptFailure::ResponseTooLarge.into())
     } else if !reserve(total_bytes) {
-        (FailureCode::Overloaded, AttemptFailure::RouterOverloaded)
+        Err(AttemptFailure::RouterOverloaded.into())
     } else {
-        return Ok(());
-    };
-    Err(RequestError::new(code, failure))
+        Ok(())
+    }
 }
 
 /// A transaction to execute, with the state shared by its attempts.

@@ -37,7 +37,7 @@ use holdfast_common::types::revision::Revision;
 
 use super::WatchFilter;
 use super::inbox::{Batch, PAGE_BYTES, UNRESERVED_BYTES, reserve_spare};
-use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
+use crate::dispatch::retry::{AttemptFailure, restart_backoff};
 use crate::dispatch::sender::{RequestError, RequestSender, transport_failure};
 use crate::routing::directory::{Destination, ReplicaSelector, RouteKey, remaining_span};
 
@@ -336,10 +336,8 @@ fn prepare_retry(
 ) -> Result<Part, RequestError> {
     use AttemptFailure as F;
     match failure {
-        F::Compacted(compact) => return Err(RequestError::compacted(compact)),
-        F::Unsupported => return Err(RequestError::new(FailureCode::Unsupported, failure)),
-        F::InvalidRequest | F::InvalidResponse => {
-            return Err(RequestError::new(FailureCode::Internal, failure));
+        F::Compacted(_) | F::Unsupported | F::InvalidRequest | F::InvalidResponse => {
+            return Err(failure.into());
         }
         F::Unreachable | F::SendTimeout | F::ResponseTimeout | F::ConnectionLost => {
             sender.routing().invalidate_leader(destination);
