@@ -4,10 +4,11 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use clap::Args;
+use holdfast_client::admin::AdminClient;
 use holdfast_client::{Client, ClientOptions};
 use holdfast_common::text::units;
 
-use crate::api::{ApiClient, AuthArgs, with_default_scheme};
+use crate::auth::{AuthArgs, with_default_scheme};
 use crate::exit::{CliError, CliResult};
 use crate::output::OutputFormat;
 
@@ -102,8 +103,8 @@ pub(crate) struct AdminArgs {
 
 impl AdminArgs {
     /// Builds a client for the admin API.
-    pub(crate) fn api(&self) -> CliResult<ApiClient> {
-        ApiClient::new(&self.url, &self.auth)
+    pub(crate) fn api(&self) -> CliResult<AdminClient> {
+        self.auth.admin_client(&self.url)
     }
 }
 
@@ -122,7 +123,7 @@ mod tests {
     use clap::Parser;
 
     use super::*;
-    use crate::api::DEFAULT_TIMEOUT;
+    use crate::auth::DEFAULT_TIMEOUT;
 
     #[test]
     fn timeout_flag_sets_client_timeout() {

@@ -9,7 +9,7 @@ use holdfast_bench::{
 };
 use holdfast_client::{Client, ClientOptions};
 
-use crate::api::{AuthArgs, with_default_scheme};
+use crate::auth::{AuthArgs, with_default_scheme};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 

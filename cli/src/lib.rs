@@ -6,8 +6,8 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 mod admin;
-mod api;
 mod args;
+mod auth;
 mod backup;
 mod bench;
 mod cert;

@@ -7,6 +7,7 @@ use std::io::{IsTerminal, Write};
 
 use comfy_table::{Table, presets};
 use holdfast_common::text::escape;
+use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 use crate::exit::CliResult;
@@ -93,4 +94,19 @@ fn table(header: &[&str], rows: Vec<Vec<String>>) -> String {
 /// Formats a byte count, for example `1.5 MiB`.
 pub(crate) fn bytes(count: u64) -> String {
     indicatif::BinaryBytes(count).to_string()
+}
+
+/// Returns a progress bar, which is shown only on a terminal and cleared when it is dropped. The
+/// caller must escape its messages.
+pub(crate) fn progress_bar(length: u64) -> ProgressBar {
+    ProgressBar::new(length).with_style(style("{spinner} {wide_bar} {pos}/{len} {msg} {elapsed}"))
+}
+
+/// Like [`progress_bar`], for work of unknown length.
+pub(crate) fn spinner() -> ProgressBar {
+    ProgressBar::new_spinner().with_style(style("{spinner} {msg} {elapsed}"))
+}
+
+fn style(template: &'static str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is valid")
 }

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_common::env::clock;
-use reqwest::Method;
+use holdfast_client::Error;
 
-use crate::api::{ApiClient, AuthArgs};
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::auth::AuthArgs;
+use crate::exit::{CliResult, rejection};
 
 /// Timeout for the probe request.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,15 +22,11 @@ pub(crate) struct ProbeArgs {
 /// Succeeds if the response has a 2xx status.
 pub(crate) async fn run(args: ProbeArgs) -> CliResult {
     let (base, path) = split_url(&args.url);
-    let api = ApiClient::new(base, &args.auth)?;
-    let result = clock::timeout(PROBE_TIMEOUT, api.send(api.request(Method::GET, path))).await;
-    let timed_out = || {
-        CliError::new(
-            ExitKind::Unavailable,
-            format!("request to {base} timed out"),
-        )
-    };
-    result.unwrap_or_else(|_| Err(timed_out())).map(drop)
+    let api = args.auth.admin_client(base)?.with_timeout(PROBE_TIMEOUT);
+    match api.get_bytes(path).await {
+        Err(Error::Rejected(problem)) => Err(rejection(&problem, "check the URL")),
+        result => Ok(result.map(drop)?),
+    }
 }
 
 /// Splits a URL into its base and its path, which defaults to `/health`.

@@ -1,4 +1,4 @@
-//! SIGINT and SIGTERM handling for client commands.
+//! SIGINT and SIGTERM handling.
 
 use std::io;
 

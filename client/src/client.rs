@@ -148,7 +148,7 @@ impl Client {
 }
 
 /// Builds an HTTP client from the options.
-fn build_http_client(
+pub(crate) fn build_http_client(
     http: ClientBuilder,
     options: &ClientOptions,
 ) -> Result<reqwest::Client, Error> {
@@ -162,7 +162,7 @@ fn build_http_client(
 }
 
 /// Checks that the address is usable with these options, and returns it without trailing slashes.
-fn validate_address(address: &str, options: &ClientOptions) -> Result<String, Error> {
+pub(crate) fn validate_address(address: &str, options: &ClientOptions) -> Result<String, Error> {
     let base = address.trim_end_matches('/');
     // A proxy may need a path prefix, but a path under `/v1/kv` would become part of every key.
     let is_base_url = reqwest::Url::parse(base).is_ok_and(|url| {
@@ -172,7 +172,7 @@ fn validate_address(address: &str, options: &ClientOptions) -> Result<String, Er
         return Err(Error::InvalidAddress(address.to_owned()));
     }
     if base.starts_with("https://") && options.tls.is_none() {
-        let message = "https requires the CA that signed the router's certificate";
+        let message = "https requires the CA that signed the server's certificate";
         return Err(Error::InvalidCredentials(message.to_owned()));
     }
     Ok(base.to_owned())

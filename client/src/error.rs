@@ -3,10 +3,11 @@
 use serde::Deserialize;
 
 /// Error returned by a request. Except for [`Error::OutcomeUnknown`], the request was not applied.
+/// The [`admin`](crate::admin#errors) client has further exceptions.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The router address is missing or is not an HTTP URL.
-    #[error("invalid router address {0:?}: expected a URL such as http://127.0.0.1:7400")]
+    /// The server address is missing or is not an HTTP URL.
+    #[error("invalid server address {0:?}: expected a URL such as http://127.0.0.1:7400")]
     InvalidAddress(String),
     /// The token or the certificates are invalid, or `https` is used without a trusted CA.
     #[error("{0}")]
@@ -29,6 +30,24 @@ impl Error {
     /// Returns true if a condition of the request did not hold (412).
     pub fn is_precondition_failed(&self) -> bool {
         matches!(self, Self::Rejected(problem) if problem.status == 412)
+    }
+
+    /// Returns true if an admin request conflicts with the state of the cluster (409).
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Rejected(problem) if problem.status == 409)
+    }
+
+    /// Returns true if an admin request names an object that does not exist (404).
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::Rejected(problem) if problem.code == "not_found")
+    }
+
+    /// Returns true if the request may succeed later. It may also have been applied already.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Rejected(problem) => matches!(problem.status, 429 | 502..=504 | 507),
+            other => matches!(other, Self::Unavailable(_) | Self::OutcomeUnknown(_)),
+        }
     }
 
     /// Adjusts the error for a write. After an unparsable 2xx response, the write may have been
@@ -79,7 +98,7 @@ impl Error {
     }
 }
 
-/// An error response from a router (RFC 9457 problem details).
+/// An error response from a server (RFC 9457 problem details).
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, thiserror::Error)]
 #[error("{code}: {detail}")]
 pub struct Problem {

@@ -110,6 +110,9 @@
 //! # }
 //! ```
 //!
+//! # Administration
+//! The [`admin`] module has a client for the admin API: stores, ranges, rules, settings and tokens.
+//!
 //! # Retries
 //! If the connection could not be established, or the router reports a transient error and did not
 //! apply the request, the client retries with backoff until [`ClientOptions::timeout`]. It also
@@ -121,6 +124,7 @@
 //! followed.
 #![forbid(unsafe_code)]
 
+pub mod admin;
 mod client;
 mod delete_range;
 mod error;

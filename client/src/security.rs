@@ -57,7 +57,7 @@ impl fmt::Debug for TlsOptions {
 
 /// A bearer token.
 #[derive(Clone)]
-pub struct Token(HeaderValue);
+pub struct Token(pub(crate) HeaderValue);
 
 impl Token {
     /// Wraps a token as printed by `holdfast token create`.

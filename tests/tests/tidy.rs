@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const CRATES: [&str; 11] = [
+const CRATES: [&str; 12] = [
     "common",
     "common/api",
+    "common/backup",
     "common/grpc",
     "placement",
     "store",
@@ -129,17 +130,19 @@ fn store_modules_import_only_lower_layers() {
 
 #[test]
 fn router_has_no_raft_or_storage_dependency() {
+    assert_no_raft_or_storage_dependency(&["-p", "holdfast-router"]);
+}
+
+/// The router must be able to use the backup format and its writer.
+#[test]
+fn backup_writer_has_no_raft_or_storage_dependency() {
+    assert_no_raft_or_storage_dependency(&["-p", "holdfast-backup", "--no-default-features"]);
+}
+
+fn assert_no_raft_or_storage_dependency(package: &[&str]) {
     let output = Command::new(env!("CARGO"))
-        .args([
-            "tree",
-            "-p",
-            "holdfast-router",
-            "--edges",
-            "normal",
-            "--prefix",
-            "none",
-            "--offline",
-        ])
+        .args(["tree", "--edges", "normal", "--prefix", "none", "--offline"])
+        .args(package)
         .current_dir(ROOT)
         .output();
     let tree = String::from_utf8(output.expect("cargo tree").stdout).expect("output is UTF-8");
@@ -155,7 +158,7 @@ fn router_has_no_raft_or_storage_dependency() {
             !tree
                 .lines()
                 .any(|line| line.starts_with(&format!("{crate_name} "))),
-            "the router depends on {crate_name}"
+            "{package:?} depends on {crate_name}"
         );
     }
 }

@@ -2,10 +2,10 @@
 //! replicas.
 
 use clap::Args;
-use reqwest::Method;
+use holdfast_client::admin::range::{CheckReport, CheckVerdict, ReplicaCheck};
 use serde_json::{Value, json};
 
-use super::cell;
+use super::print::{cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
@@ -22,34 +22,32 @@ pub(crate) struct CheckArgs {
     admin: AdminArgs,
 }
 
+/// A report, or the ID of a range that could not be checked and the reason.
+type Outcome = Result<CheckReport, (u64, String)>;
+
 pub(super) async fn run(args: CheckArgs) -> CliResult {
     let api = args.admin.api()?;
-    let ids: Vec<Value> = match args.id {
-        Some(id) => vec![json!(id)],
-        None => {
-            let ranges = api.list("/v1/ranges?system=true").await?;
-            ranges
-                .into_iter()
-                .map(|mut range| range["id"].take())
-                .collect()
-        }
-    };
-    let mut reports = Vec::with_capacity(ids.len());
-    for id in ids {
-        let path = format!("/v1/ranges/{}/check", cell(&id));
-        match api.send_json(Method::POST, &path, &json!({})).await {
-            Ok(report) => reports.push(report),
-            // With --all, report a range that cannot be checked now and continue with the rest.
-            Err(error) if args.all => reports.push(json!({
-                "range_id": id, "verdict": "failed", "reason": error.to_string(), "replicas": [],
-            })),
-            Err(error) => return Err(error),
+    let mut reports = Vec::new();
+    if let Some(id) = args.id {
+        reports.push(Ok(api.check(id).await?));
+    } else {
+        // Report a range that cannot be checked now, and continue with the rest.
+        for range in api.ranges(true).await? {
+            let failed = |error| (range.id, CliError::from(error).to_string());
+            reports.push(api.check(range.id).await.map_err(failed));
         }
     }
+
+    let document = Value::from_iter(reports.iter().map(|report| match report {
+        Ok(report) => json!(report),
+        Err((id, reason)) => {
+            json!({"range_id": id, "verdict": "failed", "reason": reason, "replicas": []})
+        }
+    }));
     let header = [
         "RANGE", "VERDICT", "INDEX", "REPLICA", "STORE", "ROWS", "BYTES", "CHECKSUM", "NOTE",
     ];
-    output::print(args.admin.output, &reports, &header, |reports| {
+    output::print(args.admin.output, &document, &header, |_| {
         reports.iter().flat_map(rows).collect()
     })?;
     exit_result(&reports)
@@ -57,14 +55,11 @@ pub(super) async fn run(args: CheckArgs) -> CliResult {
 
 /// Maps the reports to an exit code. Diverged replicas take precedence over inconclusive checks,
 /// which can be retried.
-fn exit_result(reports: &[Value]) -> CliResult {
-    let count = |verdict: &str| {
-        reports
-            .iter()
-            .filter(|report| report["verdict"] == verdict)
-            .count()
-    };
-    match (count("differ"), count("open") + count("failed")) {
+fn exit_result(reports: &[Outcome]) -> CliResult {
+    let checked = || reports.iter().flatten();
+    let count = |verdict| checked().filter(|report| report.verdict == verdict).count();
+    let unconfirmed = reports.len() - count(CheckVerdict::Agree);
+    match (count(CheckVerdict::Differ), unconfirmed) {
         (0, 0) => Ok(()),
         (0, inconclusive) => Err(CliError::new(
             ExitKind::Unavailable,
@@ -84,35 +79,31 @@ fn exit_result(reports: &[Value]) -> CliResult {
     }
 }
 
-fn rows(report: &Value) -> Vec<Vec<String>> {
-    let replicas = report["replicas"].as_array().map_or(&[][..], Vec::as_slice);
-    let range_cells = [&report["range_id"], &report["verdict"], &report["index"]].map(cell);
-    if replicas.is_empty() {
-        let blank = std::iter::repeat_n(String::new(), 5);
-        return vec![
-            range_cells
-                .into_iter()
-                .chain(blank)
-                .chain([cell(&report["reason"])])
-                .collect(),
-        ];
-    }
-    let row = |replica: &Value| {
-        let note = if replica["suspect"] == true {
-            "differs from majority".to_owned()
-        } else {
-            cell(&replica["unknown_reason"])
-        };
-        let replica_cells = ["replica_id", "store_id", "rows", "bytes", "checksum"]
-            .map(|name| cell(&replica[name]));
-        range_cells
-            .iter()
-            .cloned()
-            .chain(replica_cells)
-            .chain([note])
-            .collect()
+fn rows(outcome: &Outcome) -> Vec<Vec<String>> {
+    let report = match outcome {
+        Ok(report) => report,
+        Err((id, reason)) => return vec![cells![id, "failed", "", "", "", "", "", "", reason]],
     };
-    replicas.iter().map(row).collect()
+    let (id, verdict, index) = (report.range_id, report.verdict, report.index);
+    if report.replicas.is_empty() {
+        return vec![cells![id, verdict, index, "", "", "", "", "", ""]];
+    }
+
+    let row = |replica: &ReplicaCheck| {
+        let suspect = replica.suspect.then_some("differs from majority");
+        cells![
+            id,
+            verdict,
+            index,
+            replica.replica_id,
+            replica.store_id,
+            optional(replica.rows),
+            optional(replica.bytes),
+            optional(replica.checksum.as_ref()),
+            optional(suspect.or(replica.unknown_reason.as_deref()))
+        ]
+    };
+    report.replicas.iter().map(row).collect()
 }
 
 #[cfg(test)]
@@ -122,9 +113,17 @@ mod tests {
     #[test]
     fn divergence_takes_precedence_over_inconclusive() {
         let exit = |verdicts: &[&str]| {
-            let reports: Vec<Value> = verdicts
+            let reports: Vec<Outcome> = verdicts
                 .iter()
-                .map(|verdict| json!({"verdict": verdict}))
+                .map(|verdict| match *verdict {
+                    "failed" => Err((7, String::new())),
+                    _ => Ok(CheckReport {
+                        range_id: 7,
+                        verdict: serde_json::from_value(json!(verdict)).unwrap(),
+                        index: 1,
+                        replicas: Vec::new(),
+                    }),
+                })
                 .collect();
             exit_result(&reports).map_err(|error| error.kind())
         };
@@ -155,13 +154,11 @@ mod tests {
             },
             {"replica_id": 3, "store_id": 3, "suspect": false, "unknown_reason": "away"},
         ]});
-        let rows = rows(&report);
+        let rows = rows(&Ok(serde_json::from_value(report).unwrap()));
         assert_eq!(rows.iter().map(Vec::len).collect::<Vec<_>>(), [9, 9, 9]);
         assert_eq!(rows[1][8], "differs from majority");
         assert_eq!(rows[2][8], "away");
-        let failed = super::rows(
-            &json!({"range_id": 7, "verdict": "failed", "reason": "no leader", "replicas": []}),
-        );
+        let failed = super::rows(&Err((7, "no leader".to_owned())));
         assert_eq!((failed.len(), failed[0].len()), (1, 9));
     }
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use holdfast_client::admin::store::CompactionState::{Failed, Idle, Queued, Running};
 use holdfast_common::env::clock;
 use indicatif::ProgressBar;
-use reqwest::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{cell, wait};
+use super::print::cells;
 use crate::args::ChangeArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
@@ -15,34 +15,30 @@ use crate::output;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) async fn run(args: &ChangeArgs, id: u64) -> CliResult {
-    let (api, path) = (args.admin.api()?, format!("/v1/stores/{id}/compact"));
-    let mut status = api.send_json(Method::POST, &path, &json!({})).await?;
+    let api = args.admin.api()?;
+    let mut status = api.compact(id).await?;
     let progress = ProgressBar::new_spinner().with_message(format!("compacting store {id}"));
-    while !args.no_wait && matches!(status["state"].as_str(), Some("queued" | "running")) {
+    while !args.no_wait && matches!(status.state, Queued | Running) {
         progress.tick();
         clock::sleep(POLL_INTERVAL).await;
-        status = wait::get_with_retry(&api, &path).await?;
+        status = api.polling().compaction(id).await?;
     }
     progress.finish_and_clear();
-    let size = |bytes: &Value| bytes.as_u64().map(output::bytes).unwrap_or_default();
+
+    let [size, dead] = [status.sst_bytes, status.dead_bytes].map(output::bytes);
     let header = ["STORE", "STATE", "SIZE", "DEAD"];
-    output::print(args.admin.output, &status, &header, |status| {
-        vec![vec![
-            id.to_string(),
-            cell(&status["state"]),
-            size(&status["sst_bytes"]),
-            size(&status["dead_bytes"]),
-        ]]
-    })?;
-    match status["state"].as_str() {
-        Some("failed") => Err(CliError::new(
+    let rows = vec![cells![id, status.state, size, dead]];
+    output::print(args.admin.output, &json!(status), &header, |_| rows)?;
+
+    match status.state {
+        Failed => Err(CliError::new(
             ExitKind::Other,
             format!(
                 "store {id} has no space for a copy of its live data, or has a compaction backlog: \
                  grow its disk, or retry under a lighter write load"
             ),
         )),
-        Some("idle") => Err(CliError::new(
+        Idle => Err(CliError::new(
             ExitKind::OutcomeUnknown,
             format!("store {id} restarted during the compaction: run the command again"),
         )),

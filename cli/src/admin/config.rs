@@ -1,10 +1,9 @@
 //! `holdfast config`: shows and changes live cluster settings.
 
 use clap::Subcommand;
-use reqwest::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::cell;
+use super::print;
 use crate::args::{AdminArgs, check_unique, parse_pair};
 use crate::exit::CliResult;
 use crate::output;
@@ -29,38 +28,21 @@ pub(crate) enum ConfigCommand {
 
 /// Runs a config command.
 pub(crate) async fn run(command: ConfigCommand) -> CliResult {
-    let (admin, settings) = match command {
-        ConfigCommand::Show { admin } => {
-            let settings = admin.api()?.get("/v1/config").await?;
-            (admin, settings)
-        }
+    let (settings, admin) = match command {
+        ConfigCommand::Show { admin } => (admin.api()?.config().await?, admin),
         ConfigCommand::Set { settings, admin } => {
             check_unique(&settings)?;
             let patch = Value::from_iter(settings);
-            let settings = admin
-                .api()?
-                .send_json(Method::PATCH, "/v1/config", &patch)
-                .await?;
-            (admin, settings)
+            (admin.api()?.patch_config(&patch).await?, admin)
         }
     };
-    output::print(admin.output, &settings, &["SETTING", "VALUE"], rows)
+    output::print(admin.output, &json!(settings), &["SETTING", "VALUE"], rows)
 }
 
 /// Lists the settings under the names that `config set` accepts.
 fn rows(settings: &Value) -> Vec<Vec<String>> {
-    let mut rows = Vec::new();
-    for (name, value) in settings.as_object().into_iter().flatten() {
-        match value.as_object() {
-            Some(table) => rows.extend(
-                table
-                    .iter()
-                    .map(|(inner, value)| vec![format!("{name}.{inner}"), cell(value)]),
-            ),
-            None => rows.push(vec![name.clone(), cell(value)]),
-        }
-    }
-    rows
+    let row = |(name, value)| vec![name, print::value(value)];
+    print::fields(settings).into_iter().map(row).collect()
 }
 
 fn parse(setting: &str) -> Result<(String, Value), &'static str> {
@@ -73,7 +55,6 @@ fn parse(setting: &str) -> Result<(String, Value), &'static str> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
 
     use super::*;
 

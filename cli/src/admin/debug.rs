@@ -15,14 +15,18 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::cluster::Cluster;
+use holdfast_client::admin::store::{Store, StoreState};
 use holdfast_common::env::clock;
 use holdfast_common::text::redact::without_secrets;
-use reqwest::{Method, Url};
+use reqwest::Url;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use crate::api::{ApiClient, with_default_scheme};
 use crate::args::AdminArgs;
+use crate::auth::with_default_scheme;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
@@ -84,16 +88,19 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
     if args.file.exists() {
         return Err(CliError::usage(format!("{} already exists", name())));
     }
+
     let url = Url::parse(&with_default_scheme(&args.admin.url))
         .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
     // The bundle quotes errors, which must not contain a password from the URL.
     let address = url.authority().rsplit('@').next().unwrap_or_default();
     let base = format!("{}://{address}{}", url.scheme(), url.path());
-    let api = ApiClient::new(&base, &args.admin.auth)?;
+    let api = args.admin.auth.admin_client(&base)?;
+
     let mut bundle = Bundle::create(&args.file).with_context(name)?;
     if let Some(dir) = &args.logs {
         add_logs(&mut bundle, dir).with_context(|| dir.display().to_string())?;
     }
+
     let mut processes = add_cluster(&mut bundle, &api).await?;
     if processes.is_empty() {
         processes.insert(address.to_owned(), "placement");
@@ -105,6 +112,7 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
         processes.entry(address.to_owned()).or_insert("process");
     }
     add_processes(&mut bundle, &processes, url.scheme(), &args.admin).await?;
+
     if bundle.files.is_empty()
         && let Some((_, error)) = bundle.errors.pop_first()
     {
@@ -113,6 +121,7 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
     for (file, error) in &bundle.errors {
         output::note(format!("warning: skipped {file}: {error}"));
     }
+
     let summary = format!(
         "wrote {}: {} files, {} skipped",
         name(),
@@ -129,32 +138,22 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
 /// Adds the resources of the admin API. Returns the role of each process, by HTTP address.
 async fn add_cluster(
     bundle: &mut Bundle,
-    api: &ApiClient,
+    api: &AdminClient,
 ) -> CliResult<BTreeMap<String, &'static str>> {
-    let fetch = async |name| match LISTS.contains(&name) {
-        true if name == "ranges" => api
-            .list("/v1/ranges?limit=1000&system=true")
-            .await
-            .map(Value::Array),
-        true => api
-            .list(&format!("/v1/{name}?limit=1000"))
-            .await
-            .map(Value::Array),
-        false => api.get(&format!("/v1/{name}")).await,
+    // The documents are saved without a type, so that they keep fields that this version lacks.
+    let fetch = async |name| {
+        Ok(match LISTS.contains(&name) {
+            true if name == "ranges" => {
+                Value::Array(api.list("/v1/ranges?limit=1000&system=true").await?)
+            }
+            true => Value::Array(api.list(&format!("/v1/{name}?limit=1000")).await?),
+            false => api.get(&format!("/v1/{name}")).await?,
+        })
     };
     let names = DOCUMENTS.into_iter().chain(LISTS);
     let results = join_all(names.clone().map(|name| with_timeout(fetch(name)))).await;
+
     let mut processes = BTreeMap::new();
-    let mut discover = |role, items: &Value, field: &str| {
-        let items = items.as_array().into_iter().flatten();
-        for item in items.filter(|item| item["state"] != "removed" && item[field] != "") {
-            processes.extend(
-                item[field]
-                    .as_str()
-                    .map(|address| (address.to_owned(), role)),
-            );
-        }
-    };
     for (name, mut result) in names.zip(results) {
         match (name, &mut result) {
             // With a wrong address or credential, the bundle would be empty.
@@ -162,10 +161,16 @@ async fn add_cluster(
                 return Err(CliError::usage(error));
             }
             ("cluster", Ok(cluster)) => {
-                discover("placement", &cluster["members"], "http");
-                discover("router", &cluster["routers"], "address");
+                let cluster = Cluster::deserialize(&*cluster).unwrap_or_default();
+                let (members, routers) = (cluster.members.into_iter(), cluster.routers.into_iter());
+                processes.extend(members.map(|member| (member.http, "placement")));
+                processes.extend(routers.map(|router| (router.address, "router")));
             }
-            ("stores", Ok(stores)) => discover("store", stores, "http"),
+            ("stores", Ok(Value::Array(stores))) => {
+                let stores = stores.iter().flat_map(Store::deserialize);
+                let active = stores.filter(|store| store.state != StoreState::Removed);
+                processes.extend(active.map(|store| (store.http, "store")));
+            }
             ("slow-requests", Ok(Value::Array(requests))) => {
                 for request in requests.iter_mut().filter_map(Value::as_object_mut) {
                     request.retain(|field, _| !field.starts_with("key"));
@@ -178,6 +183,7 @@ async fn add_cluster(
             result.map(|json| format!("{json:#}")),
         )?;
     }
+    processes.remove("");
     Ok(processes)
 }
 
@@ -204,11 +210,11 @@ async fn add_processes(
                 )
             })
     });
+
     let fetches = stream::iter(requests).map(|(file, base, path)| async move {
         let fetch = async {
-            let api = ApiClient::new(&base, auth)?;
-            let response = api.send(api.request(Method::GET, path)).await?;
-            Ok(response.text().await.map_err(anyhow::Error::from)?)
+            let body = auth.admin_client(&base)?.get_bytes(path).await?;
+            Ok(String::from_utf8_lossy(&body).into_owned())
         };
         (file, with_timeout(fetch).await)
     });

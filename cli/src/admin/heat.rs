@@ -1,8 +1,8 @@
 //! `holdfast range heat`: lists the hottest ranges.
 
-use serde_json::Value;
+use holdfast_client::admin::range::{HotKey, Range};
 
-use super::{cell, key_cell};
+use super::print::{self, cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::CliResult;
 use crate::output;
@@ -22,37 +22,28 @@ const HEADER: [&str; 10] = [
 
 /// Prints the `top` ranges in descending order of load.
 pub(super) async fn run(admin: &AdminArgs, top: usize) -> CliResult {
-    let mut ranges = admin.api()?.list("/v1/ranges").await?;
-    ranges.sort_by(|a, b| load(b).total_cmp(&load(a)));
+    let mut ranges = admin.api()?.ranges(false).await?;
+    ranges.sort_by(|a, b| b.load.total_cmp(&a.load));
     ranges.truncate(top);
-    output::print(admin.output, &ranges, &HEADER, |ranges| {
-        ranges.iter().map(row).collect()
-    })
+    print::table(admin, &ranges, &HEADER, row)
 }
 
-fn load(range: &Value) -> f64 {
-    range["load"].as_f64().unwrap_or_default()
-}
-
-fn row(range: &Value) -> Vec<String> {
-    let rate = |field: &str| format!("{:.0}", range[field].as_f64().unwrap_or_default());
-    // Rates are far below 2⁵³, so the cast only drops the fraction.
-    let bytes = |field: &str| output::bytes(range[field].as_f64().unwrap_or_default() as u64);
-    let hot = &range["hot_key"];
-    let hot_key = match hot["percent"].as_u64() {
-        Some(percent) => format!("{} ({percent}%)", key_cell(hot, "key")),
-        None => String::new(),
-    };
-    vec![
-        cell(&range["id"]),
-        key_cell(range, "start"),
-        key_cell(range, "end"),
-        cell(&range["leader_store"]),
-        rate("load"),
-        rate("reads_per_second"),
-        rate("writes_per_second"),
-        bytes("read_bytes_per_second"),
-        bytes("written_bytes_per_second"),
-        hot_key,
+fn row(range: &Range) -> Vec<String> {
+    let (start, end) = print::bounds(&range.span);
+    let hot_key = range.hot_key.as_ref().map(|HotKey { key, percent }| {
+        let key = print::key(Some(&key.key), &key.key_base64);
+        format!("{key} ({percent}%)")
+    });
+    cells![
+        range.id,
+        start,
+        end,
+        optional(range.leader_store),
+        format!("{:.0}", range.load),
+        format!("{:.0}", range.reads_per_second),
+        format!("{:.0}", range.writes_per_second),
+        output::bytes(range.read_bytes_per_second as u64),
+        output::bytes(range.written_bytes_per_second as u64),
+        optional(hot_key)
     ]
 }

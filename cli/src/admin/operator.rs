@@ -1,13 +1,11 @@
 //! `holdfast operator`: lists, shows and cancels operators.
 
 use clap::Subcommand;
-use reqwest::Method;
-use serde_json::Value;
+use holdfast_client::admin::operator::Operator;
 
-use super::cell;
+use super::print::{self, cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::CliResult;
-use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperatorCommand {
@@ -36,38 +34,27 @@ pub(crate) enum OperatorCommand {
 pub(crate) async fn run(command: OperatorCommand) -> CliResult {
     match command {
         OperatorCommand::Ls { admin } => {
-            let operators = admin.api()?.list("/v1/operators").await?;
-            print(&admin, &operators)
+            let header = [
+                "OPERATOR", "KIND", "RANGE", "STATE", "STEP", "TRIGGER", "REASON",
+            ];
+            print::table(&admin, &admin.api()?.operators().await?, &header, row)
         }
-        OperatorCommand::Show { id, admin } => {
-            output::json(&admin.api()?.get(&format!("/v1/operators/{id}")).await?)
-        }
+        OperatorCommand::Show { id, admin } => print::json(&admin.api()?.operator(id).await?),
         OperatorCommand::Cancel { id, admin } => {
-            let api = admin.api()?;
-            let response = api
-                .send(api.request(Method::DELETE, &format!("/v1/operators/{id}")))
-                .await?;
-            if admin.output == OutputFormat::Json {
-                let operator: Value = response.json().await.map_err(anyhow::Error::from)?;
-                return output::json(&operator);
-            }
-            output::line(format!("operator {id} cancelled"))
+            let operator = admin.api()?.cancel_operator(id).await?;
+            print::line(&admin, &operator, format!("operator {id} cancelled"))
         }
     }
 }
 
-fn print(admin: &AdminArgs, operators: &Vec<Value>) -> CliResult {
-    let header = [
-        "OPERATOR", "KIND", "RANGE", "STATE", "STEP", "TRIGGER", "REASON",
-    ];
-    output::print(admin.output, operators, &header, |operators| {
-        operators.iter().map(row).collect()
-    })
-}
-
-fn row(operator: &Value) -> Vec<String> {
-    ["id", "kind", "range_id", "state", "step", "why", "reason"]
-        .iter()
-        .map(|field| cell(&operator[*field]))
-        .collect()
+fn row(operator: &Operator) -> Vec<String> {
+    cells![
+        operator.id,
+        operator.kind,
+        operator.range_id,
+        operator.state,
+        optional(operator.step),
+        operator.why,
+        optional(operator.reason.as_ref())
+    ]
 }

@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::cluster::{Member, MemberRole};
 use holdfast_common::env::clock;
 use indicatif::ProgressBar;
-use reqwest::Method;
-use serde_json::{Value, json};
 
-use super::cell;
-use super::wait::get_with_retry;
-use crate::api::ApiClient;
+use super::print::{self, cells};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 /// Interval between polls while waiting for a member to become a voter.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -62,151 +60,90 @@ pub(crate) enum PlacementCommand {
 pub(crate) async fn run(command: PlacementCommand) -> CliResult {
     match command {
         PlacementCommand::Ls { admin } => {
-            let cluster = admin.api()?.get("/v1/cluster").await?;
-            let members = cluster["members"].as_array().cloned().unwrap_or_default();
-            output::print(
-                admin.output,
-                &members,
-                &["NAME", "ROLE", "REACHABLE", "HTTP", "RPC"],
-                |members| members.iter().map(row).collect(),
-            )
+            let header = ["NAME", "ROLE", "REACHABLE", "HTTP", "RPC"];
+            print::table(&admin, &admin.api()?.cluster().await?.members, &header, row)
         }
         PlacementCommand::Add { members, change } => add(&members, &change).await,
         PlacementCommand::Remove { name, admin } => {
-            let removed = remove(&admin.api()?, &name).await?;
-            print_result(admin.output, &removed, format!("{name}: removed"))
+            let removed = admin.api()?.remove_member(&name).await?;
+            print::line(&admin, &removed, format!("{name}: removed"))
         }
         PlacementCommand::Replace { name, change } => replace(&name, &change).await,
         PlacementCommand::TransferLeader { to, change } => {
-            let (api, body) = (change.admin.api()?, json!({"to": to}));
-            let response = api
-                .send_json(Method::POST, "/v1/placement/transfer-leader", &body)
-                .await?;
-            print_result(
-                change.admin.output,
-                &response,
-                format!("leadership transferred to {to}"),
-            )
+            let response = change.admin.api()?.transfer_placement_leader(&to).await?;
+            let text = format!("leadership transferred to {to}");
+            print::line(&change.admin, &response, text)
         }
     }
-}
-
-/// Prints the API response as JSON, or a one-line summary.
-fn print_result(format: OutputFormat, response: &Value, summary: String) -> CliResult {
-    match format {
-        OutputFormat::Json => output::json(response),
-        OutputFormat::Table => output::line(summary),
-    }
-}
-
-async fn remove(api: &ApiClient, name: &str) -> CliResult<Value> {
-    api.send_json(Method::POST, "/v1/placement/remove", &json!({"name": name}))
-        .await
 }
 
 /// Reserves slots for new members and waits until all of them are voters.
 async fn add(members: &[String], args: &ChangeArgs) -> CliResult {
-    let (api, body) = (args.admin.api()?, json!({"members": members}));
-    let added = api
-        .send_json(Method::POST, "/v1/placement/add", &body)
-        .await?;
-    let all_members = added["members"].as_array().into_iter().flatten();
-    let all_members: Vec<&str> = all_members.filter_map(Value::as_str).collect();
+    let api = args.admin.api()?;
+    let added = api.add_members(members.to_vec()).await?;
     output::note(format!(
         "holdfast: start each new member with an empty data directory and --members {}",
-        all_members.join(",")
+        added.members.join(",")
     ));
+
     let pairs = members.iter().filter_map(|member| member.split_once('='));
     let names: Vec<&str> = pairs.map(|(name, _)| name).collect();
+    let list = names.join(", ");
     if args.no_wait {
-        return print_result(
-            args.admin.output,
-            &added,
-            format!("{}: allowed to join", names.join(", ")),
-        );
+        return print::line(&args.admin, &added, format!("{list}: allowed to join"));
     }
-    let all_are_voters = |cluster: &Value| names.iter().all(|name| is_voter(member(cluster, name)));
-    wait_until(&api, "waiting for the new members to join", all_are_voters).await?;
-    print_result(
-        args.admin.output,
-        &added,
-        format!("{}: joined as voters", names.join(", ")),
-    )
+
+    for name in names {
+        let is_new = |member: &Member| member.name == name;
+        wait_for_voter(&api, "waiting for the new members to join", is_new).await?;
+    }
+    print::line(&args.admin, &added, format!("{list}: joined as voters"))
 }
 
 /// Removes the member and waits until a replacement with the same name is a voter.
 async fn replace(name: &str, args: &ChangeArgs) -> CliResult {
     let api = args.admin.api()?;
-    let cluster = api.get("/v1/cluster").await?;
-    let old_id = member(&cluster, name)["id"].clone();
-    if old_id.is_null() {
-        return Err(CliError::new(
-            ExitKind::NotFound,
-            format!("member {name} not found"),
-        ));
-    }
-    let removed = remove(&api, name).await?;
+    let members = api.cluster().await?.members;
+    let Some(old) = members.iter().find(|member| member.name == name) else {
+        let message = format!("member {name} not found");
+        return Err(CliError::new(ExitKind::NotFound, message));
+    };
+
+    let removed = api.remove_member(name).await?;
     output::note(format!(
         "holdfast: {name} was removed: start it with the same name and an empty data \
          directory, at any address"
     ));
     if args.no_wait {
-        return print_result(args.admin.output, &removed, format!("{name}: removed"));
+        return print::line(&args.admin, &removed, format!("{name}: removed"));
     }
-    let is_replaced = |cluster: &Value| {
-        let current = member(cluster, name);
-        current["id"] != old_id && is_voter(current)
-    };
-    let cluster = wait_until(&api, "waiting for the replacement to join", is_replaced).await?;
-    let current = member(&cluster, name);
-    let summary = format!(
-        "{name} rejoined as a voter with member ID {}",
-        cell(&current["id"])
-    );
-    print_result(args.admin.output, current, summary)
+
+    let is_new = |member: &Member| member.name == name && member.id != old.id;
+    let new = wait_for_voter(&api, "waiting for the replacement to join", is_new).await?;
+    let text = format!("{name} rejoined as a voter with member ID {}", new.id);
+    print::line(&args.admin, &new, text)
 }
 
-/// Polls `/v1/cluster`, showing a spinner, until `predicate` holds.
-async fn wait_until(
-    api: &ApiClient,
+/// Polls the members, showing a spinner, until a voter satisfies `predicate`.
+async fn wait_for_voter(
+    api: &AdminClient,
     message: &'static str,
-    predicate: impl Fn(&Value) -> bool,
-) -> CliResult<Value> {
-    let progress = ProgressBar::new_spinner();
-    progress.set_message(message);
+    predicate: impl Fn(&Member) -> bool,
+) -> CliResult<Member> {
+    let progress = ProgressBar::new_spinner().with_message(message);
     loop {
         progress.tick();
         clock::sleep(POLL_INTERVAL).await;
-        let cluster = get_with_retry(api, "/v1/cluster").await?;
-        if predicate(&cluster) {
-            progress.finish_and_clear();
-            return Ok(cluster);
+        for member in api.polling().cluster().await?.members {
+            let is_voter = matches!(member.role, MemberRole::Leader | MemberRole::Follower);
+            if is_voter && predicate(&member) {
+                return Ok(member);
+            }
         }
     }
 }
 
-fn is_voter(member: &Value) -> bool {
-    matches!(member["role"].as_str(), Some("follower" | "leader"))
-}
-
-fn member<'a>(cluster: &'a Value, name: &str) -> &'a Value {
-    let mut members = cluster["members"].as_array().into_iter().flatten();
-    members
-        .find(|member| member["name"] == name)
-        .unwrap_or(&Value::Null)
-}
-
-fn row(member: &Value) -> Vec<String> {
-    vec![
-        cell(&member["name"]),
-        cell(&member["role"]),
-        if member["reachable"] == true {
-            "yes"
-        } else {
-            "no"
-        }
-        .to_owned(),
-        cell(&member["http"]),
-        cell(&member["rpc"]),
-    ]
+fn row(member: &Member) -> Vec<String> {
+    let reachable = if member.reachable { "yes" } else { "no" };
+    cells![member.name, member.role, reachable, member.http, member.rpc]
 }

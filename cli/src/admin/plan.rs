@@ -1,15 +1,16 @@
 //! `holdfast plan`: a scheduler dry run that simulates changes to the stores or placement rules.
 
 use clap::Args;
+use holdfast_client::admin::plan::{
+    Plan, PlanRequest, PlannedChange, PlannedStore, RejectedRemoval, StoreSummary, Violations,
+};
 use holdfast_common::text::units::Unit;
-use reqwest::Method;
-use serde_json::{Value, json};
 
-use super::cell;
+use super::print::{self, cells, optional};
 use super::rule::{self, RuleArgs};
 use crate::args::{AdminArgs, check_unique, parse_pair};
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
@@ -49,40 +50,30 @@ pub(crate) struct PlanArgs {
 /// or if `--set-rule` leaves a rule unsatisfiable.
 pub(crate) async fn run(args: PlanArgs) -> CliResult {
     check_unique(&args.labels)?;
-    let set_rules = match &args.name {
-        Some(name) => json!({name: args.rule.to_json()?}),
-        None => json!({}),
+    let request = PlanRequest {
+        set_rules: match args.name {
+            Some(name) => [(name, args.rule.to_spec()?)].into(),
+            None => [].into(),
+        },
+        delete_rules: args.delete_rules,
+        add_stores: args.add_stores,
+        labels: args.labels.into_iter().collect(),
+        remove_stores: args.remove_stores,
+        fail: args.fail,
+        bytes_per_second: args.bytes_per_second,
     };
-    let request = json!({
-        "set_rules": set_rules,
-        "delete_rules": args.delete_rules,
-        "add_stores": args.add_stores,
-        "labels": Value::from_iter(args.labels),
-        "remove_stores": args.remove_stores,
-        "fail": args.fail,
-        "bytes_per_second": args.bytes_per_second,
-    });
-    let plan = args
-        .admin
-        .api()?
-        .send_json(Method::POST, "/v1/plan", &request)
-        .await?;
-    match args.admin.output {
-        OutputFormat::Json => output::json(&plan)?,
-        OutputFormat::Table => print_plan(&args.admin, &plan)?,
-    }
-    if args.name.is_some() && plan["rule_problems"].get(0).is_some() {
+    let plan = args.admin.api()?.plan(&request).await?;
+    print::report(&args.admin, &plan, |plan| print_plan(&args.admin, plan))?;
+
+    if !request.set_rules.is_empty() && !plan.rule_problems.is_empty() {
         return Err(rule::unsatisfiable());
     }
-    check_removals(&plan)
+    check_removals(&plan.refused)
 }
 
 /// Fails with the same exit code as `store decommission --dry-run` if any removal was rejected.
-fn check_removals(plan: &Value) -> CliResult {
-    let rejected = plan["refused"].as_array().into_iter().flatten();
-    let stores: Vec<String> = rejected
-        .map(|rejected| cell(&rejected["store_id"]))
-        .collect();
+fn check_removals(rejected: &[RejectedRemoval]) -> CliResult {
+    let stores = Vec::from_iter(rejected.iter().map(|removal| removal.store_id.to_string()));
     if stores.is_empty() {
         return Ok(());
     }
@@ -90,98 +81,71 @@ fn check_removals(plan: &Value) -> CliResult {
     Err(CliError::new(ExitKind::Other, message))
 }
 
-fn print_plan(admin: &AdminArgs, plan: &Value) -> CliResult {
-    let changes = plan["changes"].as_array().cloned().unwrap_or_default();
+fn print_plan(admin: &AdminArgs, plan: &Plan) -> CliResult {
     let header = ["ROUND", "RANGE", "CHANGE", "FROM", "TO", "SIZE", "TRIGGER"];
-    output::print(admin.output, &changes, &header, |changes| {
-        changes.iter().map(change_row).collect()
-    })?;
-    let omitted = plan["changes_total"]
-        .as_u64()
-        .unwrap_or(0)
-        .saturating_sub(changes.len() as u64);
+    print::table(admin, &plan.changes, &header, change_row)?;
+    let omitted = plan.changes_total.saturating_sub(plan.changes.len());
     if omitted > 0 {
         output::line(format!("and {omitted} more changes"))?;
     }
-    let stores = plan["stores"].as_array().cloned().unwrap_or_default();
+
     let header = ["STORE", "REPLICAS", "LEADERS", "SIZE"];
-    output::print(admin.output, &stores, &header, |stores| {
-        stores.iter().map(store_row).collect()
-    })?;
+    print::table(admin, &plan.stores, &header, store_row)?;
     output::line(format!(
         "{} moves, {} in total, about {} s at {}/s",
-        cell(&plan["moves_total"]),
-        output::bytes(plan["size_bytes"].as_u64().unwrap_or(0)),
-        plan["seconds"].as_f64().unwrap_or(0.0).ceil(),
-        output::bytes(plan["bytes_per_second"].as_u64().unwrap_or(0)),
+        plan.moves_total,
+        output::bytes(plan.size_bytes),
+        plan.seconds.ceil(),
+        output::bytes(plan.bytes_per_second)
     ))?;
-    if plan["converged"] == false {
-        output::line("plan is incomplete: the simulation did not converge".to_owned())?;
+
+    if !plan.converged {
+        output::line("plan is incomplete: the simulation did not converge")?;
     }
-    print_violations("violation before the moves", &plan["initial_violations"])?;
-    print_violations("remaining violation", &plan["violations"])?;
-    for problem in plan["rule_problems"].as_array().into_iter().flatten() {
-        output::line(format!("problem: {}", cell(problem)))?;
-    }
-    for stuck in plan["stuck"].as_array().into_iter().flatten() {
-        output::line(format!("blocked: {}", cell(stuck)))?;
-    }
-    for rejected in plan["refused"].as_array().into_iter().flatten() {
-        for problem in rejected["problems"].as_array().into_iter().flatten() {
-            output::line(format!(
-                "store {} cannot be removed: {}",
-                cell(&rejected["store_id"]),
-                cell(problem)
-            ))?;
-        }
+    print_violations("violation before the moves", &plan.initial_violations)?;
+    print_violations("remaining violation", &plan.violations)?;
+    print::messages("problem: ", &plan.rule_problems)?;
+    print::messages("blocked: ", &plan.stuck)?;
+    for RejectedRemoval { store_id, problems } in &plan.refused {
+        print::messages(&format!("store {store_id} cannot be removed: "), problems)?;
     }
     Ok(())
 }
 
-fn print_violations(phase: &str, violations: &Value) -> CliResult {
-    for item in violations["items"].as_array().into_iter().flatten() {
-        let location = match (&item["range_id"], &item["store_id"]) {
-            (Value::Null, Value::Null) => String::new(),
-            (Value::Null, store) => format!(" (store {})", cell(store)),
-            (range, _) => format!(" (range {})", cell(range)),
+fn print_violations(phase: &str, violations: &Violations) -> CliResult {
+    for item in &violations.items {
+        let location = match (item.range_id, item.store_id) {
+            (None, None) => String::new(),
+            (None, Some(store)) => format!(" (store {store})"),
+            (Some(range), _) => format!(" (range {range})"),
         };
-        output::line(format!("{phase}: {}{location}", cell(&item["rule"])))?;
+        output::line(format!("{phase}: {}{location}", item.rule))?;
     }
     Ok(())
 }
 
-fn change_row(change: &Value) -> Vec<String> {
-    let size = change["size_bytes"].as_u64().filter(|size| *size > 0);
-    vec![
-        cell(&change["round"]),
-        cell(&change["range_id"]),
-        cell(&change["kind"]),
-        cell(&change["change"]["from_store"]),
-        cell(&change["change"]["to_store"]),
-        size.map(output::bytes).unwrap_or_default(),
-        cell(&change["why"]),
+fn change_row(planned: &PlannedChange) -> Vec<String> {
+    cells![
+        planned.round,
+        planned.range_id,
+        planned.kind,
+        optional(planned.change.from_store),
+        optional(planned.change.to_store),
+        optional((planned.size_bytes > 0).then(|| output::bytes(planned.size_bytes))),
+        planned.why
     ]
 }
 
-fn store_row(store: &Value) -> Vec<String> {
-    let before_and_after = |field: &str| {
-        format!(
-            "{} -> {}",
-            cell(&store["before"][field]),
-            cell(&store["after"][field])
-        )
+fn store_row(store: &PlannedStore) -> Vec<String> {
+    let change = |cell: fn(StoreSummary) -> String| {
+        let (before, after) = (store.before.map(cell), store.after.map(cell));
+        format!("{} -> {}", optional(before), optional(after))
     };
-    let size = |phase: &str| {
-        store[phase]["size_bytes"]
-            .as_u64()
-            .map(output::bytes)
-            .unwrap_or_default()
-    };
-    vec![
-        cell(&store["id"]),
-        before_and_after("replicas"),
-        before_and_after("leaders"),
-        format!("{} -> {}", size("before"), size("after")),
+    cells![
+        store.id,
+        change(|summary| summary.replicas.to_string()),
+        change(|summary| summary.leaders.to_string()),
+        change(|summary| output::bytes(summary.size_bytes))
     ]
 }
 
@@ -191,10 +155,12 @@ mod tests {
 
     #[test]
     fn rejected_removal_fails_the_plan() {
-        let exit = |plan: Value| check_removals(&plan).map_err(|error| error.kind());
-        assert_eq!(exit(json!({"refused": []})), Ok(()));
-        let rejected =
-            json!({"refused": [{"store_id": 3, "problems": ["2 stores would be left"]}]});
-        assert_eq!(exit(rejected), Err(ExitKind::Other));
+        let exit = |rejected: &[_]| check_removals(rejected).map_err(|error| error.kind());
+        assert_eq!(exit(&[]), Ok(()));
+        let rejected = RejectedRemoval {
+            store_id: 3,
+            problems: vec!["2 stores would be left".to_owned()],
+        };
+        assert_eq!(exit(&[rejected]), Err(ExitKind::Other));
     }
 }

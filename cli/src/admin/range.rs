@@ -3,14 +3,12 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde_json::{Value, json};
+use holdfast_client::admin::range::Range;
 
+use super::heat;
+use super::print::{self, cells, optional};
 use super::wait::run_operator;
-use super::{cell, heat, key_cell, replicas_cell};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::CliResult;
 use crate::output;
@@ -105,43 +103,25 @@ pub(crate) async fn run(command: RangeCommand) -> CliResult {
     match command {
         RangeCommand::Ls(args) => list(args).await,
         RangeCommand::Heat { top, admin } => heat::run(&admin, top).await,
-        RangeCommand::Show { id, admin } => {
-            let range = admin.api()?.get(&format!("/v1/ranges/{id}")).await?;
-            print(&admin, &vec![range])
-        }
-        RangeCommand::Split(args) if args.presplit.has_keys() => {
-            super::presplit::split(&args.presplit, &args.change).await
-        }
-        RangeCommand::Split(args) => {
-            run_operator(&args.change, "/v1/ranges/split", &split_body(&args)).await
-        }
-        RangeCommand::Merge { id, change: args } => {
-            run_operator(&args, &format!("/v1/ranges/{id}/merge"), &json!({})).await
+        RangeCommand::Show { id, admin } => print(&admin, &[admin.api()?.range(id).await?]),
+        RangeCommand::Split(args) => match (args.at, args.id) {
+            (Some(key), _) => {
+                run_operator(&args.change, async |api| api.split_at(key.as_bytes()).await).await
+            }
+            (_, Some(id)) => run_operator(&args.change, async |api| api.split(id).await).await,
+            _ => super::presplit::split(&args.presplit, &args.change).await,
+        },
+        RangeCommand::Merge { id, change } => {
+            run_operator(&change, async |api| api.merge(id).await).await
         }
         RangeCommand::Move {
             id,
             from,
             to,
-            change: args,
-        } => {
-            run_operator(
-                &args,
-                &format!("/v1/ranges/{id}/move"),
-                &json!({"from_store": from, "to_store": to}),
-            )
-            .await
-        }
-        RangeCommand::TransferLeader {
-            id,
-            to,
-            change: args,
-        } => {
-            run_operator(
-                &args,
-                &format!("/v1/ranges/{id}/transfer-leader"),
-                &json!({"to_store": to}),
-            )
-            .await
+            change,
+        } => run_operator(&change, async |api| api.move_replica(id, from, to).await).await,
+        RangeCommand::TransferLeader { id, to, change } => {
+            run_operator(&change, async |api| api.transfer_leader(id, to).await).await
         }
         RangeCommand::Check(args) => super::check::run(args).await,
         RangeCommand::Scatter(args) => super::presplit::scatter(args).await,
@@ -151,57 +131,35 @@ pub(crate) async fn run(command: RangeCommand) -> CliResult {
 
 async fn list(args: LsArgs) -> CliResult {
     let api = args.admin.api()?;
-    let path = match &args.key {
-        Some(key) => format!(
-            "/v1/ranges?key={}",
-            percent_encode(key.as_bytes(), NON_ALPHANUMERIC)
-        ),
-        None if args.system => "/v1/ranges?system=true".to_owned(),
-        None => "/v1/ranges".to_owned(),
+    let ranges = match &args.key {
+        Some(key) => Vec::from_iter(api.range_of(key.as_bytes()).await?),
+        None => api.ranges(args.system).await?,
     };
-    print(&args.admin, &api.list(&path).await?)
+    print(&args.admin, &ranges)
 }
 
-fn split_body(args: &SplitArgs) -> Value {
-    match (&args.at, args.id) {
-        (Some(key), _) => match key.to_str() {
-            Some(text) => json!({"key": text}),
-            None => json!({"key_base64": BASE64.encode(key.as_bytes())}),
-        },
-        (None, id) => json!({"range_id": id}),
-    }
-}
-
-fn print(admin: &AdminArgs, ranges: &Vec<Value>) -> CliResult {
+fn print(admin: &AdminArgs, ranges: &[Range]) -> CliResult {
     let header = [
         "RANGE", "START", "END", "EPOCH", "LEADER", "STORES", "SIZE", "KEYS", "STATE",
     ];
-    output::print(admin.output, ranges, &header, |ranges| {
-        ranges.iter().map(row).collect()
-    })
+    print::table(admin, ranges, &header, row)
 }
 
-fn row(range: &Value) -> Vec<String> {
-    vec![
-        cell(&range["id"]),
-        if range["system"] == true {
-            "(sequencer)".to_owned()
-        } else {
-            key_cell(range, "start")
-        },
-        key_cell(range, "end"),
-        format!(
-            "{}.{}",
-            cell(&range["epoch"]["bounds"]),
-            cell(&range["epoch"]["membership"])
-        ),
-        cell(&range["leader_store"]),
-        replicas_cell(&range["replicas"]),
-        range["size_bytes"]
-            .as_u64()
-            .map(output::bytes)
-            .unwrap_or_default(),
-        cell(&range["keys"]),
-        cell(&range["state"]),
+fn row(range: &Range) -> Vec<String> {
+    let (start, end) = match range.span.system {
+        true => ("(sequencer)".to_owned(), String::new()),
+        false => print::bounds(&range.span),
+    };
+    let replicas = range.replicas.iter();
+    cells![
+        range.id,
+        start,
+        end,
+        format!("{}.{}", range.epoch.bounds, range.epoch.membership),
+        optional(range.leader_store),
+        print::replicas(replicas.map(|replica| (replica.store_id, replica.role))),
+        output::bytes(range.size_bytes),
+        range.keys,
+        range.state
     ]
 }

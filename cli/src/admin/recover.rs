@@ -1,15 +1,16 @@
 //! `holdfast range recover`: unsafe recovery of ranges that have permanently lost quorum.
 
 use clap::Args;
-use reqwest::Method;
-use serde_json::{Value, json};
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::operator::OperatorState::{Done, Running};
+use holdfast_client::admin::recovery::{
+    RangeRecovery, Recovery, RecoveryRequest, RecoveryVerdict as Verdict,
+};
 
-use super::wait::wait_for_operator;
-use super::{cell, key_cell};
-use crate::api::ApiClient;
+use super::print::{self, optional};
 use crate::args::ChangeArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
@@ -29,27 +30,22 @@ pub(crate) struct RecoverArgs {
 }
 
 pub(super) async fn run(args: RecoverArgs) -> CliResult {
-    let path = match args.id {
-        Some(id) => format!("/v1/ranges/{id}/recover"),
-        None => "/v1/recover".to_owned(),
-    };
-    let query = if args.dry_run { "?dry_run=true" } else { "" };
     let api = args.change.admin.api()?;
-    let body = json!({"lost_stores": args.lost_stores, "create_empty": args.create_empty});
-    let mut response = api
-        .send_json(Method::POST, &format!("{path}{query}"), &body)
-        .await?;
+    let request = RecoveryRequest {
+        lost_stores: args.lost_stores,
+        create_empty: args.create_empty,
+    };
+    let mut response = api.recover(args.id, &request, args.dry_run).await?;
     let wait_result = if args.change.no_wait {
         Ok(())
     } else {
         wait_for_operators(&api, &mut response).await
     };
+
     // Print the potential data loss even if waiting for the operators failed.
-    match args.change.admin.output {
-        OutputFormat::Json => output::json(&response)?,
-        OutputFormat::Table => print_report(&response)?,
-    }
+    print::report(&args.change.admin, &response, print_report)?;
     wait_result?;
+
     let unrecovered = count_unrecovered(&response);
     if unrecovered == 0 {
         return Ok(());
@@ -63,91 +59,75 @@ pub(super) async fn run(args: RecoverArgs) -> CliResult {
 /// Waits for every recovery operator to finish and records its final state in `response`. An
 /// operator that the placement driver no longer knows finished while this was waiting for others,
 /// and keeps its original entry.
-async fn wait_for_operators(api: &ApiClient, response: &mut Value) -> CliResult {
-    let operators = response.get_mut("operators").and_then(Value::as_array_mut);
-    for operator in operators.into_iter().flatten() {
-        match wait_for_operator(api, operator.clone()).await {
-            Ok(finished) => *operator = finished,
-            Err(error) if error.kind() == ExitKind::NotFound => {}
-            Err(error) => return Err(error),
+async fn wait_for_operators(api: &AdminClient, response: &mut Recovery) -> CliResult {
+    for operator in response.operators.iter_mut().flatten() {
+        match api.wait(operator.clone()).await {
+            Err(error) if error.is_not_found() => {}
+            result => *operator = result?,
         }
     }
-    let first = response["operators"][0]["state"].clone();
-    if let Some(state) = response.get_mut("state") {
-        *state = first;
-    }
+    let first = response.operators.iter().flatten().next();
+    response.state = response.state.and(first.map(|operator| operator.state));
     Ok(())
 }
 
 /// Counts the ranges that cannot be recovered or whose recovery failed.
-fn count_unrecovered(response: &Value) -> usize {
-    let verdicts = response["items"].as_array().into_iter().flatten();
-    let stuck = verdicts.filter(|item| matches!(item["verdict"].as_str(), Some("gone" | "wait")));
-    let operators = response["operators"].as_array().into_iter().flatten();
-    let failed = operators
-        .filter(|operator| !matches!(operator["state"].as_str(), Some("done" | "running")));
+fn count_unrecovered(response: &Recovery) -> usize {
+    let (items, operators) = (response.items.iter(), response.operators.iter().flatten());
+    let stuck = items.filter(|item| matches!(item.verdict, Verdict::Gone | Verdict::Wait));
+    let failed = operators.filter(|operator| !matches!(operator.state, Done | Running));
     stuck.count() + failed.count()
 }
 
-fn print_report(response: &Value) -> CliResult {
-    for item in response["items"].as_array().into_iter().flatten() {
-        output::line(format_item(item))?;
+fn print_report(response: &Recovery) -> CliResult {
+    for item in &response.items {
+        let span = match print::bounds(&item.span) {
+            _ if item.span.system => "(sequencer)".to_owned(),
+            (start, end) => format!("[{start}, {end})"),
+        };
+        output::line(format!("range {} {span}: {}", item.range_id, action(item)))?;
     }
-    output::line(format!("warning: {}", cell(&response["warning"])))
+    output::line(format!("warning: {}", response.warning))
 }
 
-fn format_item(item: &Value) -> String {
-    let range = if item["system"] == true {
-        format!("range {} (sequencer)", cell(&item["range_id"]))
-    } else {
-        format!(
-            "range {} [{}, {})",
-            cell(&item["range_id"]),
-            key_cell(item, "start"),
-            key_cell(item, "end")
-        )
-    };
-    if item["verdict"] == "recreate_empty" {
-        return format!(
-            "{range}: recreate empty on store {}",
-            cell(&item["from_store"])
-        );
-    }
-    if item["verdict"] != "recover" {
-        return format!(
-            "{range}: {}: {}",
-            cell(&item["verdict"]),
-            cell(&item["reason"])
-        );
-    }
-    let best = &item["survivors"][0]["log_end"];
-    let lag = match item["last_known_lag_entries"].as_u64() {
-        Some(entries) => {
-            format!(", {entries} entries behind the lost leader at its last heartbeat")
+fn action(item: &RangeRecovery) -> String {
+    let store = optional(item.from_store);
+    match (item.verdict, item.survivors.first()) {
+        (Verdict::RecreateEmpty, _) => format!("recreate empty on store {store}"),
+        (Verdict::Recover, Some(best)) => {
+            let lag = optional(item.last_known_lag_entries.map(|entries| {
+                format!(", {entries} entries behind the lost leader at its last heartbeat")
+            }));
+            format!(
+                "recover from the replica on store {store} (last log index {}, term {}){lag}",
+                best.log_end.index, best.log_end.term
+            )
         }
-        None => String::new(),
-    };
-    format!(
-        "{range}: recover from the replica on store {} (last log index {}, term {}){lag}",
-        cell(&item["from_store"]),
-        cell(&best["index"]),
-        cell(&best["term"])
-    )
+        (verdict, _) => format!("{verdict}: {}", optional(item.reason.as_ref())),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use axum::routing::get;
     use axum::{Json, Router};
+    use serde_json::json;
 
     use super::*;
-    use crate::api::AuthArgs;
+    use crate::admin::mock::{not_found, operator};
+    use crate::auth::AuthArgs;
+
+    fn recovery(verdicts: &[&str], states: [&str; 2]) -> Recovery {
+        let item = |verdict| json!({"range_id": 1, "verdict": verdict, "survivors": []});
+        let items = Vec::from_iter(verdicts.iter().map(item));
+        let operators = [operator(1, states[0]), operator(2, states[1])];
+        serde_json::from_value(json!({"items": items, "operators": operators, "warning": ""}))
+            .unwrap()
+    }
 
     #[test]
     fn unrecovered_ranges_are_counted() {
-        let response = json!({
-            "items": [{"verdict": "recover"}, {"verdict": "has_quorum"}, {"verdict": "gone"}],
-                            "operators": [{"state": "done"}, {"state": "failed"}]});
+        let response = recovery(&["recover", "has_quorum", "gone"], ["done", "failed"]);
         assert_eq!(count_unrecovered(&response), 2);
     }
 
@@ -155,20 +135,16 @@ mod tests {
     async fn expired_operator_does_not_abort_the_wait() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let done = || async { Json(json!({"id": 2, "state": "done"})) };
-        let not_found = (
-            reqwest::StatusCode::NOT_FOUND,
-            Json(json!({"code": "not_found"})),
-        );
+        let done = || async { Json(operator(2, "done")) };
+        let (status, problem) = not_found();
         let routes = Router::new()
             .route("/v1/operators/2", get(done))
-            .fallback(not_found);
+            .fallback((status, Json(problem)));
         tokio::spawn(async move { axum::serve(listener, routes).await });
-        let api = ApiClient::new(&url, &AuthArgs::default()).unwrap();
-        let running = |id: u64| json!({"id": id, "state": "running"});
-        let mut response = json!({"operators": [running(1), running(2)]});
+        let api = AuthArgs::default().admin_client(&url).unwrap();
+        let mut response = recovery(&[], ["running"; 2]);
         wait_for_operators(&api, &mut response).await.unwrap();
-        assert_eq!(response["operators"][1]["state"], "done");
+        assert_eq!(response.operators.as_ref().unwrap()[1].state, Done);
         assert_eq!(count_unrecovered(&response), 0);
     }
 }

@@ -4,17 +4,12 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use clap::{Args, Subcommand};
+use holdfast_client::admin::key;
+use holdfast_client::admin::rule::{Rule, RuleSpec, RuleState};
 use holdfast_common::env::clock;
-use indicatif::{ProgressBar, ProgressStyle};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::Method;
-use serde_json::{Value, json};
 
-use super::{cell, key_cell, wait};
-use crate::api::ApiClient;
+use super::print::{self, cells};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
@@ -81,63 +76,65 @@ pub(super) struct RuleArgs {
 
 impl RuleArgs {
     /// Returns the rule in the form of the admin API.
-    pub(super) fn to_json(&self) -> CliResult<Value> {
+    pub(super) fn to_spec(&self) -> CliResult<RuleSpec> {
         if self.prefix.is_none() && !self.all {
             return Err(CliError::usage("a rule needs --prefix or --all"));
         }
         let prefix = self.prefix.as_deref().unwrap_or_default();
-        Ok(json!({
-            "prefix_base64": BASE64.encode(prefix.as_bytes()),
-            "replicas": self.replicas,
-            "require": self.require,
-            "forbid": self.forbid,
-            "leader_preference": self.leader_preference,
-        }))
+        let (prefix, prefix_base64) = key::encode(prefix.as_bytes());
+        Ok(RuleSpec {
+            prefix: Some(prefix),
+            prefix_base64,
+            replicas: self.replicas,
+            require: self.require.clone(),
+            forbid: self.forbid.clone(),
+            leader_preference: self.leader_preference.clone(),
+        })
     }
 }
 
 /// Runs a rule command.
 pub(crate) async fn run(command: RuleCommand) -> CliResult {
     match command {
-        RuleCommand::Ls { admin } => print(admin.output, &admin.api()?.list("/v1/rules").await?),
+        RuleCommand::Ls { admin } => print(&admin, &admin.api()?.rules().await?),
         RuleCommand::Set(args) => set(args).await,
         RuleCommand::Delete { name, admin } => {
-            let api = admin.api()?;
-            api.send(api.request(Method::DELETE, &path(&name))).await?;
-            match admin.output {
-                OutputFormat::Json => output::json(&json!({"name": name})),
-                OutputFormat::Table => output::line(format!("rule {name}: deleted")),
-            }
+            let deleted = admin.api()?.delete_rule(&name).await?;
+            print::line(&admin, &deleted, format!("rule {name}: deleted"))
         }
     }
 }
 
-fn path(name: &str) -> String {
-    format!("/v1/rules/{}", utf8_percent_encode(name, NON_ALPHANUMERIC))
-}
-
 async fn set(args: SetArgs) -> CliResult {
-    let (api, path) = (args.change.admin.api()?, path(&args.name));
-    let url = format!("{path}?dry_run={}&force={}", args.dry_run, args.force);
-    let mut rule = api
-        .send_json(Method::PUT, &url, &args.rule.to_json()?)
-        .await?;
+    let (api, spec) = (args.change.admin.api()?, args.rule.to_spec()?);
+    let mut rule = match args.dry_run {
+        true => api.check_rule(&args.name, &spec).await?,
+        false => api.set_rule(&args.name, &spec, args.force).await?,
+    };
+
     let waits = !args.dry_run && !args.change.no_wait;
-    if waits {
-        rule = wait_for_rule(&api, &path, rule).await?;
+    let progress = output::spinner();
+    while waits && rule.status.state == RuleState::Converging {
+        progress.set_message(format!("ranges left: {}", rule.status.pending_ranges));
+        progress.tick();
+        clock::sleep(POLL_INTERVAL).await;
+        rule = api.polling().rule(&args.name).await?;
     }
-    let state = cell(&rule["status"]["state"]);
+    progress.finish_and_clear();
+
+    let state = rule.status.state;
     match args.change.admin.output {
-        OutputFormat::Json => output::json(&rule)?,
-        OutputFormat::Table => print(OutputFormat::Table, &[rule])?,
+        OutputFormat::Json => print::json(&rule)?,
+        OutputFormat::Table => print(&args.change.admin, &[rule])?,
     }
     if args.dry_run {
         output::note("dry run: nothing was changed");
     }
-    match state.as_str() {
+
+    match state {
         _ if args.force => Ok(()),
-        "unsatisfiable" if args.dry_run => Err(unsatisfiable()),
-        "unsatisfiable" | "blocked" if waits => {
+        RuleState::Unsatisfiable if args.dry_run => Err(unsatisfiable()),
+        RuleState::Unsatisfiable | RuleState::Blocked if waits => {
             let message = format!("the rule was set, but it is {state}");
             Err(CliError::new(ExitKind::Other, message))
         }
@@ -153,53 +150,28 @@ pub(super) fn unsatisfiable() -> CliError {
     )
 }
 
-/// Polls a rule while it is converging, and returns its final state.
-async fn wait_for_rule(api: &ApiClient, path: &str, mut rule: Value) -> CliResult<Value> {
-    let style = ProgressStyle::with_template("{spinner} {msg} {elapsed}");
-    let progress = ProgressBar::new_spinner().with_style(style.map_err(anyhow::Error::from)?);
-    while rule["status"]["state"] == "converging" {
-        progress.set_message(format!("ranges left: {}", rule["status"]["pending_ranges"]));
-        progress.tick();
-        clock::sleep(POLL_INTERVAL).await;
-        rule = wait::get_with_retry(api, path).await?;
-    }
-    progress.finish_and_clear();
-    Ok(rule)
-}
-
-fn print(format: OutputFormat, rules: &[Value]) -> CliResult {
+fn print(admin: &AdminArgs, rules: &[Rule]) -> CliResult {
     let header = [
         "NAME", "PREFIX", "REPLICAS", "REQUIRE", "FORBID", "LEADER", "RANGES", "PENDING", "STATE",
     ];
-    output::print(format, &rules, &header, |rules| {
-        rules.iter().map(row).collect()
-    })?;
-    for rule in rules.iter().filter(|_| format == OutputFormat::Table) {
-        for problem in cells(&rule["status"]["problems"]) {
-            output::line(format!("problem: {problem}"))?;
-        }
-        for warning in cells(&rule["status"]["warnings"]) {
-            output::line(format!("warning: rule {}: {warning}", cell(&rule["name"])))?;
-        }
+    print::table(admin, rules, &header, row)?;
+    for Rule { name, status, .. } in rules.iter().filter(|_| admin.output == OutputFormat::Table) {
+        print::messages("problem: ", &status.problems)?;
+        print::messages(&format!("warning: rule {name}: "), &status.warnings)?;
     }
     Ok(())
 }
 
-fn row(rule: &Value) -> Vec<String> {
-    let status = &rule["status"];
-    vec![
-        cell(&rule["name"]),
-        key_cell(rule, "prefix"),
-        cell(&status["replicas"]),
-        cells(&rule["require"]).join(","),
-        cells(&rule["forbid"]).join(","),
-        cells(&rule["leader_preference"]).join(","),
-        cell(&status["ranges"]),
-        cell(&status["pending_ranges"]),
-        cell(&status["state"]),
+fn row(Rule { name, spec, status }: &Rule) -> Vec<String> {
+    cells![
+        name,
+        print::key(spec.prefix.as_ref(), &spec.prefix_base64),
+        status.replicas,
+        spec.require.join(","),
+        spec.forbid.join(","),
+        spec.leader_preference.join(","),
+        status.ranges,
+        status.pending_ranges,
+        status.state
     ]
-}
-
-fn cells(list: &Value) -> Vec<String> {
-    list.as_array().into_iter().flatten().map(cell).collect()
 }

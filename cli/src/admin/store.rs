@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use serde_json::Value;
+use holdfast_client::admin::store::Store;
 
-use super::{cell, compact, decommission, labels_cell, verify};
+use super::decommission::{self, Action};
+use super::print::{self, cells, optional};
+use super::{compact, verify};
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::CliResult;
 use crate::output::{self, OutputFormat};
@@ -75,44 +77,25 @@ pub(crate) enum StoreCommand {
 /// Runs a store command.
 pub(crate) async fn run(command: StoreCommand) -> CliResult {
     match command {
-        StoreCommand::Ls { admin } => {
-            let stores = admin.api()?.list("/v1/stores").await?;
-            print(&admin, &stores)
-        }
-        StoreCommand::Show { id, admin } => {
-            let store = admin.api()?.get(&format!("/v1/stores/{id}")).await?;
-            print(&admin, &vec![store])
-        }
+        StoreCommand::Ls { admin } => print(&admin, &admin.api()?.stores().await?),
+        StoreCommand::Show { id, admin } => print(&admin, &[admin.api()?.store(id).await?]),
         StoreCommand::Drain {
             id,
             dry_run,
             change,
-        } => drain_or_decommission(id, dry_run, &change, "drain").await,
+        } => decommission::run(&change, id, Action::Drain, dry_run).await,
         StoreCommand::Decommission {
             id,
             dry_run,
             change,
-        } => drain_or_decommission(id, dry_run, &change, "decommission").await,
+        } => decommission::run(&change, id, Action::Decommission, dry_run).await,
         StoreCommand::Resume { id, admin } => decommission::resume(&admin, id).await,
         StoreCommand::Compact { id, change } => compact::run(&change, id).await,
         StoreCommand::Verify { data_dir, output } => verify::run(&data_dir, output).await,
     }
 }
 
-async fn drain_or_decommission(
-    id: u64,
-    dry_run: bool,
-    change: &ChangeArgs,
-    action: &str,
-) -> CliResult {
-    if dry_run {
-        decommission::dry_run(&change.admin, id, action).await
-    } else {
-        decommission::run(change, id, action).await
-    }
-}
-
-fn print(admin: &AdminArgs, stores: &Vec<Value>) -> CliResult {
+fn print(admin: &AdminArgs, stores: &[Store]) -> CliResult {
     let header = [
         "STORE",
         "NAME",
@@ -124,27 +107,20 @@ fn print(admin: &AdminArgs, stores: &Vec<Value>) -> CliResult {
         "LABELS",
         "HTTP",
     ];
-    output::print(admin.output, stores, &header, |stores| {
-        stores.iter().map(row).collect()
-    })
+    print::table(admin, stores, &header, row)
 }
 
-fn row(store: &Value) -> Vec<String> {
-    let space = |field: &str| {
-        store["capacity"][field]
-            .as_u64()
-            .map(output::bytes)
-            .unwrap_or_default()
-    };
-    vec![
-        cell(&store["id"]),
-        cell(&store["name"]),
-        cell(&store["state"]),
-        cell(&store["ranges"]),
-        cell(&store["leaders"]),
-        space("used"),
-        space("available"),
-        labels_cell(&store["labels"]),
-        cell(&store["http"]),
+fn row(store: &Store) -> Vec<String> {
+    let (capacity, labels) = (store.capacity.as_ref(), store.labels.iter());
+    cells![
+        store.id,
+        store.name,
+        store.state,
+        store.ranges,
+        store.leaders,
+        optional(capacity.map(|capacity| output::bytes(capacity.used))),
+        optional(capacity.map(|capacity| output::bytes(capacity.available))),
+        Vec::from_iter(labels.map(|(name, value)| format!("{name}={value}"))).join(","),
+        store.http
     ]
 }

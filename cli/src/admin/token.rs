@@ -1,18 +1,15 @@
 //! `holdfast token`: manages access tokens and client certificate grants.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand, ValueEnum};
+use holdfast_client::admin::auth::{CreateTokenRequest, Credential, Limits, Role};
 use holdfast_common::text::units::Unit;
-use reqwest::Method;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use x509_parser::time::ASN1Time;
 
-use super::cell;
+use super::print::{self, cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::CliResult;
-use crate::output::{self, OutputFormat};
+use crate::output;
 
 const HEADER: [&str; 7] = [
     "ID", "NAME", "KIND", "ROLE", "PREFIXES", "EXPIRES", "LIMITS",
@@ -24,13 +21,8 @@ pub(crate) enum TokenCommand {
     /// authentication
     Create(CreateArgs),
     /// List tokens and certificate grants
+    #[command(alias = "list")]
     Ls {
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
-    /// Alias for `ls`
-    #[command(hide = true)]
-    List {
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -86,8 +78,7 @@ pub(crate) struct CreateArgs {
     admin: AdminArgs,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, ValueEnum)]
 enum TokenRole {
     Admin,
     ReadWrite,
@@ -103,38 +94,23 @@ pub(crate) enum Switch {
 /// Runs a token command.
 pub(crate) async fn run(command: TokenCommand) -> CliResult {
     match command {
-        TokenCommand::Create(args) => create(&args).await,
-        TokenCommand::Ls { admin } | TokenCommand::List { admin } => {
-            let tokens = admin.api()?.list("/v1/tokens").await?;
-            output::print(admin.output, &tokens, &HEADER, |tokens| {
-                tokens.iter().map(row).collect()
-            })
+        TokenCommand::Create(args) => create(args).await,
+        TokenCommand::Ls { admin } => {
+            print::table(&admin, &admin.api()?.tokens().await?, &HEADER, row)
         }
         TokenCommand::Revoke { id, admin } => {
-            let api = admin.api()?;
-            api.send(api.request(Method::DELETE, &format!("/v1/tokens/{id}")))
-                .await?;
-            match admin.output {
-                OutputFormat::Json => output::json(&json!({"revoked": id})),
-                OutputFormat::Table => output::line(format_args!("revoked {id}")),
-            }
+            admin.api()?.revoke_token(id).await?;
+            print::line(&admin, &json!({"revoked": id}), format!("revoked {id}"))
         }
         TokenCommand::Require { required, admin } => {
-            let body = json!({"required": required == Switch::On});
-            let response = admin
-                .api()?
-                .send_json(Method::PUT, "/v1/auth", &body)
-                .await?;
-            if admin.output == OutputFormat::Json {
-                return output::json(&response);
-            }
-            let required = response["required"] == Value::Bool(true);
-            output::line(if required {
+            let response = admin.api()?.require_auth(required == Switch::On).await?;
+            let text = if response.required {
                 "authentication enabled"
             } else {
                 "authentication disabled: any client that can reach the cluster can read and \
                  modify it"
-            })
+            };
+            print::line(&admin, &response, text)
         }
     }
 }
@@ -145,64 +121,59 @@ const AUTH_ENABLED_NOTICE: &str = "authentication is now enabled: all requests n
     including those from running clients; to disable it, run `holdfast token require off` with \
     this credential";
 
-async fn create(args: &CreateArgs) -> CliResult {
-    let body = json!({
-        "name": args.name,
-        "role": args.role,
-        "prefixes_base64": args.prefixes
-            .iter()
-            .map(|prefix| STANDARD.encode(prefix))
-            .collect::<Vec<_>>(),
-        "ttl_seconds": args.expires_in,
-        "certificate": args.certificate,
-        "limits": {
-            "requests_per_second": args.requests_per_second,
-            "bytes_per_second": args.bytes_per_second,
-            "concurrent_requests": args.concurrent_requests,
+async fn create(args: CreateArgs) -> CliResult {
+    let request = CreateTokenRequest {
+        name: args.name,
+        role: match args.role {
+            TokenRole::Admin => Role::Admin,
+            TokenRole::ReadWrite => Role::ReadWrite,
+            TokenRole::ReadOnly => Role::ReadOnly,
         },
-    });
+        prefixes: args.prefixes,
+        prefixes_base64: Vec::new(),
+        ttl_seconds: args.expires_in,
+        certificate: args.certificate,
+        limits: Limits {
+            requests_per_second: args.requests_per_second,
+            bytes_per_second: args.bytes_per_second,
+            concurrent_requests: args.concurrent_requests,
+        },
+    };
+
+    // Count the credentials first: once there is one, this client may no longer be authorized.
     let api = args.admin.api()?;
-    let is_first = api.get("/v1/auth").await?["credentials"] == 0;
-    let created = api.send_json(Method::POST, "/v1/tokens", &body).await?;
+    let is_first = api.auth().await?.credentials == 0;
+    let created = api.create_token(&request).await?;
     if is_first {
         output::note(format!("holdfast: {AUTH_ENABLED_NOTICE}"));
     }
-    if args.admin.output == OutputFormat::Json {
-        return output::json(&created);
-    }
-    match created["token"].as_str() {
+
+    let certificate = optional(created.credential.certificate.as_ref());
+    print::report(&args.admin, &created, |created| match &created.token {
         // Print only the token on stdout, so that `TOKEN=$(holdfast token create …)` works.
         Some(token) => {
             output::note("holdfast: this token is shown only once; keep it secret");
             output::line(token)
         }
-        None => output::line(format_args!(
-            "granted to certificate {}",
-            cell(&created["certificate"])
-        )),
-    }
+        None => output::line(format!("granted to certificate {certificate}")),
+    })
 }
 
-fn row(token: &Value) -> Vec<String> {
-    let list = |name: &str| {
-        let items = token[name].as_array().into_iter().flatten();
-        items.map(cell).collect::<Vec<_>>().join(" ")
-    };
-    let limits = token["limits"].as_object().into_iter().flatten();
-    let limits = limits.filter(|(_, value)| **value != json!(0));
-    let limits: Vec<String> = limits
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
-    vec![
-        cell(&token["id"]),
-        cell(&token["name"]),
-        cell(&token["kind"]),
-        cell(&token["role"]),
-        list("prefixes") + &list("prefixes_base64"),
-        token["expires_ms"]
-            .as_u64()
-            .map_or_else(|| "never".to_owned(), format_time),
-        limits.join(" "),
+fn row(token: &Credential) -> Vec<String> {
+    let prefixes = token.prefixes.as_ref().or(token.prefixes_base64.as_ref());
+    let limits = json!(token.limits);
+    let limits = print::fields(&limits)
+        .into_iter()
+        .filter(|(_, value)| **value != 0)
+        .map(|(name, value)| format!("{name}={value}"));
+    cells![
+        token.id,
+        token.name,
+        token.kind,
+        token.role,
+        optional(prefixes.map(|prefixes| prefixes.join(" "))),
+        token.expires_ms.map_or("never".to_owned(), format_time),
+        Vec::from_iter(limits).join(" ")
     ]
 }
 
@@ -230,9 +201,14 @@ mod tests {
 
     #[test]
     fn expiry_is_formatted_as_a_date() {
-        let token = json!({"id": 1, "expires_ms": 1_800_000_000_000_u64});
+        let token = json!({
+            "id": 1, "name": "a", "role": "admin", "kind": "token", "created_ms": 0, "limits": {},
+            "expires_ms": 1_800_000_000_000_u64,
+        });
+        let mut token: Credential = serde_json::from_value(token).unwrap();
         assert_eq!(row(&token)[5], "Jan 15 08:00:00 2027 +00:00");
-        assert_eq!(row(&json!({"id": 1}))[5], "never");
+        token.expires_ms = None;
+        assert_eq!(row(&token)[5], "never");
         assert_eq!(format_time(u64::MAX), (u64::MAX / 1_000).to_string());
     }
 

@@ -21,6 +21,7 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
     let report = report.await;
     progress.finish_and_clear();
     let report = report.map_err(to_cli_error)?;
+
     let store = report
         .store
         .map_or_else(|| "-".to_owned(), |id| id.to_string());
@@ -46,6 +47,7 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
             .map(|(name, count)| vec![name.to_owned(), count])
             .collect()
     })?;
+
     if report.corrupt == 0 {
         return Ok(());
     }

@@ -5,106 +5,40 @@
 
 use std::time::Duration;
 
-use holdfast_common::env::clock;
-use indicatif::{ProgressBar, ProgressStyle};
-use reqwest::Method;
-use serde_json::Value;
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::operator::{Operator, OperatorState};
 
-use super::cell;
-use crate::api::ApiClient;
+use super::print::{self, optional};
 use crate::args::ChangeArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output::{self, OutputFormat};
-
-/// Initial and maximum delay between polls. The delay doubles after each poll.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(500);
-
-/// Timeout for a single poll request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Time without a successful response after which the wait is abandoned.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(120);
+use crate::output;
 
 /// Submits a request that creates an operator and waits for the operator to finish, unless
 /// `--no-wait` is set. Fails if the operator failed, was cancelled or timed out.
-pub(super) async fn run_operator(args: &ChangeArgs, path: &str, body: &Value) -> CliResult {
+pub(super) async fn run_operator(
+    args: &ChangeArgs,
+    start: impl AsyncFnOnce(&AdminClient) -> Result<Operator, holdfast_client::Error>,
+) -> CliResult {
     let api = args.admin.api()?;
-    let progress = ProgressBar::new_spinner().with_style(
-        ProgressStyle::with_template("{spinner} {msg} {elapsed}").map_err(anyhow::Error::from)?,
-    );
+    let progress = output::spinner().with_message("running");
     progress.enable_steady_tick(Duration::from_millis(100));
-    progress.set_message("running");
-    let mut operator = api.send_json(Method::POST, path, body).await?;
+    let mut operator = start(&api).await?;
     if !args.no_wait {
-        operator = wait_for_operator(&api, operator).await?;
+        operator = api.wait(operator).await?;
     }
     progress.finish_and_clear();
-    print_operator(args.admin.output, &operator)?;
-    match operator["state"].as_str() {
-        Some("failed" | "cancelled" | "timed_out") => Err(CliError::new(
-            ExitKind::Other,
-            format!(
-                "operator {} did not complete ({}): {}",
-                cell(&operator["id"]),
-                cell(&operator["state"]),
-                cell(&operator["reason"])
-            ),
-        )),
-        _ => Ok(()),
-    }
-}
 
-/// Polls an operator until it stops running and returns its final state.
-pub(super) async fn wait_for_operator(api: &ApiClient, mut operator: Value) -> CliResult<Value> {
-    let path = format!("/v1/operators/{}", cell(&operator["id"]));
-    let mut backoff = INITIAL_BACKOFF;
-    while operator["state"] == "running" {
-        clock::sleep(backoff).await;
-        backoff = (2 * backoff).min(MAX_BACKOFF);
-        operator = get_with_retry(api, &path).await?;
-    }
-    Ok(operator)
-}
+    let (id, state) = (operator.id, operator.state);
+    let (kind, range) = (operator.kind, operator.range_id);
+    let text = format!("operator {id}: {kind} of range {range}: {state}");
+    print::line(&args.admin, &operator, text)?;
 
-/// Fetches the state of a started operation from `path`, retrying transient errors.
-pub(super) async fn get_with_retry(api: &ApiClient, path: &str) -> CliResult<Value> {
-    let deadline = clock::now() + UNREACHABLE_TIMEOUT;
-    loop {
-        let reason = match clock::timeout(REQUEST_TIMEOUT, api.get(path)).await {
-            Ok(Ok(body)) => return Ok(body),
-            Ok(Err(error)) if is_permanent(error.kind()) => return Err(error),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no response within {} s", REQUEST_TIMEOUT.as_secs()),
-        };
-        if clock::now() >= deadline {
-            let message =
-                format!("the operation was started, but its status is unavailable: {reason}");
-            return Err(CliError::new(ExitKind::OutcomeUnknown, message));
-        }
-        clock::sleep(MAX_BACKOFF).await;
+    if matches!(state, OperatorState::Running | OperatorState::Done) {
+        return Ok(());
     }
-}
-
-/// Returns true if retrying a request that failed this way cannot help.
-fn is_permanent(exit: ExitKind) -> bool {
-    matches!(
-        exit,
-        ExitKind::Usage | ExitKind::NotFound | ExitKind::PreconditionFailed
-    )
-}
-
-fn print_operator(format: OutputFormat, operator: &Value) -> CliResult {
-    match format {
-        OutputFormat::Json => output::json(operator),
-        OutputFormat::Table => output::line(format!(
-            "operator {}: {} of range {}: {}",
-            cell(&operator["id"]),
-            cell(&operator["kind"]),
-            cell(&operator["range_id"]),
-            cell(&operator["state"])
-        )),
-    }
+    let reason = optional(operator.reason);
+    let message = format!("operator {id} did not complete ({state}): {reason}");
+    Err(CliError::new(ExitKind::Other, message))
 }
 
 #[cfg(test)]
@@ -113,11 +47,13 @@ mod tests {
 
     use axum::http::StatusCode;
     use axum::{Json, Router};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
-    use crate::api::AuthArgs;
+    use crate::admin::mock::{not_found, operator};
     use crate::args::AdminArgs;
+    use crate::auth::AuthArgs;
+    use crate::output::OutputFormat;
 
     /// Runs a change against a mock placement driver that returns `responses` in order.
     async fn run_with_responses(responses: Vec<(StatusCode, Value)>) -> Result<(), ExitKind> {
@@ -138,19 +74,19 @@ mod tests {
             no_wait: false,
             admin,
         };
-        let result = run_operator(&args, "/v1/ranges/1/move", &json!({})).await;
+        let result = run_operator(&args, async |api| api.move_replica(1, 1, 2).await).await;
         result.map_err(|error| error.kind())
     }
 
     #[tokio::test]
     async fn wait_survives_placement_leader_change() {
-        let accepted = (StatusCode::ACCEPTED, json!({"id": 7, "state": "running"}));
+        let accepted = (StatusCode::ACCEPTED, operator(7, "running"));
         let unavailable = (
             StatusCode::SERVICE_UNAVAILABLE,
             json!({"detail": "no leader"}),
         );
         let running = (StatusCode::OK, accepted.1.clone());
-        let finished = |state: &str| (StatusCode::OK, json!({"id": 7, "state": state}));
+        let finished = |state: &str| (StatusCode::OK, operator(7, state));
         let sequence = |finished| {
             vec![
                 accepted.clone(),
@@ -164,12 +100,8 @@ mod tests {
             run_with_responses(sequence(finished("failed"))).await,
             Err(ExitKind::Other)
         );
-        let not_found = (
-            StatusCode::NOT_FOUND,
-            json!({"code": "not_found", "detail": "operator 7 not found"}),
-        );
         assert_eq!(
-            run_with_responses(vec![accepted.clone(), not_found]).await,
+            run_with_responses(vec![accepted.clone(), not_found()]).await,
             Err(ExitKind::NotFound)
         );
     }

@@ -1,34 +1,20 @@
-//! `holdfast backup`: full, incremental and continuous backups, and point-in-time restore.
-//!
-//! A backup location holds numbered manifests and the data files that they name ([`mod@format`]).
-//! [`create`] reads the cluster through its public APIs and appends manifests with a [`writer`].
-//! The [`catalog`] finds the manifests that a revision needs, and [`state`] turns them into the
-//! sorted rows at that revision. See `docs/adr/0031-logical-backups.md`.
+//! `holdfast backup`: the arguments, progress display and output of [`holdfast_backup`].
 
-mod catalog;
 mod create;
-mod format;
 mod inspect;
-mod join;
 mod progress;
 mod prune;
 mod restore;
-mod source;
-mod state;
-mod storage;
-#[cfg(test)]
-mod tests;
-mod writer;
 
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use holdfast_common::text::rfc3339::{self, format_ms as format_time};
+use holdfast_backup::Cluster;
+use holdfast_common::text::rfc3339;
 use holdfast_common::text::units::{self, Unit};
 
-use crate::api::ApiClient;
 use crate::args::ConnectionArgs;
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::exit::CliResult;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackupCommand {
@@ -48,8 +34,8 @@ pub(crate) enum BackupCommand {
 pub(crate) async fn run(command: BackupCommand) -> CliResult {
     match command {
         BackupCommand::Create(args) => create::run(args).await,
-        BackupCommand::Ls(args) => inspect::list(args).await,
-        BackupCommand::Verify(args) => inspect::verify(args).await,
+        BackupCommand::Ls(args) => inspect::run(args, false).await,
+        BackupCommand::Verify(args) => inspect::run(args, true).await,
         BackupCommand::Prune(args) => prune::run(args).await,
         BackupCommand::Restore(args) => restore::run(args).await,
     }
@@ -71,8 +57,13 @@ struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    fn api(&self) -> CliResult<ApiClient> {
-        ApiClient::new(&self.placement, &self.conn.auth)
+    fn connect(&self) -> CliResult<Cluster> {
+        Ok(Cluster {
+            client: self.conn.client()?,
+            admin: self.conn.auth.admin_client(&self.placement)?,
+            timeout: self.conn.timeout,
+            observer: Box::new(progress::Stderr),
+        })
     }
 }
 
@@ -89,8 +80,4 @@ fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     units::parse_duration(text)
         .filter(|duration| !duration.is_zero() && duration.as_secs() <= u32::MAX.into())
         .ok_or("expected a positive duration, such as 5s or 7d")
-}
-
-fn precondition_failed(message: impl std::fmt::Display) -> CliError {
-    CliError::new(ExitKind::PreconditionFailed, message)
 }

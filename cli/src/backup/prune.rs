@@ -1,21 +1,18 @@
-//! `holdfast backup prune`. It changes no file that a running backup uses, so it needs no lock.
+//! `holdfast backup prune`.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use clap::Args;
-use futures::{StreamExt, TryStreamExt, stream};
+use holdfast_backup::Error;
+use holdfast_backup::catalog::Catalog;
+use holdfast_backup::prune::{delete_before, oldest_to_keep};
 use holdfast_common::env::clock;
 use serde_json::json;
 
-use super::catalog::Catalog;
-use super::format::{Base, DATA, MANIFESTS, OLDEST};
 use super::parse_duration;
-use super::storage::no_backup;
 use crate::exit::CliResult;
 use crate::output::{self, OutputFormat};
-
-const CONCURRENT_DELETES: usize = 16;
 
 #[derive(Debug, Args)]
 pub(crate) struct PruneArgs {
@@ -43,8 +40,9 @@ pub(super) async fn run(args: PruneArgs) -> CliResult {
     });
     let keep = args.keep.map_or(1, NonZeroUsize::get);
     let oldest =
-        oldest_to_keep(&catalog.bases().await?.0, keep, cutoff_ms).ok_or_else(no_backup)?;
+        oldest_to_keep(&catalog.bases().await?.0, keep, cutoff_ms).ok_or(Error::NoBackup)?;
     let (files, bytes) = delete_before(&catalog, oldest.sequence, args.dry_run).await?;
+
     match args.output {
         OutputFormat::Json => output::json(&json!({
             "dry_run": args.dry_run,
@@ -63,42 +61,4 @@ pub(super) async fn run(args: PruneArgs) -> CliResult {
             oldest.position
         )),
     }
-}
-
-/// Returns the oldest full backup to keep, so that at least `keep` remain and every time from
-/// `cutoff_ms` on stays restorable. `bases` is sorted newest first.
-pub(super) fn oldest_to_keep(bases: &[Base], keep: usize, cutoff_ms: u64) -> Option<Base> {
-    let mut candidates = bases.iter().skip(keep - 1);
-    candidates
-        .find(|base| base.position.time_ms <= cutoff_ms)
-        .or(bases.last())
-        .copied()
-}
-
-/// Deletes the files before the full backup `first`, and returns their number and size. Fails
-/// without deleting anything if that backup is damaged.
-pub(super) async fn delete_before(
-    catalog: &Catalog,
-    first: u64,
-    dry_run: bool,
-) -> CliResult<(usize, u64)> {
-    let storage = &catalog.storage;
-    let select = |sequence, name: &str, size| (sequence < first).then(|| (name.to_owned(), size));
-    let mut files = storage.list(DATA, select).await?;
-    files.extend(storage.list(MANIFESTS, select).await?);
-    let has_work = first > catalog.first || !files.is_empty();
-    if has_work {
-        storage
-            .check(catalog.manifest(first).await?.own_files())
-            .await?;
-    }
-    if has_work && !dry_run {
-        // Readers ignore older files from here on, so an interruption leaves no visible damage.
-        storage.write(OLDEST, &first).await?;
-        stream::iter(&files)
-            .map(Ok)
-            .try_for_each_concurrent(CONCURRENT_DELETES, |(name, _)| storage.delete(name))
-            .await?;
-    }
-    Ok((files.len(), files.iter().map(|(_, size)| size).sum()))
 }

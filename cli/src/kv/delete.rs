@@ -124,8 +124,8 @@ mod tests {
     use axum::routing::delete;
 
     use super::*;
-    use crate::api::{AuthArgs, DEFAULT_TIMEOUT};
     use crate::args::ConnectionArgs;
+    use crate::auth::{AuthArgs, DEFAULT_TIMEOUT};
 
     /// Returns the exit code against a mock router that sends `responses` in order and then repeats
     /// the last one.

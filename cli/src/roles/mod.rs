@@ -26,12 +26,10 @@ pub(crate) struct ProcessArgs {
     pub(crate) config: Option<PathBuf>,
     /// Log format: text or json [default: text]
     #[arg(long, value_name = "FORMAT", value_parser = parse_log_format)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) log_format: Option<LogFormat>,
     /// Number of worker threads [default: one per CPU for a router; for other roles, 1 with up to 4
     /// CPUs, otherwise half the CPUs]
     #[arg(long, value_name = "N")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) threads: Option<usize>,
     /// Allow listening on non-loopback addresses without encryption or authentication
     #[arg(long)]
@@ -40,15 +38,12 @@ pub(crate) struct ProcessArgs {
     /// Trusted CA certificates (PEM); enables TLS together with --tls-cert and --tls-key. Revoked
     /// certificates are read from crl.pem in the same directory
     #[arg(long, value_name = "FILE")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_ca: Option<PathBuf>,
     /// Certificate of this process (PEM); reloaded without a restart
     #[arg(long, value_name = "FILE")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_cert: Option<PathBuf>,
     /// Private key of the certificate (PEM)
     #[arg(long, value_name = "FILE")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_key: Option<PathBuf>,
     /// Terminate when the parent process exits
     #[arg(long, hide = true)]

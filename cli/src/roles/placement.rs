@@ -21,23 +21,18 @@ pub(crate) struct PlacementRoleArgs {
 struct PlacementFlags {
     /// Name of this member; must appear in --members
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
     /// Data directory
     #[arg(long, value_name = "DIR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
     /// Listen address for the admin API and the console [default: 127.0.0.1:7410]
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
     /// Listen address for internal RPC [default: 127.0.0.1:7450]
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     rpc: Option<String>,
     /// RPC address to advertise to other nodes, if different from --rpc
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
     /// Name and RPC address of every member, including this one (1, 3 or 5 in total)
     #[arg(long, value_name = "NAME=RPC,NAME=RPC…", value_delimiter = ',')]
@@ -45,7 +40,6 @@ struct PlacementFlags {
     members: Vec<String>,
     /// Address of the local launcher's control API
     #[arg(long, value_name = "ADDR", hide = true)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     control: Option<String>,
     /// Initialize a new cluster; valid only once, on one member with an empty data directory
     #[arg(long)]
@@ -54,7 +48,6 @@ struct PlacementFlags {
     /// With --bootstrap, take over this existing cluster, whose placement driver data is
     /// permanently lost, instead of creating a new one
     #[arg(long, value_name = "CLUSTER_ID")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     adopt: Option<String>,
     /// Keep using a data directory that was restored from an older copy; can lose acknowledged
     /// writes

@@ -1,16 +1,14 @@
 //! Process setup shared by all roles: logging, metrics, the Tokio runtime and signal handling.
 
-use std::ffi::OsString;
-
 use holdfast_common::telemetry::{self, LogFormat, Metrics};
 use rustix::process::{Resource, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::{ProcessArgs, settings};
 use crate::exit::{CliError, CliResult, ExitKind};
+use crate::signals::StopSignals;
 
 /// Process-wide resources passed to a role.
 pub(super) struct ProcessContext {
@@ -69,10 +67,12 @@ where
     if process.die_with_parent {
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
     }
+
+    // Take out the settings of the process first, because a role rejects unknown names.
     let mut settings = settings::merge_layers(
         role,
         process.config.as_deref(),
-        environment(),
+        std::env::vars_os(),
         &CombinedFlags { process, flags },
     )?;
     let format = settings::take::<LogFormat>(&mut settings, "log_format")?.unwrap_or_default();
@@ -80,10 +80,12 @@ where
     let count = count.unwrap_or_else(|| threads.default_count());
     let insecure = settings.get("insecure").and_then(toml::Value::as_bool) == Some(true);
     let config = settings::parse(settings)?;
+
     telemetry::init_logs(format).map_err(anyhow::Error::from)?;
     raise_fd_limit();
     let metrics = Metrics::install(role).map_err(anyhow::Error::from)?;
     telemetry::report_insecure(insecure);
+
     threads.runtime(count)?.block_on(async {
         let shutdown = CancellationToken::new();
         tokio::spawn(cancel_on_signal(shutdown.clone()));
@@ -92,6 +94,7 @@ where
             metrics,
             shutdown,
         };
+
         match body(config, process).await {
             Ok(()) => {
                 tracing::info!("stopped");
@@ -164,32 +167,21 @@ fn raise_fd_limit() {
     }
 }
 
-fn environment() -> impl Iterator<Item = (OsString, OsString)> {
-    std::env::vars_os()
-}
-
 /// Starts a graceful shutdown on the first signal, and exits immediately on the second.
 async fn cancel_on_signal(shutdown: CancellationToken) {
-    let (Ok(mut interrupt), Ok(mut terminate)) = (
-        signal(SignalKind::interrupt()),
-        signal(SignalKind::terminate()),
-    ) else {
+    let Ok(mut signals) = StopSignals::install() else {
         tracing::error!("failed to install signal handlers: graceful shutdown is unavailable");
         return;
     };
-    for cancel in [true, false] {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-        if !cancel {
-            tracing::warn!("received a second signal: exiting immediately");
-            telemetry::flush_logs("");
-            std::process::exit(130);
-        }
-        tracing::info!("stopping");
-        shutdown.cancel();
-    }
+
+    signals.next().await;
+    tracing::info!("stopping");
+    shutdown.cancel();
+
+    signals.next().await;
+    tracing::warn!("received a second signal: exiting immediately");
+    telemetry::flush_logs("");
+    std::process::exit(130);
 }
 
 #[cfg(test)]

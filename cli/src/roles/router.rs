@@ -19,7 +19,6 @@ pub(crate) struct RouterRoleArgs {
 struct RouterFlags {
     /// Listen address for client requests, such as 127.0.0.1:7400 (no default)
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
     /// RPC addresses of the placement driver members
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
@@ -27,7 +26,6 @@ struct RouterFlags {
     placement: Vec<String>,
     /// Unique address at which the placement driver reaches this router, if different from --http
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
     /// Require credentials even before the first token is created; always on if the listen address
     /// is reachable from other hosts
@@ -36,7 +34,6 @@ struct RouterFlags {
     auth: bool,
     /// URL of an OTLP/gRPC collector, usually on port 4317; enables tracing
     #[arg(long, value_name = "URL")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     otlp_endpoint: Option<String>,
 }
 

@@ -22,6 +22,7 @@ const LIST_SETTINGS: [&str; 2] = ["placement", "members"];
 const STRING_SETTINGS: [&str; 2] = ["adopt", "name"];
 
 /// Merges the layers for `role`. `flags` must serialize only the values given on the command line.
+/// TOML has no null, so a field that is `None` is omitted.
 pub(super) fn merge_layers(
     role: &str,
     file: Option<&Path>,
@@ -34,6 +35,7 @@ pub(super) fn merge_layers(
     };
     settings.extend(from_environment(role, environment)?);
     settings.extend(Table::try_from(flags).map_err(anyhow::Error::from)?);
+
     // The deserializer's error would quote the value, which is a secret.
     if let Some(Value::String(_)) = settings.get("otlp_headers") {
         return Err(CliError::usage(
@@ -161,6 +163,7 @@ fn parse_env_value(setting: &str, text: &str) -> CliResult<Value> {
     if LIST_SETTINGS.contains(&setting) {
         return Ok(parts().collect::<Vec<_>>().into());
     }
+
     let table = |read: fn(&str) -> Value| {
         let pairs = parts().map(|part| match part.split_once('=') {
             Some((name, text)) => Ok((name.trim().to_owned(), read(text.trim()))),

@@ -23,23 +23,18 @@ pub(crate) struct StoreRoleArgs {
 struct StoreFlags {
     /// Store name; must be unique in the cluster
     #[arg(long)]
-    #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
     /// Data directory
     #[arg(long, value_name = "DIR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     data_dir: Option<PathBuf>,
     /// Listen address for the health, metrics and debug endpoints [default: 127.0.0.1:7420]
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<String>,
     /// Listen address for internal RPC [default: 127.0.0.1:7460]
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     rpc: Option<String>,
     /// RPC address to advertise to other nodes, if different from --rpc
     #[arg(long, value_name = "ADDR")]
-    #[serde(skip_serializing_if = "Option::is_none")]
     advertise: Option<String>,
     /// RPC addresses of the placement driver members
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use holdfast_client::Error;
+use holdfast_client::admin::store::StoreState;
 use holdfast_common::env::clock;
-use reqwest::StatusCode;
-use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::cluster_file::{MemberEntry, ProcessState};
@@ -72,7 +72,7 @@ async fn wait_until_removed(
             if member.role != MemberRole::Placement || member.state != ProcessState::Running {
                 continue;
             }
-            match request_decommission(probe, &member.http, name).await {
+            match parse_status(request_decommission(probe, &member.http, name).await) {
                 DecommissionStatus::Removed => return Ok(()),
                 DecommissionStatus::Rejected(reason) => return Err(ControlError::Conflict(reason)),
                 DecommissionStatus::Retry => {}
@@ -88,52 +88,35 @@ async fn request_decommission(
     probe: &ReadinessProbe,
     placement: &str,
     name: &str,
-) -> DecommissionStatus {
-    let ids = match probe.store_ids(placement).await {
-        Ok(ids) => ids,
-        Err(error) => {
-            return error.status().map_or(DecommissionStatus::Retry, |status| {
-                parse_status(status, &Value::Null)
-            });
-        }
-    };
+) -> Result<StoreState, Error> {
+    let ids = probe.store_ids(placement).await?;
     let Some((_, id)) = ids.iter().find(|(other, _)| other == name) else {
-        return DecommissionStatus::Removed;
+        return Ok(StoreState::Removed);
     };
-    let url = format!("{placement}/v1/stores/{id}/decommission?wait=true");
-    let request = probe.client.post(url).timeout(DECOMMISSION_TIMEOUT);
-    let Ok(response) = request.send().await else {
-        return DecommissionStatus::Retry;
-    };
-    let status = response.status();
-    let body: Value = response.json().await.unwrap_or_default();
-    parse_status(status, &body)
+    let admin = probe.client(placement)?.with_timeout(DECOMMISSION_TIMEOUT);
+    Ok(admin.decommission(*id, true).await?.state)
 }
 
-fn parse_status(status: StatusCode, body: &Value) -> DecommissionStatus {
-    match (status, body["state"].as_str()) {
-        (StatusCode::OK, Some("removed")) => DecommissionStatus::Removed,
-        // The store was removed, or its name was reused, after the ID lookup. The next lookup
-        // resolves this.
-        (StatusCode::NOT_FOUND, _) => DecommissionStatus::Retry,
-        (StatusCode::OK | StatusCode::ACCEPTED, Some("up" | "suspect" | "draining")) => {
+fn parse_status(result: Result<StoreState, Error>) -> DecommissionStatus {
+    match result {
+        Ok(StoreState::Removed) => DecommissionStatus::Removed,
+        Ok(StoreState::Up | StoreState::Suspect | StoreState::Draining) => {
             DecommissionStatus::Rejected(
                 "decommissioning was cancelled: the store was returned to service".to_owned(),
             )
         }
-        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, _) => DecommissionStatus::Rejected(
-            "the placement driver requires an admin token: start `holdfast up` with \
-             HOLDFAST_TOKEN set"
-                .to_owned(),
-        ),
-        (status, _) if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS => {
-            DecommissionStatus::Rejected(
-                body["detail"]
-                    .as_str()
-                    .unwrap_or("the placement driver rejected the request")
+        Err(Error::Rejected(problem)) => match problem.status {
+            // The store was removed, or its name was reused, after the ID lookup. The next lookup
+            // resolves this.
+            404 => DecommissionStatus::Retry,
+            401 | 403 => DecommissionStatus::Rejected(
+                "the placement driver requires an admin token: start `holdfast up` with \
+                 HOLDFAST_TOKEN set"
                     .to_owned(),
-            )
-        }
+            ),
+            400..500 => DecommissionStatus::Rejected(problem.detail),
+            _ => DecommissionStatus::Retry,
+        },
         _ => DecommissionStatus::Retry,
     }
 }
@@ -146,36 +129,37 @@ mod tests {
 
     #[test]
     fn only_removed_state_completes_decommission() {
-        let parse =
-            |status: u16, body: Value| parse_status(StatusCode::from_u16(status).unwrap(), &body);
+        let rejected = |status: u16, detail: &str| {
+            let problem = json!({"status": status, "code": "", "detail": detail, "request_id": ""});
+            parse_status(Err(Error::Rejected(
+                serde_json::from_value(problem).unwrap(),
+            )))
+        };
         assert_eq!(
-            parse(200, json!({"state": "removed"})),
+            parse_status(Ok(StoreState::Removed)),
             DecommissionStatus::Removed
         );
         assert_eq!(
-            parse(404, json!({"detail": "store 4 not found"})),
+            rejected(404, "store 4 not found"),
             DecommissionStatus::Retry
         );
-        assert!(matches!(
-            parse(401, Value::Null),
-            DecommissionStatus::Rejected(_)
-        ));
+        assert!(matches!(rejected(401, ""), DecommissionStatus::Rejected(_)));
         assert_eq!(
-            parse(202, json!({"state": "decommissioning"})),
+            parse_status(Ok(StoreState::Decommissioning)),
             DecommissionStatus::Retry,
             "placement leader changed"
         );
         assert_eq!(
-            parse(503, json!({"detail": "no leader"})),
+            parse_status(Err(Error::Unavailable("no leader".into()))),
             DecommissionStatus::Retry
         );
         assert!(matches!(
-            parse(202, json!({"state": "up"})),
+            parse_status(Ok(StoreState::Up)),
             DecommissionStatus::Rejected(_)
         ));
-        let conflict = json!({"detail": "store 1 can't leave: 3 stores are needed"});
+        let conflict = "store 1 can't leave: 3 stores are needed";
         assert_eq!(
-            parse(409, conflict),
+            rejected(409, conflict),
             DecommissionStatus::Rejected("store 1 can't leave: 3 stores are needed".into())
         );
     }

@@ -25,7 +25,7 @@ use super::members::MemberSet;
 use super::plan::{self, MemberRole, MemberSpec};
 use super::ready::ReadinessProbe;
 use super::{UpArgs, log, pki};
-use crate::api::AuthArgs;
+use crate::auth::AuthArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 
 /// Maximum time for the cluster to start accepting writes.

@@ -9,7 +9,7 @@ use std::path::Path;
 use holdfast_common::rpc::Role;
 
 use super::plan::{MemberRole, MemberSpec, PKI_DIR};
-use crate::api::AuthArgs;
+use crate::auth::AuthArgs;
 use crate::cert;
 use crate::exit::{CliError, CliResult};
 

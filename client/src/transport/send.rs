@@ -413,7 +413,7 @@ fn revision(headers: &HeaderMap) -> Option<u64> {
 }
 
 /// Describes a transport error.
-fn describe_error(address: &str, error: &reqwest::Error) -> String {
+pub(crate) fn describe_error(address: &str, error: &reqwest::Error) -> String {
     match root_cause(error).as_str() {
         NOT_HTTP_ERROR => format!("{address} does not accept plain HTTP: try https"),
         cause if error.is_connect() => format!("cannot connect to {address}: {cause}"),

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use futures::TryStreamExt;
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::operator::OperatorState;
 use holdfast_client::{Client, Condition, Operation, OperationResult, Scan, Txn};
 use holdfast_tests::{Cluster, ClusterOptions};
 
@@ -19,6 +21,60 @@ async fn client_reads_writes_and_scans() -> anyhow::Result<()> {
 async fn http2_client_reads_writes_and_scans() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
     reads_writes_and_scans(&cluster, http2_client(cluster.client().url())?).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_client_splits_and_moves_a_range() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 4,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    cluster.admin().disable_schedulers().await?;
+    cluster
+        .admin()
+        .wait_settled(3, Duration::from_secs(60))
+        .await?;
+    let admin = AdminClient::new(&cluster.member("placement-1")?.http, &Default::default())?;
+    let (client, key) = (Client::new(cluster.client().url())?, b"m\xff");
+    client.put(key, "1").await?;
+
+    let split = admin.wait(admin.split_at(key).await?).await?;
+    ensure!(split.state == OperatorState::Done, "{split:?}");
+    cluster
+        .admin()
+        .wait_settled(3, Duration::from_secs(60))
+        .await?;
+    ensure!(admin.ranges(false).await?.len() == 2);
+    let right = admin.range_of(key).await?.context("no range has the key")?;
+    ensure!(
+        right.span.start_base64.as_deref() == Some("bf8="),
+        "{right:?}"
+    );
+
+    let before = Vec::from_iter(right.replicas.iter().map(|replica| replica.store_id));
+    let mut stores = admin.stores().await?.into_iter().map(|store| store.id);
+    let to = stores
+        .find(|id| !before.contains(id))
+        .context("no free store")?;
+    let started = admin.move_replica(right.id, before[0], to).await?;
+    let moved = admin.wait(started).await?;
+    ensure!(moved.state == OperatorState::Done, "{moved:?}");
+
+    let replicas = admin.range(right.id).await?.replicas;
+    let after = Vec::from_iter(replicas.iter().map(|replica| replica.store_id));
+    ensure!(
+        after.contains(&to) && !after.contains(&before[0]),
+        "{after:?}"
+    );
+    ensure!(client.get(key).await?.context("key not found")?.value == "1");
+    ensure!(
+        admin
+            .range(999)
+            .await
+            .is_err_and(|error| error.is_not_found())
+    );
+    Ok(())
 }
 
 fn http2_client(router: &str) -> Result<Client, holdfast_client::Error> {

@@ -2,26 +2,26 @@
 
 use holdfast_common::env::clock;
 
-use super::catalog::{Catalog, Target, if_intact};
-use super::format::{
+use crate::catalog::{Catalog, Target, if_intact};
+use crate::error::{Error, Result};
+use crate::format::{
     self, Base, CHECKPOINT, Chunk, DataFile, Entry, Kind, LATEST, Latest, Manifest, Metadata,
     Position, manifest_name,
 };
-use super::precondition_failed;
-use super::storage::Storage;
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::storage::Storage;
 
 /// Size in bytes at which the writer flushes its buffered entries as a chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
 /// The writer of a location. After an error, it must be opened again.
-pub(super) struct Writer {
+pub struct Writer {
     storage: Storage,
-    pub(super) latest: Latest,
+    /// The identity of the location and the end of its contents.
+    pub latest: Latest,
     /// The manifest that an increment would follow.
-    pub(super) last: Option<Manifest>,
+    pub last: Option<Manifest>,
     /// The chunks of the next manifest.
-    pub(super) chunks: Vec<Chunk>,
+    pub chunks: Vec<Chunk>,
     entries: Vec<Entry>,
     buffered_bytes: usize,
 }
@@ -29,31 +29,34 @@ pub(super) struct Writer {
 impl Writer {
     /// Opens or initializes a location for `cluster`. Fails if the manifests since the last full
     /// backup are damaged, unless the caller is about to write a `full` one.
-    pub(super) async fn open(storage: Storage, cluster: &str, full: bool) -> CliResult<Self> {
+    pub async fn open(storage: Storage, cluster: &str, full: bool) -> Result<Self> {
         let catalog = Catalog::load(storage.clone()).await?;
         let mut latest = match catalog.last {
             0 => Self::initialize(&storage, cluster).await?,
             _ => catalog.require_latest()?.clone(),
         };
         if latest.cluster != cluster {
-            return Err(precondition_failed(format!(
+            return Err(Error::PreconditionFailed(format!(
                 "the location belongs to cluster {}, not to cluster {cluster}: use another URL",
                 latest.cluster
             )));
         }
+
+        // A writer that was killed may have added a manifest without updating LATEST.
         latest.sequence = catalog.last;
         let last = match catalog.resolve(Target::Latest).await {
             Ok(point) => {
                 latest.position = point.newest;
                 Some(point.last)
             }
-            Err(error) if error.kind() != ExitKind::Corrupt => return Err(error),
-            Err(_) if full || catalog.last == 0 => None,
-            Err(error) => {
-                let message = format!("{error}: take a new full backup with --full");
-                return Err(CliError::new(ExitKind::Corrupt, message));
+            Err(Error::Corrupt(_)) if full || catalog.last == 0 => None,
+            Err(Error::Corrupt(reason)) => {
+                let message = format!("{reason}: take a new full backup with --full");
+                return Err(Error::Corrupt(message));
             }
+            Err(error) => return Err(error),
         };
+
         Ok(Self {
             storage,
             latest,
@@ -64,7 +67,7 @@ impl Writer {
         })
     }
 
-    async fn initialize(storage: &Storage, cluster: &str) -> CliResult<Latest> {
+    async fn initialize(storage: &Storage, cluster: &str) -> Result<Latest> {
         if let Some(latest) = storage.read(LATEST).await? {
             return Ok(latest);
         }
@@ -85,12 +88,12 @@ impl Writer {
 
     /// Returns the manifest that the next one depends on. A full backup depends on none, so that
     /// everything before it can be pruned.
-    pub(super) fn predecessor(&self, kind: Kind) -> Option<&Manifest> {
+    pub fn predecessor(&self, kind: Kind) -> Option<&Manifest> {
         self.last.as_ref().filter(|_| kind != Kind::Full)
     }
 
     /// Returns the next manifest, without its chunks.
-    pub(super) fn manifest(&self, kind: Kind, end: Position, metadata: Metadata) -> Manifest {
+    pub fn manifest(&self, kind: Kind, end: Position, metadata: Metadata) -> Manifest {
         let (sequence, previous) = (self.next_sequence(), self.predecessor(kind));
         let own = Base {
             sequence,
@@ -112,11 +115,7 @@ impl Writer {
     }
 
     /// Writes JSON documents to a metadata file, unless the predecessor has the same file.
-    pub(super) async fn write_documents(
-        &self,
-        kind: Kind,
-        documents: &[String],
-    ) -> CliResult<DataFile> {
+    pub async fn write_documents(&self, kind: Kind, documents: &[String]) -> Result<DataFile> {
         let contents = format::encode(&documents)?;
         let previous = self
             .predecessor(kind)
@@ -127,14 +126,14 @@ impl Writer {
         }
     }
 
-    async fn put(&self, contents: bytes::Bytes) -> CliResult<DataFile> {
+    async fn put(&self, contents: bytes::Bytes) -> Result<DataFile> {
         let file = DataFile::new(self.next_sequence(), &contents);
         self.storage.put(&file.name(), contents).await?;
         Ok(file)
     }
 
     /// Adds an entry to the next manifest.
-    pub(super) async fn push(&mut self, entry: Entry) -> CliResult {
+    pub async fn push(&mut self, entry: Entry) -> Result {
         self.buffered_bytes += size_of::<Entry>() + entry.size();
         self.entries.push(entry);
         if self.buffered_bytes >= CHUNK_BYTES {
@@ -144,7 +143,7 @@ impl Writer {
     }
 
     /// Writes the buffered entries as a chunk.
-    pub(super) async fn flush(&mut self) -> CliResult {
+    pub async fn flush(&mut self) -> Result {
         let entries = std::mem::take(&mut self.entries);
         self.buffered_bytes = 0;
         let keys = entries.iter().map(|entry| &entry.key);
@@ -162,13 +161,13 @@ impl Writer {
     }
 
     /// Replaces the entries of the next manifest with `chunks`.
-    pub(super) fn reset(&mut self, chunks: Vec<Chunk>) {
+    pub fn reset(&mut self, chunks: Vec<Chunk>) {
         (self.chunks, self.entries, self.buffered_bytes) = (chunks, Vec::new(), 0);
     }
 
     /// Returns the scan that an earlier writer did not finish. If the caller needs a `full`
     /// backup, ignores a differential one, which may depend on damaged files.
-    pub(super) async fn checkpoint(&self, full: bool) -> CliResult<Option<Manifest>> {
+    pub async fn checkpoint(&self, full: bool) -> Result<Option<Manifest>> {
         let checkpoint = if_intact(self.storage.read::<Manifest>(CHECKPOINT).await)?.flatten();
         Ok(checkpoint.filter(|manifest| {
             (manifest.id, manifest.sequence) == (self.latest.id, self.next_sequence())
@@ -177,7 +176,7 @@ impl Writer {
     }
 
     /// Completes `manifest` with the entries that were pushed.
-    pub(super) async fn commit(&mut self, mut manifest: Manifest) -> CliResult<&Manifest> {
+    pub async fn commit(&mut self, mut manifest: Manifest) -> Result<&Manifest> {
         self.flush().await?;
         manifest.chunks = std::mem::take(&mut self.chunks);
         self.storage
@@ -189,7 +188,7 @@ impl Writer {
     }
 
     /// Records that the last manifest is the cluster's state at `position`.
-    pub(super) async fn confirm(&mut self, position: Position) -> CliResult {
+    pub async fn confirm(&mut self, position: Position) -> Result {
         self.latest.position = position;
         self.storage.write(LATEST, &self.latest).await
     }

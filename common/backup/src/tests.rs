@@ -13,16 +13,49 @@ use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt};
 use tokio::time::Instant;
 
-use super::catalog::{Catalog, Target};
-use super::format::{self, Entry, Kind, LATEST, Manifest, Metadata, Position, manifest_name};
-use super::inspect::Report;
-use super::progress::Progress;
-use super::state::RestorePoint;
-use super::storage::Storage;
-use super::writer::Writer;
-use super::{prune, source};
-use crate::exit::ExitKind::{Corrupt, PreconditionFailed};
-use crate::exit::{CliResult, ExitKind};
+use self::Failure::{Corrupt, InvalidInput, PreconditionFailed};
+use crate::catalog::{Catalog, RestorePoint, Target};
+use crate::cluster::source;
+use crate::cluster::state::State;
+use crate::error::{Error, Result};
+use crate::format::{self, Entry, Kind, LATEST, Manifest, Metadata, Position, manifest_name};
+use crate::inspect::Report;
+use crate::progress::{Observer, Progress};
+use crate::prune;
+use crate::storage::Storage;
+use crate::writer::Writer;
+
+/// An observer that ignores everything.
+pub(crate) struct Silent;
+
+impl Observer for Silent {
+    fn note(&self, _: String) {}
+
+    fn start_transfer(&self, _: &'static str) -> Box<dyn FnMut(u64, u64)> {
+        Box::new(|_, _| {})
+    }
+
+    fn start_presplit(&self, _: u64) -> Box<dyn FnMut(u64)> {
+        Box::new(|_| {})
+    }
+}
+
+/// An expected error, without its message.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Failure {
+    Corrupt,
+    InvalidInput,
+    PreconditionFailed,
+}
+
+fn classify(error: Error) -> Failure {
+    match error {
+        Error::Corrupt(_) => Corrupt,
+        Error::InvalidInput(_) => InvalidInput,
+        Error::PreconditionFailed(_) => PreconditionFailed,
+        other => panic!("unexpected error: {other}"),
+    }
+}
 
 /// Revision N is current from second N on.
 fn at(revision: u64) -> Position {
@@ -57,7 +90,7 @@ fn rows_at(revision: u64) -> Vec<(Bytes, Record)> {
 }
 
 /// Appends a backup with one chunk for each entry, and one lease whose ID is `end`.
-async fn append(writer: &mut Writer, kind: Kind, end: u64) -> CliResult {
+async fn append(writer: &mut Writer, kind: Kind, end: u64) -> Result {
     let start = writer.latest.position.revision + 1;
     let metadata = Metadata {
         config: writer.write_documents(kind, &["true".to_owned()]).await?,
@@ -83,7 +116,7 @@ async fn append(writer: &mut Writer, kind: Kind, end: u64) -> CliResult {
     writer.commit(manifest).await.map(drop)
 }
 
-async fn fill(store: impl ObjectStore) -> CliResult<Storage> {
+async fn fill(store: impl ObjectStore) -> Result<Storage> {
     let storage = Storage::remote(store);
     for (kind, end) in [
         (Kind::Full, 10),
@@ -98,32 +131,38 @@ async fn fill(store: impl ObjectStore) -> CliResult<Storage> {
     Ok(storage)
 }
 
-async fn open(storage: &Storage) -> CliResult<Writer> {
+async fn open(storage: &Storage) -> Result<Writer> {
     Writer::open(storage.clone(), "cluster", false).await
 }
 
-async fn resolve(storage: &Storage, target: Target) -> CliResult<RestorePoint> {
+async fn resolve(storage: &Storage, target: Target) -> Result<RestorePoint> {
     let catalog = Catalog::load(storage.clone()).await?;
     catalog.resolve_verified(target).await
 }
 
-async fn revision(storage: &Storage, target: Target) -> Result<u64, ExitKind> {
+async fn revision(storage: &Storage, target: Target) -> Result<u64, Failure> {
     let point = resolve(storage, target).await;
-    point
-        .map(|point| point.revision)
-        .map_err(|error| error.kind())
+    point.map(|point| point.revision).map_err(classify)
 }
 
-async fn verify(storage: &Storage) -> CliResult<Report> {
-    Report::collect(&Catalog::load(storage.clone()).await?, true).await
+async fn verify(storage: &Storage) -> Result<Report> {
+    Report::collect(&Catalog::load(storage.clone()).await?, true, &Silent).await
 }
 
-fn failure<T>(result: CliResult<T>) -> Option<ExitKind> {
-    result.err().map(|error| error.kind())
+fn failure<T>(result: Result<T>) -> Option<Failure> {
+    result.err().map(classify)
+}
+
+/// A server can write a backup only if the writer's futures are `Send`.
+#[tokio::test]
+async fn writer_runs_in_a_spawned_task() -> Result {
+    let storage = tokio::spawn(fill(InMemory::new())).await.unwrap()?;
+    assert_eq!(revision(&storage, Target::Latest).await, Ok(30));
+    Ok(())
 }
 
 #[tokio::test]
-async fn state_equals_the_rows_at_its_revision() -> CliResult {
+async fn state_equals_the_rows_at_its_revision() -> Result {
     let storage = fill(InMemory::new()).await?;
     let part = Span::new(vec![0xff, 2], vec![0xff, 5]).unwrap();
     for revision in [10, 12, 14, 19, 25, 30] {
@@ -137,7 +176,7 @@ async fn state_equals_the_rows_at_its_revision() -> CliResult {
         for span in [Span::everything(), part.clone()] {
             let mut expected = rows_at(revision);
             expected.retain(|(key, _)| span.contains(key));
-            let state = point.state(span).await?;
+            let state = State::read(&point, span).await?;
             let rows = state.rows().map_ok(|row| (row.key, row.record));
             assert_eq!(rows.try_collect::<Vec<_>>().await?, expected, "{revision}");
         }
@@ -146,7 +185,7 @@ async fn state_equals_the_rows_at_its_revision() -> CliResult {
 }
 
 #[tokio::test]
-async fn only_listed_revisions_and_their_times_resolve() -> CliResult {
+async fn only_listed_revisions_and_their_times_resolve() -> Result {
     let storage = fill(InMemory::new()).await?;
     let intervals = verify(&storage).await?.intervals;
     let listed: Vec<_> = intervals
@@ -172,7 +211,7 @@ async fn only_listed_revisions_and_their_times_resolve() -> CliResult {
 }
 
 #[tokio::test]
-async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() -> CliResult {
+async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() -> Result {
     let store = Arc::new(InMemory::new());
     let storage = fill(store.clone()).await?;
     for file in store.list(None).try_collect::<Vec<_>>().await? {
@@ -218,7 +257,7 @@ async fn damage_to_any_file_is_reported_and_fails_the_restores_that_need_it() ->
 }
 
 #[tokio::test]
-async fn damaged_full_backup_is_not_replaced_by_an_earlier_revision() -> CliResult {
+async fn damaged_full_backup_is_not_replaced_by_an_earlier_revision() -> Result {
     let storage = fill(InMemory::new()).await?;
     append(&mut open(&storage).await?, Kind::Full, 40).await?;
     let file = resolve(&storage, Target::Latest).await?.last.chunks[0].file;
@@ -228,7 +267,7 @@ async fn damaged_full_backup_is_not_replaced_by_an_earlier_revision() -> CliResu
 }
 
 #[tokio::test]
-async fn newest_config_is_found_beyond_damage() -> CliResult {
+async fn newest_config_is_found_beyond_damage() -> Result {
     let storage = fill(InMemory::new()).await?;
     let point = resolve(&storage, Target::Revision(10)).await?;
     let config = resolve(&storage, Target::Latest)
@@ -245,7 +284,7 @@ async fn newest_config_is_found_beyond_damage() -> CliResult {
 }
 
 #[tokio::test]
-async fn full_backup_does_not_resume_a_differential_one() -> CliResult {
+async fn full_backup_does_not_resume_a_differential_one() -> Result {
     let storage = fill(InMemory::new()).await?;
     let writer = open(&storage).await?;
     let metadata = writer.last.clone().unwrap().metadata;
@@ -257,7 +296,7 @@ async fn full_backup_does_not_resume_a_differential_one() -> CliResult {
 }
 
 #[tokio::test]
-async fn loss_of_the_manifest_that_prune_kept_is_damage() -> CliResult {
+async fn loss_of_the_manifest_that_prune_kept_is_damage() -> Result {
     for storage in [
         fill(InMemory::new()).await?,
         Storage::remote(InMemory::new()),
@@ -276,7 +315,7 @@ async fn loss_of_the_manifest_that_prune_kept_is_damage() -> CliResult {
 }
 
 #[test]
-fn data_in_an_existing_directory_is_private() -> CliResult {
+fn data_in_an_existing_directory_is_private() -> Result {
     let directory = tempfile::tempdir()?;
     Storage::open(directory.path().to_str().unwrap(), true)?;
     for name in [format::DATA, format::MANIFESTS] {
@@ -289,7 +328,7 @@ fn data_in_an_existing_directory_is_private() -> CliResult {
 }
 
 #[tokio::test]
-async fn gap_blocks_increments_until_the_next_full_backup() -> CliResult {
+async fn gap_blocks_increments_until_the_next_full_backup() -> Result {
     let storage = fill(InMemory::new()).await?;
     let mut manifest: Manifest = storage.read(&manifest_name(6)).await?.unwrap();
     manifest.start = at(26);
@@ -307,7 +346,7 @@ async fn gap_blocks_increments_until_the_next_full_backup() -> CliResult {
 }
 
 #[tokio::test]
-async fn one_writer_of_one_cluster_commits_each_manifest() -> CliResult {
+async fn one_writer_of_one_cluster_commits_each_manifest() -> Result {
     let storage = fill(InMemory::new()).await?;
     let foreign = Writer::open(storage.clone(), "other", true).await;
     assert_eq!(failure(foreign), Some(PreconditionFailed));
@@ -326,7 +365,7 @@ async fn one_writer_of_one_cluster_commits_each_manifest() -> CliResult {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_is_held_only_while_its_writer_runs() -> CliResult {
+async fn lock_is_held_only_while_its_writer_runs() -> Result {
     let directory = tempfile::tempdir()?;
     let local = Storage::open(directory.path().to_str().unwrap(), false)?;
     for storage in [local, Storage::remote(InMemory::new())] {
@@ -342,7 +381,7 @@ async fn lock_is_held_only_while_its_writer_runs() -> CliResult {
 }
 
 #[tokio::test]
-async fn prune_keeps_what_later_restores_need() -> CliResult {
+async fn prune_keeps_what_later_restores_need() -> Result {
     let storage = fill(InMemory::new()).await?;
     let catalog = Catalog::load(storage.clone()).await?;
     let (bases, _) = catalog.bases().await?;
@@ -380,7 +419,7 @@ async fn prune_keeps_what_later_restores_need() -> CliResult {
 }
 
 #[tokio::test]
-async fn timeline_has_each_revision_shortly_after_its_time() -> CliResult {
+async fn timeline_has_each_revision_shortly_after_its_time() -> Result {
     let end = Position {
         time_ms: 1 << 40,
         ..at(9)
@@ -395,7 +434,7 @@ async fn timeline_has_each_revision_shortly_after_its_time() -> CliResult {
 
 #[tokio::test(start_paused = true)]
 async fn rate_limit_paces_a_transfer() {
-    let (started, mut progress) = (Instant::now(), Progress::new("test", 1_000));
+    let (started, mut progress) = (Instant::now(), Progress::new(&Silent, "test", 1_000));
     for _ in 0..550 {
         progress.advance(1, 10).await;
     }
@@ -428,7 +467,7 @@ fn unsupported_urls_are_rejected() {
     ] {
         assert_eq!(
             failure(Storage::open(url, false)),
-            Some(ExitKind::Usage),
+            Some(InvalidInput),
             "{url}"
         );
     }

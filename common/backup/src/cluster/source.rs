@@ -6,17 +6,16 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use holdfast_client::{Client, Error, Lease};
-use reqwest::Method;
-use serde_json::{Value, json};
+use holdfast_client::Lease;
+use holdfast_client::admin::backup::BackupStatus;
+use holdfast_common::text::rfc3339::format_ms;
+use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::format::{DataFile, Kind, Metadata, Position};
-use super::writer::Writer;
-use super::{ClusterArgs, format_time, precondition_failed};
-use crate::api::ApiClient;
-use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output;
+use super::connection::Cluster;
+use crate::error::{Error, Result};
+use crate::format::{DataFile, Kind, Metadata, Position, SavedLease};
+use crate::writer::Writer;
 
 /// Resolution of a manifest's timeline, in milliseconds. It adds to the inaccuracy of the cluster's
 /// time index.
@@ -29,47 +28,33 @@ const LEASES_PER_FILE: u64 = 4_096;
 /// Timeout of a request that the backup can proceed without.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct Source {
-    pub(super) client: Client,
+pub(super) struct Source<'a> {
+    cluster: &'a Cluster,
     /// The cluster ID.
-    pub(super) cluster: String,
-    placement: ApiClient,
-    timeout: Duration,
+    pub(super) id: String,
     hold_ttl: Duration,
     /// The ID and the revision of the hold.
     held: Cell<Option<(u64, u64)>>,
 }
 
-impl Source {
+impl<'a> Source<'a> {
     /// Connects to a router and to the placement driver of the same cluster.
-    pub(super) async fn connect(args: &ClusterArgs, hold_ttl: Duration) -> CliResult<Self> {
-        let (client, placement, timeout) = (args.conn.client()?, args.api()?, args.conn.timeout);
-        let cluster = client.status().await?.cluster;
-        let summary = get(&placement, "/v1/cluster", timeout).await;
-        let summary = summary
-            .map_err(|error| CliError::new(error.kind(), format!("--placement: {error}")))?;
-        if summary["id"] != cluster {
-            return Err(CliError::usage(
-                "--router and --placement belong to different clusters",
-            ));
-        }
+    pub(super) async fn connect(cluster: &'a Cluster, hold_ttl: Duration) -> Result<Self> {
         Ok(Self {
-            client,
             cluster,
-            placement,
-            timeout,
+            id: cluster.id().await?,
             hold_ttl,
             held: Cell::new(None),
         })
     }
 
     /// Returns the current position. Fails if another cluster has taken over the address.
-    pub(super) async fn position(&self) -> CliResult<Position> {
-        let status = self.client.status().await?;
-        if status.cluster != self.cluster {
-            return Err(precondition_failed(format!(
+    pub(super) async fn position(&self) -> Result<Position> {
+        let status = self.cluster.client.status().await?;
+        if status.cluster != self.id {
+            return Err(Error::PreconditionFailed(format!(
                 "the router now belongs to cluster {}, not to cluster {}",
-                status.cluster, self.cluster
+                status.cluster, self.id
             )));
         }
         Ok(Position {
@@ -79,17 +64,13 @@ impl Source {
     }
 
     /// Returns the positions in the cluster's time index after `start`, followed by `end`.
-    pub(super) async fn timeline(
-        &self,
-        start: Position,
-        end: Position,
-    ) -> CliResult<Vec<Position>> {
-        let revision_at = async |time_ms| match self.client.revision_at(&format_time(time_ms)).await
-        {
-            // Too low a revision is safe: a restore to this time still includes no later write.
-            Err(error) if error.is_compacted() || error.is_future_revision() => Ok(0),
-            result => result.map_err(CliError::from),
-        };
+    pub(super) async fn timeline(&self, start: Position, end: Position) -> Result<Vec<Position>> {
+        let revision_at =
+            async |time_ms| match self.cluster.client.revision_at(&format_ms(time_ms)).await {
+                // Too low a revision is safe: a restore to this time still includes no later write.
+                Err(error) if error.is_compacted() || error.is_future_revision() => Ok(0),
+                result => result.map_err(Error::from),
+            };
         bisect(start, end, revision_at).await
     }
 
@@ -100,16 +81,19 @@ impl Source {
         writer: &Writer,
         kind: Kind,
         allow_stale: bool,
-    ) -> CliResult<Metadata> {
+    ) -> Result<Metadata> {
         let leases = self.leases(writer, kind).await?;
         let previous = writer.predecessor(kind).filter(|_| allow_stale);
-        let timeout = previous.map_or(self.timeout, |_| OPTIONAL_TIMEOUT);
+        let timeout = previous.map_or(self.cluster.timeout, |_| OPTIONAL_TIMEOUT);
+
+        // Save the document as it is, including any fields that this version does not know.
+        let admin = self.cluster.admin.with_timeout(timeout);
         let config = match (
-            get(&self.placement, "/v1/backup/config", timeout).await,
+            admin.get::<serde_json::Value>("/v1/backup/config").await,
             previous,
         ) {
-            (Err(error), Some(previous)) if is_transient(&error) => {
-                output::note(format!(
+            (Err(error), Some(previous)) if error.is_transient() => {
+                self.cluster.note(format!(
                     "warning: keeping the previous settings and tokens: {error}"
                 ));
                 previous.metadata.config
@@ -119,11 +103,16 @@ impl Source {
         Ok(Metadata { config, leases })
     }
 
-    async fn leases(&self, writer: &Writer, kind: Kind) -> CliResult<Vec<DataFile>> {
+    async fn leases(&self, writer: &Writer, kind: Kind) -> Result<Vec<DataFile>> {
         let (mut files, mut leases) = (Vec::new(), Vec::new());
-        let mut listed = pin!(self.client.leases());
+        let mut listed = pin!(self.cluster.client.leases());
         while let Some(Lease { id, ttl, owner, .. }) = listed.try_next().await? {
-            leases.push(json!({"id": id.to_string(), "ttl": ttl, "owner": owner}).to_string());
+            let lease = SavedLease {
+                id: id.to_string(),
+                owner,
+                ttl,
+            };
+            leases.push(json!(lease).to_string());
             if xxh3_64(&id.to_le_bytes()).is_multiple_of(LEASES_PER_FILE) {
                 files.push(
                     writer
@@ -139,8 +128,9 @@ impl Source {
     }
 
     /// Creates the hold, or moves it to `revision`.
-    pub(super) async fn hold(&self, id: u64, revision: u64) -> Result<(), Error> {
-        self.client
+    pub(super) async fn hold(&self, id: u64, revision: u64) -> Result<(), holdfast_client::Error> {
+        self.cluster
+            .client
             .hold_history(id, revision, self.hold_ttl.as_secs())
             .await?;
         self.held.set(Some((id, revision)));
@@ -154,6 +144,7 @@ impl Source {
             if let Some((id, revision)) = self.held.get() {
                 // If the hold lapses, the read that needed it fails.
                 let _ = self
+                    .cluster
                     .client
                     .hold_history(id, revision, self.hold_ttl.as_secs())
                     .await;
@@ -163,9 +154,9 @@ impl Source {
 
     pub(super) async fn release_hold(&self) {
         if let Some((id, _)) = self.held.take()
-            && let Err(error) = self.client.release_history(id).await
+            && let Err(error) = self.cluster.client.release_history(id).await
         {
-            output::note(format!(
+            self.cluster.note(format!(
                 "warning: cannot release the history hold; it will expire: {error}"
             ));
         }
@@ -173,47 +164,26 @@ impl Source {
 
     /// Reports the backup's position to the placement driver, which derives the backup age from it.
     pub(super) async fn report(&self, end: Position, is_continuous: bool) {
-        let body = json!({
-            "revision": end.revision.to_string(),
-            "time_ms": end.time_ms,
-            "continuous": is_continuous,
-        });
-        let request = self
-            .placement
-            .request(Method::PUT, "/v1/backup")
-            .json(&body);
-        if let Err(error) = self.placement.send(request.timeout(OPTIONAL_TIMEOUT)).await {
-            output::note(format!(
+        let report = BackupStatus {
+            revision: end.revision.to_string(),
+            time_ms: end.time_ms,
+            continuous: is_continuous,
+        };
+        let admin = self.cluster.admin.with_timeout(OPTIONAL_TIMEOUT);
+        if let Err(error) = admin.report_backup(&report).await {
+            self.cluster.note(format!(
                 "warning: cannot update the cluster's backup age: {error}"
             ));
         }
     }
 }
 
-pub(super) fn is_transient(error: &CliError) -> bool {
-    matches!(
-        error.kind(),
-        ExitKind::Unavailable | ExitKind::OutcomeUnknown
-    )
-}
-
-/// Unlike [`ApiClient::get`], treats a broken response as a transient error.
-async fn get(api: &ApiClient, path: &str, timeout: Duration) -> CliResult<Value> {
-    let response = api
-        .send(api.request(Method::GET, path).timeout(timeout))
-        .await?;
-    response
-        .json()
-        .await
-        .map_err(|error| CliError::new(ExitKind::Unavailable, error))
-}
-
 /// Finds the times between `start` and `end` at which `revision_at` increases, and appends `end`.
-pub(super) async fn bisect(
+pub(crate) async fn bisect(
     mut start: Position,
     end: Position,
-    revision_at: impl AsyncFn(u64) -> CliResult<u64>,
-) -> CliResult<Vec<Position>> {
+    revision_at: impl AsyncFn(u64) -> Result<u64>,
+) -> Result<Vec<Position>> {
     let (mut timeline, mut pending) = (Vec::new(), vec![end]);
     while let Some(next) = pending.pop() {
         let has_advanced = next.revision > start.revision;

@@ -10,8 +10,7 @@ use holdfast_common::env::clock;
 use tokio::time::sleep;
 
 use super::Storage;
-use crate::backup::precondition_failed;
-use crate::exit::{CliError, CliResult};
+use crate::error::{Error, Result};
 
 /// A file with the writer's random ID and a number that changes with each heartbeat.
 const LOCK: &str = "LOCK";
@@ -20,7 +19,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Storage {
     /// Runs `work` as the only writer.
-    pub(crate) async fn with_lock(&self, work: impl Future<Output = CliResult>) -> CliResult {
+    pub async fn with_lock(&self, work: impl Future<Output = Result>) -> Result {
         if let Some(directory) = &self.directory {
             let directory = File::open(directory)?;
             match directory.try_lock() {
@@ -30,6 +29,7 @@ impl Storage {
                 Err(TryLockError::Error(_)) => {}
             }
         }
+
         let owner = clock::random_id();
         self.acquire(owner).await?;
         let result = tokio::select! {
@@ -42,7 +42,7 @@ impl Storage {
     }
 
     /// Takes a lock that is free or has no heartbeats. This needs no synchronized clocks.
-    async fn acquire(&self, owner: u64) -> CliResult {
+    async fn acquire(&self, owner: u64) -> Result {
         let Some(before) = self.get(LOCK).await? else {
             return self.write_new(LOCK, &(owner, 0u64)).await;
         };
@@ -67,6 +67,8 @@ impl Storage {
     }
 }
 
-pub(super) fn other_writer() -> CliError {
-    precondition_failed("another backup is writing to this location: stop it, or use another URL")
+pub(super) fn other_writer() -> Error {
+    Error::PreconditionFailed(
+        "another backup is writing to this location: stop it, or use another URL".into(),
+    )
 }

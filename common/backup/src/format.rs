@@ -15,31 +15,33 @@ use std::fmt;
 
 use bytes::Bytes;
 use holdfast_client::Record;
+use holdfast_common::text::rfc3339::format_ms;
 use holdfast_common::types::key::Span;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::format_time;
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::error::{Error, Result};
 
-pub(super) const LATEST: &str = "LATEST";
-pub(super) const OLDEST: &str = "OLDEST";
-pub(super) const CHECKPOINT: &str = "CHECKPOINT";
-pub(super) const MANIFESTS: &str = "manifests";
-pub(super) const DATA: &str = "data";
+pub(crate) const LATEST: &str = "LATEST";
+pub(crate) const OLDEST: &str = "OLDEST";
+/// Name of the file that holds the manifest of an unfinished scan.
+pub const CHECKPOINT: &str = "CHECKPOINT";
+pub(crate) const MANIFESTS: &str = "manifests";
+pub(crate) const DATA: &str = "data";
 
 const HEADER: &[u8] = b"HFBACKUP\x01";
 
 /// Maximum size of a file, before and after compression.
-pub(super) const MAX_FILE_BYTES: usize = 1 << 30;
+pub(crate) const MAX_FILE_BYTES: usize = 1 << 30;
 
 /// A revision, and a time by which the cluster had reached it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Position {
-    pub(super) revision: u64,
+pub struct Position {
+    /// The revision.
+    pub revision: u64,
     /// Milliseconds since the Unix epoch.
-    pub(super) time_ms: u64,
+    pub time_ms: u64,
 }
 
 impl fmt::Display for Position {
@@ -48,28 +50,29 @@ impl fmt::Display for Position {
             f,
             "revision {} ({})",
             self.revision,
-            format_time(self.time_ms)
+            format_ms(self.time_ms)
         )
     }
 }
 
 /// The identity of a location and the end of its contents.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Latest {
+pub struct Latest {
     /// Random ID of the location. It is also the ID of the writer's history hold.
-    pub(super) id: u64,
-    pub(super) cluster: String,
+    pub id: u64,
+    /// ID of the cluster that is backed up.
+    pub cluster: String,
     /// Time of the location's first use, in milliseconds since the Unix epoch.
-    pub(super) created_ms: u64,
+    pub created_ms: u64,
     /// The newest manifest, or 0. A writer that was killed may have added one more.
-    pub(super) sequence: u64,
+    pub sequence: u64,
     /// That manifest's revision, and the last time at which it was known to be current.
-    pub(super) position: Position,
+    pub position: Position,
 }
 
 /// The contents of a manifest's chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Kind {
+pub enum Kind {
     /// All rows, in key order.
     Full,
     /// Every change since the previous manifest, in revision order.
@@ -79,7 +82,8 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    pub(super) fn name(self) -> &'static str {
+    /// Returns the name in lowercase.
+    pub fn name(self) -> &'static str {
         match self {
             Self::Full => "full",
             Self::Incremental => "incremental",
@@ -90,43 +94,52 @@ impl Kind {
 
 /// One completed backup.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Manifest {
+pub struct Manifest {
     /// Copied from [`Latest`], like the next two fields, so that a restore can do without it.
-    pub(super) id: u64,
-    pub(super) cluster: String,
-    pub(super) created_ms: u64,
-    pub(super) sequence: u64,
-    pub(super) kind: Kind,
+    pub id: u64,
+    /// See [`Latest::cluster`].
+    pub cluster: String,
+    /// See [`Latest::created_ms`].
+    pub created_ms: u64,
+    /// Number of the manifest in its location, starting at 1.
+    pub sequence: u64,
+    /// The contents of the chunks.
+    pub kind: Kind,
     /// The full backup that this one builds on. A full backup refers to itself.
-    pub(super) base: Base,
+    pub base: Base,
     /// The `end` of the previous manifest.
-    pub(super) start: Position,
-    pub(super) end: Position,
+    pub start: Position,
+    /// The position whose state this backup completes.
+    pub end: Position,
     /// Ascending positions between `start` and `end` of an incremental backup.
-    pub(super) timeline: Vec<Position>,
-    pub(super) chunks: Vec<Chunk>,
-    pub(super) metadata: Metadata,
+    pub timeline: Vec<Position>,
+    /// The entries, in the order that `kind` defines.
+    pub chunks: Vec<Chunk>,
+    /// The configuration and the leases.
+    pub metadata: Metadata,
 }
 
 impl Manifest {
-    pub(super) fn rows(&self) -> u64 {
+    /// Returns the number of entries.
+    pub fn rows(&self) -> u64 {
         self.chunks.iter().map(|chunk| u64::from(chunk.rows)).sum()
     }
 
     /// Returns the data files that were written for this manifest.
-    pub(super) fn own_files(&self) -> impl Iterator<Item = DataFile> {
+    pub fn own_files(&self) -> impl Iterator<Item = DataFile> {
         let files = self.chunks.iter().map(|chunk| chunk.file);
         files
             .chain(self.metadata.files())
             .filter(|file| file.sequence == self.sequence)
     }
 
-    pub(super) fn stored_bytes(&self) -> u64 {
+    /// Returns the total size of [`Self::own_files`].
+    pub fn stored_bytes(&self) -> u64 {
         self.own_files().map(|file| u64::from(file.bytes)).sum()
     }
 
     /// Fails if changes are missing between `previous` and this manifest.
-    pub(super) fn check_follows(&self, previous: &Self) -> CliResult {
+    pub(crate) fn check_follows(&self, previous: &Self) -> Result {
         if self.kind == Kind::Full || (self.start, self.base) == (previous.end, previous.base) {
             return Ok(());
         }
@@ -140,37 +153,53 @@ impl Manifest {
 
 /// A reference to a full backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Base {
-    pub(super) sequence: u64,
-    pub(super) position: Position,
+pub struct Base {
+    /// Number of its manifest.
+    pub sequence: u64,
+    /// The position at which it was taken.
+    pub position: Position,
 }
 
 /// Cluster state that has no MVCC history, read shortly after the manifest's end revision.
 /// Manifests with the same base share unchanged files.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Metadata {
+pub struct Metadata {
     /// Settings, tokens and placement rules.
-    pub(super) config: DataFile,
-    pub(super) leases: Vec<DataFile>,
+    pub config: DataFile,
+    /// Files of [`SavedLease`] documents.
+    pub leases: Vec<DataFile>,
 }
 
 impl Metadata {
-    pub(super) fn files(&self) -> impl Iterator<Item = DataFile> {
+    pub(crate) fn files(&self) -> impl Iterator<Item = DataFile> {
         self.leases.iter().copied().chain([self.config])
     }
+}
+
+/// A lease, stored as a JSON document.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SavedLease {
+    /// The lease ID, in decimal.
+    pub id: String,
+    /// ID of the credential that may use the lease, in addition to admins.
+    pub owner: Option<u64>,
+    /// Time to live in seconds.
+    pub ttl: u64,
 }
 
 /// A reference to a data file. Its name depends on its contents, so no writer can replace a file
 /// with a different one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DataFile {
+pub struct DataFile {
     sequence: u64,
     checksum: u64,
-    pub(super) bytes: u32,
+    /// Size of the encoded file.
+    pub bytes: u32,
 }
 
 impl DataFile {
-    pub(super) fn new(sequence: u64, contents: &[u8]) -> Self {
+    /// Refers to the encoded `contents`, written for manifest number `sequence`.
+    pub fn new(sequence: u64, contents: &[u8]) -> Self {
         Self {
             sequence,
             checksum: xxh3_64(contents),
@@ -178,35 +207,43 @@ impl DataFile {
         }
     }
 
-    pub(super) fn name(self) -> String {
+    /// Returns the path within the location.
+    pub fn name(self) -> String {
         format!("{DATA}/{:010}-{:016x}", self.sequence, self.checksum)
     }
 
-    pub(super) fn matches(self, contents: &[u8]) -> bool {
+    pub(crate) fn matches(self, contents: &[u8]) -> bool {
         self.bytes as usize == contents.len() && self.checksum == xxh3_64(contents)
     }
 }
 
 /// A data file of entries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Chunk {
-    pub(super) file: DataFile,
-    pub(super) rows: u32,
-    pub(super) min_key: Bytes,
-    pub(super) max_key: Bytes,
+pub struct Chunk {
+    /// The file.
+    pub file: DataFile,
+    /// Number of entries.
+    pub rows: u32,
+    /// The smallest key.
+    pub min_key: Bytes,
+    /// The largest key (inclusive).
+    pub max_key: Bytes,
 }
 
 impl Chunk {
-    pub(super) fn overlaps(&self, span: &Span) -> bool {
+    /// Returns true if the chunk may have keys in `span`.
+    pub fn overlaps(&self, span: &Span) -> bool {
         self.max_key >= *span.start() && (span.end().is_empty() || self.min_key < *span.end())
     }
 }
 
 /// A put or a delete.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Entry {
-    pub(super) key: Bytes,
-    pub(super) revision: u64,
+pub struct Entry {
+    /// The key.
+    pub key: Bytes,
+    /// Revision of the write. A differential backup records deletes at its end revision.
+    pub revision: u64,
     put: Option<Put>,
 }
 
@@ -220,7 +257,8 @@ struct Put {
 }
 
 impl Entry {
-    pub(super) fn put(key: Bytes, record: Record) -> Self {
+    /// Creates a put at the revision of `record`.
+    pub fn put(key: Bytes, record: Record) -> Self {
         let Record {
             value,
             revision,
@@ -239,7 +277,8 @@ impl Entry {
         Self { key, revision, put }
     }
 
-    pub(super) fn delete(key: Bytes, revision: u64) -> Self {
+    /// Creates a delete.
+    pub fn delete(key: Bytes, revision: u64) -> Self {
         Self {
             key,
             revision,
@@ -248,12 +287,12 @@ impl Entry {
     }
 
     /// Returns the size of the key and the value in bytes.
-    pub(super) fn size(&self) -> usize {
+    pub fn size(&self) -> usize {
         self.key.len() + self.put.as_ref().map_or(0, |put| put.value.len())
     }
 
     /// Returns the key and its record after this entry.
-    pub(super) fn into_row(self) -> (Bytes, Option<Record>) {
+    pub fn into_row(self) -> (Bytes, Option<Record>) {
         let record = self.put.map(|put| Record {
             value: put.value,
             revision: self.revision,
@@ -266,13 +305,14 @@ impl Entry {
     }
 }
 
-pub(super) fn manifest_name(sequence: u64) -> String {
+/// Returns the path of a manifest within the location.
+pub fn manifest_name(sequence: u64) -> String {
     format!("{MANIFESTS}/{sequence:010}")
 }
 
 /// Returns the sequence number in the name of a manifest or a data file, or `None` for any other
 /// name.
-pub(super) fn sequence_of(name: &str) -> Option<u64> {
+pub(crate) fn sequence_of(name: &str) -> Option<u64> {
     let digits = match name.split_once('/')? {
         (MANIFESTS, digits) => digits,
         (DATA, file) => {
@@ -286,12 +326,12 @@ pub(super) fn sequence_of(name: &str) -> Option<u64> {
 }
 
 /// Returns the error for a missing or damaged file.
-pub(super) fn damaged(name: &str, reason: impl fmt::Display) -> CliError {
-    CliError::new(ExitKind::Corrupt, format!("backup file {name}: {reason}"))
+pub(crate) fn damaged(name: &str, reason: impl fmt::Display) -> Error {
+    Error::Corrupt(format!("backup file {name}: {reason}"))
 }
 
 /// Encodes a file. Fails if [`decode`] would reject its size.
-pub(super) fn encode(value: &impl Serialize) -> anyhow::Result<Bytes> {
+pub fn encode(value: &impl Serialize) -> anyhow::Result<Bytes> {
     let body = postcard::to_stdvec(value)?;
     let mut file = [HEADER, &lz4_flex::compress_prepend_size(&body)].concat();
     file.extend_from_slice(&xxh3_64(&file).to_le_bytes());
@@ -303,7 +343,7 @@ pub(super) fn encode(value: &impl Serialize) -> anyhow::Result<Bytes> {
 }
 
 /// Checks and decodes the file called `name`.
-pub(super) fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> CliResult<T> {
+pub fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> Result<T> {
     let (contents, _) = file
         .split_last_chunk()
         .filter(|(contents, checksum)| xxh3_64(contents) == u64::from_le_bytes(**checksum))
@@ -311,6 +351,7 @@ pub(super) fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> CliResult<
     let compressed = contents
         .strip_prefix(HEADER)
         .ok_or_else(|| damaged(name, "unsupported format: use the version that wrote it"))?;
+
     // LZ4 compresses at most 255 to 1.
     let limit = compressed.len().saturating_mul(255).min(MAX_FILE_BYTES);
     lz4_flex::block::uncompressed_size(compressed)

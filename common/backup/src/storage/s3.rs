@@ -17,6 +17,7 @@ use rustls::{ClientConfig, RootCertStore};
 /// Connects to a bucket with the settings in the `AWS_*` environment variables.
 pub(super) fn open(bucket: &str) -> anyhow::Result<AmazonS3> {
     check_environment()?;
+
     // Only this client trusts the system's CAs. Connections to the cluster must not.
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -30,6 +31,7 @@ pub(super) fn open(bucket: &str) -> anyhow::Result<AmazonS3> {
         .connect_timeout(Duration::from_secs(5))
         .timeout(Duration::from_secs(120))
         .build()?;
+
     let retry = RetryConfig {
         retry_timeout: Duration::from_secs(30),
         ..RetryConfig::default()
@@ -46,7 +48,7 @@ fn check_environment() -> anyhow::Result<()> {
         let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
         match &*name {
             "AWS_ENDPOINT" | "AWS_ENDPOINT_URL" | "AWS_ENDPOINT_URL_S3" => anyhow::ensure!(
-                value.parse::<axum::http::Uri>().is_ok()
+                value.parse::<http::Uri>().is_ok()
                     && Url::parse(&value).is_ok_and(|url| matches!(url.scheme(), "http" | "https")),
                 "{name} must be an http or https URL"
             ),
@@ -85,7 +87,7 @@ impl HttpService for Transport {
             .try_into()
             .map_err(failed)?;
         let response = self.0.execute(request).await.map_err(failed)?;
-        let response = axum::http::Response::from(response);
+        let response = http::Response::from(response);
         Ok(response.map(|body| HttpResponseBody::new(body.map_err(failed))))
     }
 }

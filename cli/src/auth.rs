@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
+use holdfast_client::admin::AdminClient;
 use holdfast_client::{ClientOptions, TlsOptions, Token};
 use holdfast_common::security::tls;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use rustls::ClientConfig;
 use rustls::crypto::ring;
 
@@ -124,17 +124,19 @@ impl AuthArgs {
         Ok(token.filter(|token| !token.is_empty()))
     }
 
-    /// Returns the headers to send with every request.
-    pub(crate) fn headers(&self) -> CliResult<HeaderMap> {
-        let mut headers = HeaderMap::new();
-        if let Some(token) = self.token()? {
-            let value = HeaderValue::from_str(&format!("Bearer {token}"));
-            let mut value =
-                value.map_err(|_| CliError::usage("token contains invalid characters"))?;
-            value.set_sensitive(true);
-            headers.insert(AUTHORIZATION, value);
+    /// Builds a client for the admin API, or for the probe endpoints of any process.
+    pub(crate) fn admin_client(&self, url: &str) -> CliResult<AdminClient> {
+        if url.starts_with("https:") && self.ca.is_none() {
+            let message = "https requires --ca, the CA that signed the server certificate";
+            return Err(CliError::usage(message));
         }
-        Ok(headers)
+        let options = ClientOptions {
+            // Some endpoints wait up to a minute for other nodes before they respond.
+            timeout: Duration::from_secs(120),
+            connect_timeout: Duration::from_secs(5),
+            ..self.client_options()?
+        };
+        Ok(AdminClient::new(&with_default_scheme(url), &options)?)
     }
 
     /// Builds the options for a router client.

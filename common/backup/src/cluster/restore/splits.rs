@@ -1,16 +1,17 @@
 //! Splits and scatters ranges before a restore loads them.
 
 use holdfast_client::ScanItem;
-use holdfast_store::storage::record::MAX_HEADER_BYTES;
 
 use super::row_bytes;
-use crate::admin::presplit;
-use crate::api::ApiClient;
-use crate::exit::CliResult;
-use crate::output;
+use crate::cluster::connection::Cluster;
+use crate::error::Result;
 
 /// Maximum number of pre-splits. The scheduler splits the rest during the load.
 const MAX_SPLITS: usize = 10_000;
+
+/// Estimated size of the metadata that a store keeps with each row. It affects only the choice of
+/// split keys.
+const ROW_OVERHEAD_BYTES: usize = 42;
 
 /// Split keys that give each range half of `split_bytes`, as a split by size would.
 #[derive(Default)]
@@ -27,14 +28,15 @@ impl SplitPlan {
             self.keys.push(row.key.to_vec());
             self.range_bytes = 0;
         }
-        self.range_bytes += (row_bytes(row) + MAX_HEADER_BYTES) as u64;
+        self.range_bytes += (row_bytes(row) + ROW_OVERHEAD_BYTES) as u64;
     }
 
-    /// Splits and scatters. Prints a warning if an operator fails, because the load works anyway.
-    pub(super) async fn execute(&self, api: &ApiClient) -> CliResult {
-        let failed = presplit::split_at(api, &self.keys, true, false).await?;
-        if let Some(reason) = failed.first() {
-            output::note(format!("warning: the pre-split is incomplete: {reason}"));
+    /// Splits and scatters. Reports a warning if an operator fails, because the load works anyway.
+    pub(super) async fn execute(&self, cluster: &Cluster) -> Result {
+        let progress = cluster.observer.start_presplit(2 * self.keys.len() as u64);
+        let failed = cluster.admin.presplit(&self.keys, true, Some(progress));
+        if let Some(reason) = failed.await?.first() {
+            cluster.note(format!("warning: the pre-split is incomplete: {reason}"));
         }
         Ok(())
     }

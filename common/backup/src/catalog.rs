@@ -2,24 +2,40 @@
 //!
 //! Damage affects only the restore points that need the damaged file. It never causes a restore to
 //! an earlier point than the requested one.
+//!
+//! ```text
+//! manifest   kind           ends at   restorable   a restore reads
+//! 1          full           10        10           1
+//! 2          incremental    20        11 to 20     1, 2
+//! 3          differential   25        25           1, 2, 3
+//! 4          full           25        25           4, or 1, 2, 3 if its data is damaged
+//! 5          incremental    30        26 to 30     4, 5
+//! ```
+
+use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
+use holdfast_client::IngestLease;
+use holdfast_common::text::rfc3339::format_ms;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
-use super::format::{
-    Base, Kind, LATEST, Latest, MANIFESTS, Manifest, OLDEST, Position, damaged, manifest_name,
+use crate::error::{Error, Result};
+use crate::format::{
+    Base, DataFile, Kind, LATEST, Latest, MANIFESTS, Manifest, OLDEST, Position, SavedLease,
+    damaged, manifest_name,
 };
-use super::state::RestorePoint;
-use super::storage::{Storage, no_backup};
-use super::{format_time, precondition_failed};
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::storage::Storage;
 
 /// Number of manifests to read ahead.
 const READ_AHEAD: usize = 32;
 
 /// The point to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Target {
+pub enum Target {
+    /// The newest revision in the location.
     Latest,
+    /// Exactly this revision.
     Revision(u64),
     /// Milliseconds since the Unix epoch.
     Time(u64),
@@ -27,7 +43,7 @@ pub(super) enum Target {
 
 impl Target {
     /// Returns true if `position` is at or before the target.
-    pub(super) fn includes(self, position: Position) -> bool {
+    pub fn includes(self, position: Position) -> bool {
         match self {
             Self::Latest => true,
             Self::Revision(revision) => position.revision <= revision,
@@ -40,7 +56,7 @@ impl Target {
     }
 
     /// Returns the position of a target between `start` and the end of the `next` manifest.
-    fn locate(self, start: Position, next: &Manifest) -> CliResult<Position> {
+    fn locate(self, start: Position, next: &Manifest) -> Result<Position> {
         if next.kind != Kind::Incremental && next.end.revision != start.revision {
             let end = next.end;
             return Err(self.unrestorable(format!("has no history between {start} and {end}")));
@@ -53,47 +69,50 @@ impl Target {
         })
     }
 
-    fn unrestorable(self, reason: String) -> CliError {
+    fn unrestorable(self, reason: String) -> Error {
         let target = match self {
             Self::Latest => "the latest revision".to_owned(),
             Self::Revision(revision) => format!("revision {revision}"),
-            Self::Time(time_ms) => format_time(time_ms),
+            Self::Time(time_ms) => format_ms(time_ms),
         };
-        precondition_failed(format!("cannot restore {target}: the backup {reason}"))
+        Error::PreconditionFailed(format!("cannot restore {target}: the backup {reason}"))
     }
 }
 
 /// The manifests that a location had when it was opened.
 #[derive(Clone)]
-pub(super) struct Catalog {
-    pub(super) storage: Storage,
+pub struct Catalog {
+    /// The location.
+    pub storage: Storage,
     /// `None` if the file is missing or damaged.
-    pub(super) latest: Option<Latest>,
+    pub latest: Option<Latest>,
     /// The first manifest that should exist.
-    pub(super) first: u64,
+    pub first: u64,
     /// The last manifest that should exist, or 0.
-    pub(super) last: u64,
+    pub last: u64,
     /// The manifests that do exist, in ascending order.
-    pub(super) present: Vec<u64>,
+    pub present: Vec<u64>,
 }
 
 impl Catalog {
     /// Opens a location that has at least one backup.
-    pub(super) async fn open(url: &str) -> CliResult<Self> {
+    pub async fn open(url: &str) -> Result<Self> {
         let catalog = Self::load(Storage::open(url, false)?).await?;
         if catalog.last == 0 {
-            return Err(no_backup());
+            return Err(Error::NoBackup);
         }
         Ok(catalog)
     }
 
-    pub(super) async fn load(storage: Storage) -> CliResult<Self> {
+    /// Lists the manifests of a location, which may have none.
+    pub async fn load(storage: Storage) -> Result<Self> {
         // Read LATEST before listing the manifests. The list then includes the manifest that LATEST
         // names, even while a backup is running.
         let latest: Option<Latest> = if_intact(storage.read(LATEST).await)?.flatten();
         let mut present = storage
             .list(MANIFESTS, |sequence, _, _| Some(sequence))
             .await?;
+
         let oldest = if_intact(storage.read::<u64>(OLDEST).await)?.flatten();
         let first = oldest.unwrap_or(1).max(1);
         present.retain(|sequence| *sequence >= first);
@@ -110,13 +129,14 @@ impl Catalog {
     }
 
     /// Returns the `LATEST` file, without which the end of the backup is unknown.
-    pub(super) fn require_latest(&self) -> CliResult<&Latest> {
+    pub fn require_latest(&self) -> Result<&Latest> {
         let reason = "missing or corrupt: only an explicit revision or time can be restored, and \
             further backups need a new location";
         self.latest.as_ref().ok_or_else(|| damaged(LATEST, reason))
     }
 
-    pub(super) async fn manifest(&self, sequence: u64) -> CliResult<Manifest> {
+    /// Reads a manifest. Fails if it is missing, damaged or from another location.
+    pub async fn manifest(&self, sequence: u64) -> Result<Manifest> {
         let name = manifest_name(sequence);
         let manifest = self.storage.read::<Manifest>(&name).await?;
         let manifest = manifest.ok_or_else(|| damaged(&name, "missing"))?;
@@ -132,10 +152,11 @@ impl Catalog {
         Ok(manifest)
     }
 
-    pub(super) fn manifests(
+    /// Reads manifests in the given order.
+    pub fn manifests(
         &self,
         sequences: impl Iterator<Item = u64>,
-    ) -> impl Stream<Item = CliResult<Manifest>> {
+    ) -> impl Stream<Item = Result<Manifest>> {
         stream::iter(sequences)
             .map(|sequence| self.manifest(sequence))
             .buffered(READ_AHEAD)
@@ -143,7 +164,7 @@ impl Catalog {
 
     /// Returns the full backups, newest first, and the newest known position. Reads one manifest
     /// for each full backup.
-    pub(super) async fn bases(&self) -> CliResult<(Vec<Base>, Position)> {
+    pub async fn bases(&self) -> Result<(Vec<Base>, Position)> {
         let mut bases: Vec<Base> = Vec::new();
         let mut newest = self
             .latest
@@ -163,16 +184,17 @@ impl Catalog {
     }
 
     /// Returns the restore point for `target`, after checking every file that it needs.
-    pub(super) async fn resolve_verified(&self, target: Target) -> CliResult<RestorePoint> {
+    pub async fn resolve_verified(&self, target: Target) -> Result<RestorePoint> {
         let verified = async |catalog: &Self| {
             let point = catalog.resolve(target).await?;
             point.verify().await?;
-            CliResult::Ok(point)
+            Ok::<_, Error>(point)
         };
         let error = match verified(self).await {
-            Err(error) if error.kind() == ExitKind::Corrupt => error,
+            Err(error @ Error::Corrupt(_)) => error,
             result => return result,
         };
+
         // If the target is the revision of a damaged full backup, try the previous full backup and
         // its increments, which usually end at the same revision.
         let (bases, newest) = self.bases().await?;
@@ -190,16 +212,18 @@ impl Catalog {
     }
 
     /// Returns the restore point for `target`. Reads only manifests.
-    pub(super) async fn resolve(&self, target: Target) -> CliResult<RestorePoint> {
+    pub async fn resolve(&self, target: Target) -> Result<RestorePoint> {
         let (bases, newest) = self.bases().await?;
         let Some(base) = bases.iter().find(|base| target.includes(base.position)) else {
             let oldest = self.manifest(self.first).await?.end;
             return Err(target.unrestorable(format!("starts at {oldest}")));
         };
+
         let (mut earlier, mut last) = (Vec::new(), self.manifest(base.sequence).await?);
         let mut later = self.manifests(base.sequence + 1..=self.last);
         let position = loop {
             let next = later.try_next().await;
+
             // Tokens, settings and leases change without a new revision, so several manifests can
             // end at the target. Use the last one.
             let is_replaced = matches!(&next, Ok(Some(next)) if target.is_at(next.end));
@@ -207,6 +231,8 @@ impl Catalog {
                 if_intact(next)?;
                 break last.end;
             }
+
+            // Without LATEST, the end of the list could hide the loss of newer manifests.
             let Some(next) = next? else {
                 self.require_latest()?;
                 if target != Target::Latest && target.includes(newest) && !target.is_at(newest) {
@@ -214,6 +240,7 @@ impl Catalog {
                 }
                 break last.end;
             };
+
             next.check_follows(&last)?;
             if !target.includes(next.end) {
                 let position = target.locate(last.end, &next)?;
@@ -224,6 +251,7 @@ impl Catalog {
             }
             earlier.push(std::mem::replace(&mut last, next));
         };
+
         Ok(RestorePoint {
             cluster: last.cluster.clone(),
             created_ms: last.created_ms,
@@ -237,10 +265,94 @@ impl Catalog {
     }
 }
 
+/// A restorable revision and the manifests that it needs.
+pub struct RestorePoint {
+    /// ID of the cluster that was backed up.
+    pub cluster: String,
+    /// See [`Latest::created_ms`].
+    pub created_ms: u64,
+    /// The revision.
+    pub revision: u64,
+    /// Approximate time of the revision, in milliseconds since the Unix epoch.
+    pub time_ms: u64,
+    /// The newest position in the whole location.
+    pub newest: Position,
+    /// The location.
+    pub storage: Storage,
+    /// The manifests before `last`, starting with the full backup.
+    pub earlier: Vec<Manifest>,
+    /// The manifest that contains the revision.
+    pub last: Manifest,
+}
+
+impl RestorePoint {
+    /// Returns the manifests in order, starting with the full backup.
+    pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
+        self.earlier.iter().chain([&self.last])
+    }
+
+    /// Reads every data file of the manifests. Fails if one is missing or damaged.
+    pub async fn verify(&self) -> Result {
+        self.storage
+            .check(self.manifests().flat_map(Manifest::own_files))
+            .await
+    }
+
+    /// Returns the settings, tokens and placement rules.
+    pub async fn config(&self) -> Result<Value> {
+        let mut documents = self.documents(self.last.metadata.config).await?;
+        Ok(documents.pop().unwrap_or_default())
+    }
+
+    /// Returns the newest intact configuration in the location, and the number of its manifest.
+    pub async fn newest_config(&self, catalog: &Catalog) -> Result<(Value, u64)> {
+        let mut manifests = catalog.manifests(catalog.present.iter().rev().copied());
+        let mut tried = None;
+        while let Some(manifest) = manifests.next().await {
+            if let Some(Manifest {
+                sequence, metadata, ..
+            }) = if_intact(manifest)?
+                && tried.replace(metadata.config) != Some(metadata.config)
+                && let Some(mut documents) = if_intact(self.documents(metadata.config).await)?
+            {
+                return Ok((documents.pop().unwrap_or_default(), sequence));
+            }
+        }
+        Err(damaged(&self.last.metadata.config.name(), "missing"))
+    }
+
+    /// Returns the leases by ID. For a revision between the ends of two manifests, returns the
+    /// leases of both.
+    pub async fn leases(&self) -> Result<BTreeMap<u64, IngestLease>> {
+        let before = self
+            .earlier
+            .last()
+            .filter(|_| self.revision < self.last.end.revision);
+        let mut leases = BTreeMap::new();
+        for manifest in before.into_iter().chain([&self.last]) {
+            for file in &manifest.metadata.leases {
+                for SavedLease { id, owner, ttl } in self.documents(*file).await? {
+                    let id = id.parse().map_err(|error| damaged(&file.name(), error))?;
+                    leases.insert(id, IngestLease { id, ttl, owner });
+                }
+            }
+        }
+        Ok(leases)
+    }
+
+    async fn documents<T: DeserializeOwned>(&self, file: DataFile) -> Result<Vec<T>> {
+        let texts: Vec<String> = self.storage.read_data(file).await?;
+        let documents = texts.iter().map(|text| serde_json::from_str(text));
+        documents
+            .collect::<Result<_, _>>()
+            .map_err(|error| damaged(&file.name(), error))
+    }
+}
+
 /// Maps damage to `None`, and keeps other errors.
-pub(super) fn if_intact<T>(result: CliResult<T>) -> CliResult<Option<T>> {
+pub(crate) fn if_intact<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
-        Err(error) if error.kind() == ExitKind::Corrupt => Ok(None),
+        Err(Error::Corrupt(_)) => Ok(None),
         result => result.map(Some),
     }
 }

@@ -13,20 +13,20 @@ use futures::{StreamExt, TryStreamExt, future, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{Error as StoreError, ObjectStore, ObjectStoreExt, PutMode};
 use reqwest::Url;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::format::{self, DATA, DataFile, MANIFESTS, MAX_FILE_BYTES, damaged};
-use crate::exit::{CliError, CliResult, ExitKind};
+use crate::error::{Error, Result};
+use crate::format::{self, DATA, DataFile, MANIFESTS, MAX_FILE_BYTES, damaged};
 
 /// Number of data files that a command reads at once.
-pub(super) const CONCURRENT_READS: usize = 4;
+pub(crate) const CONCURRENT_READS: usize = 4;
 
 /// A backup location. Writes are atomic and durable.
 #[derive(Clone)]
-pub(super) struct Storage {
+pub struct Storage {
     store: Arc<dyn ObjectStore>,
     directory: Option<PathBuf>,
 }
@@ -34,10 +34,10 @@ pub(super) struct Storage {
 impl Storage {
     /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or a plain path. If `create` is set, missing
     /// directories are created, with access only for their owner.
-    pub(super) fn open(location: &str, create: bool) -> CliResult<Self> {
+    pub fn open(location: &str, create: bool) -> Result<Self> {
         // The message omits the URL, which may contain a secret.
-        let invalid =
-            || CliError::usage("invalid backup URL: expected file:///PATH or s3://BUCKET/PREFIX");
+        let message = "invalid backup URL: expected file:///PATH or s3://BUCKET/PREFIX";
+        let invalid = || Error::InvalidInput(message.into());
         let url = match Url::parse(location) {
             Ok(url) => url,
             Err(_) if location.contains("://") => return Err(invalid()),
@@ -46,32 +46,36 @@ impl Storage {
         if url.query().or(url.fragment()).is_some() || url.authority().contains(['@', ':']) {
             return Err(invalid());
         }
+
         match (url.scheme(), url.host_str()) {
             ("file", _) => {
                 Self::open_directory(url.to_file_path().map_err(|()| invalid())?, create)
             }
             ("s3", Some(bucket)) if bucket.bytes().all(is_bucket_character) => {
                 let prefix = Path::from_url_path(url.path()).map_err(|_| invalid())?;
-                let bucket = s3::open(bucket).map_err(CliError::usage)?;
+                let bucket =
+                    s3::open(bucket).map_err(|error| Error::InvalidInput(error.to_string()))?;
                 Ok(Self::remote(PrefixStore::new(bucket, prefix)))
             }
             _ => Err(invalid()),
         }
     }
 
-    pub(super) fn remote(store: impl ObjectStore) -> Self {
+    /// Uses any object store as a location. It must support [`PutMode::Create`].
+    pub fn remote(store: impl ObjectStore) -> Self {
         Self {
             store: Arc::new(store),
             directory: None,
         }
     }
 
-    fn open_directory(path: PathBuf, create: bool) -> CliResult<Self> {
-        let unusable = |error| CliError::usage(format!("{}: {error}", path.display()));
+    fn open_directory(path: PathBuf, create: bool) -> Result<Self> {
+        let unusable = |error| Error::InvalidInput(format!("{}: {error}", path.display()));
         let is_new = !path.try_exists().map_err(unusable)?;
         if is_new && !create {
-            return Err(no_backup());
+            return Err(Error::NoBackup);
         }
+
         if create {
             // Restrict the subdirectories, because an existing directory, such as a mount point, is
             // often world-readable.
@@ -86,6 +90,7 @@ impl Storage {
         if is_new {
             File::open(path.join(".."))?.sync_all()?;
         }
+
         let store = LocalFileSystem::new_with_prefix(&path)?.with_fsync(true);
         Ok(Self {
             store: Arc::new(store),
@@ -93,17 +98,17 @@ impl Storage {
         })
     }
 
-    async fn get(&self, name: &str) -> CliResult<Option<Bytes>> {
+    async fn get(&self, name: &str) -> Result<Option<Bytes>> {
         match self.store.get(&name.into()).await {
             Ok(file) if file.meta.size > MAX_FILE_BYTES as u64 => Err(damaged(name, "too large")),
             Ok(file) => Ok(Some(file.bytes().await?)),
-            Err(Error::NotFound { .. }) => Ok(None),
+            Err(StoreError::NotFound { .. }) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Reads and decodes a file, if it exists.
-    pub(super) async fn read<T: DeserializeOwned>(&self, name: &str) -> CliResult<Option<T>> {
+    pub async fn read<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         self.get(name)
             .await?
             .map(|file| format::decode(name, &file))
@@ -112,7 +117,7 @@ impl Storage {
 
     /// Returns the encoded contents of a data file. Fails unless their size and checksum match the
     /// manifest.
-    pub(super) async fn read_checked(&self, file: DataFile) -> CliResult<Bytes> {
+    pub async fn read_checked(&self, file: DataFile) -> Result<Bytes> {
         let reason = match self.get(&file.name()).await? {
             Some(contents) if file.matches(&contents) => return Ok(contents),
             Some(contents) if contents.len() < file.bytes as usize => "truncated",
@@ -123,12 +128,12 @@ impl Storage {
     }
 
     /// Reads, checks and decodes a data file.
-    pub(super) async fn read_data<T: DeserializeOwned>(&self, file: DataFile) -> CliResult<Vec<T>> {
+    pub async fn read_data<T: DeserializeOwned>(&self, file: DataFile) -> Result<Vec<T>> {
         format::decode(&file.name(), &self.read_checked(file).await?)
     }
 
     /// Reads data files, and fails at the first one that is missing or damaged.
-    pub(super) async fn check(&self, files: impl Iterator<Item = DataFile>) -> CliResult {
+    pub async fn check(&self, files: impl Iterator<Item = DataFile>) -> Result {
         let check = |file| async move { self.read_checked(file).await.map(drop) };
         stream::iter(files)
             .map(Ok)
@@ -137,18 +142,18 @@ impl Storage {
     }
 
     /// Creates or replaces a file.
-    pub(super) async fn write(&self, name: &str, value: &impl Serialize) -> CliResult {
+    pub async fn write(&self, name: &str, value: &impl Serialize) -> Result {
         self.put(name, format::encode(value)?).await
     }
 
     /// Creates or replaces a file that is already encoded.
-    pub(super) async fn put(&self, name: &str, contents: Bytes) -> CliResult {
+    pub async fn put(&self, name: &str, contents: Bytes) -> Result {
         self.store.put(&name.into(), contents.into()).await?;
         Ok(())
     }
 
     /// Creates a file. Fails if another writer has created it.
-    pub(super) async fn write_new(&self, name: &str, value: &impl Serialize) -> CliResult {
+    pub async fn write_new(&self, name: &str, value: &impl Serialize) -> Result {
         let (path, contents) = (name.into(), format::encode(value)?);
         match self
             .store
@@ -157,7 +162,7 @@ impl Storage {
         {
             Ok(_) => Ok(()),
             // An attempt whose response was lost may have created the file.
-            Err(Error::AlreadyExists { .. }) => match self.get(name).await? {
+            Err(StoreError::AlreadyExists { .. }) => match self.get(name).await? {
                 Some(existing) if existing == contents => Ok(()),
                 _ => Err(lock::other_writer()),
             },
@@ -166,20 +171,20 @@ impl Storage {
     }
 
     /// Deletes a file, which need not exist.
-    pub(super) async fn delete(&self, name: &str) -> CliResult {
+    pub async fn delete(&self, name: &str) -> Result {
         match self.store.delete(&name.into()).await {
-            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
+            Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Lists the manifests or the data files in no particular order. `select` receives the sequence
     /// number, name and size of each.
-    pub(super) async fn list<T>(
+    pub async fn list<T>(
         &self,
         directory: &str,
         select: impl Fn(u64, &str, u64) -> Option<T>,
-    ) -> CliResult<Vec<T>> {
+    ) -> Result<Vec<T>> {
         let files = self
             .store
             .list(Some(&directory.into()))
@@ -194,18 +199,4 @@ impl Storage {
 
 fn is_bucket_character(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b".-_".contains(&byte)
-}
-
-pub(super) fn no_backup() -> CliError {
-    CliError::new(ExitKind::NotFound, "the location has no completed backup")
-}
-
-impl From<Error> for CliError {
-    fn from(error: Error) -> Self {
-        let kind = match error {
-            Error::Generic { store: "S3", .. } => ExitKind::Unavailable,
-            _ => ExitKind::Other,
-        };
-        Self::new(kind, format!("backup storage: {error}"))
-    }
 }

@@ -2,28 +2,27 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytesize::ByteSize;
 use futures::TryStreamExt;
+use holdfast_client::admin::backup::Restore as RestoreRecord;
 use holdfast_client::{Client, IngestLease, Scan, ScanItem};
 use holdfast_common::env::clock;
 use holdfast_common::proto::sequencer::skip_revisions;
+use holdfast_common::text::rfc3339::format_ms;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_LEASE_TTL_SECONDS};
 use holdfast_common::types::revision::Revision;
-use reqwest::Method;
-use serde_json::{Value, json};
 
-use super::config::{RetryingApi, SavedConfig};
+use super::config::{SavedConfig, require_auth};
 use super::splits::SplitPlan;
 use super::{
-    KeyCounts, RestoreArgs, RestoreSummary, admin_api, compare_with_cluster, for_each_batch,
-    has_keys, is_expired, row_bytes, unfinished,
+    KeyCounts, Restore, RestoreSummary, compare_with_cluster, for_each_batch, has_keys, is_expired,
+    row_bytes,
 };
-use crate::backup::catalog::{Catalog, Target};
-use crate::backup::format_time;
-use crate::backup::progress::Progress;
-use crate::backup::state::{RestorePoint, State};
-use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output;
+use crate::catalog::{RestorePoint, Target};
+use crate::cluster::state::State;
+use crate::error::{Error, Result};
+use crate::progress::Progress;
 
 /// Upper bound on the rate at which a cluster uses revisions, including those that elections skip.
 const REVISIONS_PER_MS: u64 = 10_000;
@@ -35,99 +34,109 @@ const CLOCK_MARGIN_MS: u64 = 86_400_000;
 /// two manifests.
 const UNLISTED_LEASE_TTL: u64 = 60;
 
-pub(super) async fn restore(args: &RestoreArgs, catalog: &Catalog) -> CliResult<RestoreSummary> {
-    let client = args.cluster.conn.client()?;
-    let api = admin_api(args, &client).await?;
-    let status = api.get("/v1/restore").await?;
-    let recorded = &status["restore"];
+pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
+    let (cluster, client) = (&restore.cluster, &restore.cluster.client);
+    cluster.id().await?;
+    let recorded = cluster.admin.restore_status().await?.restore;
+    // The requested revision is not known yet, but a cluster in use can be rejected at once.
+    check_target(
+        recorded.as_ref(),
+        None,
+        has_keys(client, Scan::all()).await?,
+    )?;
+
     // Resume at the recorded revision, because the backup may have advanced since the first
     // attempt.
-    let resumed = decimal(&recorded["revision"]).map(Target::Revision);
-    // The requested revision is not known yet, but a cluster in use can be rejected at once.
-    check_target(recorded, recorded, has_keys(&client, Scan::all()).await?)?;
-    let point = catalog
-        .resolve_verified(args.target().or(resumed).unwrap_or(Target::Latest))
-        .await?;
-    let record = json!({"source": point.cluster, "revision": point.revision.to_string()});
-    let config = SavedConfig::read(catalog, &point).await?;
-    let state = point.state(Span::everything()).await?;
-    let mut plan = LoadPlan::read(&point, &state, &config).await?;
+    let resumed = recorded.and_then(|record| record.revision.parse().ok().map(Target::Revision));
+    let target = restore.target.or(resumed).unwrap_or(Target::Latest);
+    let point = restore.catalog.resolve_verified(target).await?;
+    let record = RestoreRecord {
+        source: point.cluster.clone(),
+        revision: point.revision.to_string(),
+    };
+    let config = SavedConfig::read(cluster, &restore.catalog, &point).await?;
+    let state = State::read(&point, Span::everything()).await?;
+    let mut plan = LoadPlan::read(&point, &state, &config, cluster.progress("reading", 0)).await?;
 
     // Check the cluster again, because reading the backup can take hours.
-    let (status, is_partial) = (
-        api.get("/v1/restore").await?,
-        has_keys(&client, Scan::all()).await?,
+    let status = cluster.admin.restore_status().await?;
+    let is_partial = has_keys(client, Scan::all()).await?;
+    check_target(status.restore.as_ref(), Some(&record), is_partial)?;
+    let action = status.restore.map_or("starting", |_| "resuming");
+    let (revision, keys, size) = (
+        point.revision,
+        plan.keys,
+        ByteSize(plan.bytes).display().iec(),
     );
-    check_target(&status["restore"], &record, is_partial)?;
-    let action = if status["restore"].is_null() {
-        "starting"
-    } else {
-        "resuming"
-    };
-    let (revision, keys, size) = (point.revision, plan.keys, output::bytes(plan.bytes));
-    output::note(format!(
-        "{action} the restore of revision {revision} ({}): {keys} keys, {size}",
-        format_time(point.time_ms)
+    cluster.note(format!(
+        "{action} the restore of revision {revision} ({}): {keys} keys, {size:.2}",
+        format_ms(point.time_ms)
     ));
-    let mut admin = RetryingApi {
-        api,
-        timeout: args.cluster.conn.timeout,
-        token: None,
-    };
-    admin.send(Method::PUT, "/v1/restore", &record).await?;
+
+    // Record the restore before the first write. A later attempt can then tell a partly loaded
+    // cluster from one that is in use.
+    let mut admin = cluster.admin.with_retries(cluster.timeout);
+    admin.start_restore(&record).await?;
+
     let steps = async {
-        discard_history(&client, &point).await?;
-        let owners = config.apply(&admin).await?;
+        // The cluster ingests only records whose revision does not exceed the compact revision.
+        discard_history(client, &point).await?;
+        let owners = config.apply(cluster, &admin).await?;
         for lease in plan.leases.values_mut() {
             lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
         }
+
         // Scattering ranges that have data would only cost time.
         if !is_partial {
-            plan.splits.execute(&admin.api).await?;
+            plan.splits.execute(cluster).await?;
         }
-        let progress = Progress::new("restoring", args.rate_limit);
-        let load = async |rows| load_batch(&client, rows, is_partial).await;
+        let progress = cluster.progress("restoring", restore.rate_limit);
+        let load = async |rows| load_batch(client, rows, is_partial).await;
         let keys = for_each_batch(state.rows(), progress, load).await?;
+
         // Discard the history again, because snapshots and watches that began during the load lack
         // keys.
-        let current = discard_history(&client, &point).await?;
+        let current = discard_history(client, &point).await?;
         for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
             client.ingest(&[], leases).await?;
         }
+
+        // Authentication comes last, because `client` may have no credential.
+        let mut token = None;
         if config.auth_required {
-            admin.require_auth(status["anonymous"] == true).await?;
+            token = require_auth(cluster, &mut admin, status.anonymous == Some(true)).await?;
         }
-        admin
-            .send(Method::DELETE, "/v1/restore", &json!({}))
-            .await?;
+        admin.finish_restore().await?;
         Ok(RestoreSummary {
             revision: revision.to_string(),
             keys,
             current_revision: Some(current.to_string()),
-            token: admin.token,
+            token,
         })
     };
-    steps.await.map_err(|error| unfinished(error, revision))
-}
-
-fn decimal(text: &Value) -> Option<u64> {
-    text.as_str()?.parse().ok()
+    steps
+        .await
+        .map_err(|error| Error::Unfinished(revision, Box::new(error)))
 }
 
 /// Checks that the cluster is empty, or that its unfinished restore is the requested one.
-fn check_target(recorded: &Value, requested: &Value, has_keys: bool) -> CliResult {
+fn check_target(
+    recorded: Option<&RestoreRecord>,
+    requested: Option<&RestoreRecord>,
+    has_keys: bool,
+) -> Result {
     let message = match recorded {
-        Value::Null if has_keys => {
+        None if has_keys => {
             "the cluster is not empty: restore into a new cluster, or use --prefix".to_owned()
         }
-        Value::Object(_) if recorded != requested => format!(
-            "the restore of revision {} of cluster {} is unfinished: finish it, or restore into a \
-             new cluster",
-            recorded["revision"], recorded["source"]
+        Some(recorded) if requested.is_some_and(|requested| requested != recorded) => format!(
+            "the restore of revision {:?} of cluster {:?} is unfinished: finish it, or restore \
+             into a new cluster",
+            recorded.revision, recorded.source
         ),
         _ => return Ok(()),
     };
-    Err(CliError::new(ExitKind::PreconditionFailed, message))
+    Err(Error::PreconditionFailed(message))
 }
 
 /// Returns an upper bound on the revisions that the source cluster, or a cluster restored from it
@@ -141,7 +150,7 @@ fn revision_bound(newest: u64, age_ms: u64) -> u64 {
 }
 
 /// Compacts beyond every revision that a client can have seen. Returns the current revision.
-async fn discard_history(client: &Client, point: &RestorePoint) -> CliResult<u64> {
+async fn discard_history(client: &Client, point: &RestorePoint) -> Result<u64> {
     let age_ms = clock::wall_ms().saturating_sub(point.created_ms);
     let own = skip_revisions(Revision(client.revision().await?.current), 0);
     let bound = revision_bound(point.newest.revision, age_ms).max(own.0);
@@ -158,13 +167,18 @@ struct LoadPlan {
 }
 
 impl LoadPlan {
-    async fn read(point: &RestorePoint, state: &State, config: &SavedConfig) -> CliResult<Self> {
+    async fn read(
+        point: &RestorePoint,
+        state: &State,
+        config: &SavedConfig,
+        mut progress: Progress,
+    ) -> Result<Self> {
         let mut plan = Self {
             leases: point.leases().await?,
             ..Self::default()
         };
         let split_bytes = config.split_bytes();
-        let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
+        let mut rows = state.rows();
         while let Some(row) = rows.try_next().await? {
             plan.add(&row, split_bytes);
             progress.advance(1, row_bytes(&row) as u64).await;
@@ -197,7 +211,7 @@ async fn load_batch(
     client: &Client,
     mut rows: Vec<ScanItem>,
     is_partial: bool,
-) -> CliResult<KeyCounts> {
+) -> Result<KeyCounts> {
     let mut counts = KeyCounts::default();
     if rows.iter().any(|row| row.record.expires_ms.is_some()) {
         // The clock of this machine may differ from the cluster's.
@@ -206,6 +220,7 @@ async fn load_batch(
             .extract_if(.., |row| is_expired(&row.record, now_ms))
             .count() as u64;
     }
+
     if is_partial {
         let total = rows.len();
         // A leased key is sent again, because its lease may not list it yet.
@@ -216,6 +231,7 @@ async fn load_batch(
         rows.retain(|_| loaded.next() != Some(Some(true)));
         counts.existing = (total - rows.len()) as u64;
     }
+
     // The leases have the maximum TTL until the load ends, so that they cannot expire during the
     // restore or while it is interrupted.
     let ids = BTreeSet::from_iter(rows.iter().filter_map(|row| row.record.lease));

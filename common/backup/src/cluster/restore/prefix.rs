@@ -5,7 +5,7 @@ use std::convert::identity;
 
 use futures::TryStreamExt;
 use holdfast_client::{
-    Client, Condition, Error, Operation, OperationResult, PutBuilder, Record, Scan, ScanItem,
+    Client, Condition, Operation, OperationResult, PutBuilder, Record, Scan, ScanItem,
 };
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::text::escape;
@@ -13,47 +13,47 @@ use holdfast_common::types::key::Span;
 
 use super::splits::SplitPlan;
 use super::{
-    KeyCounts, RestoreArgs, RestoreSummary, admin_api, compare_with_cluster, for_each_batch,
-    has_keys, is_expired, row_bytes, unfinished,
+    KeyCounts, Restore, RestoreSummary, compare_with_cluster, for_each_batch, has_keys, is_expired,
+    row_bytes,
 };
-use crate::api::ApiClient;
-use crate::backup::catalog::{Catalog, Target};
-use crate::backup::precondition_failed;
-use crate::backup::progress::Progress;
-use crate::backup::state::State;
-use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output;
+use crate::catalog::Target;
+use crate::cluster::connection::Cluster;
+use crate::cluster::state::State;
+use crate::error::{Error, Result};
 
 pub(super) async fn restore(
-    args: &RestoreArgs,
-    catalog: &Catalog,
+    restore: &Restore,
     prefix: &[u8],
-) -> CliResult<RestoreSummary> {
-    let client = args.cluster.conn.client()?;
-    let api = optional_admin_api(args, &client).await?;
-    let point = catalog
-        .resolve_verified(args.target().unwrap_or(Target::Latest))
-        .await?;
-    let state = point.state(Span::prefix(prefix.to_vec())).await?;
-    if !has_keys(&client, Scan::prefix(prefix.to_vec())).await? {
-        if let Some(api) = &api {
-            presplit(api, &state).await?;
+    overwrite: bool,
+) -> Result<RestoreSummary> {
+    let (cluster, client) = (&restore.cluster, &restore.cluster.client);
+    let is_admin = has_admin_access(cluster).await?;
+    let target = restore.target.unwrap_or(Target::Latest);
+    let point = restore.catalog.resolve_verified(target).await?;
+    let state = State::read(&point, Span::prefix(prefix.to_vec())).await?;
+
+    // Look for conflicts in a separate pass, so that a rejected restore has written nothing.
+    if !has_keys(client, Scan::prefix(prefix.to_vec())).await? {
+        if is_admin {
+            presplit(cluster, &state).await?;
         }
-    } else if !args.overwrite {
-        check_conflicts(&client, &state).await?;
+    } else if !overwrite {
+        check_conflicts(cluster, &state).await?;
     }
-    let progress = Progress::new("restoring", args.rate_limit);
-    let write = async |rows| write_batch(&client, rows, args.overwrite).await;
+
+    let progress = cluster.progress("restoring", restore.rate_limit);
+    let write = async |rows| write_batch(client, rows, overwrite).await;
     let keys = for_each_batch(state.rows(), progress, write)
         .await
-        .map_err(|error| unfinished(error, point.revision))?;
+        .map_err(|error| Error::Unfinished(point.revision, error.into()))?;
+
     if keys == KeyCounts::default() {
         let message = format!(
             "the backup has no key with this prefix at revision {}: to undo a delete, name an \
              earlier point with --to-revision or --to-time",
             point.revision
         );
-        return Err(CliError::new(ExitKind::NotFound, message));
+        return Err(Error::NotFound(message));
     }
     Ok(RestoreSummary {
         revision: point.revision.to_string(),
@@ -63,34 +63,32 @@ pub(super) async fn restore(
     })
 }
 
-/// Connects to the admin API if the user has access to it, which a prefix restore does not require.
+/// Returns true if the user has access to the admin API, which a prefix restore does not require.
 /// Fails if the API reports an unfinished whole restore.
-async fn optional_admin_api(args: &RestoreArgs, client: &Client) -> CliResult<Option<ApiClient>> {
-    let Ok(api) = admin_api(args, client).await else {
-        return Ok(None);
-    };
-    match api.get("/v1/restore").await {
-        Ok(status) if status["restore"].is_null() => Ok(Some(api)),
-        Ok(_) => Err(precondition_failed(
-            "a restore without --prefix is unfinished in this cluster: finish it first",
+async fn has_admin_access(cluster: &Cluster) -> Result<bool> {
+    if cluster.id().await.is_err() {
+        return Ok(false);
+    }
+    match cluster.admin.restore_status().await {
+        Ok(status) if status.restore.is_none() => Ok(true),
+        Ok(_) => Err(Error::PreconditionFailed(
+            "a restore without --prefix is unfinished in this cluster: finish it first".into(),
         )),
-        Err(_) => Ok(None),
+        Err(_) => Ok(false),
     }
 }
 
 /// Splits and scatters the ranges of an empty prefix.
-async fn presplit(api: &ApiClient, state: &State) -> CliResult {
-    let split_bytes = api.get("/v1/config").await?["split_bytes"]
-        .as_u64()
-        .unwrap_or(u64::MAX);
+async fn presplit(cluster: &Cluster, state: &State) -> Result {
+    let split_bytes = cluster.admin.config().await?.split_bytes;
     let mut plan = SplitPlan::default();
-    let (mut rows, mut progress) = (state.rows(), Progress::new("reading", 0));
+    let (mut rows, mut progress) = (state.rows(), cluster.progress("reading", 0));
     while let Some(row) = rows.try_next().await? {
         plan.add(&row, split_bytes);
         progress.advance(1, row_bytes(&row) as u64).await;
     }
-    if let Err(error) = plan.execute(api).await {
-        output::note(format!("warning: restoring without a pre-split: {error}"));
+    if let Err(error) = plan.execute(cluster).await {
+        cluster.note(format!("warning: restoring without a pre-split: {error}"));
     }
     Ok(())
 }
@@ -107,7 +105,7 @@ async fn differences(
     client: &Client,
     rows: Vec<ScanItem>,
     now_ms: u64,
-) -> CliResult<(Vec<(ScanItem, bool)>, KeyCounts)> {
+) -> Result<(Vec<(ScanItem, bool)>, KeyCounts)> {
     let compared = compare_with_cluster(client, &rows, identity, |saved, live| {
         (!is_expired(live, now_ms)).then(|| is_equal(saved, live))
     })
@@ -123,7 +121,8 @@ async fn differences(
     Ok((different, counts))
 }
 
-async fn check_conflicts(client: &Client, state: &State) -> CliResult {
+async fn check_conflicts(cluster: &Cluster, state: &State) -> Result {
+    let client = &cluster.client;
     let example = OnceCell::new();
     let check = async |rows| {
         let time = ClusterClock::read(client).await?;
@@ -134,7 +133,8 @@ async fn check_conflicts(client: &Client, state: &State) -> CliResult {
         }
         Ok(counts)
     };
-    let counts = for_each_batch(state.rows(), Progress::new("comparing", 0), check).await?;
+    let counts = for_each_batch(state.rows(), cluster.progress("comparing", 0), check).await?;
+
     let Some(key) = example.get() else {
         return Ok(());
     };
@@ -143,19 +143,17 @@ async fn check_conflicts(client: &Client, state: &State) -> CliResult {
          --overwrite to replace them",
         counts.conflicts
     );
-    Err(CliError::new(ExitKind::PreconditionFailed, message))
+    Err(Error::PreconditionFailed(message))
 }
 
-async fn write_batch(
-    client: &Client,
-    rows: Vec<ScanItem>,
-    overwrite: bool,
-) -> CliResult<KeyCounts> {
+async fn write_batch(client: &Client, rows: Vec<ScanItem>, overwrite: bool) -> Result<KeyCounts> {
     let time = ClusterClock::read(client).await?;
     let (different, mut counts) = differences(client, rows, time.now_ms()).await?;
     if different.is_empty() {
         return Ok(counts);
     }
+
+    // The condition protects a key that a client has written since the comparison.
     let condition = (!overwrite).then_some(Condition::Absent);
     let operations = Vec::from_iter(different.iter().map(|(ScanItem { key, record }, _)| {
         let put = Operation::put(key.clone(), record.value.clone());
@@ -164,6 +162,7 @@ async fn write_batch(
         let put = record.lease.into_iter().fold(put, Operation::lease);
         condition.iter().cloned().fold(put, Operation::only_if)
     }));
+
     for ((row, _), result) in different.iter().zip(client.batch(&operations).await?) {
         let count = match result {
             OperationResult::Rejected(problem) if problem.code == "lease_not_found" => {
@@ -188,7 +187,7 @@ async fn write_row(
     ScanItem { key, record }: &ScanItem,
     condition: &Option<Condition>,
     time: ClusterClock,
-) -> Result<(), Error> {
+) -> Result<(), holdfast_client::Error> {
     let put = client.write(key, record.value.clone());
     let ttl = record.expires_ms.map(|ms| time.ttl_until(ms));
     let put = ttl.into_iter().fold(put, PutBuilder::ttl);
@@ -212,7 +211,7 @@ struct ClusterClock {
 }
 
 impl ClusterClock {
-    async fn read(client: &Client) -> Result<Self, Error> {
+    async fn read(client: &Client) -> Result<Self> {
         Ok(Self {
             time_ms: client.status().await?.time_ms,
             read_at: clock::now(),

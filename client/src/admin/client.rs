@@ -1,0 +1,260 @@
+//! The [`AdminClient`] type: connections, retries, paging and error handling.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_api::Page;
+use reqwest::header::AUTHORIZATION;
+use reqwest::{Method, RequestBuilder, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use crate::client::{ClientOptions, build_http_client, validate_address};
+use crate::error::{Error, Problem};
+use crate::security::Token;
+use crate::transport::encoding::{self, append_query, url_encode};
+use crate::transport::send::describe_error;
+
+/// The [`Problem::code`] that the client reports if the server lacks the requested endpoint.
+pub const NOT_ADMIN_API: &str = "not_admin_api";
+
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// A client for one placement member, which forwards requests to the leader. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct AdminClient {
+    base: String,
+    http: reqwest::Client,
+    /// Overrides the token of `http`.
+    token: Option<Token>,
+    timeout: Duration,
+    retry_for: Duration,
+    is_polling: bool,
+}
+
+impl AdminClient {
+    /// Creates a client for the member at `address`, such as `http://127.0.0.1:7410`.
+    ///
+    /// Uses the options `tls`, `token`, `connect_timeout` and `timeout`, which limits each attempt.
+    /// Some endpoints wait up to a minute for other nodes.
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidAddress`] or [`Error::InvalidCredentials`].
+    pub fn new(address: &str, options: &ClientOptions) -> Result<Self, Error> {
+        Ok(Self {
+            base: validate_address(address, options)?,
+            http: build_http_client(reqwest::Client::builder(), options)?,
+            token: None,
+            timeout: options.timeout,
+            retry_for: Duration::ZERO,
+            is_polling: false,
+        })
+    }
+
+    /// Returns a client with another timeout for each attempt.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self {
+            timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client that sends another token.
+    #[must_use]
+    pub fn with_token(&self, token: Token) -> Self {
+        Self {
+            token: Some(token),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client that retries [transient](Error::is_transient) errors for `retry_for`. Use
+    /// it only for requests that are safe to repeat. A rejection describes only the last attempt.
+    #[must_use]
+    pub fn with_retries(&self, retry_for: Duration) -> Self {
+        Self {
+            retry_for,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a client for reading the status of an operation that has started. The operation
+    /// continues while a member restarts or the leader changes, so this client retries for two
+    /// minutes, unless it gets a 4xx rejection. It then returns [`Error::OutcomeUnknown`].
+    #[must_use]
+    pub fn polling(&self) -> Self {
+        Self {
+            timeout: Duration::from_secs(10),
+            retry_for: Duration::from_secs(120),
+            is_polling: true,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the body of any endpoint, such as `/metrics`. `path` must be percent-encoded.
+    pub async fn get_bytes(&self, path: &str) -> Result<Bytes, Error> {
+        self.send(Method::GET, path, |request| request).await
+    }
+
+    /// Returns the JSON document of any endpoint, such as `/v1/heatmap`.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+        encoding::json(&self.get_bytes(path).await?)
+    }
+
+    /// Returns the items on all pages of any list, such as `/v1/decisions`.
+    pub async fn list<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, Error> {
+        let mut page: Page<T> = self.get(path).await?;
+        let mut items = page.items;
+        while let Some(cursor) = page.next_cursor {
+            let query = format!("cursor={}", url_encode(cursor.as_bytes()));
+            page = self.get(&append_query(path, &query)).await?;
+            items.extend(page.items);
+        }
+        Ok(items)
+    }
+
+    pub(super) async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: impl Serialize,
+    ) -> Result<T, Error> {
+        encoding::json(
+            &self
+                .send(method, path, |request| request.json(&body))
+                .await?,
+        )
+    }
+
+    /// Sends a POST that has no parameters in its body.
+    pub(super) async fn post<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+        self.call(Method::POST, path, serde_json::Map::new()).await
+    }
+
+    pub(super) async fn delete(&self, path: &str) -> Result<Bytes, Error> {
+        self.send(Method::DELETE, path, |request| request).await
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        add_body: impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Bytes, Error> {
+        let (url, started) = (format!("{}{path}", self.base), Instant::now());
+        let mut unknown = None;
+        loop {
+            let request = add_body(self.http.request(method.clone(), &url));
+            let error = match self.send_once(request, method.is_safe()).await {
+                Ok(body) => return Ok(body),
+                Err(error) => error,
+            };
+
+            let is_server_error =
+                matches!(&error, Error::Rejected(problem) if problem.status >= 500);
+            if !(error.is_transient() || (self.is_polling && is_server_error)) {
+                return Err(error);
+            }
+
+            if started.elapsed() >= self.retry_for {
+                if self.is_polling {
+                    let reason = format!("the operation was started, but polling failed: {error}");
+                    return Err(Error::OutcomeUnknown(reason));
+                }
+                // `Unavailable` would wrongly imply that no earlier attempt took effect.
+                return Err(unknown.unwrap_or(error));
+            }
+            if matches!(error, Error::OutcomeUnknown(_)) {
+                unknown = Some(error);
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn send_once(&self, mut request: RequestBuilder, is_read: bool) -> Result<Bytes, Error> {
+        // A read has no side effects, so its outcome is never unknown. A change is known not to
+        // have been applied only if the connection was never established.
+        let lost = |error: reqwest::Error| match is_read || error.is_connect() {
+            true => Error::Unavailable(describe_error(&self.base, &error)),
+            false => Error::OutcomeUnknown(describe_error(&self.base, &error)),
+        };
+
+        if let Some(Token(value)) = &self.token {
+            request = request.header(AUTHORIZATION, value);
+        }
+        let response = request.timeout(self.timeout).send().await.map_err(lost)?;
+        let (status, body) = (response.status(), response.bytes().await);
+        if status.is_success() {
+            return body.map_err(lost);
+        }
+
+        let problem = parse_problem(status, &body.unwrap_or_default());
+        Err(match status.as_u16() {
+            504 if !is_read => Error::OutcomeUnknown(problem.detail),
+            429 | 503 | 504 | 507 => Error::Unavailable(problem.detail),
+            _ => Error::Rejected(problem),
+        })
+    }
+}
+
+/// Parses an error response. Proxies and `/ready` do not send problem documents, so the start of
+/// any other body becomes the detail.
+fn parse_problem(status: StatusCode, body: &[u8]) -> Problem {
+    let mut problem = serde_json::from_slice(body).unwrap_or_else(|_| Problem {
+        status: status.as_u16(),
+        code: "unknown".to_owned(),
+        detail: match String::from_utf8_lossy(body).trim_end() {
+            "" => status.to_string(),
+            text => text.chars().take(500).collect(),
+        },
+        request_id: String::new(),
+        current_revision: None,
+    });
+    if matches!(problem.status, 404 | 405) && problem.code != "not_found" {
+        problem.code = NOT_ADMIN_API.to_owned();
+    }
+    problem
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mock_router::{MockRouter, reply};
+
+    fn client(address: &str) -> AdminClient {
+        AdminClient::new(address, &ClientOptions::default()).expect("address is valid")
+    }
+
+    #[tokio::test]
+    async fn list_follows_cursors() -> Result<(), Error> {
+        let pages = [r#"{"items":[1],"next_cursor":"a&b"}"#, r#"{"items":[2]}"#];
+        let server = MockRouter::start(pages.map(|page| reply(200, "", page)).into()).await;
+        assert_eq!(
+            client(&server.address).list::<u8>("/v1/x?y=1").await?,
+            [1, 2]
+        );
+        assert!(server.requests()[1].starts_with("GET /v1/x?y=1&cursor=a%26b "));
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn change_is_repeated_only_on_request() {
+        let server =
+            MockRouter::start(vec![String::new(), String::new(), reply(204, "", "")]).await;
+        let admin = client(&server.address);
+        assert!(matches!(
+            admin.revoke_token(1).await,
+            Err(Error::OutcomeUnknown(_))
+        ));
+        assert_eq!(server.requests().len(), 1);
+        assert!(
+            admin
+                .with_retries(Duration::MAX)
+                .revoke_token(1)
+                .await
+                .is_ok()
+        );
+    }
+}

@@ -1,0 +1,304 @@
+//! The methods that send one request to the admin API, or read one list.
+
+use holdfast_api::auth::{
+    AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
+};
+use holdfast_api::backup::{
+    BackupStatus, CredentialRestored, Restore, RestoreStatus, SavedCredential,
+};
+use holdfast_api::cluster::{
+    AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded,
+    RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
+};
+use holdfast_api::operator::{Operator, ReplicaMove};
+use holdfast_api::plan::{Plan, PlanRequest};
+use holdfast_api::range::{CheckReport, Range, SplitRequest, TransferRangeLeaderRequest};
+use holdfast_api::recovery::{Recovery, RecoveryRequest};
+use holdfast_api::rule::{Rule, RuleDeleted, RuleSpec};
+use holdfast_api::settings::Settings;
+use holdfast_api::store::{Compaction, EvacuationPlan, Store};
+use reqwest::Method;
+use serde::Serialize;
+
+use super::client::AdminClient;
+use crate::error::Error;
+use crate::transport::encoding::{self, url_encode};
+
+type Result<T> = std::result::Result<T, Error>;
+
+impl AdminClient {
+    /// Returns the cluster's health, members and counts.
+    pub async fn cluster(&self) -> Result<Cluster> {
+        self.get("/v1/cluster").await
+    }
+
+    /// Makes the member named `to` the placement leader.
+    pub async fn transfer_placement_leader(&self, to: &str) -> Result<LeaderTransferred> {
+        let body = TransferLeaderRequest { to: to.into() };
+        self.call(Method::POST, "/v1/placement/transfer-leader", body)
+            .await
+    }
+
+    /// Allows placement members, given as `NAME=RPC`, to join. The total must be 3 or 5.
+    pub async fn add_members(&self, members: Vec<String>) -> Result<MembersAdded> {
+        let body = AddMembersRequest { members };
+        self.call(Method::POST, "/v1/placement/add", body).await
+    }
+
+    /// Permanently removes a placement member.
+    pub async fn remove_member(&self, name: &str) -> Result<MemberRemoved> {
+        let body = RemoveMemberRequest { name: name.into() };
+        self.call(Method::POST, "/v1/placement/remove", body).await
+    }
+
+    /// Removes a router that is permanently down.
+    pub async fn remove_router(&self, address: &str) -> Result<RouterRemoved> {
+        let address = address.into();
+        let body = RemoveRouterRequest { address };
+        self.call(Method::POST, "/v1/routers/remove", body).await
+    }
+
+    /// Lists all stores.
+    pub async fn stores(&self) -> Result<Vec<Store>> {
+        self.list("/v1/stores").await
+    }
+
+    /// Returns a store.
+    pub async fn store(&self, id: u64) -> Result<Store> {
+        self.get(&format!("/v1/stores/{id}")).await
+    }
+
+    /// Starts transferring all leaders off a store. [`Store::drain`] reports the progress.
+    pub async fn drain(&self, id: u64) -> Result<Store> {
+        self.post(&format!("/v1/stores/{id}/drain")).await
+    }
+
+    /// Returns the work that [`Self::drain`] would do.
+    pub async fn plan_drain(&self, id: u64) -> Result<EvacuationPlan> {
+        let path = format!("/v1/stores/{id}/drain?dry_run=true");
+        self.post(&path).await
+    }
+
+    /// Starts moving all replicas off a store, which is then removed permanently. With `wait`, the
+    /// server delays its response while that is in progress. It can still respond earlier, so check
+    /// the returned state.
+    pub async fn decommission(&self, id: u64, wait: bool) -> Result<Store> {
+        let path = format!("/v1/stores/{id}/decommission?wait={wait}");
+        self.post(&path).await
+    }
+
+    /// Returns the work that [`Self::decommission`] would do.
+    pub async fn plan_decommission(&self, id: u64) -> Result<EvacuationPlan> {
+        let path = format!("/v1/stores/{id}/decommission?dry_run=true");
+        self.post(&path).await
+    }
+
+    /// Cancels a drain or a decommission.
+    pub async fn resume(&self, id: u64) -> Result<Store> {
+        self.post(&format!("/v1/stores/{id}/resume")).await
+    }
+
+    /// Starts a manual compaction of a store's SSTs.
+    pub async fn compact(&self, id: u64) -> Result<Compaction> {
+        self.post(&format!("/v1/stores/{id}/compact")).await
+    }
+
+    /// Returns the state of a store's manual compaction.
+    pub async fn compaction(&self, id: u64) -> Result<Compaction> {
+        self.get(&format!("/v1/stores/{id}/compact")).await
+    }
+
+    /// Lists the user ranges in key order and, with `system`, also the system range.
+    pub async fn ranges(&self, system: bool) -> Result<Vec<Range>> {
+        self.list(&format!("/v1/ranges?system={system}")).await
+    }
+
+    /// Returns a range.
+    pub async fn range(&self, id: u64) -> Result<Range> {
+        self.get(&format!("/v1/ranges/{id}")).await
+    }
+
+    /// Returns the range that contains `key`, if the range map has one.
+    pub async fn range_of(&self, key: &[u8]) -> Result<Option<Range>> {
+        let path = format!("/v1/ranges?key={}", url_encode(key));
+        Ok(self.list(&path).await?.pop())
+    }
+
+    /// Starts a split that makes `key` the first key of the right range. See [`Self::wait`].
+    pub async fn split_at(&self, key: &[u8]) -> Result<Operator> {
+        let (text, key_base64) = holdfast_api::key::encode(key);
+        let body = SplitRequest {
+            key: key_base64.is_none().then_some(text),
+            key_base64,
+            ..SplitRequest::default()
+        };
+        self.call(Method::POST, "/v1/ranges/split", body).await
+    }
+
+    /// Starts a split of a range at the midpoint of its data.
+    pub async fn split(&self, id: u64) -> Result<Operator> {
+        let body = SplitRequest {
+            range_id: Some(id),
+            ..SplitRequest::default()
+        };
+        self.call(Method::POST, "/v1/ranges/split", body).await
+    }
+
+    /// Starts a merge of a range with its right neighbor.
+    pub async fn merge(&self, id: u64) -> Result<Operator> {
+        self.post(&format!("/v1/ranges/{id}/merge")).await
+    }
+
+    /// Starts moving a range's replica from one store to another.
+    pub async fn move_replica(&self, id: u64, from_store: u64, to_store: u64) -> Result<Operator> {
+        let body = ReplicaMove {
+            from_store,
+            to_store,
+        };
+        let path = format!("/v1/ranges/{id}/move");
+        self.call(Method::POST, &path, body).await
+    }
+
+    /// Starts transferring a range's leadership to its replica on `to_store`.
+    pub async fn transfer_leader(&self, id: u64, to_store: u64) -> Result<Operator> {
+        let body = TransferRangeLeaderRequest { to_store };
+        let path = format!("/v1/ranges/{id}/transfer-leader");
+        self.call(Method::POST, &path, body).await
+    }
+
+    /// Starts redistributing a range's replicas and leader across the least loaded stores.
+    pub async fn scatter(&self, id: u64) -> Result<Operator> {
+        self.post(&format!("/v1/ranges/{id}/scatter")).await
+    }
+
+    /// Compares the checksums of a range's replicas.
+    pub async fn check(&self, id: u64) -> Result<CheckReport> {
+        self.post(&format!("/v1/ranges/{id}/check")).await
+    }
+
+    /// Starts the unsafe recovery of one range, or of all that have lost their quorum. This can
+    /// lose acknowledged writes: see `docs/operations/unsafe-recovery.md`.
+    pub async fn recover(
+        &self,
+        id: Option<u64>,
+        request: &RecoveryRequest,
+        dry_run: bool,
+    ) -> Result<Recovery> {
+        let range = id.map(|id| format!("ranges/{id}/")).unwrap_or_default();
+        let path = format!("/v1/{range}recover?dry_run={dry_run}");
+        self.call(Method::POST, &path, request).await
+    }
+
+    /// Lists the running and the recently finished operators.
+    pub async fn operators(&self) -> Result<Vec<Operator>> {
+        self.list("/v1/operators").await
+    }
+
+    /// Returns an operator.
+    pub async fn operator(&self, id: u64) -> Result<Operator> {
+        self.get(&format!("/v1/operators/{id}")).await
+    }
+
+    /// Cancels an operator.
+    pub async fn cancel_operator(&self, id: u64) -> Result<Operator> {
+        encoding::json(&self.delete(&format!("/v1/operators/{id}")).await?)
+    }
+
+    /// Lists the placement rules.
+    pub async fn rules(&self) -> Result<Vec<Rule>> {
+        self.list("/v1/rules").await
+    }
+
+    /// Returns a placement rule.
+    pub async fn rule(&self, name: &str) -> Result<Rule> {
+        let name = url_encode(name.as_bytes());
+        self.get(&format!("/v1/rules/{name}")).await
+    }
+
+    /// Creates or replaces a placement rule. Without `force`, the current stores must be able to
+    /// satisfy it.
+    pub async fn set_rule(&self, name: &str, spec: &RuleSpec, force: bool) -> Result<Rule> {
+        let name = url_encode(name.as_bytes());
+        let path = format!("/v1/rules/{name}?force={force}");
+        self.call(Method::PUT, &path, spec).await
+    }
+
+    /// Returns the status that a placement rule would have, without setting it.
+    pub async fn check_rule(&self, name: &str, spec: &RuleSpec) -> Result<Rule> {
+        let name = url_encode(name.as_bytes());
+        let path = format!("/v1/rules/{name}?dry_run=true");
+        self.call(Method::PUT, &path, spec).await
+    }
+
+    /// Deletes a placement rule.
+    pub async fn delete_rule(&self, name: &str) -> Result<RuleDeleted> {
+        let name = url_encode(name.as_bytes());
+        encoding::json(&self.delete(&format!("/v1/rules/{name}")).await?)
+    }
+
+    /// Simulates the schedulers with other stores or rules. Changes nothing.
+    pub async fn plan(&self, request: &PlanRequest) -> Result<Plan> {
+        self.call(Method::POST, "/v1/plan", request).await
+    }
+
+    /// Returns the live settings.
+    pub async fn config(&self) -> Result<Settings> {
+        self.get("/v1/config").await
+    }
+
+    /// Applies a JSON merge patch to the live settings, and returns the result.
+    pub async fn patch_config(&self, patch: &impl Serialize) -> Result<Settings> {
+        self.call(Method::PATCH, "/v1/config", patch).await
+    }
+
+    /// Lists the tokens and certificate grants, without their secrets.
+    pub async fn tokens(&self) -> Result<Vec<Credential>> {
+        self.list("/v1/tokens").await
+    }
+
+    /// Creates a credential. The first one must have the admin role, and enables authentication.
+    pub async fn create_token(&self, request: &CreateTokenRequest) -> Result<CreatedCredential> {
+        self.call(Method::POST, "/v1/tokens", request).await
+    }
+
+    /// Revokes a credential.
+    pub async fn revoke_token(&self, id: u64) -> Result<()> {
+        self.delete(&format!("/v1/tokens/{id}")).await.map(drop)
+    }
+
+    /// Returns the state of authentication.
+    pub async fn auth(&self) -> Result<AuthStatus> {
+        self.get("/v1/auth").await
+    }
+
+    /// Enables or disables authentication.
+    pub async fn require_auth(&self, required: bool) -> Result<AuthSwitch> {
+        let body = AuthSwitch { required };
+        self.call(Method::PUT, "/v1/auth", body).await
+    }
+
+    /// Records the latest backup, from which the cluster derives the backup age.
+    pub async fn report_backup(&self, status: &BackupStatus) -> Result<BackupStatus> {
+        self.call(Method::PUT, "/v1/backup", status).await
+    }
+
+    /// Returns the unfinished restore, if any.
+    pub async fn restore_status(&self) -> Result<RestoreStatus> {
+        self.get("/v1/restore").await
+    }
+
+    /// Records that a restore has started.
+    pub async fn start_restore(&self, restore: &Restore) -> Result<RestoreStatus> {
+        self.call(Method::PUT, "/v1/restore", restore).await
+    }
+
+    /// Adds a credential from a backup.
+    pub async fn restore_token(&self, saved: &SavedCredential) -> Result<CredentialRestored> {
+        self.call(Method::POST, "/v1/restore/tokens", saved).await
+    }
+
+    /// Records that the restore has finished.
+    pub async fn finish_restore(&self) -> Result<()> {
+        self.delete("/v1/restore").await.map(drop)
+    }
+}

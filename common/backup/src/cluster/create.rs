@@ -1,0 +1,449 @@
+//! Takes full, differential and incremental backups of a cluster.
+//!
+//! A backup keeps a history hold on the oldest revision that it still needs. After a transient
+//! error it starts again from the files in the location, exactly as a new process would after a
+//! crash.
+
+use std::cell::Cell;
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::Peekable;
+use futures::{StreamExt, TryStreamExt, stream};
+use holdfast_client::{ChangeKind, Scan, ScanItem, Watch, WatchResponse, WatchStream};
+use holdfast_common::proto::sequencer::MAX_HOLD_TTL_MS;
+use holdfast_common::types::key::Span;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::connection::Cluster;
+use super::join::join;
+use super::source::Source;
+use super::state::State;
+use crate::catalog::{Catalog, Target, if_intact};
+use crate::error::{Error, Result};
+use crate::format::{CHECKPOINT, Entry, Kind, Manifest, Position};
+use crate::progress::Progress;
+use crate::storage::Storage;
+use crate::writer::Writer;
+
+/// Number of chunks after which a long increment is committed, to keep its progress.
+const CHUNKS_PER_INCREMENT: usize = 16;
+
+/// Upper bound on the time between the progress events of a healthy watch.
+const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The options of a backup.
+pub struct Options<'a> {
+    /// Take a full backup even if the location already has one.
+    pub full: bool,
+    /// Keep saving changes until `stop` is cancelled.
+    pub follow: bool,
+    /// Time between increments with `follow`.
+    pub interval: Duration,
+    /// Age of the last full backup at which another is due. With `follow`, the default is a day.
+    pub full_every: Option<Duration>,
+    /// Bytes of keys and values to read per second, or 0 for no limit. Increments with `follow` are
+    /// not limited.
+    pub rate_limit: u64,
+    /// Time for which the cluster keeps the history that an interrupted backup needs: 1 s to 1 h.
+    pub resume_window: Duration,
+    /// Requests the last increment of a continuous backup. A scan in progress is interrupted.
+    pub stop: CancellationToken,
+    /// Receives each committed manifest, or only the position if the backup is already up to date.
+    pub on_saved: &'a dyn Fn(Position, Option<&Manifest>) -> anyhow::Result<()>,
+}
+
+/// Backs up every write that was acknowledged before the call or, with [`Options::follow`], before
+/// [`Options::stop`] is cancelled.
+///
+/// # Errors
+/// Returns [`Error::Interrupted`] if `abort` completes first. The history hold remains after any
+/// error, so that another call can resume the backup.
+pub async fn run(
+    cluster: &Cluster,
+    location: &str,
+    options: &Options<'_>,
+    abort: impl Future<Output = Result>,
+) -> Result {
+    if !(1_000..=u128::from(MAX_HOLD_TTL_MS)).contains(&options.resume_window.as_millis()) {
+        return Err(Error::InvalidInput(
+            "--resume-window must be from 1s to 1h".into(),
+        ));
+    }
+
+    let backup = Backup {
+        storage: Storage::open(location, true)?,
+        source: Source::connect(cluster, options.resume_window).await?,
+        needs_full: Cell::new(options.full),
+        failing_since: Cell::new(None),
+        cluster,
+        options,
+    };
+
+    let work = async {
+        tokio::select! {
+            result = backup.run_with_retries() => result?,
+            result = abort => return result.and(Err(Error::Interrupted)),
+            never = backup.source.renew_hold() => match never {},
+        }
+        backup.source.release_hold().await;
+        Ok(())
+    };
+    backup.storage.with_lock(Box::pin(work)).await
+}
+
+struct Backup<'a> {
+    cluster: &'a Cluster,
+    options: &'a Options<'a>,
+    source: Source<'a>,
+    storage: Storage,
+    /// True until the full backup that [`Options::full`] requests is complete.
+    needs_full: Cell<bool>,
+    /// Time of the first failure since anything was saved.
+    failing_since: Cell<Option<Instant>>,
+}
+
+impl Backup<'_> {
+    async fn run_with_retries(&self) -> Result {
+        let limit = match self.options.follow {
+            true => self.options.resume_window,
+            false => self.cluster.timeout,
+        };
+        loop {
+            let Err(error) = self.attempt().await else {
+                return Ok(());
+            };
+
+            let since = self.failing_since.get().unwrap_or_else(Instant::now);
+            self.failing_since.set(Some(since));
+            if !error.is_transient() || since.elapsed() >= limit || self.options.stop.is_cancelled()
+            {
+                return Err(error);
+            }
+            self.cluster.note(format!("warning: {error}; retrying"));
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn attempt(&self) -> Result {
+        // Fails before the manifests are read if the cluster is still unavailable.
+        self.source.position().await?;
+        let storage = self.storage.clone();
+        let writer = &mut Writer::open(storage, &self.source.id, self.needs_full.get()).await?;
+        self.resume(writer).await?;
+
+        loop {
+            let (kind, end) = match self.save_increments(writer).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(end)) => (Kind::Full, end),
+                Err(Error::Client(error)) if error.is_compacted() => {
+                    let end = self.source.position().await?;
+                    self.cluster.note(format!(
+                        "the history after revision {} is compacted, so revisions between it and \
+                         {} will not be restorable; scanning all keys",
+                        writer.latest.position.revision, end.revision
+                    ));
+                    match self.is_full_due(writer, end) {
+                        true => (Kind::Full, end),
+                        false => (Kind::Differential, end),
+                    }
+                }
+                Err(error) => return Err(error),
+            };
+
+            // The scan reads one revision, which must not be compacted before it ends.
+            self.source
+                .hold(writer.latest.id, end.revision)
+                .await
+                .map_err(hold_error)?;
+            let metadata = self.source.write_metadata(writer, kind, false).await?;
+            let manifest = writer.manifest(kind, end, metadata);
+            self.save_scan(writer, manifest).await?;
+            if !self.options.follow {
+                return Ok(());
+            }
+        }
+    }
+
+    fn is_full_due(&self, writer: &Writer, now: Position) -> bool {
+        let daily = self.options.follow.then_some(Duration::from_secs(86_400));
+        let is_old = |last: &Manifest| {
+            let base = last.base.position;
+            let age = Duration::from_millis(now.time_ms.saturating_sub(base.time_ms));
+            now.revision > base.revision
+                && self
+                    .options
+                    .full_every
+                    .or(daily)
+                    .is_some_and(|limit| age >= limit)
+        };
+        self.needs_full.get() || writer.last.as_ref().is_none_or(is_old)
+    }
+
+    /// Finishes an interrupted scan, if there is one that can be finished.
+    async fn resume(&self, writer: &mut Writer) -> Result {
+        let Some(manifest) = writer.checkpoint(self.needs_full.get()).await? else {
+            return Ok(());
+        };
+
+        let revision = manifest.end.revision;
+        let name = format!("the {} backup at revision {revision}", manifest.kind.name());
+        let obstacle = match self.source.hold(manifest.id, revision).await {
+            Err(error) if error.is_compacted() => "that revision is compacted",
+            Err(error) => return Err(error.into()),
+            Ok(()) => match if_intact(self.storage.check(manifest.own_files()).await)? {
+                None => "one of its files is damaged",
+                Some(()) => {
+                    self.cluster
+                        .note(format!("resuming {name} after {} rows", manifest.rows()));
+                    return self.save_scan(writer, manifest).await;
+                }
+            },
+        };
+        self.cluster
+            .note(format!("cannot resume {name}: {obstacle}; starting again"));
+        self.storage.delete(CHECKPOINT).await
+    }
+
+    /// Scans the keys after those that `manifest` already has, and commits it.
+    async fn save_scan(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
+        let copied = self
+            .options
+            .stop
+            .run_until_cancelled(self.copy_rows(writer, &mut manifest))
+            .await;
+        match copied.ok_or(Error::Interrupted)? {
+            Ok(()) => {}
+            Err(Error::Corrupt(error)) => {
+                let message = format!("{error}; use --full to start a new full backup");
+                return Err(Error::Corrupt(message));
+            }
+            // A store whose disk is full discards history despite the hold.
+            Err(Error::Client(error)) if error.is_compacted() => {
+                self.storage.delete(CHECKPOINT).await?;
+                let message = "the backup's revision was compacted: check the stores' free disk \
+                    space, and run the command again";
+                return Err(Error::PreconditionFailed(message.into()));
+            }
+            Err(error) => return Err(error),
+        }
+
+        let end = manifest.end;
+        self.commit(writer, manifest).await?;
+        self.storage.delete(CHECKPOINT).await?;
+        self.source.report(end, self.options.follow).await;
+        Ok(())
+    }
+
+    /// Scans the cluster and writes all rows for a full backup. For a differential backup, writes
+    /// only the changes from the latest restore point.
+    async fn copy_rows(&self, writer: &mut Writer, manifest: &mut Manifest) -> Result {
+        writer.reset(manifest.chunks.clone());
+        let after = manifest
+            .chunks
+            .last()
+            .map(|chunk| chunk.max_key.clone())
+            .unwrap_or_default();
+
+        let mut saved = None;
+        if manifest.kind == Kind::Differential {
+            let span = Span::new(after.clone(), Bytes::new()).map_err(anyhow::Error::from)?;
+            let catalog = Catalog::load(self.storage.clone()).await?;
+            saved = Some(State::read(&catalog.resolve(Target::Latest).await?, span).await?);
+        }
+        let pair = |item: ScanItem| (item.key, item.record);
+        let old = stream::iter(&saved).flat_map(|state| state.rows());
+        let scan = Scan::all()
+            .bounds(Some(after.clone()), None)
+            .at(manifest.end.revision);
+        let new = self.cluster.client.scan(scan).map_err(Error::from);
+        let mut rows = pin!(join(old.map_ok(pair), new.map_ok(pair)));
+
+        let mut progress = self.cluster.progress("scanning", self.options.rate_limit);
+        while let Some((key, old, new)) = rows.try_next().await? {
+            // A resumed scan starts at the last key that the checkpoint already has.
+            let is_saved = old == new || key == after;
+            let entry = match new {
+                Some(record) => Entry::put(key, record),
+                None => Entry::delete(key, manifest.end.revision),
+            };
+            progress.advance(1, entry.size() as u64).await;
+            if !is_saved {
+                writer.push(entry).await?;
+            }
+
+            // A checkpoint lists all chunks, so a large backup writes one less often.
+            if writer.chunks.len() > manifest.chunks.len() + manifest.chunks.len() / 64 {
+                manifest.chunks.clone_from(&writer.chunks);
+                self.storage.write(CHECKPOINT, &*manifest).await?;
+                self.failing_since.set(None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Saves changes until the backup is finished, or returns the position at which a full backup
+    /// is due. That is the end of the last increment, so every revision stays restorable.
+    async fn save_increments(&self, writer: &mut Writer) -> Result<Option<Position>> {
+        let Some(revision) = writer.last.as_ref().map(|last| last.end.revision) else {
+            return Ok(Some(self.source.position().await?));
+        };
+        self.source.hold(writer.latest.id, revision).await?;
+        let watch = Watch::from(Scan::all()).start_revision(revision.saturating_add(1));
+        let mut feed = ChangeFeed {
+            watch: self.cluster.client.watch(watch).await?.peekable(),
+            revision,
+            idle_timeout: self.cluster.timeout + WATCH_PROGRESS_INTERVAL,
+            progress: (!self.options.follow)
+                .then(|| self.cluster.progress("changes", self.options.rate_limit)),
+        };
+
+        loop {
+            // Check this before reading the position, so that the last increment includes every
+            // write that was acknowledged before the request to stop.
+            let is_stopping = self.options.stop.is_cancelled();
+            let next_increment = sleep(self.options.interval);
+            let end = self.source.position().await?;
+            self.save_through(writer, &mut feed, end).await?;
+
+            let continues = self.options.follow && !is_stopping;
+            self.source.report(end, continues).await;
+            if !self.options.stop.is_cancelled() && self.is_full_due(writer, end) {
+                return Ok(Some(end));
+            }
+            if !continues {
+                return Ok(None);
+            }
+            feed.copy_until(
+                writer,
+                self.options.stop.run_until_cancelled(next_increment),
+            )
+            .await?;
+        }
+    }
+
+    /// Commits the changes up to `end`, as several increments if there are many.
+    async fn save_through(
+        &self,
+        writer: &mut Writer,
+        feed: &mut ChangeFeed,
+        end: Position,
+    ) -> Result {
+        let (kind, start) = (Kind::Incremental, writer.latest.position);
+        let metadata = self
+            .source
+            .write_metadata(writer, kind, self.options.follow)
+            .await?;
+
+        let is_current =
+            |last: &Manifest| last.end.revision == end.revision && last.metadata == metadata;
+        if writer.last.as_ref().is_some_and(is_current) {
+            writer.confirm(end).await?;
+            self.failing_since.set(None);
+            if !self.options.follow && !self.needs_full.get() {
+                (self.options.on_saved)(end, None)?;
+            }
+            return Ok(());
+        }
+
+        // A manifest can end only at a sample that the feed has not passed. Otherwise its chunks
+        // would have changes beyond its end.
+        let mut timeline = Vec::new();
+        for sample in self.source.timeline(start, end).await? {
+            feed.copy_through(writer, sample.revision).await?;
+            let is_long = writer.chunks.len() >= CHUNKS_PER_INCREMENT;
+            if sample == end || (is_long && feed.revision == sample.revision) {
+                let mut manifest = writer.manifest(kind, sample, metadata.clone());
+                manifest.timeline = std::mem::take(&mut timeline);
+                self.commit(writer, manifest).await?;
+                self.source.hold(writer.latest.id, sample.revision).await?;
+            } else {
+                timeline.push(sample);
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit(&self, writer: &mut Writer, manifest: Manifest) -> Result {
+        let manifest = writer.commit(manifest).await?;
+        self.failing_since.set(None);
+        if manifest.kind == Kind::Full {
+            self.needs_full.set(false);
+        }
+        Ok((self.options.on_saved)(manifest.end, Some(manifest))?)
+    }
+}
+
+/// A watch of all keys, which is copied to a writer in whole revisions.
+struct ChangeFeed {
+    watch: Peekable<WatchStream>,
+    /// Exactly the changes up to this revision have been copied.
+    revision: u64,
+    idle_timeout: Duration,
+    progress: Option<Progress>,
+}
+
+impl ChangeFeed {
+    async fn copy_through(&mut self, writer: &mut Writer, revision: u64) -> Result {
+        while self.revision < revision {
+            match timeout(self.idle_timeout, Pin::new(&mut self.watch).peek()).await {
+                Ok(Some(Ok(next))) if next.revision > revision => self.revision = revision,
+                Ok(_) => {
+                    let next = self.watch.try_next().await?;
+                    self.copy(writer, next).await?;
+                }
+                Err(_) => return Err(self.stalled()),
+            }
+        }
+        Ok(())
+    }
+
+    async fn copy_until(&mut self, writer: &mut Writer, end: impl Future) -> Result {
+        let mut end = pin!(end);
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut end => return Ok(()),
+                next = self.watch.try_next() => self.copy(writer, next?).await?,
+            }
+        }
+    }
+
+    async fn copy(&mut self, writer: &mut Writer, next: Option<WatchResponse>) -> Result {
+        let WatchResponse { revision, changes } = next.ok_or_else(|| self.stalled())?;
+        for change in changes {
+            let entry = match change.kind {
+                ChangeKind::Put(record) => Entry::put(change.key, record),
+                ChangeKind::Deleted | ChangeKind::Expired => Entry::delete(change.key, revision),
+            };
+            if let Some(progress) = &mut self.progress {
+                progress.advance(1, entry.size() as u64).await;
+            }
+            writer.push(entry).await?;
+        }
+        self.revision = self.revision.max(revision);
+        Ok(())
+    }
+
+    fn stalled(&self) -> Error {
+        let message = format!(
+            "cannot read the changes after revision {}: check `holdfast status` for unavailable \
+             ranges",
+            self.revision
+        );
+        Error::Unavailable(message)
+    }
+}
+
+/// Converts an error from creating a history hold. `compacted` is transient here: an explicit
+/// compaction can pass even a revision that was just read, and the retry uses a newer one.
+fn hold_error(error: holdfast_client::Error) -> Error {
+    match error.is_compacted() {
+        true => Error::Unavailable(error.to_string()),
+        false => error.into(),
+    }
+}

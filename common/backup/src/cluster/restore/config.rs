@@ -1,0 +1,183 @@
+//! The admin API requests of a whole restore: settings, placement rules and tokens.
+
+use std::collections::BTreeMap;
+
+use anyhow::Context;
+use holdfast_client::Token;
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::auth::{CreateTokenRequest, Limits, Role};
+use holdfast_client::admin::backup::{SavedCredential, SavedRule};
+use holdfast_client::admin::rule::RuleState;
+use holdfast_common::env::clock;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::catalog::{Catalog, RestorePoint};
+use crate::cluster::connection::Cluster;
+use crate::error::Result;
+
+/// Enables authentication. If the user has no credential, first creates an admin token, because the
+/// backup has only hashes and the tokens themselves may be lost. Returns that token, and switches
+/// `admin` to it.
+pub(super) async fn require_auth(
+    cluster: &Cluster,
+    admin: &mut AdminClient,
+    is_anonymous: bool,
+) -> Result<Option<String>> {
+    if !is_anonymous {
+        match admin.require_auth(true).await {
+            // The cluster needs an admin token, and the saved ones were all revoked later.
+            Err(error) if error.is_conflict() => {}
+            result => return Ok(result.map(|_| None)?),
+        }
+    }
+
+    let name = format!("restore-{}", clock::wall_ms());
+    let request = CreateTokenRequest {
+        name: name.clone(),
+        role: Role::Admin,
+        prefixes: Vec::new(),
+        prefixes_base64: Vec::new(),
+        ttl_seconds: None,
+        certificate: None,
+        limits: Limits::default(),
+    };
+    // This request is not safe to repeat, so it uses the client without retries.
+    let created = cluster.admin.create_token(&request).await?;
+    let token = created.token.context("the response has no token")?;
+
+    // Report the token at once, so that a later error cannot lock the user out.
+    cluster.note(format!(
+        "the restored cluster requires authentication; save this new admin token, or revoke \
+         {name} if you have another: {token}"
+    ));
+    *admin = admin.with_token(Token::new(&token)?);
+    admin.require_auth(true).await?;
+    Ok(Some(token))
+}
+
+/// A saved response of `GET /v1/backup/config`.
+#[derive(Deserialize)]
+pub(super) struct SavedConfig {
+    /// A merge patch. It has no type, because a backup by an older version may lack some settings.
+    settings: Value,
+    pub(super) auth_required: bool,
+    rules: Vec<SavedRule>,
+    tokens: Vec<SavedCredential>,
+}
+
+impl SavedConfig {
+    pub(super) fn split_bytes(&self) -> u64 {
+        self.settings["split_bytes"].as_u64().unwrap_or(u64::MAX)
+    }
+
+    /// Reads the configuration at `point`, without the tokens that were revoked later.
+    pub(super) async fn read(
+        cluster: &Cluster,
+        catalog: &Catalog,
+        point: &RestorePoint,
+    ) -> Result<Self> {
+        let parse = |saved: Value| {
+            serde_json::from_value::<Self>(saved).context("the backup's configuration is invalid")
+        };
+        let mut config = parse(point.config().await?)?;
+        let (newest, sequence) = point.newest_config(catalog).await?;
+        if sequence < catalog.last || catalog.latest.is_none() {
+            cluster.note(
+                "warning: the newest backup is damaged, so recently revoked tokens may become \
+                 valid again",
+            );
+        }
+
+        let valid = parse(newest)?.tokens;
+        let is_valid = |token: &SavedCredential| {
+            let identity = (token.id, &token.token_hash, &token.certificate);
+            valid
+                .iter()
+                .any(|other| identity == (other.id, &other.token_hash, &other.certificate))
+        };
+        for SavedCredential { name, .. } in config.tokens.extract_if(.., |token| !is_valid(token)) {
+            cluster.note(format!("skipping token {name:?}, which was revoked later"));
+        }
+        Ok(config)
+    }
+
+    /// Restores the settings, placement rules and tokens, but does not enable authentication.
+    /// Returns a map from old to new token IDs.
+    pub(super) async fn apply(
+        &self,
+        cluster: &Cluster,
+        admin: &AdminClient,
+    ) -> Result<BTreeMap<u64, u64>> {
+        admin.patch_config(&self.settings).await?;
+
+        // A conflict with the cluster's own rules or tokens is only a warning.
+        let skip_conflict = |kind: &str, name: &str, error: holdfast_client::Error| {
+            if !error.is_conflict() {
+                return Err(error);
+            }
+            cluster.note(format!("warning: skipping {kind} {name:?}: {error}"));
+            Ok(())
+        };
+
+        for SavedRule { name, spec } in &self.rules {
+            match admin.set_rule(name, spec, true).await {
+                Ok(rule) if rule.status.state == RuleState::Unsatisfiable => cluster.note(format!(
+                    "warning: this cluster cannot satisfy rule {name:?}: see `holdfast rule ls`"
+                )),
+                Ok(_) => {}
+                Err(error) => skip_conflict("rule", name, error)?,
+            }
+        }
+
+        let mut ids = BTreeMap::new();
+        for token in &self.tokens {
+            match admin.restore_token(token).await {
+                Ok(restored) => _ = ids.insert(token.id, restored.id),
+                Err(error) => skip_conflict("token", &token.name, error)?,
+            }
+        }
+        Ok(ids)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use axum::Router;
+    use axum::http::{HeaderMap, StatusCode};
+    use axum::routing::{post, put};
+    use holdfast_client::{Client, ClientOptions};
+
+    use super::*;
+    use crate::tests::Silent;
+
+    const CREATED: &str = r#"{"id":1,"name":"a","role":"admin","kind":"token","created_ms":0,
+        "limits":{},"token":"new"}"#;
+
+    #[tokio::test]
+    async fn auth_is_enabled_even_if_no_admin_token_was_restored() -> Result {
+        let enable = |headers: HeaderMap| async move {
+            match headers.contains_key("authorization") {
+                true => (StatusCode::OK, r#"{"required":true}"#),
+                false => (StatusCode::CONFLICT, "{}"),
+            }
+        };
+        let routes = Router::new()
+            .route("/v1/auth", put(enable))
+            .route("/v1/tokens", post(|| async { CREATED }));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("http://{}", listener.local_addr()?);
+        let cluster = Cluster {
+            client: Client::new(&url)?,
+            admin: AdminClient::new(&url, &ClientOptions::default())?,
+            timeout: Duration::ZERO,
+            observer: Box::new(Silent),
+        };
+        tokio::spawn(async move { axum::serve(listener, routes).await });
+        let token = require_auth(&cluster, &mut cluster.admin.clone(), false).await?;
+        assert_eq!(token.as_deref(), Some("new"));
+        Ok(())
+    }
+}
