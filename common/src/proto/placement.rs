@@ -103,20 +103,6 @@ pub enum Error {
     StateOutdated,
 }
 
-impl Error {
-    /// Returns true if a retry, later or on another member, may succeed. Other errors need an
-    /// administrator.
-    pub fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Self::NotLeader { .. }
-                | Self::NotBootstrapped
-                | Self::Unavailable(_)
-                | Self::NotProposed
-        )
-    }
-}
-
 /// Sent by a placement member at every start. A new member does not take part in the Raft group
 /// until it gets a response: it must not vote before the leader has recorded its data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -50,7 +50,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 /// The latest known descriptor of every range.
 ///
-/// Invariants, checked by [`RangeMap::validate`]: every range is indexed by its start key; no two
+/// Invariants, which tests check with `validate`: every range is indexed by its start key; no two
 /// ranges have the same start key; no range starts inside another with an equal or higher bounds
 /// version.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -107,6 +107,7 @@ pub struct MapUpdate {
 }
 
 /// A violated invariant of the map. Always indicates a bug.
+#[cfg(test)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MapInvariantError {
     /// The index and the ranges disagree.
@@ -283,6 +284,7 @@ impl RangeMap {
     ///
     /// # Errors
     /// Returns the first violation.
+    #[cfg(test)]
     pub fn validate(&self) -> Result<(), MapInvariantError> {
         if let Some((_, id)) = self.by_start.iter().find(|(start, id)| {
             self.ranges

@@ -10,7 +10,6 @@ use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
-use super::range_map;
 use super::range_map::RangeMap;
 use super::rules::{Rule, Rules, parse_label};
 use super::settings::Settings;
@@ -18,7 +17,7 @@ use crate::operator::Operators;
 
 /// The cluster metadata that all placement members replicate.
 ///
-/// Invariants, checked by [`ClusterState::validate`]: every ID in use is below its counter; no two
+/// Invariants, which tests check with `validate`: every ID in use is below its counter; no two
 /// live stores, and no two members, share a name or a data directory; each range has at most one
 /// running operator; and the invariants of the range map.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -205,6 +204,7 @@ impl Default for IdCounters {
 }
 
 /// A violated invariant of the state. Always indicates a bug.
+#[cfg(test)]
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateInvariantError {
     /// An ID is in use but not below its counter, so it would be allocated again.
@@ -215,7 +215,7 @@ pub enum StateInvariantError {
     Duplicate(String),
     /// An invariant of the range map is violated.
     #[error(transparent)]
-    Map(#[from] range_map::MapInvariantError),
+    Map(#[from] super::range_map::MapInvariantError),
 }
 
 impl ClusterState {
@@ -274,6 +274,7 @@ impl ClusterState {
     ///
     /// # Errors
     /// Returns the first violation.
+    #[cfg(test)]
     pub fn validate(&self) -> Result<(), StateInvariantError> {
         self.map.validate()?;
         self.validate_counters()?;
@@ -303,6 +304,7 @@ impl ClusterState {
         Ok(())
     }
 
+    #[cfg(test)]
     fn validate_counters(&self) -> Result<(), StateInvariantError> {
         let check = |kind: &str, id: u64, next: u64| {
             let error = || StateInvariantError::UnallocatedId(format!("{kind} {id}"));

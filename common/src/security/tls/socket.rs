@@ -144,14 +144,6 @@ impl Socket {
         })
     }
 
-    /// Returns the protocol negotiated through ALPN, if any.
-    pub fn alpn_protocol(&self) -> Option<&[u8]> {
-        match self {
-            Self::Plain(_) => None,
-            Self::Tls(stream) => stream.get_ref().1.alpn_protocol(),
-        }
-    }
-
     /// Splits the socket into its read and write halves.
     pub fn split(self) -> (SocketReader, SocketWriter) {
         match self {

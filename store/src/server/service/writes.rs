@@ -39,6 +39,7 @@ pub(super) fn enqueue(
             return None;
         }
     };
+
     let pending = PendingWrite {
         write,
         responder: Responder::Rpc {
@@ -49,6 +50,8 @@ pub(super) fn enqueue(
         arrived: request.arrived,
         claim: None,
     };
+
+    // A delayed write keeps its memory reservation, which bounds the number of waiting tasks.
     if let Some(not_before) = not_before {
         tokio::spawn(enqueue_after_delay(
             host.clone(),
