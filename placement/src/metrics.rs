@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_api::range::RangeHealth;
+use holdfast_api::store::StoreState;
 use holdfast_common::env::clock;
 use holdfast_common::telemetry::catalogue;
 use holdfast_common::telemetry::catalogue::{Label, Metric};
@@ -14,7 +16,7 @@ use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 
 use crate::cluster::health::{self, ClusterHealth};
-use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{BackupStatus, StoreIntent};
 use crate::operator::{Operator, OperatorKind, OperatorStatus};
 use crate::schedule::store_load::current_store_loads;
@@ -90,7 +92,10 @@ pub const METRICS: &[Metric] = &[
     ),
     Metric::gauge(
         RANGES,
-        &[Label::one_of("health", &RangeHealth::NAMES)],
+        &[Label::one_of(
+            "health",
+            &["ok", "over", "under", "down_replica", "no_leader"],
+        )],
         "Number of ranges by health: healthy, over- or under-replicated, with a replica on a down \
          store, or leaderless. Each range counts in its worst state. Reported by the leader.",
     ),
@@ -231,7 +236,7 @@ pub fn observe(view: &ClusterView<'_>) {
         .state
         .stores
         .values()
-        .map(|store| store_state(store.intent, view.store_health(store.id)));
+        .map(|store| store_state(store.intent, view.store_health(store.id)).name());
     let states = count_by_name(states);
     for state in STORE_STATES {
         gauge!(STORES, "state" => state).set(count_as_f64(states.get(state)));
@@ -345,15 +350,15 @@ fn observe_hot_ranges(view: &ClusterView<'_>) {
 
 /// Returns a store's state as shown in the admin API and the metrics, combining its target state
 /// and its liveness.
-pub fn store_state(intent: StoreIntent, health: StoreHealth) -> &'static str {
+pub fn store_state(intent: StoreIntent, health: StoreHealth) -> StoreState {
     match (intent, health) {
-        (StoreIntent::Removed, _) => "removed",
-        (StoreIntent::Lost, _) => "lost",
-        (_, StoreHealth::Down) => "down",
-        (StoreIntent::Draining, _) => "draining",
-        (StoreIntent::Decommissioning, _) => "decommissioning",
-        (StoreIntent::Active, StoreHealth::Suspect) => "suspect",
-        (StoreIntent::Active, StoreHealth::Up) => "up",
+        (StoreIntent::Removed, _) => StoreState::Removed,
+        (StoreIntent::Lost, _) => StoreState::Lost,
+        (_, StoreHealth::Down) => StoreState::Down,
+        (StoreIntent::Draining, _) => StoreState::Draining,
+        (StoreIntent::Decommissioning, _) => StoreState::Decommissioning,
+        (StoreIntent::Active, StoreHealth::Suspect) => StoreState::Suspect,
+        (StoreIntent::Active, StoreHealth::Up) => StoreState::Up,
     }
 }
 

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use clap::{Command, CommandFactory};
-use holdfast_placement::fsm::settings::Settings;
+use holdfast_api::settings::Settings;
 use serde_json::{Value, json};
 use toml::Table;
 
@@ -177,8 +177,8 @@ fn sections() -> Vec<(&'static str, String)> {
         .collect();
     let routers = fields_of("router/src/config.rs", "Config");
     let limits = fields_of("router/src/config.rs", "Limits");
-    let live = fields_of("placement/src/fsm/settings.rs", "Settings");
-    let schedulers = fields_of("placement/src/fsm/settings.rs", "Schedulers");
+    let live = fields_of("common/api/src/settings.rs", "Settings");
+    let schedulers = fields_of("common/api/src/settings.rs", "Schedulers");
     vec![
         (
             "every role",

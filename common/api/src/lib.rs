@@ -10,6 +10,8 @@
 //! - Revisions and the cluster ID are decimal strings, because JavaScript numbers have 53 bits.
 //! - Keys are text, with a second field if they are not UTF-8. See [`key`].
 
+#![forbid(unsafe_code)]
+
 use serde::{Deserialize, Serialize};
 
 /// Defines enums whose variants have one name for JSON, for display and for metric labels.

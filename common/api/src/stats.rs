@@ -20,7 +20,7 @@ pub struct StatsSample {
     pub last_minute: Option<IntervalStats>,
 }
 
-/// Rates and latencies over an interval. A latency is null if nothing was measured.
+/// Rates and latencies over an interval.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct IntervalStats {
@@ -31,9 +31,9 @@ pub struct IntervalStats {
     /// Client traffic through all routers.
     pub traffic: Traffic,
     /// Request latency by class: `read`, `write`, `batch`, `scan` and `other`.
-    pub latency: BTreeMap<String, Option<LatencySummary>>,
+    pub latency: BTreeMap<String, Latency>,
     /// Latency on all stores by stage, such as `fsync`.
-    pub stages: BTreeMap<String, Option<LatencySummary>>,
+    pub stages: BTreeMap<String, Latency>,
     /// The statistics of each store.
     pub stores: Vec<StoreStats>,
     /// The resource usage of each process.
@@ -57,6 +57,11 @@ pub struct Traffic {
     /// Response bytes.
     pub bytes_out: f64,
 }
+
+/// A latency distribution, or null if nothing was measured.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Latency(pub Option<LatencySummary>);
 
 /// A latency distribution, in seconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -83,7 +88,7 @@ pub struct StoreStats {
     /// Keys written per second.
     pub writes: f64,
     /// Latency by stage.
-    pub stages: BTreeMap<String, Option<LatencySummary>>,
+    pub stages: BTreeMap<String, Latency>,
 }
 
 /// The resource usage of one process.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use holdfast_api::settings::Settings;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Condition, Mutation, WriteOutcome};
 use holdfast_common::types::ids::{
@@ -11,7 +12,6 @@ use holdfast_common::types::ids::{
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use holdfast_placement::fsm::command::{Command as PlacementCommand, StateChanges};
-use holdfast_placement::fsm::settings::Settings;
 use holdfast_placement::fsm::snapshot::StateSnapshot;
 use holdfast_placement::fsm::state::{ClusterState, MemberRecord, StoreIntent};
 use holdfast_placement::operator::{OperatorIntent, OperatorKind};

@@ -66,6 +66,7 @@ fn file_response(name: &str, file: EmbeddedFile, request_headers: &HeaderMap) ->
     } else {
         "no-cache"
     };
+
     let is_cached = request_headers
         .get(header::IF_NONE_MATCH)
         .is_some_and(|is_cached| *is_cached == tag);
@@ -74,28 +75,18 @@ fn file_response(name: &str, file: EmbeddedFile, request_headers: &HeaderMap) ->
     } else {
         file.data.into_owned().into_response()
     };
+
     let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static(media_type(name)),
-    );
-    headers.insert(
-        header::CACHE_CONTROL,
-        HeaderValue::from_static(cache_control),
-    );
     headers.insert(header::ETAG, tag);
-    headers.insert(
-        header::CONTENT_SECURITY_POLICY,
-        HeaderValue::from_static(CONTENT_SECURITY_POLICY),
-    );
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
-    headers.insert(
-        header::REFERRER_POLICY,
-        HeaderValue::from_static("no-referrer"),
-    );
+    for (name, value) in [
+        (header::CONTENT_TYPE, media_type(name)),
+        (header::CACHE_CONTROL, cache_control),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
     response
 }
 

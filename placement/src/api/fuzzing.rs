@@ -3,15 +3,21 @@
 
 use axum::body::Bytes;
 use axum::http::HeaderMap;
+use holdfast_api::auth::{AuthSwitch, LoginRequest};
+use holdfast_api::cluster::{RemoveMemberRequest, TransferLeaderRequest};
+use holdfast_api::operator::ReplicaMove;
+use holdfast_api::range::{SplitRequest, TransferRangeLeaderRequest};
+use holdfast_api::recovery::RecoveryRequest;
+use holdfast_api::settings::Settings;
+use holdfast_common::http::query::Query;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::auth::session;
 use super::auth::session::cookie;
 use super::problem::Problem;
-use super::query::{self, Query};
-use super::v1::{cluster, plan, ranges, tokens, unsafe_recovery};
-use crate::fsm::settings::Settings;
+use super::v1::{plan, ranges, tokens};
+use crate::api::extract::{decode_cursor, parse_body};
+use crate::fsm::settings::patched;
 use crate::stats::scrape::sample::ScrapedMetrics;
 
 /// Parses a request body and returns true if it is valid.
@@ -20,53 +26,39 @@ pub type BodyParser = fn(&Bytes) -> bool;
 /// The body parsers of the admin API, by resource.
 pub const BODY_PARSERS: [(&str, BodyParser); 12] = [
     ("config", |body| {
-        let patched = query::parse_body::<Value>(body)
-            .map(|patch| Settings::default().patched(&patch).is_ok());
+        let patched =
+            parse_body::<Value>(body).map(|patch| patched(&Settings::default(), &patch).is_ok());
         patched.is_ok_and(|is_valid| is_valid)
     }),
     ("tokens", |body| {
-        let request = query::parse_body(body);
+        let request = parse_body(body);
         request
             .and_then(|request| tokens::build_credential(request, Some("token"), 1))
             .is_ok()
     }),
-    ("auth", parses_as::<tokens::SetAuthRequest>),
-    ("session", parses_as::<session::LoginRequest>),
+    ("auth", parses_as::<AuthSwitch>),
+    ("session", parses_as::<LoginRequest>),
     ("split", |body| {
-        let split = query::parse_body::<ranges::SplitRequest>(body);
-        split.and_then(|split| split.parse_keys()).is_ok()
+        let split = parse_body::<SplitRequest>(body);
+        split.and_then(|split| ranges::parse_split(&split)).is_ok()
     }),
-    ("move", parses_as::<ranges::MoveReplicaRequest>),
-    (
-        "range-leader",
-        parses_as::<ranges::TransferRangeLeaderRequest>,
-    ),
-    (
-        "recover",
-        parses_as::<unsafe_recovery::UnsafeRecoveryRequest>,
-    ),
+    ("move", parses_as::<ReplicaMove>),
+    ("range-leader", parses_as::<TransferRangeLeaderRequest>),
+    ("recover", parses_as::<RecoveryRequest>),
     ("plan", |body| {
-        let request = query::parse_body(body);
+        let request = parse_body(body);
         request.and_then(plan::scenario).is_ok()
     }),
-    (
-        "placement-leader",
-        parses_as::<cluster::TransferLeaderRequest>,
-    ),
-    (
-        "placement-remove",
-        parses_as::<cluster::RemoveMemberRequest>,
-    ),
+    ("placement-leader", parses_as::<TransferLeaderRequest>),
+    ("placement-remove", parses_as::<RemoveMemberRequest>),
     ("restore-token", |body| {
-        let request = query::parse_body(body);
-        request
-            .and_then(tokens::RestoreTokenRequest::into_credential)
-            .is_ok()
+        let request = parse_body(body);
+        request.and_then(tokens::from_saved).is_ok()
     }),
 ];
 
 fn parses_as<T: DeserializeOwned>(body: &Bytes) -> bool {
-    query::parse_body::<T>(body).is_ok()
+    parse_body::<T>(body).is_ok()
 }
 
 /// Parses a query string with one parameter of each type. Returns true if all are valid.
@@ -76,10 +68,7 @@ pub fn query(raw_query: &str) -> bool {
         query.number("limit")?;
         query.flag("wait")?;
         query.key("key")?;
-        query
-            .bytes("cursor")
-            .map(query::decode_cursor)
-            .transpose()?;
+        query.bytes("cursor").map(decode_cursor).transpose()?;
         Ok(())
     };
     parse().is_ok()

@@ -5,13 +5,14 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use holdfast_api::cluster::Probe;
 
-use super::{AdminState, openapi};
+use crate::api::state::AdminState;
 
 /// `GET /health`: liveness.
-pub(super) async fn health() -> Json<Value> {
-    Json(json!({"status": "ok"}))
+pub(super) async fn health() -> Json<Probe> {
+    let status = "ok".to_owned();
+    Json(Probe { status })
 }
 
 /// `GET /ready`: succeeds if this member belongs to the cluster and can reach a leader.
@@ -30,23 +31,18 @@ pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
-    (code, Json(json!({"status": status}))).into_response()
+    let status = status.to_owned();
+    (code, Json(Probe { status })).into_response()
 }
 
 /// `GET /metrics`, in the Prometheus text format.
-pub(super) async fn metrics(State(admin): State<AdminState>) -> Response {
-    (
-        [(header::CONTENT_TYPE, "text/plain; version=0.0.4")],
-        (admin.render)(),
-    )
-        .into_response()
+pub(super) async fn metrics(State(admin): State<AdminState>) -> impl IntoResponse {
+    let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
+    (headers, (admin.render)())
 }
 
 /// `GET /openapi.json`
-pub(super) async fn openapi() -> Response {
-    (
-        [(header::CONTENT_TYPE, "application/json")],
-        openapi::document(),
-    )
-        .into_response()
+pub(super) async fn openapi() -> impl IntoResponse {
+    let document = include_str!("../../../docs/reference/api/placement.json");
+    ([(header::CONTENT_TYPE, "application/json")], document)
 }

@@ -1,17 +1,19 @@
 //! Cursor pagination of lists: `{"items": […], "next_cursor": …}`.
 
 use axum::Json;
-use axum::response::{IntoResponse, Response};
-use serde_json::{Value, json};
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use holdfast_api::Page;
+use holdfast_common::http::query::Query;
 
 use super::problem::Problem;
-use super::query::{self, Query};
+use crate::api::extract::{decode_cursor, encode_cursor};
 
 /// Page size if the request has no `limit`.
 const DEFAULT_LIMIT: usize = 100;
 
 /// Maximum page size.
-const MAX_LIMIT: u64 = 1_000;
+const MAX_LIMIT: usize = 1_000;
 
 /// Pagination parameters of a request.
 pub(crate) struct PageRequest {
@@ -24,16 +26,11 @@ pub(crate) struct PageRequest {
 impl PageRequest {
     /// Parses `limit` and `cursor`.
     pub(super) fn from_query(query: &Query) -> Result<Self, Problem> {
-        let limit = match query.number("limit")? {
-            None => DEFAULT_LIMIT,
-            Some(limit @ 1..=MAX_LIMIT) => usize::try_from(limit).unwrap_or(DEFAULT_LIMIT),
-            Some(_) => return Err(Problem::invalid(format!("limit must be 1 to {MAX_LIMIT}"))),
-        };
-        let from = query
-            .bytes("cursor")
-            .map(query::decode_cursor)
-            .transpose()?;
-        Ok(Self { limit, from })
+        let limit = query.number_in("limit", 1..=MAX_LIMIT)?;
+        Ok(Self {
+            limit: limit.unwrap_or(DEFAULT_LIMIT),
+            from: query.bytes("cursor").map(decode_cursor).transpose()?,
+        })
     }
 
     /// Returns the start position as a number, for lists ordered by ID.
@@ -45,16 +42,23 @@ impl PageRequest {
 
     /// Builds the response from `items`, which yields position and value pairs starting at this
     /// page.
-    pub(super) fn respond(&self, items: impl Iterator<Item = (Vec<u8>, Value)>) -> Response {
-        let mut items = items.peekable();
-        let page: Vec<Value> = items
-            .by_ref()
-            .take(self.limit)
-            .map(|(_, item)| item)
-            .collect();
-        let next = items
-            .peek()
-            .map(|(position, _)| query::encode_cursor(position));
-        Json(json!({"items": page, "next_cursor": next})).into_response()
+    pub(super) fn respond<T>(
+        &self,
+        mut items: impl Iterator<Item = (impl AsRef<[u8]>, T)>,
+    ) -> Json<Page<T>> {
+        let page = items.by_ref().take(self.limit);
+        Json(Page {
+            items: page.map(|(_, item)| item).collect(),
+            next_cursor: items.next().map(|(next, _)| encode_cursor(next.as_ref())),
+        })
+    }
+}
+
+/// Extracts `limit` and `cursor`, and rejects all other parameters.
+impl<S: Sync> FromRequestParts<S> for PageRequest {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        Self::from_query(&Query::parse(parts.uri.query(), &["limit", "cursor"])?)
     }
 }

@@ -36,6 +36,7 @@ holdfast_common::problem_codes! {
 }
 
 /// Lists the codes and titles for an HTTP status, for the OpenAPI document.
+#[cfg(test)]
 pub(super) fn titles(status: u16) -> String {
     let kinds = ProblemCode::ALL.iter().map(|code| code.describe());
     let titles = kinds

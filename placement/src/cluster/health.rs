@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_api::cluster::{HealthProblem, HealthStatus};
+use holdfast_api::store::StoreState;
 use holdfast_common::types::range::Descriptor;
 
 use super::routers::RouterState;
@@ -15,28 +17,6 @@ use crate::metrics::store_state;
 
 /// Maximum number of processes named in one reason. The rest are only counted.
 const MAX_LISTED: usize = 8;
-
-/// Overall health, in increasing severity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum HealthStatus {
-    /// There is no problem.
-    Ok,
-    /// No data is known to be unavailable, but there is a problem.
-    Degraded,
-    /// Some data cannot be read or written, or is inconsistent.
-    Critical,
-}
-
-impl HealthStatus {
-    /// Returns the name used in the admin API.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Degraded => "degraded",
-            Self::Critical => "critical",
-        }
-    }
-}
 
 /// A health check. Returns the reason if it fails.
 type Check = fn(&ClusterView<'_>) -> Option<String>;
@@ -91,16 +71,6 @@ pub(crate) fn check_names() -> impl Iterator<Item = &'static str> {
     CHECKS.iter().map(|(name, ..)| *name).chain([MEMBER_CHECK])
 }
 
-/// A failed health check.
-pub(crate) struct HealthProblem {
-    /// Name of the check.
-    pub(crate) check: &'static str,
-    /// The health that this problem alone would cause.
-    pub(crate) severity: HealthStatus,
-    /// Description for administrators.
-    pub(crate) reason: String,
-}
-
 /// Health summary of the cluster.
 pub(crate) struct ClusterHealth {
     /// The failed checks, most severe first.
@@ -117,7 +87,7 @@ impl ClusterHealth {
             .chain([(MEMBER_CHECK, HealthStatus::Degraded, members)])
             .filter_map(|(check, severity, reason)| {
                 Some(HealthProblem {
-                    check,
+                    check: check.to_owned(),
                     severity,
                     reason: reason?,
                 })
@@ -283,7 +253,7 @@ fn disk_slow(view: &ClusterView<'_>) -> Option<String> {
 fn store_not_up(view: &ClusterView<'_>) -> Option<String> {
     join_truncated(view.state.present_stores().filter_map(|store| {
         let state = store_state(store.intent, view.store_health(store.id));
-        (state != "up").then(|| format!("{} is {state}", store_label(store)))
+        (state != StoreState::Up).then(|| format!("{} is {state}", store_label(store)))
     }))
 }
 
@@ -393,9 +363,12 @@ mod tests {
         assert_eq!(health_of(&cluster), ("ok", Vec::new()));
     }
 
-    fn failed_checks(cluster: &MockCluster) -> Vec<&'static str> {
+    fn failed_checks(cluster: &MockCluster) -> Vec<String> {
         let problems = ClusterHealth::evaluate(&cluster.view(), Vec::new()).problems;
-        problems.iter().map(|problem| problem.check).collect()
+        problems
+            .iter()
+            .map(|problem| problem.check.clone())
+            .collect()
     }
 
     /// Returns a cluster that was healthy until `fault` happened, six seconds ago.

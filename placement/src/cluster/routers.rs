@@ -3,6 +3,7 @@
 //! The set of routers is replicated, so a new placement leader notices a router that is missing.
 //! Their heartbeats are kept only in the leader's memory.
 
+use holdfast_api::cluster as api;
 use holdfast_common::proto::router::RouterHeartbeat;
 
 use super::view::{ClusterView, Millis};
@@ -25,12 +26,12 @@ pub(crate) enum RouterState<'a> {
 
 impl RouterState<'_> {
     /// Returns the name used in the admin API.
-    pub(crate) fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> api::RouterState {
         match self {
-            Self::Up(_) => "up",
-            Self::NotReady(_) => "not_ready",
-            Self::Unknown => "unknown",
-            Self::Down => "down",
+            Self::Up(_) => api::RouterState::Up,
+            Self::NotReady(_) => api::RouterState::NotReady,
+            Self::Unknown => api::RouterState::Unknown,
+            Self::Down => api::RouterState::Down,
         }
     }
 }

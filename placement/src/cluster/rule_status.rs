@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_api::rule::RuleState;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
@@ -155,12 +156,12 @@ impl<'a> RuleStatus<'a> {
     }
 
     /// Returns the name of the rule's state in the admin API.
-    pub(crate) fn state(&self) -> &'static str {
+    pub(crate) fn state(&self) -> RuleState {
         match self.blocked {
-            _ if !self.problems().is_empty() => "unsatisfiable",
-            Some(_) => "blocked",
-            None if self.pending > 0 => "converging",
-            None => "satisfied",
+            _ if !self.problems().is_empty() => RuleState::Unsatisfiable,
+            Some(_) => RuleState::Blocked,
+            None if self.pending > 0 => RuleState::Converging,
+            None => RuleState::Satisfied,
         }
     }
 

@@ -7,6 +7,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 
+use holdfast_api::range::RangeHealth;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -37,41 +38,6 @@ pub enum StoreHealth {
     Suspect,
     /// No heartbeat for `store_down_after_ms`, or the store has left. Nothing is scheduled to it.
     Down,
-}
-
-/// Replication health of a range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RangeHealth {
-    /// The range has a leader and the right number of live voters.
-    Ok,
-    /// The range has too many voters.
-    OverReplicated,
-    /// The range has too few voters.
-    UnderReplicated,
-    /// The range has enough voters, but one is on a down store or has been unreachable from the
-    /// leader for `store_down_after_ms`.
-    DownReplica,
-    /// The range has no known leader, or no quorum.
-    NoLeader,
-}
-
-impl RangeHealth {
-    /// All variants, for registering metrics at startup.
-    pub const ALL: [Self; 5] = [
-        Self::Ok,
-        Self::OverReplicated,
-        Self::UnderReplicated,
-        Self::DownReplica,
-        Self::NoLeader,
-    ];
-
-    /// The names of the variants, in the same order.
-    pub const NAMES: [&'static str; 5] = ["ok", "over", "under", "down_replica", "no_leader"];
-
-    /// Returns the name used in the admin API and in metrics.
-    pub fn name(self) -> &'static str {
-        Self::NAMES[self as usize]
-    }
 }
 
 /// The replicated state, the stores' reports and the current time.

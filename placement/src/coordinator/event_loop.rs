@@ -590,7 +590,9 @@ async fn on_step_rejected(
     let Some(operator) = operator.filter(|operator| operator.current == current) else {
         return;
     };
-    let step = operator.current_step().map_or("", |action| action.name());
+    let step = operator
+        .current_step()
+        .map_or("", |step| step.name().name());
     let status = OperatorStatus::Failed(format!("{step}: rejected by store {store}: {reason}"));
     if let Err(error) = end_operator(member, leader, &operator, status).await {
         tracing::debug!(%error, "failed to record step rejection; will resend the step");

@@ -19,7 +19,6 @@ use super::member::Member;
 use super::pacing::WorkQueue;
 use super::replica_checker;
 use super::replica_checker::ReplicaChecker;
-use crate::api::LiveStateCache;
 use crate::cluster::heartbeat_chunks::HeartbeatChunks;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
@@ -63,8 +62,6 @@ pub struct LeaderState {
     wake: Notify,
     /// Number of clients subscribed to the live event stream.
     pub watchers: AtomicUsize,
-    /// Cached cluster state for those clients.
-    pub(crate) state_cache: LiveStateCache,
     stats_history: Mutex<StatsHistory>,
     stats_samples: watch::Sender<u64>,
     /// The slow-request log. No other lock is taken with this one.
@@ -105,7 +102,6 @@ impl LeaderState {
             bulk_work: WorkQueue::default(),
             wake: Notify::new(),
             watchers: AtomicUsize::new(0),
-            state_cache: LiveStateCache::default(),
             stats_history: Mutex::default(),
             stats_samples: watch::Sender::new(0),
             slow_requests: Mutex::default(),

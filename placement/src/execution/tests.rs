@@ -1,5 +1,6 @@
 //! End-to-end operator tests, which check the sequence of commands sent to the stores.
 
+use holdfast_api::operator::StepName;
 use holdfast_common::proto::placement::{Step, StoreStopping, VoterChange};
 use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
@@ -145,7 +146,7 @@ fn learner_is_promoted_only_after_catching_up() {
     cluster.run();
     assert_eq!(
         cluster.operator(id).current_step().map(OperatorStep::name),
-        Some("catch_up")
+        Some(StepName::CatchUp)
     );
     assert_eq!(stores_of(&cluster, 1), [1, 2, 3]);
     cluster.stores.range_mut(RangeId(1)).lag = 0;
@@ -358,7 +359,7 @@ fn catch_up_timeout_scales_with_size_and_move_rate() {
     cluster.heartbeats();
     assert_eq!(
         cluster.operator(id).current_step().map(OperatorStep::name),
-        Some("catch_up")
+        Some(StepName::CatchUp)
     );
     let progress_since =
         |step_started| check_progress(cluster.operator(id), step_started, &cluster.view());

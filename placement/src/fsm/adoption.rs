@@ -17,12 +17,12 @@
 //! - *Access rules.* Routers keep their cached rules until the first credential is created
 //!   ([`AccessControl::starting_after`]).
 
+use holdfast_api::settings::Schedulers;
 use holdfast_common::types::ids::{ClusterId, MemberId, StoreId};
 
 use super::access::AccessControl;
 use super::command::PlacementResult;
 use super::member_slot::MemberSlot;
-use super::settings::Schedulers;
 use super::state::{ClusterState, IdCounters, MemberRecord};
 
 /// Lower bound for IDs after adoption, in case the wall clock has not been set.

@@ -6,6 +6,7 @@
 //! twice (after a lost response or a leader change); the duplicate either has no effect or is
 //! rejected.
 
+use holdfast_api::settings::Settings;
 use holdfast_common::proto::access::Credential;
 use holdfast_common::proto::placement::{
     Error, IdBlock, JoinRequest, JoinResponse, RegisterRequest, RegisterResponse,
@@ -20,7 +21,6 @@ use super::member_slot::MemberSlot;
 use super::plan::{self, bootstrap};
 use super::rollback::ClusterConfig;
 use super::rules::{Rule, RuleError, Rules};
-use super::settings::Settings;
 use super::state::{
     BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, StoreIntent, StoreRecord,
 };

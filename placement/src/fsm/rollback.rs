@@ -1,13 +1,13 @@
 //! Recovery of the replicated state after a disk rollback, from the state that stores retain.
 //! Performs no I/O. See `docs/internals/disk-rollback.md`.
 
+use holdfast_api::settings::Settings;
 use holdfast_common::proto::rollback::IdWatermarks;
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
 use super::command::StateChanges;
 use super::rules::Rules;
-use super::settings::Settings;
 use super::state::{ClusterState, IdCounters, RestoreRecord};
 use crate::operator::OperatorStatus;
 

@@ -11,6 +11,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use holdfast_api::key;
+use holdfast_api::rule::RuleSpec;
 use holdfast_common::types::key::{Key, Span};
 use serde::{Deserialize, Serialize};
 
@@ -23,20 +25,6 @@ const MAX_PREFIX_BYTES: usize = 256;
 
 /// Maximum total length of a rule's labels.
 const MAX_LABEL_BYTES: usize = 1_024;
-
-/// The JSON form of a [`Rule`], without its name.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RuleSpec {
-    prefix: Option<String>,
-    /// Overrides `prefix`, so that a response can be sent back as a request.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
-    replicas: Option<u8>,
-    require: Vec<String>,
-    forbid: Vec<String>,
-    leader_preference: Vec<String>,
-}
 
 /// A validated placement rule. Labels have the form `name=value`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,16 +130,14 @@ impl Rule {
 
     /// Returns the JSON form, from which [`Rule::new`] creates an equal rule.
     pub fn spec(&self) -> RuleSpec {
-        let prefix = self.span.start();
+        let (prefix, prefix_base64) = key::encode(self.span.start());
         let require = self
             .require
             .iter()
             .flat_map(|(name, values)| values.iter().map(move |value| format!("{name}={value}")));
         RuleSpec {
-            prefix: Some(String::from_utf8_lossy(prefix).into_owned()),
-            prefix_base64: str::from_utf8(prefix)
-                .is_err()
-                .then(|| STANDARD.encode(prefix)),
+            prefix: Some(prefix),
+            prefix_base64,
             replicas: self.replicas,
             require: require.collect(),
             forbid: self.forbid.clone(),

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::access::AccessControl;
 use super::range_map::RangeMap;
 use super::rules::{Rule, Rules, parse_label};
-use super::settings::Settings;
 use crate::operator::Operators;
 
 /// The cluster metadata that all placement members replicate.

@@ -29,6 +29,7 @@ pub mod step;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use holdfast_api::operator::{ChangeKind, OperatorState};
 use holdfast_common::proto::recovery::LogEnd;
 use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::{Key, Span};
@@ -177,16 +178,21 @@ impl OperatorKind {
 
     /// Returns the name used in the admin API and in metrics.
     pub fn name(&self) -> &'static str {
+        self.change_kind().name()
+    }
+
+    /// Returns the kind without its parameters.
+    pub fn change_kind(&self) -> ChangeKind {
         match self {
-            Self::CreateFirst { .. } => "create_first",
-            Self::Split { .. } => "split",
-            Self::MoveReplica { .. } => "move_replica",
-            Self::AddReplica { .. } => "add_replica",
-            Self::RemoveReplica { .. } => "remove_replica",
-            Self::TransferLeader { .. } => "transfer_leader",
-            Self::Merge { .. } => "merge",
-            Self::Recover(_) => "recover",
-            Self::Scatter { .. } => "scatter",
+            Self::CreateFirst { .. } => ChangeKind::CreateFirst,
+            Self::Split { .. } => ChangeKind::Split,
+            Self::MoveReplica { .. } => ChangeKind::MoveReplica,
+            Self::AddReplica { .. } => ChangeKind::AddReplica,
+            Self::RemoveReplica { .. } => ChangeKind::RemoveReplica,
+            Self::TransferLeader { .. } => ChangeKind::TransferLeader,
+            Self::Merge { .. } => ChangeKind::Merge,
+            Self::Recover(_) => ChangeKind::Recover,
+            Self::Scatter { .. } => ChangeKind::Scatter,
         }
     }
 
@@ -245,12 +251,17 @@ pub enum OperatorStatus {
 impl OperatorStatus {
     /// Returns the name used in the admin API and in metrics.
     pub fn name(&self) -> &'static str {
+        self.state().name()
+    }
+
+    /// Returns the status without its reason.
+    pub fn state(&self) -> OperatorState {
         match self {
-            Self::Running => "running",
-            Self::Done => "done",
-            Self::Failed(_) => "failed",
-            Self::Cancelled(_) => "cancelled",
-            Self::TimedOut(_) => "timed_out",
+            Self::Running => OperatorState::Running,
+            Self::Done => OperatorState::Done,
+            Self::Failed(_) => OperatorState::Failed,
+            Self::Cancelled(_) => OperatorState::Cancelled,
+            Self::TimedOut(_) => OperatorState::TimedOut,
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use holdfast_api::operator::StepName;
 use holdfast_common::proto::placement::VoterChange;
 use holdfast_common::proto::recovery::RecoverRequest;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -72,18 +73,18 @@ pub enum OperatorStep {
 
 impl OperatorStep {
     /// Returns the name used in the admin API.
-    pub fn name(&self) -> &'static str {
+    pub fn name(&self) -> StepName {
         match self {
-            Self::CreateFirst { .. } => "create_first",
-            Self::CreateReplica { .. } => "create_replica",
-            Self::AddLearner { .. } => "add_learner",
-            Self::CatchUp { .. } => "catch_up",
-            Self::ChangeVoters { .. } => "change_voters",
-            Self::TransferLeader { .. } => "transfer_leader",
-            Self::Split { .. } => "split",
-            Self::DestroyReplica { .. } => "destroy_replica",
-            Self::Merge { .. } => "merge",
-            Self::Recover { .. } => "recover",
+            Self::CreateFirst { .. } => StepName::CreateFirst,
+            Self::CreateReplica { .. } => StepName::CreateReplica,
+            Self::AddLearner { .. } => StepName::AddLearner,
+            Self::CatchUp { .. } => StepName::CatchUp,
+            Self::ChangeVoters { .. } => StepName::ChangeVoters,
+            Self::TransferLeader { .. } => StepName::TransferLeader,
+            Self::Split { .. } => StepName::Split,
+            Self::DestroyReplica { .. } => StepName::DestroyReplica,
+            Self::Merge { .. } => StepName::Merge,
+            Self::Recover { .. } => StepName::Recover,
         }
     }
 

@@ -24,6 +24,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
@@ -32,7 +33,6 @@ use super::selector::{count_zone_peers, is_zone_skewed, ranked, schedulable_stor
 use super::store_load::{StoreLoads, range_load};
 use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
-use crate::fsm::settings::Settings;
 use crate::fsm::state::StoreRecord;
 use crate::operator::OperatorKind;
 

@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
@@ -24,7 +25,6 @@ use super::selector::{
 use super::store_load::{StoreLoads, range_load};
 use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
-use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
 /// The `balance_leaders` scheduler.

@@ -213,12 +213,12 @@ fn affected_stores(intent: &OperatorIntent, view: &ClusterView<'_>) -> Vec<Store
 
 #[cfg(test)]
 mod tests {
+    use holdfast_api::settings::Schedulers;
     use holdfast_common::types::ids::OperatorId;
 
     use super::*;
     use crate::cluster::reports::StoreReports;
     use crate::fsm::command::{Command, PlacementResult};
-    use crate::fsm::settings::Schedulers;
     use crate::schedule::MAX_PROPOSALS;
     use crate::schedule::decision::{DecisionLog, DecisionOutcome};
     use crate::tests::mock_cluster::{MockCluster, recovery};

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_api::range::RangeHealth;
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Role};
 
@@ -10,8 +12,7 @@ use super::selector::{
     as_f64, can_remove_voter, leader_candidates, projected_leader_counts, propose_move, ranked,
 };
 use super::{Proposal, Scheduler, limit_proposals};
-use crate::cluster::view::{ClusterView, RangeHealth};
-use crate::fsm::settings::Settings;
+use crate::cluster::view::ClusterView;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
 

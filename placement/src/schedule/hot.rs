@@ -15,6 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
@@ -22,7 +23,6 @@ use super::selector::{count_zone_peers, is_schedulable, leader_candidates, prefe
 use super::store_load::{StoreLoads, projected_leader, range_load};
 use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
-use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
 /// The `hot` scheduler.

@@ -5,11 +5,11 @@
 //! threshold, they receive few requests, and their bounds have not changed for a while. The delay
 //! gives a pre-split, empty key space time to fill.
 
+use holdfast_api::settings::Settings;
 use holdfast_common::types::range::Descriptor;
 
 use super::{MAX_PROPOSALS, Proposal, Scheduler};
 use crate::cluster::view::{ClusterView, StoreHealth};
-use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
 /// The `merge` scheduler.

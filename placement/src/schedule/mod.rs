@@ -3,7 +3,7 @@
 //! A scheduler only proposes. The [`OperatorController`] checks the proposals against the limits
 //! and passes the results to the placement leader, which starts the admitted ones. To add a
 //! scheduler, implement [`Scheduler`] in a new module, add it to [`all_schedulers`], and add its
-//! switch to [`Schedulers`](crate::fsm::settings::Schedulers).
+//! switch to [`Schedulers`](holdfast_api::settings::Schedulers).
 
 mod balance;
 mod balance_leaders;
@@ -26,6 +26,7 @@ mod split;
 mod split_by_load;
 pub mod store_load;
 
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
@@ -41,7 +42,6 @@ pub use self::scatter::scatter;
 pub use self::split::SplitBySize;
 pub use self::split_by_load::SplitByLoad;
 use crate::cluster::view::ClusterView;
-use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
 /// Maximum number of proposals per scheduler and pass, counted separately for actionable and

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use holdfast_api::operator::OperatorState;
+use holdfast_api::range::Presplit;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Key;
 
@@ -11,38 +13,10 @@ use crate::fsm::range_map::RangeMap;
 /// Number of recent jobs retained.
 const MAX_JOBS: usize = 32;
 
-/// Progress of a pre-split job.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PresplitProgress {
-    /// Number of split keys requested.
-    pub keys: usize,
-    /// Number of those keys that are range boundaries by now.
-    pub split: usize,
-    /// Number of ranges to scatter. Zero until all splits are done.
-    pub ranges: usize,
-    /// Number of ranges scattered so far.
-    pub scattered: usize,
-    /// Error messages of the operations that failed.
-    pub failed: Vec<String>,
-    /// True once the job has ended.
-    pub is_finished: bool,
-}
-
-impl PresplitProgress {
-    /// Returns the job's state as named in the admin API.
-    pub fn state(&self) -> &'static str {
-        match (self.is_finished, self.failed.is_empty()) {
-            (false, _) => "running",
-            (true, true) => "done",
-            (true, false) => "failed",
-        }
-    }
-}
-
 /// The most recent pre-split jobs, by ID.
 #[derive(Debug, Default)]
 pub struct PresplitJobs {
-    jobs: VecDeque<(u64, PresplitProgress)>,
+    jobs: VecDeque<Presplit>,
     last_id: u64,
 }
 
@@ -58,11 +32,15 @@ impl PresplitJobs {
     /// Adds a job with `keys` split keys and returns its ID.
     pub fn start(&mut self, keys: usize) -> u64 {
         self.last_id += 1;
-        let progress = PresplitProgress {
+        self.jobs.push_back(Presplit {
+            id: self.last_id,
+            state: OperatorState::Running,
             keys,
-            ..PresplitProgress::default()
-        };
-        self.jobs.push_back((self.last_id, progress));
+            split: 0,
+            ranges: 0,
+            scattered: 0,
+            failed: Vec::new(),
+        });
         if self.jobs.len() > MAX_JOBS {
             self.jobs.pop_front();
         }
@@ -70,18 +48,15 @@ impl PresplitJobs {
     }
 
     /// Updates a job's progress, if the job is still retained.
-    pub fn update(&mut self, id: u64, change: impl FnOnce(&mut PresplitProgress)) {
-        if let Some((_, progress)) = self.jobs.iter_mut().find(|(job_id, _)| *job_id == id) {
+    pub fn update(&mut self, id: u64, change: impl FnOnce(&mut Presplit)) {
+        if let Some(progress) = self.jobs.iter_mut().find(|job| job.id == id) {
             change(progress);
         }
     }
 
     /// Returns a job's progress, if the job is still retained.
-    pub fn get(&self, id: u64) -> Option<&PresplitProgress> {
-        self.jobs
-            .iter()
-            .find(|(job_id, _)| *job_id == id)
-            .map(|(_, progress)| progress)
+    pub fn get(&self, id: u64) -> Option<&Presplit> {
+        self.jobs.iter().find(|job| job.id == id)
     }
 }
 
@@ -154,7 +129,7 @@ mod tests {
         assert_eq!(first, 71);
         jobs.update(first, |job| job.split = 2);
         assert_eq!(
-            jobs.get(first).map(|job| (job.split, job.state())),
+            jobs.get(first).map(|job| (job.split, job.state.name())),
             Some((2, "running"))
         );
         for _ in 0..MAX_JOBS {

@@ -4,6 +4,8 @@
 //! The system range comes first, because every write depends on it. No balancing scheduler moves
 //! its replicas, so this one also keeps them spread over zones.
 
+use holdfast_api::range::RangeHealth;
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
@@ -11,8 +13,7 @@ use super::selector::{
     can_remove_voter, count_zone_peers, preference_rank, rank_targets, score_tier,
 };
 use super::{Proposal, Scheduler, StoreScore, limit_proposals};
-use crate::cluster::view::{ClusterView, RangeHealth, StoreHealth};
-use crate::fsm::settings::Settings;
+use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::{OperatorKind, SYSTEM_RANGE};
 

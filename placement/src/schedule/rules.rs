@@ -7,13 +7,14 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_api::range::RangeHealth;
+use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
 use super::selector::propose_move;
 use super::{Proposal, Scheduler, limit_proposals};
-use crate::cluster::view::{ClusterView, RangeHealth};
-use crate::fsm::settings::Settings;
+use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
 /// The `rules` scheduler. The setting `schedulers.repair` also enables it.

@@ -1,8 +1,9 @@
 //! The `split` scheduler: splits ranges that are larger than `split_bytes`.
 
+use holdfast_api::settings::Settings;
+
 use super::{Proposal, Scheduler, limit_proposals};
 use crate::cluster::view::ClusterView;
-use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
 /// The `split` scheduler.

@@ -8,13 +8,13 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_api::settings::Settings;
 use holdfast_common::proto::placement::HotSpot;
 use holdfast_common::types::load::Load;
 
 use super::store_load::StoreLoads;
 use super::{Proposal, Scheduler, hot, limit_proposals};
 use crate::cluster::view::ClusterView;
-use crate::fsm::settings::Settings;
 use crate::operator::OperatorKind;
 
 /// The `split_by_load` scheduler.

@@ -24,7 +24,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
 use super::service::PlacementService;
-use crate::api::{AdminState, Upstreams};
+use crate::api::AdminState;
 use crate::config::{Config, ConfigError, ConfiguredMembers};
 use crate::coordinator::event_loop;
 use crate::coordinator::member::Member;
@@ -190,18 +190,14 @@ async fn serve(
         .map_err(|source| listen_error(&config.rpc, source))?;
     let serving = tokio::spawn(server.serve(stop_servers.child_token()));
 
-    let upstreams = Upstreams::new(config.control.clone(), tls.clone());
     let admin = AdminState::new(
         member.clone(),
-        upstreams,
+        config.clone(),
+        tls.clone(),
         render,
-        api::AuthOptions {
-            require_auth: config.requires_auth(),
-            insecure: config.insecure,
-        },
         shutdown.clone(),
     );
-    let http = api::serve(&config, tls.clone(), admin, stop_servers.child_token()).await;
+    let http = api::serve(admin, stop_servers.child_token()).await;
     let http = http.map_err(|source| listen_error(&config.http, source))?;
 
     let parts = MemberParts {

@@ -93,7 +93,9 @@ pub(super) fn stores(member: &Member) -> Result<Vec<StoreSummary>, Error> {
                 id: store.id,
                 name: store.name.clone(),
                 rpc_address: store.rpc_address.clone(),
-                state: store_state(store.intent, view.store_health(store.id)).to_owned(),
+                state: store_state(store.intent, view.store_health(store.id))
+                    .name()
+                    .to_owned(),
                 replicas: replicas.count() as u64,
                 leaders: leaders.get(&store.id).map_or(0, |count| *count as u64),
                 capacity: report.map(|report| report.capacity).unwrap_or_default(),

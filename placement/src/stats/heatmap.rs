@@ -15,6 +15,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use holdfast_api::stats::HeatmapMetric;
 use holdfast_common::types::load::Load;
 
 /// Maximum number of rows in a column, and of buckets in a query result.
@@ -35,53 +36,12 @@ const MAX_COARSE_COLUMNS: usize = 132;
 /// Maximum total size of the boundary keys of all columns. The oldest columns are evicted first.
 const MAX_KEY_BYTES: usize = 16 << 20;
 
-/// The quantity shown in the cells.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HeatmapMetric {
-    /// Reads per second.
-    Reads,
-    /// Writes per second.
-    Writes,
-    /// Bytes read per second.
-    ReadBytes,
-    /// Bytes written per second.
-    WrittenBytes,
-}
-
-impl HeatmapMetric {
-    /// All metrics.
-    pub const ALL: [Self; 4] = [
-        Self::Reads,
-        Self::Writes,
-        Self::ReadBytes,
-        Self::WrittenBytes,
-    ];
-
-    /// Returns the name used in the admin API.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Reads => "reads",
-            Self::Writes => "writes",
-            Self::ReadBytes => "read_bytes",
-            Self::WrittenBytes => "written_bytes",
-        }
-    }
-
-    /// Returns the unit used in the admin API.
-    pub fn unit(self) -> &'static str {
-        match self {
-            Self::Reads | Self::Writes => "operations_per_second",
-            Self::ReadBytes | Self::WrittenBytes => "bytes_per_second",
-        }
-    }
-
-    fn value(self, load: &Load) -> f64 {
-        match self {
-            Self::Reads => load.reads,
-            Self::Writes => load.writes,
-            Self::ReadBytes => load.read_bytes,
-            Self::WrittenBytes => load.written_bytes,
-        }
+fn rate(metric: HeatmapMetric, load: &Load) -> f64 {
+    match metric {
+        HeatmapMetric::Reads => load.reads,
+        HeatmapMetric::Writes => load.writes,
+        HeatmapMetric::ReadBytes => load.read_bytes,
+        HeatmapMetric::WrittenBytes => load.written_bytes,
     }
 }
 
@@ -277,7 +237,7 @@ fn distribute_metric(rows: &[HeatmapRow], buckets: &[Bytes], metric: HeatmapMetr
         let end = rows.get(i + 1).map_or(buckets.len(), |next_row| {
             buckets.partition_point(|bucket| *bucket < next_row.start)
         });
-        let share = metric.value(&row.sum) / end.saturating_sub(first).max(1) as f64;
+        let share = rate(metric, &row.sum) / end.saturating_sub(first).max(1) as f64;
         for value in values.iter_mut().take(end.max(first + 1)).skip(first) {
             *value += share;
         }

@@ -4,20 +4,15 @@
 //! covered without code of its own. Secrets are removed and keys are replaced by their tags. Both
 //! are recognized by the words in the field's name, and tokens and private keys also by their form.
 
-use axum::body::{Body, Bytes};
-use axum::extract::{FromRequest, Request, State};
-use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::security::acl::{AccessAction, key_tag};
+use holdfast_common::security::acl::key_tag;
 use holdfast_common::text::redact::{REDACTED, without_secrets};
 use holdfast_common::types::ids::StoreId;
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 
-use super::middleware::required_action;
-use crate::api::AdminState;
+use crate::api::state::AdminState;
 
 /// Words that mark a field as secret.
 const SECRET_WORDS: [&str; 5] = ["token", "secret", "password", "private", "value"];
@@ -35,36 +30,13 @@ const MAX_PART_CHARS: usize = 8 * MAX_FIELD_CHARS;
 #[derive(Clone)]
 pub(super) struct AuditObject(pub(super) String);
 
-/// Middleware that attaches an [`AuditObject`] to each request that changes something or needs the
-/// admin role. It reads the whole body, within the size limit.
-pub(crate) async fn attach(
-    State(admin): State<AdminState>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let action = required_action(request.method(), request.uri().path());
-    if action.is_none_or(|action| action != AccessAction::Administer && request.method().is_safe())
-    {
-        return next.run(request).await;
-    }
-    let (mut head, body) = request.into_parts();
-    let body = match Bytes::from_request(Request::from_parts(head.clone(), body), &()).await {
-        Ok(body) => body,
-        Err(rejection) => return rejection.into_response(),
-    };
-    let target = resolve_id(&admin, head.uri.path());
-    let object = describe(target, head.uri.query().unwrap_or_default(), &body);
-    head.extensions.insert(AuditObject(object));
-    next.run(Request::from_parts(head, Body::from(body))).await
-}
-
 /// Names the credential or store whose ID is in the path. The ID alone identifies nothing once the
 /// request has removed its object.
-fn resolve_id(admin: &AdminState, path: &str) -> Option<Value> {
+pub(super) fn resolve_id(admin: &AdminState, path: &str) -> Option<Value> {
     let mut segments = path.strip_prefix("/v1/")?.split('/');
     let collection = segments.next()?;
     let id: u64 = decode(segments.next()?).trim().parse().ok()?;
-    let state = admin.member.get()?.group.shared().state();
+    let state = admin.member.get()?.state();
     match collection {
         "tokens" => {
             let credentials = &state.access.rules.credentials;
@@ -87,7 +59,7 @@ pub(crate) fn describe_target(name: &str) -> String {
 }
 
 /// Returns a JSON object with those of `target`, `query` and `body` that the request has.
-fn describe(target: Option<Value>, query: &str, body: &[u8]) -> String {
+pub(super) fn describe(target: Option<Value>, query: &str, body: &[u8]) -> String {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let query: Map<_, _> = pairs

@@ -13,32 +13,28 @@
 //! certificate cannot be forwarded, so the follower passes the client's identity in a header. The
 //! leader trusts that header only from a peer with a placement member's certificate.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::body::{Body, Bytes};
+use axum::extract::{ConnectInfo, FromRequest, Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::http::acceptor::RemotePeer;
-use holdfast_common::proto::access::AccessRules;
 use holdfast_common::rpc::Role;
-use holdfast_common::security::acl::{
-    AccessAction, AccessDenied, AccessTable, AccessTarget, Principal,
-};
+use holdfast_common::security::acl::{AccessAction, AccessDenied, AccessTarget, Principal};
 use holdfast_common::security::tls::{CertIdentity, IdentityKind};
 use holdfast_common::text::redact::without_secrets;
 use holdfast_common::types::key::Span;
 use metrics::counter;
-use parking_lot::Mutex;
 
-use super::audit_object::AuditObject;
-use super::session::SessionKey;
-use crate::api::AdminState;
+use super::audit_object::{AuditObject, describe, resolve_id};
+use crate::api::extract::REQUEST_ID;
 use crate::api::problem::Problem;
+use crate::api::response::end_event_stream;
+use crate::api::session_registry::SessionKey;
+use crate::api::state::AdminState;
 
 /// Carries the client's certificate identity in a forwarded request.
 const IDENTITY_HEADER: HeaderName = HeaderName::from_static("x-holdfast-identity");
@@ -51,61 +47,8 @@ pub(crate) struct UnverifiedToken;
 /// Interval at which an event stream rechecks its client's permission.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Caches the access table for the current version of the rules.
-#[derive(Default)]
-pub(crate) struct Authorizer {
-    always_required: bool,
-    table: Mutex<Option<(u64, Arc<AccessTable>)>>,
-}
-
-impl Authorizer {
-    /// Creates an authorizer. With `always_required`, it requires credentials even if the rules do
-    /// not.
-    pub(crate) fn new(always_required: bool) -> Self {
-        Self {
-            always_required,
-            table: Mutex::default(),
-        }
-    }
-}
-
-impl AdminState {
-    /// Returns true if this member is the leader.
-    pub(crate) fn is_leader(&self) -> bool {
-        self.member
-            .get()
-            .is_some_and(|member| member.leader_state().is_ok())
-    }
-
-    /// Returns true if this member's copy of the rules requires no credentials. Ignores the local
-    /// override, because routers follow only the rules.
-    pub(crate) fn is_auth_disabled(&self) -> bool {
-        let member = self.member.get();
-        member.is_none_or(|member| !member.group.shared().state().access.rules.auth_required)
-    }
-
-    /// Returns the access table for this member's current rules.
-    pub(crate) fn access_table(&self) -> Arc<AccessTable> {
-        let state = self
-            .member
-            .get()
-            .map(|member| member.group.shared().state());
-        let empty = AccessRules::default();
-        let rules = state.as_ref().map_or(&empty, |state| &state.access.rules);
-        let mut table = self.authorizer.table.lock();
-        match &*table {
-            Some((version, table)) if *version == rules.version => table.clone(),
-            _ => {
-                let fresh = Arc::new(AccessTable::new(rules, self.authorizer.always_required));
-                *table = Some((rules.version, fresh.clone()));
-                fresh
-            }
-        }
-    }
-}
-
 /// Returns the permission that a request requires, or `None` if it is public.
-pub(super) fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
+fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
     let is_api = path.starts_with("/v1/") || path.starts_with("/api/");
     match path {
         _ if !is_api => None,
@@ -120,23 +63,53 @@ pub(super) fn required_action(method: &Method, path: &str) -> Option<AccessActio
     }
 }
 
+/// Middleware that attaches an [`AuditObject`] to each request that changes something or needs the
+/// admin role. It reads the whole body, within the size limit.
+pub(crate) async fn attach_audit_object(
+    State(admin): State<AdminState>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let action = required_action(request.method(), request.uri().path());
+    if action.is_none_or(|action| action != AccessAction::Administer && request.method().is_safe())
+    {
+        return next.run(request).await;
+    }
+
+    let (mut head, body) = request.into_parts();
+    let body = match Bytes::from_request(Request::from_parts(head.clone(), body), &()).await {
+        Ok(body) => body,
+        Err(rejection) => return rejection.into_response(),
+    };
+
+    let target = resolve_id(&admin, head.uri.path());
+    let object = describe(target, head.uri.query().unwrap_or_default(), &body);
+    head.extensions.insert(AuditObject(object));
+    next.run(Request::from_parts(head, Body::from(body))).await
+}
+
 /// Middleware that authenticates and authorizes a request.
 pub(crate) async fn authorize(
     State(admin): State<AdminState>,
     mut request: Request,
     next: Next,
 ) -> Response {
+    // Remove the identity header, so that the leader never receives one that the client chose.
     let remote = remote(&request);
     let identity = effective_identity(request.headers(), remote.identity.as_ref());
     request.headers_mut().remove(IDENTITY_HEADER);
+
+    let session_key = request.extensions().get::<SessionKey>().copied();
     let Some(action) = required_action(request.method(), request.uri().path()) else {
         // A router revalidates the token of a proxied stream, but does not know its session.
-        let session_key = request.extensions().get::<SessionKey>().copied();
-        return while_permitted(next.run(request).await, admin, (None, session_key));
+        return while_permitted(next.run(request).await, admin, None, session_key);
     };
+
+    // Rules that were rolled back could still accept a revoked token.
     if let Some(member) = admin.member.get() {
         member.wait_for_rollback_check().await;
     }
+
     let table = admin.access_table();
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
@@ -153,6 +126,7 @@ pub(crate) async fn authorize(
         }
         permitted.map(|()| principal)
     });
+
     match result {
         Ok(principal) => {
             if action == AccessAction::Administer || !request.method().is_safe() {
@@ -163,14 +137,10 @@ pub(crate) async fn authorize(
             {
                 request.headers_mut().insert(IDENTITY_HEADER, value);
             }
-            let session_key = request.extensions().get::<SessionKey>().copied();
+
             remote.assign(principal.id());
             request.extensions_mut().insert(principal.clone());
-            while_permitted(
-                next.run(request).await,
-                admin,
-                (Some(principal), session_key),
-            )
+            while_permitted(next.run(request).await, admin, Some(principal), session_key)
         }
         Err(AccessDenied::Unknown)
             if request.uri().path().starts_with("/v1/") && !admin.is_leader() =>
@@ -219,12 +189,9 @@ fn effective_identity(
 fn while_permitted(
     response: Response,
     admin: AdminState,
-    (principal, session_key): (Option<Principal>, Option<SessionKey>),
+    principal: Option<Principal>,
+    session_key: Option<SessionKey>,
 ) -> Response {
-    let content_type = response.headers().get(header::CONTENT_TYPE);
-    if content_type.is_none_or(|content_type| content_type != "text/event-stream") {
-        return response;
-    }
     let ended = async move {
         let mut ticks = clock::every(RECHECK_INTERVAL);
         let logged_in = || {
@@ -240,7 +207,7 @@ fn while_permitted(
             ticks.tick().await;
         }
     };
-    response.map(|body| Body::from_stream(body.into_data_stream().take_until(Box::pin(ended))))
+    end_event_stream(response, ended)
 }
 
 /// Writes the audit log line for a change or a denial. The object is omitted for an
@@ -266,7 +233,7 @@ fn write_audit_line(
     object: Option<&AuditObject>,
 ) {
     let from = remote.addr.map(|addr| addr.to_string()).unwrap_or_default();
-    let request_id = request.headers().get(crate::api::REQUEST_ID);
+    let request_id = request.headers().get(REQUEST_ID);
     let request_id = request_id
         .and_then(|id| id.to_str().ok())
         .unwrap_or_default();

@@ -6,17 +6,16 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
-use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::Role;
-use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::MemberId;
-use tokio_util::sync::CancellationToken;
 
 use super::relay::ProxyConnection;
-use crate::api::MAX_BODY_BYTES;
+use crate::api::extract::MAX_BODY_BYTES;
 use crate::api::problem::Problem;
+use crate::api::response::end_event_stream;
+use crate::api::state::AdminState;
 use crate::coordinator::member::Member;
 
 /// Marks a forwarded request. It is never forwarded again, so members that disagree about the
@@ -30,19 +29,20 @@ const OLD_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for a leader change.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Forwards the request and returns the leader's response. An event stream ends at `shutdown`.
+/// Forwards the request and returns the leader's response. An event stream ends at shutdown.
 /// `error` is the reason why this member cannot handle the request.
 pub(crate) async fn to_leader(
     member: &Member,
     request: Request,
     error: &Error,
-    (tls, shutdown): (Option<&Tls>, &CancellationToken),
+    admin: &AdminState,
 ) -> Result<Response, Problem> {
     if request.headers().contains_key(FORWARDED_HEADER) {
         return Err(Problem::unavailable(
             "the placement members disagree about the leader; retry",
         ));
     }
+
     let leader = member.group.leader().filter(|leader| *leader != member.id);
     let leader = leader.ok_or_else(|| Problem::unavailable(error.to_string()))?;
     let address =
@@ -53,6 +53,7 @@ pub(crate) async fn to_leader(
              http or advertise_http to an address that other members can reach"
         )));
     }
+
     let (mut head, body) = request.into_parts();
     let body = to_bytes(body, MAX_BODY_BYTES)
         .await
@@ -61,9 +62,12 @@ pub(crate) async fn to_leader(
         .insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     // The length is recomputed from the buffered body.
     head.headers.remove(header::CONTENT_LENGTH);
-    let connection = ProxyConnection::connect(&address, tls.map(|tls| (tls, Role::Placement)))
+
+    let tls_role = admin.tls.as_ref().map(|tls| (tls, Role::Placement));
+    let connection = ProxyConnection::connect(&address, tls_role)
         .await
         .map_err(|error| Problem::unavailable(format!("placement leader at {error}")))?;
+
     // A read has no effect, so its outcome is never in doubt.
     let no_response: fn(String) -> Problem = if head.method.is_safe() {
         Problem::unavailable
@@ -79,12 +83,14 @@ pub(crate) async fn to_leader(
                 .to_owned(),
         )),
     };
-    Ok(end_stream_on_shutdown(response, shutdown.clone()))
+
+    let shutdown = admin.shutdown.clone().cancelled_owned();
+    Ok(end_event_stream(response, shutdown))
 }
 
 /// Returns the advertised admin API address of `member_id`, according to the state of `member`.
 fn address_of(member_id: MemberId, member: &Member) -> Option<String> {
-    let state = member.group.shared().state();
+    let state = member.state();
     state
         .members
         .get(&member_id)
@@ -100,18 +106,4 @@ async fn wait_until_replaced(member: &Member, leader: MemberId) {
             last_seen_as_leader = clock::now();
         }
     }
-}
-
-/// Ends an event stream, which would otherwise never end, when this member shuts down.
-fn end_stream_on_shutdown(response: Response, shutdown: CancellationToken) -> Response {
-    let content_type = response.headers().get(header::CONTENT_TYPE);
-    if content_type.is_none_or(|content_type| content_type != "text/event-stream") {
-        return response;
-    }
-    response.map(|body| {
-        Body::from_stream(
-            body.into_data_stream()
-                .take_until(shutdown.cancelled_owned()),
-        )
-    })
 }

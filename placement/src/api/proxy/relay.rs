@@ -79,6 +79,7 @@ impl ProxyConnection {
         let stream = connecting
             .map_err(|error| unreachable(&error))?
             .map_err(|error| unreachable(&error))?;
+
         let handshake = Socket::connect(stream, tls_role.map(|(tls, _)| tls));
         let (stream, peer) = clock::timeout(CONNECT_TIMEOUT, handshake)
             .await
@@ -91,6 +92,7 @@ impl ProxyConnection {
             let reason = format!("peer is {peer}, expected a {}", expected.as_str());
             return Err(unreachable(&reason));
         }
+
         let handshake = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = handshake.map_err(|error| unreachable(&error))?;
         tokio::spawn(async move {
@@ -122,6 +124,7 @@ impl ProxyConnection {
             head.headers.insert(header::HOST, host);
         }
         head.version = Version::HTTP_11;
+
         let response = self
             .sender
             .send_request(Request::from_parts(head, body))

@@ -3,66 +3,35 @@
 //! Both are reached through the member that served the page, so the console makes no cross-origin
 //! requests.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_common::rpc::Role;
 use holdfast_common::security::csrf;
-use holdfast_common::security::tls::Tls;
 
 use super::relay::{ProxyConnection, ProxyError};
-use crate::api::AdminState;
 use crate::api::problem::Problem;
+use crate::api::state::AdminState;
 use crate::cluster::routers::RouterState;
 use crate::coordinator::member::Member;
 
-/// Addresses of the processes that this member proxies to.
-#[derive(Debug, Default)]
-pub struct Upstreams {
-    /// Address of the launcher's control API, if a launcher runs the cluster.
-    pub control: Option<String>,
-    /// TLS identity for connections to routers and the placement leader.
-    pub tls: Option<Tls>,
-    next_router: AtomicUsize,
-}
+/// Connects to the next reachable router, round-robin.
+async fn connect_router(admin: &AdminState) -> Result<ProxyConnection, Problem> {
+    let routers = router_addresses(admin.member()?);
+    let first = admin.next_router.fetch_add(1, Ordering::Relaxed);
+    let tls_role = admin.tls.as_ref().map(|tls| (tls, Role::Router));
 
-impl Upstreams {
-    /// Creates the upstreams. `control` has the form `host:port`.
-    pub fn new(control: Option<String>, tls: Option<Tls>) -> Arc<Self> {
-        let next_router = AtomicUsize::new(0);
-        Arc::new(Self {
-            control,
-            tls,
-            next_router,
-        })
-    }
-
-    /// Connects to the next reachable router, round-robin.
-    async fn connect_router(&self, routers: &[String]) -> Result<ProxyConnection, Problem> {
-        let count = routers.len();
-        let first = self.next_router.fetch_add(1, Ordering::Relaxed);
-        let tls_role = self.tls.as_ref().map(|tls| (tls, Role::Router));
-        let mut last_error = None;
-        for i in 0..count {
-            match ProxyConnection::connect(&routers[(first.wrapping_add(i)) % count], tls_role)
-                .await
-            {
-                Ok(connection) => return Ok(connection),
-                Err(error) => last_error = Some(error),
-            }
+    let mut reason = "no router is registered: start one with `holdfast router`".to_owned();
+    for i in 0..routers.len() {
+        let address = &routers[first.wrapping_add(i) % routers.len()];
+        match ProxyConnection::connect(address, tls_role).await {
+            Ok(connection) => return Ok(connection),
+            Err(error) => reason = format!("no router is reachable; last error: {error}"),
         }
-        Err(match last_error {
-            Some(error) => {
-                Problem::unavailable(format!("no router is reachable; last error: {error}"))
-            }
-            None => {
-                Problem::unavailable("no router is registered: start one with `holdfast router`")
-            }
-        })
     }
+    Err(Problem::unavailable(reason))
 }
 
 /// Returns the routers that are known to be up or, failing that, all registered routers. Only the
@@ -79,14 +48,7 @@ fn router_addresses(member: &Member) -> Vec<String> {
     });
     match up {
         Ok(up) if !up.is_empty() => up,
-        _ => member
-            .group
-            .shared()
-            .state()
-            .routers
-            .keys()
-            .cloned()
-            .collect(),
+        _ => Vec::from_iter(member.state().routers.keys().cloned()),
     }
 }
 
@@ -96,14 +58,8 @@ pub(crate) async fn router(
     request: Request,
 ) -> Result<Response, Problem> {
     let request = strip_path_prefix(request, "/router")?;
-    let member = admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
-    let connection = admin
-        .upstreams
-        .connect_router(&router_addresses(member))
-        .await?;
-    Ok(sandbox_response(
-        connection.send(request).await.map_err(proxy_problem)?,
-    ))
+    let connection = connect_router(&admin).await?;
+    Ok(sandbox_response(connection.send(request).await?))
 }
 
 /// Proxies `/api/control/…` to the launcher.
@@ -111,14 +67,12 @@ pub(crate) async fn control(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let address = admin.upstreams.control.as_deref().ok_or_else(|| {
+    let address = admin.config.control.as_deref().ok_or_else(|| {
         Problem::not_found("no launcher: this cluster was not started by `holdfast up`")
     })?;
     // The launcher listens on loopback, without TLS.
-    let connection = ProxyConnection::connect(address, None)
-        .await
-        .map_err(proxy_problem)?;
-    connection.send(request).await.map_err(proxy_problem)
+    let connection = ProxyConnection::connect(address, None).await?;
+    Ok(connection.send(request).await?)
 }
 
 /// Stops browsers from executing the response. Values are arbitrary user data, served from the
@@ -134,10 +88,12 @@ fn sandbox_response(mut response: Response) -> Response {
     response
 }
 
-fn proxy_problem(error: ProxyError) -> Problem {
-    match error {
-        ProxyError::Unreachable { .. } => Problem::unavailable(error.to_string()),
-        ProxyError::NoResponse { .. } => Problem::outcome_unknown(error.to_string()),
+impl From<ProxyError> for Problem {
+    fn from(error: ProxyError) -> Self {
+        match error {
+            ProxyError::Unreachable { .. } => Self::unavailable(error.to_string()),
+            ProxyError::NoResponse { .. } => Self::outcome_unknown(error.to_string()),
+        }
     }
 }
 

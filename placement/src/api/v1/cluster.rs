@@ -1,24 +1,27 @@
-//! Handlers for cluster status, and for placement membership changes and leadership transfers.
+//! Handlers for cluster status, placement membership and leadership, and the removal of routers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use axum::body::Bytes;
-use axum::extract::RawQuery;
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::Json;
 use futures::future::join_all;
+use holdfast_api::cluster::{
+    AddMembersRequest, Cluster, Counts, LeaderTransferred, Member, MemberRemoved, MemberRole,
+    MembersAdded, Outcome, RemoveMemberRequest, RemoveRouterRequest, Router, RouterRemoved,
+    TransferLeaderRequest,
+};
 use holdfast_common::types::ids::{MemberId, ReplicaId};
 use holdfast_raft::types::Membership;
 use openraft::async_runtime::watch::WatchReceiver;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::consistency_check::report_json;
+use super::consistency_check::render_report;
+use crate::api::extract::{JsonBody, NoQuery, Wait};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, json, query};
+use crate::api::render;
+use crate::api::response::Reply;
+use crate::api::state::LeaderContext;
 use crate::cluster::health::ClusterHealth;
+use crate::cluster::routers::RouterState;
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::membership::raft_group::replica_id;
@@ -29,95 +32,83 @@ use crate::schedule::repair::is_sequencer_changing;
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /v1/cluster`
-pub(crate) async fn show(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let (members, problems) = (members_json(&ctx), ctx.member.member_problems());
-    let cluster = ctx.member.with_view(&ctx.leader_state, |view| {
-        cluster_json(&ctx, members, problems, view)
-    });
-    Ok(Json(cluster).into_response())
+pub(crate) async fn show(ctx: LeaderContext, _: NoQuery) -> Json<Cluster> {
+    let (members, problems) = (members(&ctx), ctx.member.member_problems());
+    Json(ctx.with_view(|view| status(&ctx, members, problems, view)))
 }
 
-pub(crate) fn cluster_json(
+/// Returns the cluster status. The caller collects the members first, because that takes a lock
+/// that `view` holds.
+pub(crate) fn status(
     ctx: &LeaderContext,
-    members: Vec<Value>,
+    members: Vec<Member>,
     member_problems: Vec<String>,
     view: &ClusterView<'_>,
-) -> Value {
-    let mut stores: BTreeMap<&str, usize> = BTreeMap::new();
+) -> Cluster {
+    let mut stores = BTreeMap::new();
     for store in view.state.stores.values() {
-        *stores
-            .entry(store_state(store.intent, view.store_health(store.id)))
-            .or_default() += 1;
+        let state = store_state(store.intent, view.store_health(store.id));
+        *stores.entry(state).or_default() += 1;
     }
-    let (mut ranges, mut under_replicated) = (BTreeMap::<&str, usize>::new(), 0);
-    for range in view.state.map.iter() {
-        *ranges.entry(view.range_health(range).name()).or_default() += 1;
-        under_replicated += usize::from(view.is_under_replicated(range));
+
+    let map = &view.state.map;
+    let (mut ranges, mut under_replicated_ranges) = (BTreeMap::new(), 0);
+    for range in map.iter() {
+        *ranges.entry(view.range_health(range)).or_default() += 1;
+        under_replicated_ranges += usize::from(view.is_under_replicated(range));
     }
+
     let health = ClusterHealth::evaluate(view, member_problems);
-    let problems = health.problems.iter().map(|problem| {
-        let severity = problem.severity.name();
-        json!({"check": problem.check, "severity": severity, "reason": problem.reason})
+    let routers = view.routers().map(|(address, state)| Router {
+        address: address.to_owned(),
+        state: state.name(),
     });
-    let routers = view
-        .routers()
-        .map(|(address, state)| json!({"address": address, "state": state.name()}));
-    let divergent_ranges = view.divergent_ranges().into_iter().map(report_json);
-    json!({
-        "id": ctx.member.cluster.to_string(),
-        "health": health.status().name(),
-        "reasons": health.reasons(),
-        "problems": problems.collect::<Vec<_>>(),
-        "leader": ctx.member.name,
-        "members": members,
-        "routers": routers.collect::<Vec<_>>(),
-        "sequencer": view.state.map.system().map(|range| json::sequencer(range, view)),
-        "counts": {
-            "stores": view.state.present_stores().count(),
-            "ranges": view.state.map.len(),
-            "replicas": view.state.map.iter().map(|range| range.replicas.len()).sum::<usize>(),
-            "operators": view.state.operators.running_len(),
+    let divergent_ranges = view.divergent_ranges().into_iter().map(render_report);
+
+    Cluster {
+        id: ctx.member.cluster.to_string(),
+        health: health.status(),
+        reasons: health.reasons(),
+        problems: health.problems,
+        leader: ctx.member.name.clone(),
+        members,
+        routers: routers.collect(),
+        sequencer: map.system().map(|range| render::sequencer(range, view)),
+        counts: Counts {
+            stores: view.state.present_stores().count(),
+            ranges: map.len(),
+            replicas: map.iter().map(|range| range.replicas.len()).sum(),
+            operators: view.state.operators.running_len(),
         },
-        "stores": stores,
-        "ranges": ranges,
-        "under_replicated_ranges": under_replicated,
-        "unknown_spans": view.state.map.holes().len(),
-        "divergent_ranges": divergent_ranges.collect::<Vec<_>>(),
-        "replication_factor": view.state.settings.replication_factor,
-        "backup": view.state.backup.map(super::backup_status::status_json),
-        "settled": view.has_all_reports() && !is_sequencer_changing(view),
-    })
+        stores,
+        ranges,
+        under_replicated_ranges,
+        unknown_spans: map.holes().len(),
+        divergent_ranges: divergent_ranges.collect(),
+        replication_factor: view.state.settings.replication_factor,
+        backup: view.state.backup.map(super::backup::render_status),
+        settled: view.has_all_reports() && !is_sequencer_changing(view),
+    }
 }
 
 /// Returns each member with its Raft role and whether the leader can reach it.
-pub(crate) fn members_json(ctx: &LeaderContext) -> Vec<Value> {
+pub(crate) fn members(ctx: &LeaderContext) -> Vec<Member> {
     let responsive = ctx.member.responsive_members();
-    let leader = ctx
-        .member
-        .group
-        .raft()
-        .metrics()
-        .borrow_watched()
-        .current_leader;
+    let metrics = ctx.member.group.raft().metrics();
+    let leader = metrics.borrow_watched().current_leader;
     let applied = ctx.member.group.shared().membership();
     let role = |member_id: MemberId| match replica_id(&member_id) {
-        id if leader == Some(id) => "leader",
+        id if leader == Some(id) => MemberRole::Leader,
         id => non_leader_role(applied.membership(), id),
     };
-    let state = ctx.member.group.shared().state();
-    let members = state.members.iter().map(|(member_id, member)| {
-        json!({
-            "id": member_id,
-            "name": member.name,
-            "role": role(*member_id),
-            "reachable": responsive.contains(&replica_id(member_id)),
-            "rpc": member.rpc_address,
-            "http": member.http_address,
-        })
+    let state = ctx.state();
+    let members = state.members.iter().map(|(id, member)| Member {
+        id: id.0,
+        name: member.name.clone(),
+        role: role(*id),
+        reachable: responsive.contains(&replica_id(id)),
+        rpc: member.rpc_address.clone(),
+        http: member.http_address.clone(),
     });
     members.collect()
 }
@@ -126,34 +117,26 @@ pub(crate) fn members_json(ctx: &LeaderContext) -> Vec<Value> {
 ///
 /// In a joint configuration, both the old and the new voters must reach a quorum. A member that is
 /// still being promoted adds no fault tolerance, so it is not shown as a follower yet.
-fn non_leader_role(membership: &Membership, member: ReplicaId) -> &'static str {
+fn non_leader_role(membership: &Membership, member: ReplicaId) -> MemberRole {
     let configs = membership.get_joint_config();
     let is_voter = |config: Option<&BTreeSet<ReplicaId>>| {
         config.is_some_and(|voters| voters.contains(&member))
     };
     match (is_voter(configs.first()), is_voter(configs.last())) {
-        (true, true) => "follower",
-        (true, false) => "leaving",
-        (false, true) => "joining",
-        (false, false) if membership.get_node(&member).is_some() => "learner",
-        (false, false) => "joining",
+        (true, true) => MemberRole::Follower,
+        (true, false) => MemberRole::Leaving,
+        (false, true) => MemberRole::Joining,
+        (false, false) if membership.get_node(&member).is_some() => MemberRole::Learner,
+        (false, false) => MemberRole::Joining,
     }
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct TransferLeaderRequest {
-    to: String,
 }
 
 /// `POST /v1/placement/transfer-leader`
 pub(crate) async fn transfer_leader(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &["wait"])?;
-    let TransferLeaderRequest { to } = query::parse_body(&bytes)?;
+    ctx: LeaderContext,
+    _: Wait,
+    JsonBody(TransferLeaderRequest { to }): JsonBody<TransferLeaderRequest>,
+) -> Reply<LeaderTransferred> {
     let target = find_member(&ctx, &to)?;
     let raft = ctx.member.group.raft();
     if target != ctx.member.id {
@@ -163,6 +146,7 @@ pub(crate) async fn transfer_leader(
                 "{to} is not a voter in the placement group yet"
             )));
         }
+
         // This member stops leading as soon as the transfer starts. If the target is down, there is
         // no leader until an election timeout.
         if !ctx.member.is_reachable(target).await {
@@ -172,6 +156,7 @@ pub(crate) async fn transfer_leader(
                 ctx.member.name
             )));
         }
+
         raft.trigger()
             .transfer_leader(replica_id(&target))
             .await
@@ -190,26 +175,21 @@ pub(crate) async fn transfer_leader(
             ))
         })?;
     }
-    Ok(Json(json!({"leader": to, "state": "done"})).into_response())
-}
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct AddMembersRequest {
-    members: Vec<String>,
+    let state = Outcome::Done;
+    Ok(Json(LeaderTransferred { leader: to, state }))
 }
 
 /// `POST /v1/placement/add`
 pub(crate) async fn add_members(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let AddMembersRequest { members } = query::parse_body(&bytes)?;
+    ctx: LeaderContext,
+    _: NoQuery,
+    JsonBody(AddMembersRequest { members }): JsonBody<AddMembersRequest>,
+) -> Reply<MembersAdded> {
     for member in &members {
         check_text("NAME=RPC", member)?;
     }
+
     let group = &ctx.member.group;
     let make_command = || {
         let reserved = group
@@ -223,26 +203,18 @@ pub(crate) async fn add_members(
             "the member list changed concurrently; retry",
         ));
     }
-    Ok(
-        Json(json!({"members": group.member_list().to_member_args(), "state": "added"}))
-            .into_response(),
-    )
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RemoveMemberRequest {
-    name: String,
+    Ok(Json(MembersAdded {
+        members: group.member_list().to_member_args(),
+        state: Outcome::Added,
+    }))
 }
 
 /// `POST /v1/placement/remove`
 pub(crate) async fn remove_member(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let RemoveMemberRequest { name } = query::parse_body(&bytes)?;
+    ctx: LeaderContext,
+    _: NoQuery,
+    JsonBody(RemoveMemberRequest { name }): JsonBody<RemoveMemberRequest>,
+) -> Reply<MemberRemoved> {
     let member_id = find_member(&ctx, &name)?;
     if member_id == ctx.member.id {
         return Err(Problem::conflict(format!(
@@ -254,17 +226,13 @@ pub(crate) async fn remove_member(
             "removing {name} would leave no reachable quorum: bring another member back first"
         )));
     }
-    match ctx
-        .member
-        .group
-        .propose(&Command::RemoveMember { name: name.clone() })
-        .await?
-    {
-        PlacementResult::Applied(true) => {
-            Ok(Json(json!({"name": name, "state": "removed"})).into_response())
-        }
-        _ => Err(Problem::not_found(format!("member {name} not found"))),
+
+    let command = Command::RemoveMember { name: name.clone() };
+    if ctx.propose(&command).await? != PlacementResult::Applied(true) {
+        return Err(Problem::not_found(format!("member {name} not found")));
     }
+    let state = Outcome::Removed;
+    Ok(Json(MemberRemoved { name, state }))
 }
 
 /// Returns true if the leader can reach a quorum of the voters other than `removed`.
@@ -272,14 +240,7 @@ async fn has_quorum_without(ctx: &LeaderContext, removed: MemberId) -> bool {
     let member = &ctx.member;
     let voters: BTreeSet<ReplicaId> = member.group.raft().voter_ids().collect();
     // Recently removed members may still be Raft voters, so count only admitted ones.
-    let admitted: Vec<MemberId> = member
-        .group
-        .shared()
-        .state()
-        .members
-        .keys()
-        .copied()
-        .collect();
+    let admitted: Vec<MemberId> = ctx.state().members.keys().copied().collect();
     let remaining = admitted
         .into_iter()
         .filter(|member_id| *member_id != removed && voters.contains(&replica_id(member_id)));
@@ -291,11 +252,36 @@ async fn has_quorum_without(ctx: &LeaderContext, removed: MemberId) -> bool {
 }
 
 fn find_member(ctx: &LeaderContext, name: &str) -> Result<MemberId, Problem> {
-    let state = ctx.member.group.shared().state();
+    let state = ctx.state();
     let entry = state.members.iter().find(|(_, member)| member.name == name);
     entry
         .map(|(member_id, _)| *member_id)
         .ok_or_else(|| Problem::not_found(format!("member {name} not found")))
+}
+
+/// `POST /v1/routers/remove`: removes a router that stopped without deregistering.
+pub(crate) async fn remove_router(
+    ctx: LeaderContext,
+    _: NoQuery,
+    JsonBody(RemoveRouterRequest { address }): JsonBody<RemoveRouterRequest>,
+) -> Reply<RouterRemoved> {
+    let incarnation = ctx.with_view(|view| {
+        let incarnation = view.state.routers.get(&address);
+        match (incarnation, view.router_state(&address)) {
+            (None, _) => Err(Problem::not_found(format!(
+                "router {address} not found: `holdfast router ls` lists the addresses"
+            ))),
+            (Some(incarnation), RouterState::Down | RouterState::Unknown) => Ok(*incarnation),
+            (Some(_), RouterState::Up(_) | RouterState::NotReady(_)) => Err(Problem::conflict(
+                format!("router {address} sent a heartbeat in the last few seconds: stop it first"),
+            )),
+        }
+    })?;
+
+    ctx.propose(&Command::RemoveRouter { incarnation }).await?;
+    tracing::info!(address, "router removed");
+    let state = Outcome::Removed;
+    Ok(Json(RouterRemoved { address, state }))
 }
 
 #[cfg(test)]
@@ -312,7 +298,7 @@ mod tests {
             let configs = configs.iter().map(|ids| voters(ids)).collect();
             let membership =
                 Membership::new(configs, nodes.collect::<BTreeMap<_, _>>()).expect("valid");
-            [1, 2, 3, 4, 6].map(|id| non_leader_role(&membership, ReplicaId(id)))
+            [1, 2, 3, 4, 6].map(|id| non_leader_role(&membership, ReplicaId(id)).name())
         };
         assert_eq!(
             roles(&[&[1, 3]]),

@@ -3,59 +3,57 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::response::Response;
+use holdfast_api::store as api;
 use holdfast_common::env::clock;
-use holdfast_common::proto::compaction::{CompactionRequest, CompactionStatus, MAX_WAIT};
+use holdfast_common::proto::compaction::{
+    CompactionRequest, CompactionState, CompactionStatus, MAX_WAIT,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
-use serde_json::json;
 
+use crate::api::extract::{Id, NoQuery, Wait};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, query};
+use crate::api::response::ok_or_accepted;
+use crate::api::state::LeaderContext;
 
 /// Timeout for the call to the store, in addition to any time that the store waits.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `POST /v1/stores/{id}/compact`
 pub(crate) async fn start(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
+    ctx: LeaderContext,
+    Id(id): Id<StoreId>,
+    Wait(wait): Wait,
 ) -> Result<Response, Problem> {
-    let wait = Query::parse(raw_query.as_deref(), &["wait"])?.flag("wait")?;
-    call_store(&ctx, &id, CompactionRequest { start: true, wait }).await
+    call_store(&ctx, id, CompactionRequest { start: true, wait }).await
 }
 
 /// `GET /v1/stores/{id}/compact`
 pub(crate) async fn show(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
+    ctx: LeaderContext,
+    Id(id): Id<StoreId>,
+    _: NoQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
     let request = CompactionRequest {
         start: false,
         wait: false,
     };
-    call_store(&ctx, &id, request).await
+    call_store(&ctx, id, request).await
 }
 
 async fn call_store(
     ctx: &LeaderContext,
-    id: &str,
+    id: StoreId,
     request: CompactionRequest,
 ) -> Result<Response, Problem> {
-    let id = StoreId(query::parse_number("id", id)?);
-    let address = ctx.member.with_view(&ctx.leader_state, |view| {
+    let address = ctx.with_view(|view| {
         let store = view.state.present_stores().find(|store| store.id == id);
         store.map(|store| store.rpc_address.clone())
     });
     let address = address.ok_or_else(|| Problem::not_found(format!("store {id} not found")))?;
+
     let deadline = clock::now() + STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
     let (client, body) = (&ctx.member.client, proto::encode(&request));
     let response = client.call(&address, Lane::Fast, method::STORE_COMPACT, body, deadline);
@@ -70,16 +68,20 @@ async fn call_store(
     let status: CompactionStatus = proto::decode(&response).map_err(|error| {
         Problem::unavailable(format!("invalid response from store {id}: {error}"))
     })?;
-    let code = if request.start && status.state.is_pending() {
-        StatusCode::ACCEPTED
-    } else {
-        StatusCode::OK
+
+    let state = match status.state {
+        CompactionState::Idle => api::CompactionState::Idle,
+        CompactionState::Queued => api::CompactionState::Queued,
+        CompactionState::Running => api::CompactionState::Running,
+        CompactionState::Succeeded => api::CompactionState::Succeeded,
+        CompactionState::Failed => api::CompactionState::Failed,
     };
-    let body = json!({
-        "store_id": id,
-        "state": status.state,
-        "sst_bytes": status.sst_bytes,
-        "dead_bytes": status.dead_bytes,
-    });
-    Ok((code, Json(body)).into_response())
+    let body = api::Compaction {
+        store_id: id.0,
+        state,
+        sst_bytes: status.sst_bytes,
+        dead_bytes: status.dead_bytes,
+    };
+    let is_pending = request.start && status.state.is_pending();
+    Ok(ok_or_accepted(!is_pending, body))
 }

@@ -2,35 +2,34 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery};
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::Json;
+use holdfast_api::operator::LogPosition;
+use holdfast_api::range as api;
 use holdfast_common::env::clock;
 use holdfast_common::proto::consistency_check::{
-    CheckOutcome, CheckReport, ConsistencyCheckRequest, ReplicaCheckResult,
+    CheckOutcome, CheckReport, ConsistencyCheckRequest,
 };
 use holdfast_common::proto::placement::StepError;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Error as NetError, Lane};
 use holdfast_common::types::ids::RangeId;
-use serde_json::{Value, json};
 
+use crate::api::extract::{Id, NoQuery};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, query};
+use crate::api::render;
+use crate::api::response::Reply;
+use crate::api::state::LeaderContext;
 
 /// Time to wait for a check. After a timeout the check continues, and its result is still reported.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(55);
 
 /// `POST /v1/ranges/{id}/check`
-pub(crate) async fn check_range(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let range = RangeId(query::parse_number("id", &id)?);
-    let address = ctx.member.with_view(&ctx.leader_state, |view| {
+pub(crate) async fn run(
+    ctx: LeaderContext,
+    Id(range): Id<RangeId>,
+    _: NoQuery,
+) -> Reply<api::CheckReport> {
+    let address = ctx.with_view(|view| {
         if view.state.map.get(range).is_none() {
             return Err(Problem::not_found(format!("range {range} not found")));
         }
@@ -40,28 +39,18 @@ pub(crate) async fn check_range(
             Problem::unavailable(format!("the leader of range {range} is currently unknown"))
         })
     })?;
-    let (body, deadline) = (
-        proto::encode(&ConsistencyCheckRequest { range }),
-        clock::now() + CHECK_TIMEOUT,
-    );
-    let client = &ctx.member.client;
-    let response = client
-        .call(
-            &address,
-            Lane::Fast,
-            method::STORE_CONSISTENCY_CHECK,
-            body,
-            deadline,
-        )
-        .await;
-    let response = response.map_err(|error| rpc_problem(&error))?;
+
+    let body = proto::encode(&ConsistencyCheckRequest { range });
+    let deadline = clock::now() + CHECK_TIMEOUT;
+    let (client, method) = (&ctx.member.client, method::STORE_CONSISTENCY_CHECK);
+    let response = client.call(&address, Lane::Fast, method, body, deadline);
+    let response = response.await.map_err(|error| rpc_problem(&error))?;
+
     let result: Result<CheckReport, StepError> = proto::decode(&response).map_err(|error| {
         Problem::unavailable(format!("invalid response from the range leader: {error}"))
     })?;
-    match result {
-        Ok(report) => Ok(Json(report_json(&report)).into_response()),
-        Err(error) => Err(Problem::unavailable(error.to_string())),
-    }
+    let report = result.map_err(|error| Problem::unavailable(error.to_string()))?;
+    Ok(Json(render_report(&report)))
 }
 
 fn rpc_problem(error: &NetError) -> Problem {
@@ -73,41 +62,34 @@ fn rpc_problem(error: &NetError) -> Problem {
     }
 }
 
-pub(super) fn report_json(report: &CheckReport) -> Value {
+pub(super) fn render_report(report: &CheckReport) -> api::CheckReport {
     let (verdict, suspects) = match &report.outcome {
-        CheckOutcome::Consistent => ("agree", &[][..]),
-        CheckOutcome::Inconclusive => ("open", &[][..]),
-        CheckOutcome::Diverged { suspects } => ("differ", suspects.as_slice()),
+        CheckOutcome::Consistent => (api::CheckVerdict::Agree, &[][..]),
+        CheckOutcome::Inconclusive => (api::CheckVerdict::Open, &[][..]),
+        CheckOutcome::Diverged { suspects } => (api::CheckVerdict::Differ, suspects.as_slice()),
     };
-    let replicas = report.replicas.iter().map(|member| {
-        let ReplicaCheckResult {
-            replica,
-            store,
-            checksum: result,
-        } = member;
-        let checksum = result.as_ref().ok();
-        json!({
-            "replica_id": replica,
-            "store_id": store,
-            "suspect": suspects.contains(replica),
-            "rows": checksum.map(|checksum| checksum.rows),
-            "bytes": checksum.map(|checksum| checksum.bytes),
-            "checksum": checksum.map(|checksum| format!("{:032x}", checksum.checksum)),
-            "entry": checksum.map(|checksum| json!({
-                "term": checksum.applied.term,
-                "index": checksum.applied.index,
-            })),
-            "epoch": checksum.map(|checksum| json!({
-                "bounds": checksum.epoch.bounds,
-                "membership": checksum.epoch.membership,
-            })),
-            "unknown_reason": result.as_ref().err(),
-        })
+
+    let replicas = report.replicas.iter().map(|result| {
+        let checksum = result.checksum.as_ref().ok();
+        api::ReplicaCheck {
+            replica_id: result.replica.0,
+            store_id: result.store.0,
+            suspect: suspects.contains(&result.replica),
+            rows: checksum.map(|checksum| checksum.rows),
+            bytes: checksum.map(|checksum| checksum.bytes),
+            checksum: checksum.map(|checksum| format!("{:032x}", checksum.checksum)),
+            entry: checksum.map(|checksum| LogPosition {
+                term: checksum.applied.term,
+                index: checksum.applied.index,
+            }),
+            epoch: checksum.map(|checksum| render::epoch(checksum.epoch)),
+            unknown_reason: result.checksum.as_ref().err().cloned(),
+        }
     });
-    json!({
-        "range_id": report.range,
-        "verdict": verdict,
-        "index": report.index,
-        "replicas": replicas.collect::<Vec<_>>(),
-    })
+    api::CheckReport {
+        range_id: report.range.0,
+        verdict,
+        index: report.index,
+        replicas: replicas.collect(),
+    }
 }

@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery};
-use axum::http::StatusCode;
+use axum::Json;
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use holdfast_api::store as api;
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::StoreId;
-use serde_json::{Value, json};
 
+use crate::api::extract::{Id, RunMode};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, json, query};
+use crate::api::response::ok_or_accepted;
+use crate::api::state::LeaderContext;
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
@@ -27,48 +26,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `POST /v1/stores/{id}/drain`
 pub(crate) async fn drain(
-    ctx: Extension<LeaderContext>,
-    id: Path<String>,
-    raw_query: RawQuery,
+    ctx: LeaderContext,
+    Id(id): Id<StoreId>,
+    mode: RunMode,
 ) -> Result<Response, Problem> {
-    set_intent(&ctx, &id, raw_query, StoreIntent::Draining).await
+    set_intent(&ctx, id, mode, StoreIntent::Draining).await
 }
 
 /// `POST /v1/stores/{id}/decommission`
-pub(crate) async fn decommission(
-    ctx: Extension<LeaderContext>,
-    id: Path<String>,
-    raw_query: RawQuery,
+pub(crate) async fn start(
+    ctx: LeaderContext,
+    Id(id): Id<StoreId>,
+    mode: RunMode,
 ) -> Result<Response, Problem> {
-    set_intent(&ctx, &id, raw_query, StoreIntent::Decommissioning).await
+    set_intent(&ctx, id, mode, StoreIntent::Decommissioning).await
 }
 
 /// `POST /v1/stores/{id}/resume`
 pub(crate) async fn resume(
-    ctx: Extension<LeaderContext>,
-    id: Path<String>,
-    raw_query: RawQuery,
+    ctx: LeaderContext,
+    Id(id): Id<StoreId>,
+    mode: RunMode,
 ) -> Result<Response, Problem> {
-    set_intent(&ctx, &id, raw_query, StoreIntent::Active).await
+    set_intent(&ctx, id, mode, StoreIntent::Active).await
 }
 
 /// Sets a store's target state if the precheck passes. With `dry_run`, only returns the plan.
 async fn set_intent(
     ctx: &LeaderContext,
-    id: &str,
-    RawQuery(raw_query): RawQuery,
+    id: StoreId,
+    RunMode { wait, dry_run }: RunMode,
     intent: StoreIntent,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw_query.as_deref(), &["wait", "dry_run"])?;
-    let (wait, dry_run) = (query.flag("wait")?, query.flag("dry_run")?);
-    let id = StoreId(query::parse_number("id", id)?);
-    let check = || {
-        let (member, leader) = (&ctx.member, &ctx.leader_state);
-        member.with_view(leader, |view| precheck(id, intent, dry_run, view))
-    };
+    let check = || ctx.with_view(|view| precheck(id, intent, dry_run, view));
     if dry_run {
-        return Ok(Json(plan_json(&check()?)).into_response());
+        return Ok(Json(render_plan(check()?)).into_response());
     }
+
     // Serialize the check with the command: it may be safe to remove either of two stores, but not
     // both.
     let make_command = || -> Result<Command, Problem> {
@@ -86,23 +80,10 @@ async fn set_intent(
     }
     tracing::info!(store = %id, ?intent, "store target state changed");
     ctx.leader_state.wake();
+
     let finished = wait && wait_until_done(ctx, id, intent).await?;
-    let store = ctx.member.with_view(&ctx.leader_state, |view| {
-        let store = view.state.stores.get(&id)?;
-        let leader_count = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
-        Some(json::store(
-            store,
-            leader_count,
-            super::stores::drain_estimate(ctx, id),
-            view,
-        ))
-    });
-    let status = if finished || intent == StoreIntent::Active {
-        StatusCode::OK
-    } else {
-        StatusCode::ACCEPTED
-    };
-    Ok((status, Json(store)).into_response())
+    let has_ended = finished || intent == StoreIntent::Active;
+    Ok(ok_or_accepted(has_ended, super::stores::find(ctx, id)))
 }
 
 /// Computes the work that the change requires, and any obstacles. Performs no I/O.
@@ -142,10 +123,7 @@ async fn wait_until_done(
 ) -> Result<bool, Problem> {
     let mut changes = ctx.member.group.shared().hub().subscribe_scheduling();
     let poll = async {
-        while !ctx
-            .member
-            .with_view(&ctx.leader_state, |view| is_done(id, intent, view))?
-        {
+        while !ctx.with_view(|view| is_done(id, intent, view))? {
             changes.mark_unchanged();
             // Check again after either a notification or the timeout.
             let _ = clock::timeout(POLL_INTERVAL, changes.changed()).await;
@@ -179,25 +157,23 @@ fn is_done(id: StoreId, target: StoreIntent, view: &ClusterView<'_>) -> Result<b
     }
 }
 
-fn plan_json(plan: &EvacuationPlan) -> Value {
-    let moves = plan.moves.iter().map(|relocation| {
-        json!({
-            "range_id": relocation.range,
-            "to_store": relocation.to,
-            "size_bytes": relocation.bytes,
-        })
+fn render_plan(plan: EvacuationPlan) -> api::EvacuationPlan {
+    let moves = plan.moves.iter().map(|relocation| api::PlannedMove {
+        range_id: relocation.range.0,
+        to_store: relocation.to.0,
+        size_bytes: relocation.bytes,
     });
-    json!({
-        "possible": plan.problems.is_empty(),
-        "problems": plan.problems,
-        "ranges": plan.ranges,
-        "leaders": plan.leaders,
-        "sequencer_replica": plan.has_sequencer_replica,
-        "sequencer_leader": plan.has_sequencer_leader,
-        "size_bytes": plan.bytes,
-        "moves": moves.collect::<Vec<_>>(),
-        "shared_zones": plan.shared_zones,
-    })
+    api::EvacuationPlan {
+        possible: plan.problems.is_empty(),
+        problems: plan.problems,
+        ranges: plan.ranges,
+        leaders: plan.leaders,
+        sequencer_replica: plan.has_sequencer_replica,
+        sequencer_leader: plan.has_sequencer_leader,
+        size_bytes: plan.bytes,
+        moves: moves.collect(),
+        shared_zones: plan.shared_zones,
+    }
 }
 
 #[cfg(test)]

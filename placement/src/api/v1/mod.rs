@@ -1,23 +1,92 @@
 //! Handlers of the `/v1` admin API, one module per resource.
 
-pub(crate) mod backup_status;
-pub(crate) mod cluster;
-pub(crate) mod compaction;
-pub(crate) mod consistency_check;
-pub(crate) mod decisions;
-pub(crate) mod decommission;
-pub(crate) mod heatmap;
-pub(crate) mod live;
-pub(crate) mod operators;
-pub(crate) mod plan;
-pub(crate) mod presplit;
-pub(crate) mod ranges;
-pub(crate) mod restore;
-pub(crate) mod routers;
-pub(crate) mod rules;
-pub(crate) mod settings;
-pub(crate) mod slow_requests;
-pub(crate) mod stats;
-pub(crate) mod stores;
-pub(crate) mod tokens;
-pub(crate) mod unsafe_recovery;
+mod backup;
+mod cluster;
+mod compaction;
+mod consistency_check;
+mod decommission;
+mod live;
+mod operators;
+pub(super) mod plan;
+mod presplit;
+pub(super) mod ranges;
+mod rules;
+mod settings;
+mod stats;
+mod stores;
+pub(super) mod tokens;
+mod unsafe_recovery;
+
+use std::sync::Arc;
+
+use axum::routing::{delete, get, patch, post, put};
+use axum::{Extension, Router};
+use holdfast_common::security::budget::Budget;
+
+use crate::api::state::AdminState;
+
+/// Returns the routes that the placement leader handles.
+pub(super) fn routes() -> Router<AdminState> {
+    let dry_runs = Extension(Budget::new(plan::MAX_PENDING));
+    let live_streams = Extension(Arc::new(live::LiveStreams::new()));
+
+    Router::new()
+        .route("/v1/cluster", get(cluster::show))
+        .route(
+            "/v1/placement/transfer-leader",
+            post(cluster::transfer_leader),
+        )
+        .route("/v1/placement/add", post(cluster::add_members))
+        .route("/v1/placement/remove", post(cluster::remove_member))
+        .route("/v1/routers/remove", post(cluster::remove_router))
+        .route("/v1/stores", get(stores::list))
+        .route("/v1/stores/{id}", get(stores::show))
+        .route("/v1/stores/{id}/drain", post(decommission::drain))
+        .route("/v1/stores/{id}/decommission", post(decommission::start))
+        .route("/v1/stores/{id}/resume", post(decommission::resume))
+        .route("/v1/stores/{id}/compact", get(compaction::show))
+        .route("/v1/stores/{id}/compact", post(compaction::start))
+        .route("/v1/ranges", get(ranges::list))
+        .route("/v1/ranges/split", post(ranges::split))
+        .route("/v1/ranges/{id}", get(ranges::show))
+        .route("/v1/ranges/{id}/move", post(ranges::move_replica))
+        .route(
+            "/v1/ranges/{id}/transfer-leader",
+            post(ranges::transfer_leader),
+        )
+        .route("/v1/ranges/{id}/merge", post(ranges::merge))
+        .route("/v1/ranges/{id}/check", post(consistency_check::run))
+        .route("/v1/ranges/{id}/scatter", post(presplit::scatter_one))
+        .route("/v1/presplits/{id}", get(presplit::show))
+        .route(
+            "/v1/ranges/{id}/recover",
+            post(unsafe_recovery::recover_range),
+        )
+        .route("/v1/recover", post(unsafe_recovery::recover_all))
+        .route("/v1/rules", get(rules::list))
+        .route("/v1/rules/{name}", get(rules::show))
+        .route("/v1/rules/{name}", put(rules::set))
+        .route("/v1/rules/{name}", delete(rules::delete))
+        .route("/v1/plan", post(plan::dry_run).layer(dry_runs))
+        .route("/v1/operators", get(operators::list))
+        .route("/v1/operators/{id}", get(operators::show))
+        .route("/v1/operators/{id}", delete(operators::cancel))
+        .route("/v1/decisions", get(operators::decisions))
+        .route("/v1/live", get(live::stream).layer(live_streams))
+        .route("/v1/config", get(settings::show))
+        .route("/v1/config", patch(settings::patch))
+        .route("/v1/backup", put(backup::report))
+        .route("/v1/backup/config", get(backup::config))
+        .route("/v1/restore", get(backup::show_restore))
+        .route("/v1/restore", put(backup::begin_restore))
+        .route("/v1/restore", delete(backup::end_restore))
+        .route("/v1/restore/tokens", post(tokens::restore))
+        .route("/v1/heatmap", get(stats::heatmap))
+        .route("/v1/stats", get(stats::list))
+        .route("/v1/slow-requests", get(stats::slow_requests))
+        .route("/v1/tokens", get(tokens::list))
+        .route("/v1/tokens", post(tokens::create))
+        .route("/v1/tokens/{id}", delete(tokens::revoke))
+        .route("/v1/auth", get(tokens::show_auth))
+        .route("/v1/auth", put(tokens::set_auth))
+}

@@ -1,18 +1,19 @@
-//! Handlers for listing and cancelling operators, and helpers for starting and awaiting them.
+//! Handlers for operators and scheduler decisions, and functions that start and await operators.
 
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::response::Response;
+use holdfast_api::{Page, operator as api};
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::{OperatorId, RangeId};
 
+use crate::api::extract::{Id, NoQuery, Wait};
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, json, query};
+use crate::api::render;
+use crate::api::response::{Reply, ok_or_accepted};
+use crate::api::state::LeaderContext;
 use crate::coordinator::event_loop;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError};
@@ -28,47 +29,40 @@ const BUSY_RANGE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) const ADMIN_SOURCE: &str = "admin";
 
 /// `GET /v1/operators`: running and recently finished operators, newest first.
-pub(crate) async fn list(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    let page = PageRequest::from_query(&Query::parse(raw_query.as_deref(), &["limit", "cursor"])?)?;
+pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<api::Operator>> {
     let from = OperatorId(page.start_id()?.unwrap_or(u64::MAX));
-    let state = ctx.member.group.shared().state();
-    let mut all: Vec<&Operator> = state
-        .operators
-        .running()
-        .chain(state.operators.finished())
-        .collect();
-    all.retain(|operator| operator.id <= from);
-    all.sort_unstable_by_key(|operator| std::cmp::Reverse(operator.id));
-    Ok(page.respond(all.into_iter().map(|operator| {
-        (
-            operator.id.0.to_be_bytes().to_vec(),
-            json::operator(operator),
-        )
-    })))
+    let state = ctx.state();
+    let all = state.operators.running().chain(state.operators.finished());
+    let mut listed: Vec<_> = all.filter(|operator| operator.id <= from).collect();
+    listed.sort_unstable_by_key(|operator| operator.id);
+
+    let items = listed.into_iter().rev().map(render::operator);
+    Ok(page.respond(items.map(|item| (item.id.to_be_bytes(), item))))
+}
+
+/// `GET /v1/decisions`: decisions since this member became leader, newest first.
+pub(crate) async fn decisions(ctx: LeaderContext, page: PageRequest) -> Reply<Page<api::Decision>> {
+    let from = page.start_id()?.unwrap_or(u64::MAX);
+    let scheduling = ctx.leader_state.scheduling();
+    let listed = scheduling.decisions.iter().filter(|item| item.id <= from);
+    Ok(page.respond(listed.map(|item| (item.id.to_be_bytes(), render::decision(item)))))
 }
 
 /// `GET /v1/operators/{id}`
 pub(crate) async fn show(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let operator = find(&ctx, OperatorId(query::parse_number("id", &id)?))?;
-    Ok(Json(json::operator(&operator)).into_response())
+    ctx: LeaderContext,
+    Id(id): Id<OperatorId>,
+    _: NoQuery,
+) -> Reply<api::Operator> {
+    Ok(Json(render::operator(&find(&ctx, id)?)))
 }
 
 /// `DELETE /v1/operators/{id}`
 pub(crate) async fn cancel(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &["wait"])?;
-    let id = OperatorId(query::parse_number("id", &id)?);
+    ctx: LeaderContext,
+    Id(id): Id<OperatorId>,
+    _: Wait,
+) -> Reply<api::Operator> {
     let operator = find(&ctx, id)?;
     if operator.status != OperatorStatus::Running {
         return Err(Problem::conflict(format!(
@@ -81,9 +75,10 @@ pub(crate) async fn cancel(
             "operator {id} cannot be cancelled: its change may already have been applied"
         )));
     }
+
     let cancelled = OperatorStatus::Cancelled("cancelled through the admin API".to_owned());
     event_loop::end_operator(&ctx.member, &ctx.leader_state, &operator, cancelled).await?;
-    Ok(Json(json::operator(&find(&ctx, id)?)).into_response())
+    Ok(Json(render::operator(&find(&ctx, id)?)))
 }
 
 /// Starts an operator and returns it: immediately with 202, or with 200 once it has ended if `wait`
@@ -94,26 +89,17 @@ pub(crate) async fn start_and_respond(
     kind: OperatorKind,
     wait: bool,
 ) -> Result<Response, Problem> {
-    let (source, reason) = (
-        ADMIN_SOURCE.to_owned(),
-        "requested through the admin API".to_owned(),
-    );
     let intent = OperatorIntent {
         range,
         kind,
-        source,
-        reason,
+        source: ADMIN_SOURCE.to_owned(),
+        reason: "requested through the admin API".to_owned(),
     };
     let id = start_operator(ctx, intent).await?;
     ctx.leader_state.wake();
+
     let has_ended = wait && wait_for_end(ctx, id).await;
-    let operator = find(ctx, id)?;
-    let status = if has_ended {
-        StatusCode::OK
-    } else {
-        StatusCode::ACCEPTED
-    };
-    Ok((status, Json(json::operator(&operator))).into_response())
+    Ok(ok_or_accepted(has_ended, render::operator(&find(ctx, id)?)))
 }
 
 /// Starts an operator.
@@ -131,7 +117,7 @@ pub(crate) async fn start_operator(
             intent: intent.clone(),
             now_ms: clock::wall_ms(),
         };
-        let error = match ctx.member.group.propose(&command).await? {
+        let error = match ctx.propose(&command).await? {
             PlacementResult::Started(Ok(id)) => return Ok(id),
             PlacementResult::Started(Err(error)) => error,
             other => {
@@ -140,6 +126,7 @@ pub(crate) async fn start_operator(
                 )));
             }
         };
+
         let remaining = deadline.saturating_duration_since(clock::now());
         let can_retry = match &error {
             PlanError::RangeBusy(_, busy) => {
@@ -167,7 +154,7 @@ async fn wait_for_capacity(ctx: &LeaderContext) {
     loop {
         changes.mark_unchanged();
         let has_capacity = {
-            let state = ctx.member.group.shared().state();
+            let state = ctx.state();
             state.operators.len_for_limit() < state.settings.max_operators as usize
         };
         if has_capacity || changes.changed().await.is_err() {
@@ -199,7 +186,7 @@ pub(crate) async fn wait_for_end(ctx: &LeaderContext, id: OperatorId) -> bool {
 }
 
 pub(crate) fn find(ctx: &LeaderContext, id: OperatorId) -> Result<Operator, Problem> {
-    let operator = ctx.member.group.shared().state().operators.get(id).cloned();
+    let operator = ctx.state().operators.get(id).cloned();
     operator.ok_or_else(|| {
         Problem::not_found(format!(
             "operator {id} not found; it may have ended too long ago"

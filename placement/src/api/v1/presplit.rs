@@ -3,24 +3,22 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::extract::{Path, RawQuery};
-use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::Json;
+use axum::response::Response;
 use futures::{StreamExt, future, stream};
+use holdfast_api::operator::OperatorState;
+use holdfast_api::range::Presplit;
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Key;
-use serde_json::{Value, json};
 
 use super::operators::{self, start_and_respond};
+use crate::api::extract::{Id, NoQuery, Wait};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, query};
+use crate::api::response::{Reply, ok_or_accepted};
+use crate::api::state::LeaderContext;
 use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus};
-use crate::schedule::presplit;
-use crate::schedule::presplit::PresplitProgress;
-use crate::schedule::scatter;
+use crate::schedule::{presplit, scatter};
 
 /// Maximum number of keys per request.
 pub(crate) const MAX_KEYS: usize = 1_000;
@@ -43,15 +41,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// `POST /v1/ranges/{id}/scatter`
 pub(crate) async fn scatter_one(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
+    ctx: LeaderContext,
+    Id(range): Id<RangeId>,
+    Wait(wait): Wait,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw_query.as_deref(), &["wait"])?;
-    let range = RangeId(query::parse_number("id", &id)?);
     let kind = plan_scatter(&ctx, range)
         .ok_or_else(|| Problem::not_found(format!("range {range} not found")))?;
-    start_and_respond(&ctx, range, kind, query.flag("wait")?).await
+    start_and_respond(&ctx, range, kind, wait).await
 }
 
 /// Chooses random new stores for a range. Returns `None` if the range does not exist.
@@ -60,9 +56,7 @@ fn plan_scatter(ctx: &LeaderContext, range: RangeId) -> Option<OperatorKind> {
         let bound = u64::try_from(bound.max(1)).unwrap_or(1);
         usize::try_from(clock::random_id() % bound).unwrap_or(0)
     };
-    ctx.member.with_view(&ctx.leader_state, |view| {
-        Some(scatter(view.state.map.get(range)?, view, &mut pick))
-    })
+    ctx.with_view(|view| Some(scatter(view.state.map.get(range)?, view, &mut pick)))
 }
 
 /// `POST /v1/ranges/split` with many keys. Returns the job: immediately with 202, or with 200 once
@@ -76,6 +70,8 @@ pub(crate) async fn split_many(
     if !(1..=MAX_KEYS).contains(&keys.len()) {
         return Err(Problem::invalid(format!("expected 1 to {MAX_KEYS} keys")));
     }
+
+    // The job has its own task, so it continues if the client disconnects.
     let id = ctx.leader_state.presplits().start(keys.len());
     let (job_ctx, leader) = (ctx.clone(), ctx.leader_state.clone());
     let task = tokio::spawn(async move {
@@ -84,49 +80,27 @@ pub(crate) async fn split_many(
             () = leader.ended() => {}
         }
     });
+
     if wait {
         task.await
             .map_err(|error| Problem::unavailable(error.to_string()))?;
     }
-    let progress = find(ctx, id)?;
-    let status = if progress.is_finished {
-        StatusCode::OK
-    } else {
-        StatusCode::ACCEPTED
-    };
-    Ok((status, Json(job_json(id, &progress))).into_response())
+    let job = find(ctx, id)?;
+    Ok(ok_or_accepted(job.state != OperatorState::Running, job))
 }
 
 /// `GET /v1/presplits/{id}`
-pub(crate) async fn show(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let id = query::parse_number("id", &id)?;
-    Ok(Json(job_json(id, &find(&ctx, id)?)).into_response())
+pub(crate) async fn show(ctx: LeaderContext, Id(id): Id<u64>, _: NoQuery) -> Reply<Presplit> {
+    find(&ctx, id).map(Json)
 }
 
-fn find(ctx: &LeaderContext, id: u64) -> Result<PresplitProgress, Problem> {
+fn find(ctx: &LeaderContext, id: u64) -> Result<Presplit, Problem> {
     let progress = ctx.leader_state.presplits().get(id).cloned();
     progress.ok_or_else(|| {
         Problem::not_found(format!(
             "job {id} is unknown to the current placement leader: resubmit the same keys; \
              completed splits are skipped"
         ))
-    })
-}
-
-fn job_json(id: u64, progress: &PresplitProgress) -> Value {
-    json!({
-        "id": id,
-        "state": progress.state(),
-        "keys": progress.keys,
-        "split": progress.split,
-        "ranges": progress.ranges,
-        "scattered": progress.scattered,
-        "failed": progress.failed,
     })
 }
 
@@ -137,8 +111,12 @@ async fn run_job(ctx: &LeaderContext, id: u64, keys: BTreeSet<Key>, scatter: boo
     }
     let leader = &ctx.leader_state;
     leader.presplits().update(id, |job| {
+        job.state = if failed.is_empty() {
+            OperatorState::Done
+        } else {
+            OperatorState::Failed
+        };
         job.failed = failed;
-        job.is_finished = true;
     });
     tracing::info!(job = id, keys = keys.len(), "presplit job finished");
 }
@@ -150,7 +128,7 @@ async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<St
     loop {
         changes.mark_unchanged();
         let (done, next) = {
-            let state = ctx.member.group.shared().state();
+            let state = ctx.state();
             (
                 presplit::count_done(keys, &state.map),
                 presplit::next_splits(keys, &state.map),
@@ -162,12 +140,14 @@ async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<St
         if done == keys.len() {
             return Vec::new();
         }
+
         idle_rounds = if done > max_done { 0 } else { idle_rounds + 1 };
         max_done = max_done.max(done);
         if idle_rounds > MAX_IDLE_ROUNDS {
             errors.push(format!("{} split keys were not applied", keys.len() - done));
             return errors;
         }
+
         let splits = stream::iter(next)
             .map(|(range, at)| run_operator(ctx, range, OperatorKind::Split { at: Some(at) }))
             .buffer_unordered(MAX_CONCURRENT_OPERATORS);
@@ -185,13 +165,14 @@ async fn split_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<St
 /// Scatters every range that starts at one of the keys. Returns the errors.
 async fn scatter_all(ctx: &LeaderContext, id: u64, keys: &BTreeSet<Key>) -> Vec<String> {
     let ranges: BTreeSet<RangeId> = {
-        let state = ctx.member.group.shared().state();
+        let state = ctx.state();
         let owners = keys.iter().filter_map(|key| state.map.find(key.as_bytes()));
         owners.map(|range| range.id).collect()
     };
     ctx.leader_state
         .presplits()
         .update(id, |job| job.ranges = ranges.len());
+
     let scattered = stream::iter(ranges)
         .map(|range| async move {
             let result = scatter_range(ctx, range).await;
@@ -237,6 +218,7 @@ async fn run_operator(
         .await
         .map_err(describe)?;
     ctx.leader_state.wake();
+
     if !operators::wait_for_end(ctx, id).await {
         return Err(format!("stopped waiting for operator {id} before it ended"));
     }

@@ -1,69 +1,68 @@
 //! Handlers for placement rules.
 
-use axum::body::Bytes;
+use axum::Json;
 use axum::extract::{Path, RawQuery};
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
-use serde_json::{Value, json};
+use holdfast_api::{Page, rule as api};
+use holdfast_common::http::query::Query;
+use serde_json::Value;
 
+use crate::api::extract::{JsonBody, NoQuery, parse_value};
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, check_config_is_current, query};
+use crate::api::response::Reply;
+use crate::api::state::LeaderContext;
 use crate::cluster::rule_status::{self, RuleStatus};
 use crate::cluster::view::ClusterView;
 use crate::fsm::command::{Command, PlacementResult, unexpected_result};
 use crate::fsm::rules::{Rule, RuleError, Rules};
 
 /// `GET /v1/rules`
-pub(crate) async fn list(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    let query = Query::parse(raw_query.as_deref(), &["limit", "cursor"])?;
-    let page = PageRequest::from_query(&query)?;
+pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<api::Rule>> {
     let from = page.from.as_deref().unwrap_or_default();
-    Ok(ctx.member.with_view(&ctx.leader_state, |view| {
+    Ok(ctx.with_view(|view| {
         let rules = &view.state.rules;
         let statuses = rule_status::evaluate(rules, view);
         let listed = rules.iter().filter(|rule| &rule.span.start()[..] >= from);
         page.respond(listed.filter_map(|rule| {
             let status = statuses.get(rule.name.as_str())?;
-            Some((rule.span.start().to_vec(), rule_json(status, rules, view)))
+            Some((rule.span.start(), render_rule(status, rules, view)))
         }))
     }))
 }
 
 /// `GET /v1/rules/{name}`
 pub(crate) async fn show(
-    Extension(ctx): Extension<LeaderContext>,
+    ctx: LeaderContext,
     Path(name): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    ctx.member.with_view(&ctx.leader_state, |view| {
+    _: NoQuery,
+) -> Reply<api::Rule> {
+    ctx.with_view(|view| {
         let rules = &view.state.rules;
         let status = status_of(&name, rules, view)?;
-        Ok(Json(rule_json(&status, rules, view)).into_response())
+        Ok(Json(render_rule(&status, rules, view)))
     })
 }
 
 /// `PUT /v1/rules/{name}`
 pub(crate) async fn set(
-    Extension(ctx): Extension<LeaderContext>,
+    ctx: LeaderContext,
     Path(name): Path<String>,
     RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
-) -> Result<Response, Problem> {
+    JsonBody(mut body): JsonBody<Value>,
+) -> Reply<api::Rule> {
     let query = Query::parse(raw_query.as_deref(), &["dry_run", "force"])?;
     let (dry_run, force) = (query.flag("dry_run")?, query.flag("force")?);
-    let rule = parse_rule(&name, query::parse_body(&bytes)?)?;
-    let (problems, body) = ctx.member.with_view(&ctx.leader_state, |view| {
+    remove_response_fields(&mut body);
+    let rule = Rule::new(&name, parse_value(body)?)?;
+
+    // Evaluate the rule on a copy of the rules, to find its problems before it takes effect.
+    let (problems, body) = ctx.with_view(|view| {
         let mut rules = view.state.rules.clone();
         rules.set(rule.clone())?;
         let status = status_of(&name, &rules, view)?;
-        Ok::<_, RuleError>((status.problems(), rule_json(&status, &rules, view)))
+        Ok::<_, RuleError>((status.problems(), render_rule(&status, &rules, view)))
     })?;
+
     if !dry_run {
         if !problems.is_empty() && !force {
             let problems = problems.join("; ");
@@ -74,35 +73,30 @@ pub(crate) async fn set(
         propose(&ctx, Command::SetRule(Box::new(rule))).await?;
         tracing::info!(rule = name, "placement rule set");
     }
-    Ok(Json(body).into_response())
+    Ok(Json(body))
 }
 
 /// `DELETE /v1/rules/{name}`
 pub(crate) async fn delete(
-    Extension(ctx): Extension<LeaderContext>,
+    ctx: LeaderContext,
     Path(name): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
+    _: NoQuery,
+) -> Reply<api::RuleDeleted> {
     propose(&ctx, Command::DeleteRule(name.clone())).await?;
     tracing::info!(rule = name, "placement rule deleted");
-    Ok(Json(json!({"name": name})).into_response())
+    Ok(Json(api::RuleDeleted { name }))
 }
 
-/// Parses a rule from a request. Ignores the fields that only responses have.
-pub(crate) fn parse_rule(name: &str, body: Value) -> Result<Rule, Problem> {
-    let Value::Object(mut fields) = body else {
-        return Err(Problem::invalid("a rule must be a JSON object"));
-    };
-    fields.retain(|field, _| field != "name" && field != "status");
-    let spec = serde_json::from_value(fields.into())
-        .map_err(|error| Problem::invalid(format!("body: {error}")))?;
-    Ok(Rule::new(name, spec)?)
+/// Removes the fields that only responses have, so that a rule can be sent back as a request.
+pub(crate) fn remove_response_fields(rule: &mut Value) {
+    if let Value::Object(fields) = rule {
+        fields.retain(|field, _| field != "name" && field != "status");
+    }
 }
 
 async fn propose(ctx: &LeaderContext, command: Command) -> Result<(), Problem> {
-    check_config_is_current(ctx)?;
-    match ctx.member.group.propose(&command).await? {
+    ctx.check_config_is_current()?;
+    match ctx.propose(&command).await? {
         PlacementResult::Rule(result) => result?,
         other => return Err(unexpected_result(&other).into()),
     }
@@ -119,19 +113,20 @@ fn status_of<'a>(
     status.ok_or_else(|| RuleError::NotFound(name.to_owned()))
 }
 
-fn rule_json(status: &RuleStatus<'_>, rules: &Rules, view: &ClusterView<'_>) -> Value {
-    let mut json = json!(status.rule.spec());
-    json["name"] = json!(status.rule.name);
-    json["status"] = json!({
-        "state": status.state(),
-        "replicas": status.replicas,
-        "stores": status.stores.iter().map(|store| store.id).collect::<Vec<_>>(),
-        "ranges": status.ranges,
-        "pending_ranges": status.pending,
-        "problems": status.problems(),
-        "warnings": status.warnings(rules, view),
-    });
-    json
+fn render_rule(status: &RuleStatus<'_>, rules: &Rules, view: &ClusterView<'_>) -> api::Rule {
+    api::Rule {
+        name: status.rule.name.clone(),
+        spec: status.rule.spec(),
+        status: api::RuleStatus {
+            state: status.state(),
+            replicas: status.replicas,
+            stores: status.stores.iter().map(|store| store.id.0).collect(),
+            ranges: status.ranges,
+            pending_ranges: status.pending,
+            problems: status.problems(),
+            warnings: status.warnings(rules, view),
+        },
+    }
 }
 
 impl From<RuleError> for Problem {

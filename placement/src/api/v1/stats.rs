@@ -1,22 +1,32 @@
-//! Handler for the downsampled history of traffic, latency, and CPU and memory usage.
+//! Handlers for the statistics history, the heatmap and the slow-request log.
 
 use std::convert::Infallible;
 
-use axum::Extension;
+use axum::Json;
 use axum::body::Body;
 use axum::extract::RawQuery;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::stream;
+use holdfast_api::Page;
+use holdfast_api::key::{Key, Span};
+use holdfast_api::stats::{Heatmap, HeatmapMetric, RequestLatency, SlowCall, SlowRequest};
+use holdfast_common::env::clock;
+use holdfast_common::http::query::Query;
+use holdfast_common::proto::router;
 
-use crate::api::LeaderContext;
+use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
-use crate::api::query::Query;
+use crate::api::response::Reply;
+use crate::api::state::LeaderContext;
+
+/// Time window of a heatmap request without `from`, in seconds.
+const DEFAULT_WINDOW_SECONDS: u64 = 3_600;
 
 /// `GET /v1/stats`
 pub(crate) async fn list(
-    Extension(ctx): Extension<LeaderContext>,
+    ctx: LeaderContext,
     RawQuery(raw_query): RawQuery,
 ) -> Result<Response, Problem> {
     let query = Query::parse(raw_query.as_deref(), &["from", "to"])?;
@@ -25,6 +35,7 @@ pub(crate) async fn list(
     if from > to {
         return Err(Problem::invalid("from must not be after to"));
     }
+
     let [from_ms, to_ms] = [from, to].map(|seconds| seconds.saturating_mul(1_000));
     let samples = ctx
         .leader_state
@@ -41,6 +52,106 @@ fn list_parts(items: Vec<Bytes>) -> impl Iterator<Item = Bytes> {
     std::iter::once(Bytes::from(r#"{"items":["#))
         .chain(separated.skip(1))
         .chain([Bytes::from(r#"],"next_cursor":null}"#)])
+}
+
+/// `GET /v1/heatmap`
+pub(crate) async fn heatmap(ctx: LeaderContext, RawQuery(raw_query): RawQuery) -> Reply<Heatmap> {
+    let query = Query::parse(raw_query.as_deref(), &["metric", "from", "to"])?;
+    let metric = parse_metric(&query)?;
+    let to = query.number("to")?.unwrap_or(clock::wall_ms() / 1_000);
+    let from = query
+        .number("from")?
+        .unwrap_or(to.saturating_sub(DEFAULT_WINDOW_SECONDS));
+    if from > to {
+        return Err(Problem::invalid("from must not be after to"));
+    }
+
+    // Include the current, incomplete minute.
+    let to = to.saturating_add(1);
+    let grid = ctx.leader_state.heatmap().query(metric, from, to);
+
+    let unit = match metric {
+        HeatmapMetric::Reads | HeatmapMetric::Writes => "operations_per_second",
+        HeatmapMetric::ReadBytes | HeatmapMetric::WrittenBytes => "bytes_per_second",
+    };
+    let ends = grid.buckets.iter().skip(1).cloned().chain([Bytes::new()]);
+    let bounds = grid.buckets.iter().zip(ends);
+    let (times, seconds) = grid.times.into_iter().unzip();
+
+    // Round to one decimal place to keep the response small.
+    let mut values = grid.values;
+    for value in values.iter_mut().flatten() {
+        *value = (*value * 10.0).round() / 10.0;
+    }
+    Ok(Json(Heatmap {
+        metric,
+        unit: unit.to_owned(),
+        buckets: bounds.map(|(start, end)| Span::new(start, &end)).collect(),
+        times,
+        seconds,
+        values,
+    }))
+}
+
+fn parse_metric(query: &Query) -> Result<HeatmapMetric, Problem> {
+    let Some(name) = query.bytes("metric") else {
+        return Ok(HeatmapMetric::Reads);
+    };
+    let parsed = HeatmapMetric::ALL
+        .into_iter()
+        .find(|metric| metric.name().as_bytes() == name);
+    parsed.ok_or_else(|| {
+        let names = HeatmapMetric::ALL.map(HeatmapMetric::name);
+        Problem::invalid(format!("metric must be one of {}", names.join(", ")))
+    })
+}
+
+/// `GET /v1/slow-requests`: slow requests since this member became leader, newest first.
+pub(crate) async fn slow_requests(
+    ctx: LeaderContext,
+    page: PageRequest,
+) -> Reply<Page<SlowRequest>> {
+    let log = ctx.leader_state.slow_requests.lock();
+    let entries = log.list(page.start_id()?.unwrap_or(u64::MAX));
+    let items = entries.map(|(id, router, request)| render_request(id, router, request));
+    Ok(page.respond(items.map(|item| (item.id.to_be_bytes(), item))))
+}
+
+fn render_request(id: u64, router: &str, request: &router::SlowRequest) -> SlowRequest {
+    SlowRequest {
+        id,
+        at_ms: request.at_ms,
+        router: router.to_owned(),
+        request_id: request.request_id.clone(),
+        trace_id: request.trace_id.clone(),
+        principal: request.principal.clone(),
+        op: request.op.clone(),
+        status: request.status,
+        key: Key::new(&request.key),
+        us: RequestLatency {
+            total: request.us.total,
+            router: request.us.router,
+            network: request.us.network,
+            store: request.us.store,
+        },
+        calls: request.calls,
+        failures: request.failures,
+        attempts: request.attempts.iter().map(render_call).collect(),
+    }
+}
+
+fn render_call(call: &router::SlowCall) -> SlowCall {
+    let stages = call.store.iter().flat_map(|timing| timing.stages());
+    let stages = stages.map(|(name, us)| (format!("{name}_us"), us));
+    SlowCall {
+        call: call.name.clone(),
+        range_id: call.target.map(|(range, _)| range.0),
+        store_id: call.target.map(|(_, store)| store.0),
+        start_us: call.start_us,
+        us: call.us,
+        failed: call.failed.clone(),
+        store: stages.collect(),
+    }
 }
 
 #[cfg(test)]

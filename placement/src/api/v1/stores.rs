@@ -1,60 +1,44 @@
 //! Handlers for listing and showing stores.
 
-use axum::extract::{Path, RawQuery};
-use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
+use axum::Json;
+use holdfast_api::Page;
+use holdfast_api::store::Store;
 use holdfast_common::types::ids::StoreId;
 
+use crate::api::extract::{Id, NoQuery};
 use crate::api::pagination::PageRequest;
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, json, query};
-use crate::schedule::drain_progress::DrainEstimate;
+use crate::api::render;
+use crate::api::response::Reply;
+use crate::api::state::LeaderContext;
 
 /// `GET /v1/stores`
-pub(crate) async fn list(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    let page = PageRequest::from_query(&Query::parse(raw_query.as_deref(), &["limit", "cursor"])?)?;
+pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<Store>> {
     let from = StoreId(page.start_id()?.unwrap_or(0));
-    Ok(ctx.member.with_view(&ctx.leader_state, |view| {
+    Ok(ctx.with_view(|view| {
         let leaders = view.reports.leader_counts();
-        let stores = view.state.stores.range(from..).map(|(_, store)| store);
-        page.respond(stores.map(|store| {
-            let leader_count = leaders.get(&store.id).copied().unwrap_or(0);
-            (
-                store.id.0.to_be_bytes().to_vec(),
-                json::store(store, leader_count, drain_estimate(&ctx, store.id), view),
-            )
+        page.respond(view.state.stores.range(from..).map(|(id, store)| {
+            let leaders = leaders.get(id).copied().unwrap_or(0);
+            let estimate = ctx.leader_state.scheduling().drain_progress.estimate(*id);
+            let store = render::store(store, leaders, estimate, view);
+            (id.0.to_be_bytes(), store)
         }))
     }))
 }
 
 /// `GET /v1/stores/{id}`
-pub(crate) async fn show(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let id = StoreId(query::parse_number("id", &id)?);
-    let body = ctx.member.with_view(&ctx.leader_state, |view| {
-        let store = view.state.stores.get(&id)?;
-        let leader_count = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
-        Some(json::store(
-            store,
-            leader_count,
-            drain_estimate(&ctx, store.id),
-            view,
-        ))
-    });
-    let body = body.ok_or_else(|| Problem::not_found(format!("store {id} not found")))?;
-    Ok(Json(body).into_response())
+pub(crate) async fn show(ctx: LeaderContext, Id(id): Id<StoreId>, _: NoQuery) -> Reply<Store> {
+    let store = find(&ctx, id).map(Json);
+    store.ok_or_else(|| Problem::not_found(format!("store {id} not found")))
 }
 
-/// Returns a store's drain rate and remaining time. Takes the scheduling lock, which is last in the
-/// lock order.
-pub(crate) fn drain_estimate(ctx: &LeaderContext, store: StoreId) -> Option<DrainEstimate> {
-    ctx.leader_state.scheduling().drain_progress.estimate(store)
+/// Returns the current state of a store.
+pub(super) fn find(ctx: &LeaderContext, id: StoreId) -> Option<Store> {
+    ctx.with_view(|view| {
+        let store = view.state.stores.get(&id)?;
+        let leaders = view.reports.leader_counts().get(&id).copied().unwrap_or(0);
+        // The scheduling lock is last in the lock order.
+        let estimate = ctx.leader_state.scheduling().drain_progress.estimate(id);
+        Some(render::store(store, leaders, estimate, view))
+    })
 }

@@ -2,28 +2,29 @@
 
 use std::time::Duration;
 
-use axum::body::Bytes;
-use axum::extract::{Path, RawQuery};
+use axum::Json;
+use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use holdfast_common::env::clock;
-use holdfast_common::proto::access::{
-    AccessRules, Authenticator, Credential, Permission, RateLimits,
+use holdfast_api::auth::{
+    self, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, CredentialKind,
+    Credentials, Limits, Role,
 };
+use holdfast_api::backup::{CredentialRestored, SavedCredential};
+use holdfast_common::env::clock;
+use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl;
 use holdfast_common::security::tls::identity;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use crate::api::extract::{Id, JsonBody, NoQuery};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{AdminState, LeaderContext, check_config_is_current, query};
-use crate::coordinator::member::Member;
+use crate::api::render;
+use crate::api::response::Reply;
+use crate::api::state::{AdminState, LeaderContext};
 use crate::fsm::access::AccessError;
 use crate::fsm::command::{Command, PlacementResult};
 
@@ -36,187 +37,131 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between retries of a grant.
 const GRANT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct CreateTokenRequest {
-    name: String,
-    role: Permission,
-    #[serde(default)]
-    prefixes: Vec<String>,
-    #[serde(default)]
-    prefixes_base64: Vec<String>,
-    ttl_seconds: Option<u64>,
-    /// Name in the client certificate that authenticates this credential instead of a token.
-    certificate: Option<String>,
-    #[serde(default)]
-    limits: RateLimits,
-}
+/// Parses a credential from a backup.
+pub(crate) fn from_saved(saved: SavedCredential) -> Result<Credential, Problem> {
+    let decode = |text: String| STANDARD.decode(text).ok();
+    let authenticator = match (saved.token_hash, saved.certificate) {
+        (Some(hash), None) => decode(hash)
+            .and_then(|hash| hash.try_into().ok())
+            .map(Authenticator::Token),
+        (None, Some(name)) if identity::is_valid_name(&name) => {
+            Some(Authenticator::Certificate(name))
+        }
+        _ => None,
+    };
+    let prefixes: Option<_> = saved.prefixes_base64.into_iter().map(decode).collect();
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct SetAuthRequest {
-    required: bool,
-}
-
-/// A credential in the form of [`backup_json`].
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct RestoreTokenRequest {
-    id: u64,
-    name: String,
-    role: Permission,
-    prefixes_base64: Vec<String>,
-    token_hash: Option<String>,
-    certificate: Option<String>,
-    created_ms: u64,
-    expires_ms: Option<u64>,
-    limits: RateLimits,
-}
-
-impl RestoreTokenRequest {
-    pub(crate) fn into_credential(self) -> Result<Credential, Problem> {
-        let decode = |text: String| STANDARD.decode(text).ok();
-        let authenticator = match (self.token_hash, self.certificate) {
-            (Some(hash), None) => decode(hash)
-                .and_then(|hash| hash.try_into().ok())
-                .map(Authenticator::Token),
-            (None, Some(name)) if identity::is_valid_name(&name) => {
-                Some(Authenticator::Certificate(name))
-            }
-            _ => None,
-        };
-        let prefixes: Option<_> = self.prefixes_base64.into_iter().map(decode).collect();
-        Ok(Credential {
-            id: self.id,
-            name: self.name,
-            authenticator: authenticator.ok_or_else(|| {
-                Problem::invalid("expected token_hash (32 bytes in base64) or a certificate name")
-            })?,
-            permission: self.role,
-            prefixes: prefixes.ok_or_else(|| Problem::invalid("prefixes_base64 is invalid"))?,
-            expires_ms: self.expires_ms,
-            created_ms: self.created_ms,
-            limits: self.limits,
-        })
-    }
+    Ok(Credential {
+        id: saved.id,
+        name: saved.name,
+        authenticator: authenticator.ok_or_else(|| {
+            Problem::invalid("expected token_hash (32 bytes in base64) or a certificate name")
+        })?,
+        permission: permission(saved.role),
+        prefixes: prefixes.ok_or_else(|| Problem::invalid("prefixes_base64 is invalid"))?,
+        expires_ms: saved.expires_ms,
+        created_ms: saved.created_ms,
+        limits: rate_limits(saved.limits),
+    })
 }
 
 /// Returns a credential with the hash of its token.
-pub(super) fn backup_json(credential: &Credential) -> Value {
+pub(super) fn to_saved(credential: &Credential) -> SavedCredential {
     let (token_hash, certificate) = match &credential.authenticator {
         Authenticator::Token(hash) => (Some(STANDARD.encode(hash)), None),
-        Authenticator::Certificate(name) => (None, Some(name)),
+        Authenticator::Certificate(name) => (None, Some(name.clone())),
     };
-    let prefixes = credential
-        .prefixes
-        .iter()
-        .map(|prefix| STANDARD.encode(prefix));
-    json!({
-        "id": credential.id,
-        "name": credential.name,
-        "role": credential.permission,
-        "prefixes_base64": Vec::from_iter(prefixes),
-        "token_hash": token_hash,
-        "certificate": certificate,
-        "created_ms": credential.created_ms,
-        "expires_ms": credential.expires_ms,
-        "limits": credential.limits,
-    })
+    let prefixes = credential.prefixes.iter();
+
+    SavedCredential {
+        id: credential.id,
+        name: credential.name.clone(),
+        role: render::role(credential.permission),
+        prefixes_base64: prefixes.map(|prefix| STANDARD.encode(prefix)).collect(),
+        token_hash,
+        certificate,
+        created_ms: credential.created_ms,
+        expires_ms: credential.expires_ms,
+        limits: Limits {
+            requests_per_second: credential.limits.requests_per_second,
+            bytes_per_second: credential.limits.bytes_per_second,
+            concurrent_requests: credential.limits.concurrent_requests,
+        },
+    }
 }
 
 /// `POST /v1/restore/tokens`
 pub(crate) async fn restore(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let credential = query::parse_body::<RestoreTokenRequest>(&bytes)?.into_credential()?;
-    let id = propose(&ctx, Command::RestoreCredential(Box::new(credential))).await?;
-    Ok(Json(json!({"id": id})).into_response())
+    ctx: LeaderContext,
+    _: NoQuery,
+    JsonBody(saved): JsonBody<SavedCredential>,
+) -> Reply<CredentialRestored> {
+    let credential = Box::new(from_saved(saved)?);
+    let id = propose(&ctx, Command::RestoreCredential(credential)).await?;
+    Ok(Json(CredentialRestored { id }))
 }
 
 /// `GET /v1/tokens`
-pub(crate) async fn list(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let rules = rules(&ctx);
-    let items: Vec<Value> = rules.credentials.iter().map(credential_json).collect();
-    Ok(
-        Json(json!({"items": items, "next_cursor": null, "required": rules.auth_required}))
-            .into_response(),
-    )
+pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Credentials> {
+    let rules = &ctx.state().access.rules;
+    Json(Credentials {
+        items: rules.credentials.iter().map(render_credential).collect(),
+        next_cursor: None,
+        required: rules.auth_required,
+    })
 }
 
 /// `POST /v1/tokens`. The response is the only place where the token ever appears.
 pub(crate) async fn create(
-    Extension(ctx): Extension<LeaderContext>,
-    Extension(admin): Extension<AdminState>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
+    ctx: LeaderContext,
+    State(admin): State<AdminState>,
+    _: NoQuery,
+    JsonBody(request): JsonBody<CreateTokenRequest>,
 ) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let request: CreateTokenRequest = query::parse_body(&bytes)?;
     // The first credential enables authentication, so it must be one that a client can present.
-    if request.certificate.is_some() && admin.upstreams.tls.is_none() {
+    if request.certificate.is_some() && admin.tls.is_none() {
         return Err(Problem::conflict(
             "certificate credentials require TLS, which is not enabled: create a token instead",
         ));
     }
+
     let token = request.certificate.is_none().then(acl::new_token);
     let mut credential = build_credential(request, token.as_deref(), clock::wall_ms())?;
     credential.id = grant(&ctx, &credential, token.as_deref(), &admin.shutdown).await?;
-    let mut body = credential_json(&credential);
-    if let Some(token) = token {
-        body["token"] = token.into();
-    }
+
+    let credential = render_credential(&credential);
+    let body = CreatedCredential { credential, token };
     let headers = [(header::CACHE_CONTROL, "no-store")];
     Ok((StatusCode::CREATED, headers, Json(body)).into_response())
 }
 
 /// `DELETE /v1/tokens/{id}`
 pub(crate) async fn revoke(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    Path(id): Path<String>,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let id = id
-        .parse()
-        .map_err(|_| Problem::invalid("token ID must be a number"))?;
+    ctx: LeaderContext,
+    Id(id): Id<u64>,
+    _: NoQuery,
+) -> Result<StatusCode, Problem> {
     propose(&ctx, Command::Revoke { id }).await?;
-    Ok(StatusCode::NO_CONTENT.into_response())
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `GET /v1/auth`
-pub(crate) async fn show_auth(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let rules = rules(&ctx);
-    Ok(
-        Json(json!({"required": rules.auth_required, "credentials": rules.credentials.len()}))
-            .into_response(),
-    )
+pub(crate) async fn show_auth(ctx: LeaderContext, _: NoQuery) -> Json<AuthStatus> {
+    let rules = &ctx.state().access.rules;
+    Json(AuthStatus {
+        required: rules.auth_required,
+        credentials: rules.credentials.len(),
+    })
 }
 
 /// `PUT /v1/auth`
 pub(crate) async fn set_auth(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
-) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let SetAuthRequest { required } = query::parse_body(&bytes)?;
+    ctx: LeaderContext,
+    _: NoQuery,
+    JsonBody(AuthSwitch { required }): JsonBody<AuthSwitch>,
+) -> Reply<AuthSwitch> {
     propose(&ctx, Command::SetAuthRequired { required }).await?;
-    Ok(Json(json!({"required": required})).into_response())
-}
-
-fn rules(ctx: &LeaderContext) -> AccessRules {
-    ctx.member.group.shared().state().access.rules.clone()
+    Ok(Json(AuthSwitch { required }))
 }
 
 /// Grants a credential, retrying until the outcome is known. A token that was created but never
@@ -227,14 +172,11 @@ async fn grant(
     token: Option<&str>,
     shutdown: &CancellationToken,
 ) -> Result<u64, Problem> {
-    check_config_is_current(ctx)?;
-    let Member {
-        group,
-        id: member_id,
-        ..
-    } = &*ctx.member;
+    ctx.check_config_is_current()?;
+    let group = &ctx.member.group;
     let command = Command::Grant(Box::new(credential.clone()));
     let deadline = clock::now() + GRANT_TIMEOUT;
+
     let error = loop {
         match group.propose(&command).await {
             Ok(result) => return access_result(result),
@@ -242,12 +184,13 @@ async fn grant(
             // The command is idempotent.
             Err(Error::Unavailable(_)) => clock::sleep(GRANT_RETRY_DELAY).await,
             // A leader that has briefly lost contact with its quorum gets this error.
-            Err(Error::NotLeader { .. }) if group.leader() == Some(*member_id) => {
+            Err(Error::NotLeader { .. }) if group.leader() == Some(ctx.member.id) => {
                 clock::sleep(GRANT_RETRY_DELAY).await;
             }
             Err(error) => break error,
         }
     };
+
     Err(Problem::outcome_unknown(match token {
         Some(token) => format!("{error}; if the token was created anyway, it is {token}"),
         None => format!("{error}; check GET /v1/tokens to see whether the credential was created"),
@@ -255,8 +198,8 @@ async fn grant(
 }
 
 async fn propose(ctx: &LeaderContext, command: Command) -> Result<u64, Problem> {
-    check_config_is_current(ctx)?;
-    access_result(ctx.member.group.propose(&command).await?)
+    ctx.check_config_is_current()?;
+    access_result(ctx.propose(&command).await?)
 }
 
 fn access_result(result: PlacementResult) -> Result<u64, Problem> {
@@ -279,26 +222,21 @@ pub(crate) fn build_credential(
     now_ms: u64,
 ) -> Result<Credential, Problem> {
     // Bound the name's length, because all credentials must fit in one message to routers.
-    if request
-        .certificate
-        .as_deref()
-        .is_some_and(|name| !identity::is_valid_name(name))
-    {
+    let certificate = request.certificate.as_deref();
+    if certificate.is_some_and(|name| !identity::is_valid_name(name)) {
         let max_bytes = identity::MAX_NAME_BYTES;
         return Err(Problem::invalid(format!(
             "certificate name must be 1 to {max_bytes} letters, digits, dots, dashes or underscores"
         )));
     }
-    let mut prefixes: Vec<Vec<u8>> = request
-        .prefixes
-        .into_iter()
-        .map(String::into_bytes)
-        .collect();
+
+    let mut prefixes = Vec::from_iter(request.prefixes.into_iter().map(String::into_bytes));
     for prefix in &request.prefixes_base64 {
         let prefix = STANDARD.decode(prefix);
         prefixes
             .push(prefix.map_err(|error| Problem::invalid(format!("prefixes_base64: {error}")))?);
     }
+
     let expires_ms = match request.ttl_seconds {
         None => None,
         Some(ttl @ 1..=MAX_TTL_SECONDS) => Some(now_ms + ttl * 1_000),
@@ -307,6 +245,7 @@ pub(crate) fn build_credential(
             return Err(Problem::invalid(detail));
         }
     };
+
     Ok(Credential {
         id: 0,
         name: request.name,
@@ -314,50 +253,57 @@ pub(crate) fn build_credential(
             (Some(token), _) => Authenticator::Token(acl::hash_token(token)),
             (None, name) => Authenticator::Certificate(name.unwrap_or_default()),
         },
-        permission: request.role,
+        permission: permission(request.role),
         prefixes,
         expires_ms,
         created_ms: now_ms,
-        limits: request.limits,
+        limits: rate_limits(request.limits),
     })
 }
 
-fn credential_json(credential: &Credential) -> Value {
-    let texts: Option<Vec<&str>> = credential
-        .prefixes
-        .iter()
-        .map(|prefix| str::from_utf8(prefix).ok())
-        .collect();
-    let mut body = json!({
-        "id": credential.id,
-        "name": credential.name,
-        "role": credential.permission,
-        "created_ms": credential.created_ms,
-        "expires_ms": credential.expires_ms,
-        "limits": credential.limits,
-    });
-    match texts {
-        Some(texts) => body["prefixes"] = texts.into(),
-        None => {
-            let encoded = credential
-                .prefixes
-                .iter()
-                .map(|prefix| STANDARD.encode(prefix));
-            body["prefixes_base64"] = encoded.collect::<Vec<_>>().into();
-        }
+fn permission(role: Role) -> Permission {
+    match role {
+        Role::ReadOnly => Permission::ReadOnly,
+        Role::ReadWrite => Permission::ReadWrite,
+        Role::Admin => Permission::Admin,
     }
-    match &credential.authenticator {
-        Authenticator::Token(_) => body["kind"] = "token".into(),
-        Authenticator::Certificate(name) => {
-            body["kind"] = "certificate".into();
-            body["certificate"] = name.as_str().into();
-        }
+}
+
+fn rate_limits(limits: Limits) -> RateLimits {
+    RateLimits {
+        requests_per_second: limits.requests_per_second,
+        bytes_per_second: limits.bytes_per_second,
+        concurrent_requests: limits.concurrent_requests,
     }
-    body
+}
+
+/// Returns a credential without the hash of its token.
+fn render_credential(credential: &Credential) -> auth::Credential {
+    let saved = to_saved(credential);
+    let texts = credential.prefixes.iter().cloned().map(String::from_utf8);
+    let prefixes = texts.collect::<Result<Vec<_>, _>>().ok();
+
+    auth::Credential {
+        id: saved.id,
+        name: saved.name,
+        role: saved.role,
+        kind: match credential.authenticator {
+            Authenticator::Token(_) => CredentialKind::Token,
+            Authenticator::Certificate(_) => CredentialKind::Certificate,
+        },
+        certificate: saved.certificate,
+        prefixes_base64: prefixes.is_none().then_some(saved.prefixes_base64),
+        prefixes,
+        created_ms: saved.created_ms,
+        expires_ms: saved.expires_ms,
+        limits: saved.limits,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     /// Without a length limit, a few hundred long names would stop routers from receiving the

@@ -4,12 +4,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use axum::body::Bytes;
-use axum::extract::{Path, RawQuery};
-use axum::http::StatusCode;
+use axum::Json;
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use futures::future::join_all;
+use holdfast_api::recovery::{RangeRecovery, Recovery, RecoveryRequest, RecoveryVerdict, Survivor};
 use holdfast_common::env::clock;
 use holdfast_common::proto::recovery::{
     MAX_STATUS_RANGES, RecoveryStatusRequest, RecoveryStatusResponse,
@@ -18,13 +16,13 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
 use holdfast_common::types::revision::Revision;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
 
 use super::operators::{self, ADMIN_SOURCE};
+use crate::api::extract::{Id, JsonBody, RunMode};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{LeaderContext, json, query};
+use crate::api::render;
+use crate::api::response::ok_or_accepted;
+use crate::api::state::LeaderContext;
 use crate::cluster::view::StoreHealth;
 use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE};
 use crate::recovery::unsafe_recovery::{
@@ -48,54 +46,47 @@ const DATA_LOSS_WARNING: &str = "acknowledged writes that reached no surviving r
 const NO_SURVIVOR_REASON: &str =
     "no replica with data remains; create_empty recreates the range without data";
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct UnsafeRecoveryRequest {
-    lost_stores: Vec<u64>,
-    #[serde(default)]
-    create_empty: bool,
-}
-
 /// `POST /v1/ranges/{id}/recover`
 pub(crate) async fn recover_range(
-    Extension(ctx): Extension<LeaderContext>,
-    Path(id): Path<String>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
+    ctx: LeaderContext,
+    Id(id): Id<RangeId>,
+    mode: RunMode,
+    JsonBody(request): JsonBody<RecoveryRequest>,
 ) -> Result<Response, Problem> {
-    let id = RangeId(query::parse_number("id", &id)?);
-    if id != SYSTEM_RANGE && ctx.member.group.shared().state().map.get(id).is_none() {
+    if id != SYSTEM_RANGE && ctx.state().map.get(id).is_none() {
         return Err(Problem::not_found(format!("range {id} not found")));
     }
-    recover(&ctx, Some(id), raw_query.as_deref(), &bytes).await
+    recover(&ctx, Some(id), mode, request).await
 }
 
 /// `POST /v1/recover`: recovers every range that lost its quorum with the given stores.
 pub(crate) async fn recover_all(
-    Extension(ctx): Extension<LeaderContext>,
-    RawQuery(raw_query): RawQuery,
-    bytes: Bytes,
+    ctx: LeaderContext,
+    mode: RunMode,
+    JsonBody(request): JsonBody<RecoveryRequest>,
 ) -> Result<Response, Problem> {
-    recover(&ctx, None, raw_query.as_deref(), &bytes).await
+    recover(&ctx, None, mode, request).await
 }
 
 async fn recover(
     ctx: &LeaderContext,
     only: Option<RangeId>,
-    raw_query: Option<&str>,
-    bytes: &Bytes,
+    RunMode { wait, dry_run }: RunMode,
+    request: RecoveryRequest,
 ) -> Result<Response, Problem> {
-    let query = Query::parse(raw_query, &["wait", "dry_run"])?;
-    let (wait, dry_run) = (query.flag("wait")?, query.flag("dry_run")?);
-    let UnsafeRecoveryRequest {
-        lost_stores,
-        create_empty,
-    } = query::parse_body(bytes)?;
-    let lost: BTreeSet<StoreId> = lost_stores.into_iter().map(StoreId).collect();
-    let assessments = assess_ranges(ctx, only, &lost, create_empty).await?;
+    let lost = request.lost_stores.into_iter().map(StoreId).collect();
+    let assessments = assess_ranges(ctx, only, &lost, request.create_empty).await?;
+    let mut plan = Recovery {
+        items: assessments.iter().map(render_assessment).collect(),
+        warning: DATA_LOSS_WARNING.to_owned(),
+        operators: None,
+        state: None,
+    };
     if dry_run {
-        return Ok(Json(plan_json(&assessments, &[])).into_response());
+        return Ok(Json(plan).into_response());
     }
+
+    // A request for one range fails if that range cannot be recovered. Otherwise it is skipped.
     if let (Some(_), [assessment, ..]) = (only, assessments.as_slice()) {
         match &assessment.decision {
             RecoveryDecision::Recover(_) => {}
@@ -105,31 +96,27 @@ async fn recover(
             RecoveryDecision::NoSurvivor => return Err(Problem::conflict(NO_SURVIVOR_REASON)),
         }
     }
+
     let mut started = Vec::new();
-    for assessment in &assessments {
+    for (assessment, item) in assessments.iter().zip(&mut plan.items) {
         if let RecoveryDecision::Recover(_) = assessment.decision {
-            started.push((assessment.range, start_recovery(ctx, assessment).await?));
+            let id = start_recovery(ctx, assessment).await?;
+            item.operator_id = Some(id.0);
+            started.push(id);
         }
     }
     ctx.leader_state.wake();
+
     let mut all_ended = wait;
-    for (_, id) in started.iter().filter(|_| wait) {
+    for id in started.iter().filter(|_| wait) {
         all_ended &= operators::wait_for_end(ctx, *id).await;
     }
-    let status = if all_ended {
-        StatusCode::OK
-    } else {
-        StatusCode::ACCEPTED
-    };
-    let mut response = plan_json(&assessments, &started);
-    let operators = started
-        .iter()
-        .filter_map(|(_, id)| Some(json::operator(&operators::find(ctx, *id).ok()?)));
-    response["operators"] = operators.collect::<Vec<_>>().into();
-    if let (Some(_), Some(operator)) = (only, response["operators"].get(0)) {
-        response["state"] = operator["state"].clone();
-    }
-    Ok((status, Json(response)).into_response())
+
+    let found = started.iter().flat_map(|id| operators::find(ctx, *id));
+    let operators: Vec<_> = found.map(|found| render::operator(&found)).collect();
+    plan.state = only.and(operators.first()).map(|operator| operator.state);
+    plan.operators = Some(operators);
+    Ok(ok_or_accepted(all_ended, plan))
 }
 
 /// Queries the surviving stores and assesses each range from their reports.
@@ -139,7 +126,7 @@ async fn assess_ranges(
     lost: &BTreeSet<StoreId>,
     create_empty: bool,
 ) -> Result<Vec<RangeAssessment>, Problem> {
-    let prepared = ctx.member.with_view(&ctx.leader_state, |view| {
+    let prepared = ctx.with_view(|view| {
         check_lost_stores(lost, view)?;
         let mut ranges = affected_ranges(lost, view);
         if let Some(only) = only {
@@ -156,6 +143,7 @@ async fn assess_ranges(
         Ok::<_, String>((ranges, up))
     });
     let (ranges, up) = prepared.map_err(Problem::conflict)?;
+
     let queries = up
         .iter()
         .map(|(store, address)| query_survivors(ctx, *store, address, &ranges));
@@ -164,7 +152,8 @@ async fn assess_ranges(
         last_revision = last_revision.max(response.last_revision);
         reports.insert(store, response.replicas);
     }
-    let assessments = ctx.member.with_view(&ctx.leader_state, |view| {
+
+    let assessments = ctx.with_view(|view| {
         // Check again, because a store may have returned during the queries.
         check_lost_stores(lost, view)?;
         let mut assessments = assess(&ranges, lost, &reports, view);
@@ -190,19 +179,12 @@ async fn query_survivors(
             ranges: ranges.to_vec(),
         };
         let (body, deadline) = (proto::encode(&request), clock::now() + STORE_QUERY_TIMEOUT);
-        let client = &ctx.member.client;
-        let response = client
-            .call(
-                address,
-                Lane::Fast,
-                method::STORE_RECOVERY_STATUS,
-                body,
-                deadline,
-            )
-            .await;
-        let response = response.map_err(
+        let (client, method) = (&ctx.member.client, method::STORE_RECOVERY_STATUS);
+        let response = client.call(address, Lane::Fast, method, body, deadline);
+        let response = response.await.map_err(
             |error| tracing::warn!(%store, %error, "failed to query store for surviving replicas"),
         );
+
         let response: RecoveryStatusResponse = proto::decode(&response.ok()?).ok()?;
         survivors.replicas.extend(response.replicas);
         survivors.last_revision = response.last_revision;
@@ -232,6 +214,7 @@ async fn start_recovery(
              on store {store}"
         )
     };
+
     let intent = OperatorIntent {
         range,
         kind: kind.clone(),
@@ -250,14 +233,12 @@ async fn start_recovery(
         ?verdict,
         "unsafe recovery: {DATA_LOSS_WARNING}"
     );
-    let scores = assessment
-        .survivors
-        .iter()
-        .enumerate()
-        .map(|(rank, (store, _))| StoreScore {
-            store: *store,
-            score: rank as f64,
-        });
+
+    let ranked = assessment.survivors.iter().enumerate();
+    let scores = ranked.map(|(rank, (store, _))| StoreScore {
+        store: *store,
+        score: rank as f64,
+    });
     let proposal = Proposal {
         range,
         change: Some(kind),
@@ -272,49 +253,34 @@ async fn start_recovery(
     started
 }
 
-fn plan_json(assessments: &[RangeAssessment], started: &[(RangeId, OperatorId)]) -> Value {
-    let items = assessments.iter().map(|assessment| {
-        let operator = started.iter().find(|(range, _)| *range == assessment.range);
-        let mut item = assessment_json(assessment);
-        item["operator_id"] = json!(operator.map(|(_, id)| id));
-        item
-    });
-    json!({"items": items.collect::<Vec<_>>(), "warning": DATA_LOSS_WARNING})
-}
-
-fn assessment_json(assessment: &RangeAssessment) -> Value {
-    let mut item = Map::new();
-    json::put_span(&mut item, &assessment.span);
+fn render_assessment(assessment: &RangeAssessment) -> RangeRecovery {
+    let no_survivor = Some(NO_SURVIVOR_REASON);
     let (verdict, reason, chosen) = match &assessment.decision {
-        RecoveryDecision::HasQuorum(reason) => ("has_quorum", Some(reason.clone()), None),
-        RecoveryDecision::Blocked(reason) => ("wait", Some(reason.clone()), None),
-        RecoveryDecision::NoSurvivor => ("gone", Some(NO_SURVIVOR_REASON.to_owned()), None),
-        RecoveryDecision::Recover(recovery) if recovery.survivor.id.is_some() => {
-            ("recover", None, Some(recovery))
+        RecoveryDecision::HasQuorum(reason) => (RecoveryVerdict::HasQuorum, Some(&**reason), None),
+        RecoveryDecision::Blocked(reason) => (RecoveryVerdict::Wait, Some(&**reason), None),
+        RecoveryDecision::NoSurvivor => (RecoveryVerdict::Gone, no_survivor, None),
+        RecoveryDecision::Recover(spec) if spec.survivor.id.is_some() => {
+            (RecoveryVerdict::Recover, None, Some(spec))
         }
-        RecoveryDecision::Recover(recovery) => (
-            "recreate_empty",
-            Some(NO_SURVIVOR_REASON.to_owned()),
-            Some(recovery),
-        ),
+        RecoveryDecision::Recover(spec) => {
+            (RecoveryVerdict::RecreateEmpty, no_survivor, Some(spec))
+        }
     };
-    if let Some(recovery) = chosen {
-        let mut kept_span = Map::new();
-        json::put_span(&mut kept_span, &recovery.span);
-        item.insert("keeps".to_owned(), Value::Object(kept_span));
+
+    let survivors = assessment.survivors.iter().map(|(store, found)| Survivor {
+        store_id: store.0,
+        replica_id: found.replica.0,
+        log_end: render::log_end(found.log_end),
+    });
+    RangeRecovery {
+        range_id: assessment.range.0,
+        span: render::span(&assessment.span),
+        verdict,
+        reason: reason.map(str::to_owned),
+        keeps: chosen.map(|spec| render::span(&spec.span)),
+        from_store: chosen.map(|spec| spec.survivor.store.0),
+        survivors: survivors.collect(),
+        last_known_lag_entries: assessment.lag_entries,
+        operator_id: None,
     }
-    let survivors = assessment.survivors.iter().map(|(store, survivor)| {
-        json!({"store_id": store, "replica_id": survivor.replica,
-               "log_end": {"term": survivor.log_end.term, "index": survivor.log_end.index}})
-    });
-    let fields = json!({
-        "range_id": assessment.range,
-        "verdict": verdict,
-        "reason": reason,
-        "from_store": chosen.map(|recovery| recovery.survivor.store),
-        "survivors": survivors.collect::<Vec<_>>(),
-        "last_known_lag_entries": assessment.lag_entries,
-    });
-    item.extend(fields.as_object().cloned().unwrap_or_default());
-    Value::Object(item)
 }

@@ -15,12 +15,13 @@ mod sim_state;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use holdfast_api::plan::{RejectedRemoval, StoreSummary};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-pub use self::report::{StoreSummary, Violation};
-pub use self::scenario::{FailureTarget, RejectedRemoval, Scenario};
+pub use self::report::Violation;
+pub use self::scenario::{FailureTarget, Scenario};
 use self::sim_state::SimState;
 use super::OperatorController;
 use crate::cluster::rule_status::{self, RuleStatus};

@@ -2,21 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_api::plan::StoreSummary;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
 use crate::cluster::view::{ClusterView, FREE_SPACE_DIVISOR};
-
-/// Totals of one store.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StoreSummary {
-    /// Number of replicas.
-    pub replicas: usize,
-    /// Number of leaders.
-    pub leaders: usize,
-    /// Approximate size of the replicas, in bytes.
-    pub bytes: u64,
-}
 
 /// A placement problem.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,20 +30,6 @@ pub enum Violation {
     },
 }
 
-impl Violation {
-    /// Returns the name used in the admin API.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::NoQuorum(_) => "no_quorum",
-            Self::UnderReplicated(_) => "under_replicated",
-            Self::SharedZone(_) => "shared_zone",
-            Self::PlacementRule(_) => "placement_rule",
-            Self::DiskNearlyFull(_) => "disk_nearly_full",
-            Self::TooFewStores { .. } => "too_few_stores",
-        }
-    }
-}
-
 /// Returns the totals of every store that has not left the cluster.
 pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, StoreSummary> {
     let mut summaries: BTreeMap<StoreId, StoreSummary> = view
@@ -67,7 +43,7 @@ pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, Store
         for replica in &range.replicas {
             if let Some(summary) = summaries.get_mut(&replica.store) {
                 summary.replicas += 1;
-                summary.bytes += bytes;
+                summary.size_bytes += bytes;
             }
         }
         if let Some(summary) = view

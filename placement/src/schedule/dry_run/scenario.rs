@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_api::plan::RejectedRemoval;
 use holdfast_common::proto::placement::RegisterRequest;
 use holdfast_common::types::ids::StoreId;
 
@@ -38,15 +39,6 @@ pub enum FailureTarget {
     Store(StoreId),
     /// All stores with this label name and value.
     Label(String, String),
-}
-
-/// A store whose decommission request would be rejected. The store stays in service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RejectedRemoval {
-    /// The store.
-    pub store: StoreId,
-    /// The reasons for the rejection.
-    pub problems: Vec<String>,
 }
 
 /// An invalid scenario.
@@ -107,7 +99,10 @@ pub(super) fn apply(
         let problems = remove_store(*store, sim)?;
         if !problems.is_empty() {
             let store = *store;
-            rejected.push(RejectedRemoval { store, problems });
+            rejected.push(RejectedRemoval {
+                store_id: store.0,
+                problems,
+            });
         }
     }
 

@@ -233,7 +233,13 @@ fn dry_run_rejects_the_same_removals_as_decommission() {
     );
     let problems = plan.problems;
     assert!(!problems.is_empty());
-    assert_eq!(result.rejected, [RejectedRemoval { store, problems }]);
+    assert_eq!(
+        result.rejected,
+        [RejectedRemoval {
+            store_id: store.0,
+            problems
+        }]
+    );
     assert_eq!(
         (planned(&result), result.final_violations),
         (Vec::new(), Vec::new())

@@ -5,10 +5,10 @@ use holdfast_common::types::range::Descriptor;
 use serde_json::{Value, json};
 
 use super::convergence::build_cluster;
-use crate::api::v1::rules::parse_rule;
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::rule_status;
 use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::rules::Rule;
 use crate::fsm::state::StoreIntent;
 use crate::operator::OperatorKind;
 use crate::schedule::dry_run::{DryRun, Scenario};
@@ -24,8 +24,12 @@ fn six_stores(ranges: usize) -> MockCluster {
     cluster
 }
 
+fn parse_rule(name: &str, spec: Value) -> Rule {
+    Rule::new(name, serde_json::from_value(spec).unwrap()).unwrap()
+}
+
 fn set(cluster: &mut MockCluster, name: &str, spec: Value) {
-    let command = Command::SetRule(Box::new(parse_rule(name, spec).unwrap()));
+    let command = Command::SetRule(Box::new(parse_rule(name, spec)));
     assert_eq!(cluster.apply(command), PlacementResult::Rule(Ok(())));
 }
 
@@ -48,7 +52,9 @@ fn stores_of(cluster: &MockCluster, key: &str) -> Vec<u64> {
 }
 
 fn state(cluster: &MockCluster, name: &str) -> &'static str {
-    rule_status::evaluate(&cluster.state.rules, &cluster.view())[name].state()
+    rule_status::evaluate(&cluster.state.rules, &cluster.view())[name]
+        .state()
+        .name()
 }
 
 fn is_violated(cluster: &MockCluster) -> bool {
@@ -239,7 +245,7 @@ fn dry_run_simulates_the_splits_and_moves_of_a_rule() {
     for (replicas, is_satisfiable) in [(3, true), (5, false)] {
         let rule = json!({"prefix": "m", "replicas": replicas, "forbid": ["zone=c"]});
         let scenario = Scenario {
-            set_rules: vec![parse_rule("pin", rule).unwrap()],
+            set_rules: vec![parse_rule("pin", rule)],
             ..Scenario::default()
         };
         let plan = DryRun::new(&cluster.view(), 1 << 20)

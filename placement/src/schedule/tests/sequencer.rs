@@ -1,9 +1,9 @@
 //! Tests of the placement of the system range.
 
+use holdfast_api::range::RangeHealth;
 use holdfast_common::types::ids::StoreId;
 
 use super::convergence::set_intent;
-use crate::cluster::view::RangeHealth;
 use crate::fsm::command::Command;
 use crate::fsm::state::StoreIntent;
 use crate::operator::{FIRST_RANGE, SYSTEM_RANGE};

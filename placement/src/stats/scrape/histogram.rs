@@ -1,6 +1,6 @@
 //! Cumulative-bucket histograms: sums, deltas and quantiles. Performs no I/O.
 
-use serde_json::{Value, json};
+use holdfast_api::stats::LatencySummary;
 
 /// A histogram with cumulative buckets. The last bound is infinite.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -78,18 +78,14 @@ impl ScrapedHistogram {
         Some(low)
     }
 
-    /// Returns the count, mean, p50, p90 and p99 as JSON, or null if the histogram is empty.
-    pub(crate) fn summary(&self) -> Value {
-        let count = self.count();
-        if count <= 0.0 {
-            return Value::Null;
-        }
-        json!({
-            "count": count,
-            "mean": self.sum / count,
-            "p50": self.quantile(0.5),
-            "p90": self.quantile(0.9),
-            "p99": self.quantile(0.99),
+    /// Returns the count, mean, p50, p90 and p99, or `None` if the histogram is empty.
+    pub(crate) fn summary(&self) -> Option<LatencySummary> {
+        Some(LatencySummary {
+            count: self.count(),
+            mean: self.sum / self.count(),
+            p50: self.quantile(0.5)?,
+            p90: self.quantile(0.9)?,
+            p99: self.quantile(0.99)?,
         })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use serde_json::Value;
+use holdfast_api::stats::StatsSample;
 
 use super::rollup::Rollups;
 
@@ -12,7 +12,7 @@ const MAX_SAMPLES: usize = 450;
 /// The most recent samples, with sequence numbers.
 #[derive(Debug, Default)]
 pub struct StatsHistory {
-    samples: VecDeque<Value>,
+    samples: VecDeque<StatsSample>,
     next: u64,
     /// Older statistics at lower resolutions.
     pub(crate) rollups: Rollups,
@@ -21,9 +21,9 @@ pub struct StatsHistory {
 impl StatsHistory {
     /// Appends a sample, evicting the oldest at the limit. Only the newest sample keeps its
     /// `last_minute`.
-    pub fn push(&mut self, sample: Value) {
-        if let Some(Value::Object(previous)) = self.samples.back_mut() {
-            previous.remove("last_minute");
+    pub fn push(&mut self, sample: StatsSample) {
+        if let Some(previous) = self.samples.back_mut() {
+            previous.last_minute = None;
         }
         self.samples.push_back(sample);
         self.next += 1;
@@ -33,7 +33,7 @@ impl StatsHistory {
     }
 
     /// Returns the retained samples from sequence number `from` on, and the next sequence number.
-    pub fn since(&self, from: u64) -> (Vec<Value>, u64) {
+    pub fn since(&self, from: u64) -> (Vec<StatsSample>, u64) {
         let new = usize::try_from(self.next.saturating_sub(from)).unwrap_or(usize::MAX);
         let old = self.samples.len().saturating_sub(new);
         (self.samples.iter().skip(old).cloned().collect(), self.next)
@@ -46,14 +46,18 @@ mod tests {
 
     #[test]
     fn history_is_bounded_and_read_incrementally() {
+        let sample = |at_ms| StatsSample {
+            at_ms,
+            ..StatsSample::default()
+        };
         let mut history = StatsHistory::default();
         for i in 0..MAX_SAMPLES + 5 {
-            history.push(i.into());
+            history.push(sample(i as u64));
         }
         let (all, next) = history.since(0);
-        assert_eq!((all.len(), all[0].as_u64()), (MAX_SAMPLES, Some(5)));
+        assert_eq!((all.len(), all[0].at_ms), (MAX_SAMPLES, 5));
         assert_eq!(history.since(next), (vec![], next));
-        history.push("x".into());
-        assert_eq!(history.since(next), (vec!["x".into()], next + 1));
+        history.push(sample(u64::MAX));
+        assert_eq!(history.since(next), (vec![sample(u64::MAX)], next + 1));
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use holdfast_api::stats::StatsSample;
 
 use super::sample::{Scrape, summarize};
 
@@ -62,13 +63,18 @@ impl Rollups {
 
 impl Rollup {
     fn finish_sample(&mut self, at_ms: u64, capacity: usize) {
-        let mut sample = summarize(&self.increases, self.seconds, &RETAINED_STAGES);
-        sample["at_ms"] = at_ms.into();
+        let sample = StatsSample {
+            at_ms,
+            interval: summarize(&self.increases, self.seconds, &RETAINED_STAGES),
+            last_minute: None,
+        };
         (self.increases, self.seconds) = (Scrape::new(), 0.0);
         // Keep the samples in order if the wall clock was set back.
         self.samples.retain(|(other_ms, _)| *other_ms < at_ms);
-        let json = sample.to_string().into_bytes().into_boxed_slice();
-        self.samples.push_back((at_ms, json.into()));
+        // Strings, numbers and maps with string keys always serialize.
+        let json = serde_json::to_vec(&sample).unwrap_or_default();
+        self.samples
+            .push_back((at_ms, json.into_boxed_slice().into()));
         if self.samples.len() > capacity {
             self.evicted_ms = self.samples.pop_front().map(|(at_ms, _)| at_ms);
         }

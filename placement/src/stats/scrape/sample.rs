@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use holdfast_api::stats::{
+    IntervalStats, Latency, Process, ProcessUsage, StatsSample, StoreStats, Traffic,
+};
 use holdfast_common::env::clock::Instant;
 use holdfast_common::types::ids::StoreId;
-use serde_json::{Map, Value, json};
 
 use super::exposition::{self, Series};
 use super::histogram::ScrapedHistogram;
@@ -164,17 +166,12 @@ impl ScrapedMetrics {
         self.counters.get(name).copied().unwrap_or(0.0)
     }
 
-    fn summaries(&self, names: impl Iterator<Item = &'static str>) -> Value {
-        let summary = |name: &str| {
-            self.histograms
-                .get(name)
-                .map_or(Value::Null, ScrapedHistogram::summary)
-        };
-        Value::Object(
-            names
-                .map(|name| (name.to_owned(), summary(name)))
-                .collect::<Map<_, _>>(),
-        )
+    fn summaries(&self, names: &[&str]) -> BTreeMap<String, Latency> {
+        let summary = |name: &str| self.histograms.get(name)?.summary();
+        let summaries = names
+            .iter()
+            .map(|&name| (name.to_owned(), Latency(summary(name))));
+        summaries.collect()
     }
 }
 
@@ -233,7 +230,12 @@ impl Sampler {
     ///
     /// Returns `None` for the first scrape. Also does so if a process has just stopped responding,
     /// so that a slow response lengthens the interval instead of showing a drop in traffic.
-    pub(crate) fn sample(&mut self, scrape: Scrape, now: Instant, at_ms: u64) -> Option<Value> {
+    pub(crate) fn sample(
+        &mut self,
+        scrape: Scrape,
+        now: Instant,
+        at_ms: u64,
+    ) -> Option<StatsSample> {
         let Some((previous_time, previous)) = &self.previous else {
             self.previous = Some((now, scrape));
             return None;
@@ -252,10 +254,11 @@ impl Sampler {
         });
         let increases: Scrape = increases.collect();
         (self.previous, self.discarded) = (Some((now, scrape)), 0);
-        let mut sample = summarize(&increases, seconds, &STAGES.map(|(name, _)| name));
-        sample["at_ms"] = at_ms.into();
-        sample["last_minute"] = self.advance_window(increases, seconds);
-        Some(sample)
+        Some(StatsSample {
+            at_ms,
+            interval: summarize(&increases, seconds, &STAGES.map(|(name, _)| name)),
+            last_minute: Some(self.advance_window(increases, seconds)),
+        })
     }
 
     /// Returns the length in seconds and the increases of the newest sample's interval.
@@ -264,7 +267,7 @@ impl Sampler {
     }
 
     /// Adds an interval to the window and returns the window's statistics.
-    fn advance_window(&mut self, increases: Scrape, seconds: f64) -> Value {
+    fn advance_window(&mut self, increases: Scrape, seconds: f64) -> IntervalStats {
         self.intervals.push_back((seconds, increases));
         let mut seconds: f64 = self.intervals.iter().map(|(length, _)| length).sum();
         while let Some((oldest, _)) = self.intervals.front()
@@ -282,62 +285,62 @@ impl Sampler {
 }
 
 /// Returns the rates and latencies of an interval of `seconds`, including those of `stages`.
-pub(super) fn summarize(increases: &Scrape, seconds: f64, stages: &[&'static str]) -> Value {
+pub(super) fn summarize(
+    increases: &Scrape,
+    seconds: f64,
+    stages: &[&'static str],
+) -> IntervalStats {
     let seconds = seconds.max(0.001);
-    let (mut clients, mut pipeline, mut stores) = (
-        ScrapedMetrics::default(),
-        ScrapedMetrics::default(),
-        Vec::new(),
-    );
-    let stages = || stages.iter().copied();
-    let mut processes = Vec::new();
-    let mut router_count = 0_usize;
+    let (mut clients, mut pipeline) = (ScrapedMetrics::default(), ScrapedMetrics::default());
+    let (mut routers, mut stores, mut processes) = (0, Vec::new(), Vec::new());
+
     for (source, delta) in increases {
-        let (role, id) = match source {
+        let process = match source {
             ScrapeTarget::Router(address) => {
-                router_count += 1;
+                routers += 1;
                 clients.add(delta);
-                ("router", json!(address))
+                Process::Router(address.clone())
             }
             ScrapeTarget::Store(id) => {
-                stores.push(json!({
-                    "id": id,
-                    "writes": delta.counter("write") / seconds,
-                    "stages": delta.summaries(stages()),
-                }));
+                stores.push(StoreStats {
+                    id: id.0,
+                    writes: delta.counter("write") / seconds,
+                    stages: delta.summaries(stages),
+                });
                 pipeline.add(delta);
-                ("store", json!(id))
+                Process::Store(id.0)
             }
-            ScrapeTarget::Placement(name) => ("placement", json!(name)),
+            ScrapeTarget::Placement(name) => Process::Placement(name.clone()),
         };
-        processes.push(json!({
-            "role": role,
-            "id": id,
-            "cpu_cores": delta.counter("cpu") / delta.seconds.max(0.001),
-            "memory_bytes": delta.memory_bytes,
-        }));
+        processes.push(ProcessUsage {
+            process,
+            cpu_cores: delta.counter("cpu") / delta.seconds.max(0.001),
+            memory_bytes: delta.memory_bytes,
+        });
     }
+
     let per_second = |name: &str| clients.counter(name) / seconds;
-    json!({
-        "seconds": seconds,
-        "routers": router_count,
-        "traffic": {
-            "reads": per_second("read"),
-            "writes": per_second("write"),
-            "scans": per_second("scan"),
-            "failed": per_second("failed"),
-            "bytes_in": per_second("in"),
-            "bytes_out": per_second("out"),
+    IntervalStats {
+        seconds,
+        routers,
+        traffic: Traffic {
+            reads: per_second("read"),
+            writes: per_second("write"),
+            scans: per_second("scan"),
+            failed: per_second("failed"),
+            bytes_in: per_second("in"),
+            bytes_out: per_second("out"),
         },
-        "latency": clients.summaries(OP_CLASSES.into_iter()),
-        "stages": pipeline.summaries(stages()),
-        "stores": stores,
-        "processes": processes,
-    })
+        latency: clients.summaries(&OP_CLASSES),
+        stages: pipeline.summaries(stages),
+        stores,
+        processes,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
     use std::time::Duration;
 
     use holdfast_common::env::clock;
@@ -351,7 +354,7 @@ mod tests {
             now += Duration::from_secs(seconds);
             sampler.sample(scrape, now, 0)
         });
-        samples.collect()
+        samples.map(|sample| json!(sample)).collect()
     }
 
     fn router(puts: u32, failed: u32) -> ScrapedMetrics {

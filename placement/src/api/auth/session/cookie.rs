@@ -3,7 +3,7 @@
 use axum::extract::Request;
 use axum::http::{HeaderMap, header};
 
-use super::registry::SESSION_TTL;
+use crate::api::session_registry::SESSION_TTL;
 
 /// Cookie name prefix used with TLS. Browsers accept such a cookie only with `Secure`, and only for
 /// this host.

@@ -1,7 +1,7 @@
 //! Browser sessions (`/v1/session`): the console exchanges a token for a cookie, so that no script
 //! has to keep the token.
 //!
-//! The cookie identifies a session on this member ([`registry`]). The [`resolve_session`]
+//! The cookie identifies a session on this member. The [`resolve_session`]
 //! middleware replaces it with the token, after which the request is handled like any other: this
 //! member checks it and forwards it to the leader or a router, which checks it again. No other
 //! process knows about sessions.
@@ -12,7 +12,6 @@
 //! cookie is ignored on cross-origin requests.
 
 pub(crate) mod cookie;
-mod registry;
 
 use std::time::Duration;
 
@@ -22,19 +21,21 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use holdfast_api::auth::{LoginRequest, Permissions, Session};
+use holdfast_api::key;
 use holdfast_common::env::clock;
+use holdfast_common::http::query::Query;
 use holdfast_common::proto::access::Permission;
 use holdfast_common::security::acl::{AccessAction, AccessDenied, AccessTarget, Principal};
 use holdfast_common::types::key::Span;
-use serde::Deserialize;
-use serde_json::{Value, json};
 
-pub(crate) use self::cookie::host;
-pub(crate) use self::registry::{SessionKey, SessionRegistry};
+use self::cookie::host;
 use super::middleware::{audit, remote};
+use crate::api::extract::{MAX_BODY_BYTES, parse_body};
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{AdminState, MAX_BODY_BYTES, query};
+use crate::api::render;
+use crate::api::session_registry::SessionKey;
+use crate::api::state::AdminState;
 use crate::coordinator::member::Member;
 
 /// Header that the console sends with every request.
@@ -42,12 +43,6 @@ const CONSOLE_HEADER: HeaderName = HeaderName::from_static("x-holdfast-console")
 
 /// Time that a follower waits for an unknown token to be replicated, in case it was just created.
 const UNKNOWN_TOKEN_WAIT: Duration = Duration::from_secs(2);
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct LoginRequest {
-    token: String,
-}
 
 /// Middleware that replaces the session cookie with the session's token.
 pub(crate) async fn resolve_session(
@@ -60,6 +55,7 @@ pub(crate) async fn resolve_session(
         .filter(|_| !request.headers().contains_key(header::AUTHORIZATION))
         .filter(|_| is_same_origin(request.headers()))
         .and_then(|id| admin.sessions.find(id, clock::now()));
+
     // The cookie must not reach handlers or other processes.
     request.headers_mut().remove(header::COOKIE);
     if let Some((session_key, token)) = session {
@@ -89,7 +85,7 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 /// this member.
 fn is_secure(admin: &AdminState, headers: &HeaderMap) -> bool {
     let proto = headers.get("x-forwarded-proto");
-    admin.upstreams.tls.is_some() || proto.is_some_and(|proto| proto == "https")
+    admin.tls.is_some() || proto.is_some_and(|proto| proto == "https")
 }
 
 /// `GET /v1/session`: returns the caller's identity and permissions. Requires no credential.
@@ -97,17 +93,14 @@ pub(crate) async fn show(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
-    admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
+    admin.member()?;
     Query::parse(request.uri().query(), &[])?;
     let header = request.headers().get(header::AUTHORIZATION);
     let header = header.map(|value| value.to_str().unwrap_or_default());
     let remote = remote(&request);
     let table = admin.access_table();
     let principal = table.authenticate(header, remote.identity.as_ref(), clock::wall_ms());
-    Ok(no_store_json(principal_json(
-        &admin,
-        principal.as_ref().ok(),
-    )))
+    Ok(describe(&admin, principal.as_ref().ok()))
 }
 
 /// `POST /v1/session`: starts a session for a token.
@@ -115,19 +108,21 @@ pub(crate) async fn log_in(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let member = admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
+    let member = admin.member()?;
     Query::parse(request.uri().query(), &[])?;
     if !request.headers().contains_key(CONSOLE_HEADER) {
         return Err(Problem::forbidden(format!(
             "login requires the {CONSOLE_HEADER} header"
         )));
     }
+
     let (head, body) = request.into_parts();
     let body = to_bytes(body, MAX_BODY_BYTES).await;
     let body = body.map_err(|error| Problem::invalid(error.to_string()))?;
-    let LoginRequest { token } = query::parse_body(&body)?;
+    let LoginRequest { token } = parse_body(&body)?;
     let request = Request::from_parts(head, Body::empty());
     let remote = remote(&request);
+
     let token = token.trim();
     let principal = match authenticate(&admin, member, &format!("Bearer {token}")).await {
         Ok(principal) => principal,
@@ -137,8 +132,9 @@ pub(crate) async fn log_in(
         }
     };
     audit(&request, &remote, &principal.to_string(), Ok(()));
+
     let id = admin.sessions.open(principal.id(), token, clock::now());
-    let response = no_store_json(principal_json(&admin, Some(&principal)));
+    let response = describe(&admin, Some(&principal));
     Ok(with_cookie(&admin, &request, response, Some(&id)))
 }
 
@@ -147,17 +143,13 @@ pub(crate) async fn log_out(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
-    admin.member.get().ok_or_else(Problem::not_bootstrapped)?;
+    admin.member()?;
     Query::parse(request.uri().query(), &[])?;
     if let Some(session_key) = request.extensions().get::<SessionKey>() {
         admin.sessions.close(*session_key);
     }
-    Ok(with_cookie(
-        &admin,
-        &request,
-        StatusCode::NO_CONTENT.into_response(),
-        None,
-    ))
+    let response = StatusCode::NO_CONTENT.into_response();
+    Ok(with_cookie(&admin, &request, response, None))
 }
 
 /// Returns the principal that owns a token.
@@ -187,10 +179,6 @@ async fn authenticate(
     }
 }
 
-fn no_store_json(body: Value) -> Response {
-    ([(header::CACHE_CONTROL, "no-store")], Json(body)).into_response()
-}
-
 fn with_cookie(
     admin: &AdminState,
     request: &Request,
@@ -207,38 +195,31 @@ fn with_cookie(
 
 /// Renders a principal and whether it may read all keys, write any keys, and administer the
 /// cluster.
-fn principal_json(admin: &AdminState, principal: Option<&Principal>) -> Value {
+fn describe(admin: &AdminState, principal: Option<&Principal>) -> Response {
     let everything = Span::everything();
     let may = |action, target: AccessTarget<'_>| {
         principal.is_some_and(|principal| principal.authorize(action, target).is_ok())
     };
     let credential = principal.and_then(Principal::credential);
-    let name = match principal {
-        Some(Principal::Admin(name)) => Some(name.to_string()),
-        _ => credential.map(|credential| credential.name.clone()),
+    let (name, role) = match (principal, credential) {
+        (Some(Principal::Admin(name)), _) => (Some(name.to_string()), Some(Permission::Admin)),
+        (_, Some(credential)) => (Some(credential.name.clone()), Some(credential.permission)),
+        (_, None) => (None, None),
     };
-    let role = match principal {
-        Some(Principal::Admin(_)) => Some(Permission::Admin),
-        _ => credential.map(|credential| credential.permission),
-    };
-    let prefixes = credential.map(|credential| credential.prefixes.iter());
-    let prefixes = prefixes.map(|all| {
-        all.map(|prefix| String::from_utf8_lossy(prefix))
-            .collect::<Vec<_>>()
-    });
-    json!({
-        "required": admin.access_table().is_required(),
-        "insecure": admin.insecure,
-        "name": name,
-        "role": role,
-        "prefixes": prefixes.unwrap_or_default(),
-        "expires_ms": credential.and_then(|credential| credential.expires_ms),
-        "may": {
-            "read": may(AccessAction::Read, AccessTarget::Span(&everything)),
-            "write": credential.map_or(principal.is_some(), |credential| {
-                credential.permission >= Permission::ReadWrite
-            }),
-            "administer": may(AccessAction::Administer, AccessTarget::Cluster),
+    let prefixes = credential.iter().flat_map(|found| &found.prefixes);
+
+    let session = Session {
+        required: admin.access_table().is_required(),
+        insecure: admin.config.insecure,
+        name,
+        role: role.map(render::role),
+        prefixes: prefixes.map(|prefix| key::encode(prefix).0).collect(),
+        expires_ms: credential.and_then(|credential| credential.expires_ms),
+        may: Permissions {
+            read: may(AccessAction::Read, AccessTarget::Span(&everything)),
+            write: role.map_or(principal.is_some(), |role| role >= Permission::ReadWrite),
+            administer: may(AccessAction::Administer, AccessTarget::Cluster),
         },
-    })
+    };
+    ([(header::CACHE_CONTROL, "no-store")], Json(session)).into_response()
 }

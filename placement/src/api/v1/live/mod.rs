@@ -12,38 +12,38 @@
 mod diff;
 mod state_cache;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::Extension;
-use axum::extract::RawQuery;
-use axum::http::{HeaderValue, header};
+use axum::extract::State;
+use axum::http::header;
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::stream::{self, Stream, StreamExt};
+use holdfast_api::live::{Beat, ServerInfo, StateUpdate};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::MapVersion;
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::budget::{Budget, Reservation};
+use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::value::RawValue;
-use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use self::diff::{SnapshotDiff, SnapshotDiffer};
-pub(crate) use self::state_cache::LiveStateCache;
-use self::state_cache::{Entities, LiveSnapshot, to_raw_json};
+use self::diff::SnapshotDiffer;
+use self::state_cache::{LiveSnapshot, LiveStateCache};
 use super::cluster;
+use crate::api::extract::NoQuery;
 use crate::api::problem::Problem;
-use crate::api::query::Query;
-use crate::api::{AdminState, LeaderContext};
+use crate::api::state::{AdminState, LeaderContext};
+use crate::coordinator::leader_state::LeaderState;
 
 /// Maximum number of concurrent connections.
-pub(crate) const MAX_WATCHERS: usize = 64;
+const MAX_WATCHERS: usize = 64;
 
 /// Maximum time between refreshes. Heartbeat ages and statistics change without a notification.
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,58 +51,81 @@ const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle time after which a keepalive is sent.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
-/// Counts a connection against [`MAX_WATCHERS`] until dropped.
-struct WatcherSlot {
-    ctx: LeaderContext,
-    _reservation: Reservation,
+/// State shared by the connections to this member.
+pub(crate) struct LiveStreams {
+    budget: Budget,
+    /// The cache, and the period of leadership that it belongs to.
+    cache: Mutex<(Weak<LeaderState>, Arc<LiveStateCache>)>,
 }
 
-impl WatcherSlot {
-    fn acquire(ctx: &LeaderContext, share: &Budget) -> Result<Self, Problem> {
-        let reservation = share.reserve(1).ok_or_else(|| {
-            Problem::unavailable(format!(
-                "too many live streams: all clients share a limit of {MAX_WATCHERS}"
-            ))
-        })?;
-        ctx.leader_state.watchers.fetch_add(1, Ordering::AcqRel);
-        Ok(Self {
-            ctx: ctx.clone(),
-            _reservation: reservation,
-        })
+impl LiveStreams {
+    pub(super) fn new() -> Self {
+        Self {
+            budget: Budget::new(MAX_WATCHERS),
+            cache: Mutex::default(),
+        }
     }
-}
 
-impl Drop for WatcherSlot {
-    fn drop(&mut self) {
-        let watchers: &AtomicUsize = &self.ctx.leader_state.watchers;
-        watchers.fetch_sub(1, Ordering::AcqRel);
+    /// Returns the cache for a period of leadership. Reports and decisions start over in each
+    /// period, so entities that were cached in another must not be reused.
+    fn cache(&self, leader: &Arc<LeaderState>) -> Arc<LiveStateCache> {
+        let leader = Arc::downgrade(leader);
+        let (owner, cache) = &mut *self.cache.lock();
+        if !owner.ptr_eq(&leader) {
+            (*owner, *cache) = (leader, Arc::default());
+        }
+        cache.clone()
     }
 }
 
 /// `GET /v1/live`
 pub(crate) async fn stream(
-    Extension(ctx): Extension<LeaderContext>,
-    Extension(admin): Extension<AdminState>,
+    ctx: LeaderContext,
+    State(admin): State<AdminState>,
+    Extension(streams): Extension<Arc<LiveStreams>>,
     Extension(principal): Extension<Principal>,
-    RawQuery(raw_query): RawQuery,
+    _: NoQuery,
 ) -> Result<Response, Problem> {
-    Query::parse(raw_query.as_deref(), &[])?;
-    let share = admin.live_streams.share(principal.id());
-    let watcher = LiveWatcher::new(WatcherSlot::acquire(&ctx, &share)?, &admin);
-    let leader = ctx.leader_state.clone();
+    let share = streams.budget.share(principal.id());
+    let reservation = share.reserve(1).ok_or_else(|| {
+        Problem::unavailable(format!(
+            "too many live streams: all clients share a limit of {MAX_WATCHERS}"
+        ))
+    })?;
+
+    let (hub, leader) = (ctx.member.group.shared().hub(), ctx.leader_state.clone());
+    leader.watchers.fetch_add(1, Ordering::AcqRel);
+    let watcher = LiveWatcher {
+        ctx: ctx.clone(),
+        _reservation: reservation,
+        cache: streams.cache(&leader),
+        about: Some(ServerInfo {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            has_launcher: admin.config.control.is_some(),
+        }),
+        differ: SnapshotDiffer::default(),
+        unfinished: None,
+        next_sample: 0,
+        map: hub.subscribe_map(),
+        scheduling: hub.subscribe_scheduling(),
+        samples: leader.subscribe_stats(),
+        queue: VecDeque::new(),
+        last_sent: clock::now(),
+    };
+
     let leadership_ended = async move { leader.ended().await };
-    let mut response =
-        Sse::new(watcher.events().take_until(Box::pin(leadership_ended))).into_response();
-    response
-        .headers_mut()
-        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    Ok(response)
+    let events = Sse::new(watcher.events().take_until(leadership_ended));
+    Ok(([(header::CACHE_CONTROL, "no-store")], events).into_response())
 }
 
 /// State of one connection.
 struct LiveWatcher {
-    slot: WatcherSlot,
-    about: Value,
+    ctx: LeaderContext,
+    /// Counts the connection against [`MAX_WATCHERS`].
+    _reservation: Reservation,
+    cache: Arc<LiveStateCache>,
+    /// Taken by the first event.
+    about: Option<ServerInfo>,
     differ: SnapshotDiffer,
     /// A snapshot whose changes have been only partly sent.
     unfinished: Option<Arc<LiveSnapshot>>,
@@ -115,32 +138,14 @@ struct LiveWatcher {
     last_sent: Instant,
 }
 
-impl LiveWatcher {
-    fn new(slot: WatcherSlot, admin: &AdminState) -> Self {
-        let about = json!({
-            "version": env!("CARGO_PKG_VERSION"),
-            "has_launcher": admin.upstreams.control.is_some(),
-        });
-        let hub = slot.ctx.member.group.shared().hub();
-        let (map, scheduling, samples) = (
-            hub.subscribe_map(),
-            hub.subscribe_scheduling(),
-            slot.ctx.leader_state.subscribe_stats(),
-        );
-        Self {
-            map,
-            scheduling,
-            samples,
-            slot,
-            about,
-            differ: SnapshotDiffer::default(),
-            unfinished: None,
-            next_sample: 0,
-            queue: VecDeque::new(),
-            last_sent: clock::now(),
-        }
+impl Drop for LiveWatcher {
+    fn drop(&mut self) {
+        let watchers = &self.ctx.leader_state.watchers;
+        watchers.fetch_sub(1, Ordering::AcqRel);
     }
+}
 
+impl LiveWatcher {
     /// Returns the event stream. Events are built on demand.
     fn events(self) -> impl Stream<Item = Result<Event, Infallible>> {
         stream::unfold(self, |mut watcher| async {
@@ -160,15 +165,20 @@ impl LiveWatcher {
             Some(snapshot) => snapshot,
             None => self.next_snapshot().await,
         };
-        let diff = self.differ.diff(&snapshot);
-        let state_event = self.state_event(&diff, &snapshot);
-        self.queue.extend(state_event);
-        if diff.has_more {
+
+        let mut update = self.differ.diff(&snapshot);
+        if update != StateUpdate::default() {
+            update.at_ms = clock::wall_ms();
+            update.about = self.about.take();
+            self.queue.extend(event("state", &update));
+        }
+        // The parts of an update come from one snapshot, so that together they are consistent.
+        if update.more {
             self.unfinished = Some(snapshot);
             return;
         }
+
         let (samples, next) = self
-            .slot
             .ctx
             .leader_state
             .stats_history()
@@ -176,11 +186,12 @@ impl LiveWatcher {
         self.next_sample = next;
         self.queue
             .extend(samples.iter().filter_map(|sample| event("stats", sample)));
+
         if self.queue.is_empty()
             && clock::now().duration_since(self.last_sent) >= KEEPALIVE_INTERVAL
         {
-            self.queue
-                .extend(event("beat", &json!({"at_ms": clock::wall_ms()})));
+            let at_ms = clock::wall_ms();
+            self.queue.extend(event("beat", &Beat { at_ms }));
         }
     }
 
@@ -194,81 +205,23 @@ impl LiveWatcher {
                 () = clock::sleep(MAX_REFRESH_INTERVAL) => {}
             }
         }
+
         // Any later change triggers another refresh.
         self.map.mark_unchanged();
         self.scheduling.mark_unchanged();
         self.samples.mark_unchanged();
-        let ctx = &self.slot.ctx;
-        let cache = &ctx.leader_state.state_cache;
+        let (ctx, cache) = (&self.ctx, &self.cache);
         cache.next(|previous| take_snapshot(ctx, &previous)).await
-    }
-
-    /// Builds a `state` event, or returns `None` if nothing changed.
-    fn state_event(&self, diff: &SnapshotDiff, snapshot: &LiveSnapshot) -> Option<Event> {
-        if *diff == SnapshotDiff::default() {
-            return None;
-        }
-        let mut fields = EventFields::from([
-            ("first", to_raw_json(&diff.is_first)),
-            ("more", to_raw_json(&diff.has_more)),
-            ("at_ms", to_raw_json(&clock::wall_ms())),
-        ]);
-        if diff.is_first {
-            fields.insert("about", to_raw_json(&self.about));
-        }
-        for name in &diff.singletons {
-            let entity = snapshot.singletons.get(name);
-            fields.extend(entity.map(|entity| (*name, to_raw_json(&*entity.json))));
-        }
-        insert_nonempty(
-            &mut fields,
-            "stores",
-            &select(&snapshot.stores, &diff.stores),
-        );
-        insert_nonempty(
-            &mut fields,
-            "ranges",
-            &select(&snapshot.ranges, &diff.ranges),
-        );
-        insert_nonempty(
-            &mut fields,
-            "operators",
-            &select(&snapshot.operators, &diff.operators),
-        );
-        insert_nonempty(
-            &mut fields,
-            "decisions",
-            &select(&snapshot.decisions, &diff.decisions),
-        );
-        insert_nonempty(&mut fields, "removed_stores", &diff.removed_stores);
-        insert_nonempty(&mut fields, "removed_ranges", &diff.removed_ranges);
-        insert_nonempty(&mut fields, "removed_operators", &diff.removed_operators);
-        insert_nonempty(&mut fields, "removed_decisions", &diff.removed_decisions);
-        event("state", &fields)
     }
 }
 
 /// Takes a snapshot of the current cluster state.
 fn take_snapshot(ctx: &LeaderContext, previous: &LiveSnapshot) -> LiveSnapshot {
-    let (members, problems) = (cluster::members_json(ctx), ctx.member.member_problems());
-    ctx.member.with_view(&ctx.leader_state, |view| {
-        let cluster = cluster::cluster_json(ctx, members, problems, view);
+    let (members, problems) = (cluster::members(ctx), ctx.member.member_problems());
+    ctx.with_view(|view| {
+        let cluster = cluster::status(ctx, members, problems, view);
         LiveSnapshot::build(view, &ctx.leader_state.scheduling(), cluster, previous)
     })
-}
-
-/// Fields of a `state` event.
-type EventFields = BTreeMap<&'static str, Box<RawValue>>;
-
-fn insert_nonempty<T: Serialize>(fields: &mut EventFields, name: &'static str, items: &[T]) {
-    if !items.is_empty() {
-        fields.insert(name, to_raw_json(items));
-    }
-}
-
-fn select<'a, K: Ord>(entities: &'a Entities<K>, ids: &[K]) -> Vec<&'a RawValue> {
-    let entities = ids.iter().filter_map(|id| entities.get(id));
-    entities.map(|entity| &*entity.json).collect()
 }
 
 fn event(name: &str, data: &impl Serialize) -> Option<Event> {

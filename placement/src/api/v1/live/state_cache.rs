@@ -1,8 +1,8 @@
-//! Cache of the serialized cluster state, shared by all live watchers.
+//! Cache of the rendered cluster state, shared by all live watchers.
 //!
 //! Building a snapshot visits every range while blocking heartbeats and apply. All watchers
 //! therefore share one snapshot, however many connect at once, and entities that are unchanged
-//! since the previous one are not serialized again. Statistics are quantized in the fingerprints,
+//! since the previous one are not rendered again. Statistics are quantized in the fingerprints,
 //! so they count as changed only when the difference is visible to a user.
 
 use std::collections::BTreeMap;
@@ -10,15 +10,17 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_api::cluster::Cluster;
+use holdfast_api::operator as api;
+use holdfast_api::range::Range;
+use holdfast_api::settings::Settings;
+use holdfast_api::store::Store;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
-use serde::Serialize;
-use serde_json::value::{RawValue, to_raw_value};
-use serde_json::{Value, json};
+use holdfast_common::types::range::Descriptor;
 use tokio::sync::Mutex;
 
-use crate::api::json as render;
+use crate::api::render;
 use crate::cluster::view::ClusterView;
 use crate::coordinator::leader_state::SchedulingState;
 use crate::fsm::state::{StoreIntent, StoreRecord};
@@ -37,7 +39,7 @@ const MAX_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The latest snapshot, shared by all watchers.
 #[derive(Default)]
-pub(crate) struct LiveStateCache(Mutex<Option<CachedSnapshot>>);
+pub(super) struct LiveStateCache(Mutex<Option<CachedSnapshot>>);
 
 struct CachedSnapshot {
     snapshot: Arc<LiveSnapshot>,
@@ -64,6 +66,7 @@ impl LiveStateCache {
             }
             None => Arc::default(),
         };
+
         let started_at = clock::now();
         let snapshot = Arc::new(build(previous));
         *last = Some(CachedSnapshot {
@@ -75,26 +78,26 @@ impl LiveStateCache {
     }
 }
 
-/// The serialized cluster state at one point in time.
+/// The rendered cluster state at one point in time.
 #[derive(Debug, Default)]
 pub(super) struct LiveSnapshot {
-    /// Entities that exist once (`cluster` and `config`), by name.
-    pub(super) singletons: Entities<&'static str>,
-    pub(super) stores: Entities<StoreId>,
-    pub(super) ranges: Entities<RangeId>,
-    pub(super) operators: Entities<OperatorId>,
-    pub(super) decisions: Entities<u64>,
+    pub(super) cluster: Cluster,
+    pub(super) config: Settings,
+    pub(super) stores: Entities<Store>,
+    pub(super) ranges: Entities<Range>,
+    pub(super) operators: Entities<api::Operator>,
+    pub(super) decisions: Entities<api::Decision>,
 }
 
 /// Entities by ID.
-pub(super) type Entities<K> = BTreeMap<K, Entity>;
+pub(super) type Entities<T> = BTreeMap<u64, Arc<Entity<T>>>;
 
-/// A serialized entity.
-#[derive(Clone, Debug)]
-pub(super) struct Entity {
+/// A rendered entity.
+#[derive(Debug)]
+pub(super) struct Entity<T> {
     /// Changes whenever the entity differs visibly.
     pub(super) fingerprint: u64,
-    pub(super) json: Arc<RawValue>,
+    pub(super) value: T,
 }
 
 impl LiveSnapshot {
@@ -102,89 +105,56 @@ impl LiveSnapshot {
     pub(super) fn build(
         view: &ClusterView<'_>,
         scheduling: &SchedulingState,
-        cluster: Value,
+        cluster: Cluster,
         previous: &Self,
     ) -> Self {
-        let mut snapshot = Self::default();
-        for (name, value) in [("cluster", cluster), ("config", json!(view.state.settings))] {
-            let json = to_raw_json(&value);
-            let hash = fingerprint(json.get());
-            let json = json.into();
-            snapshot.singletons.insert(
-                name,
-                Entity {
-                    fingerprint: hash,
-                    json,
-                },
-            );
-        }
         let leaders = view.reports.leader_counts();
-        for store in view.state.stores.values() {
-            let leader_count = leaders.get(&store.id).copied().unwrap_or(0);
-            let to_json = || {
-                render::store(
-                    store,
-                    leader_count,
-                    scheduling.drain_progress.estimate(store.id),
-                    view,
-                )
-            };
-            let entity = reuse_or_render(
-                previous.stores.get(&store.id),
-                store_fingerprint(store, leader_count, view),
-                to_json,
-            );
-            snapshot.stores.insert(store.id, entity);
+        let stores = view.state.stores.values().map(|store| {
+            let leaders = leaders.get(&store.id).copied().unwrap_or(0);
+            let estimate = scheduling.drain_progress.estimate(store.id);
+            let render = move || render::store(store, leaders, estimate, view);
+            (store.id.0, store_fingerprint(store, leaders, view), render)
+        });
+        let ranges = view.state.map.iter().map(|range| {
+            let render = || render::range(range, view);
+            (range.id.0, range_fingerprint(range, view), render)
+        });
+
+        let all = &view.state.operators;
+        let operators = all.running().chain(all.finished()).map(|operator| {
+            let render = || render::operator(operator);
+            (operator.id.0, operator_fingerprint(operator), render)
+        });
+        let decisions = scheduling.decisions.iter().map(|decision| {
+            let render = || render::decision(decision);
+            (decision.id, decision_fingerprint(decision), render)
+        });
+
+        Self {
+            cluster,
+            config: view.state.settings.clone(),
+            stores: reuse_or_render(&previous.stores, stores),
+            ranges: reuse_or_render(&previous.ranges, ranges),
+            operators: reuse_or_render(&previous.operators, operators),
+            decisions: reuse_or_render(&previous.decisions, decisions),
         }
-        for range in view.state.map.iter() {
-            let cached = previous.ranges.get(&range.id);
-            let entity = reuse_or_render(cached, range_fingerprint(range.id, view), || {
-                render::range(range, view)
-            });
-            snapshot.ranges.insert(range.id, entity);
-        }
-        for operator in view
-            .state
-            .operators
-            .running()
-            .chain(view.state.operators.finished())
-        {
-            let cached = previous.operators.get(&operator.id);
-            let entity = reuse_or_render(cached, operator_fingerprint(operator), || {
-                render::operator(operator)
-            });
-            snapshot.operators.insert(operator.id, entity);
-        }
-        for decision in scheduling.decisions.iter() {
-            let cached = previous.decisions.get(&decision.id);
-            let entity = reuse_or_render(cached, decision_fingerprint(decision), || {
-                render::decision(decision)
-            });
-            snapshot.decisions.insert(decision.id, entity);
-        }
-        snapshot
     }
 }
 
-/// Reuses the previous entity if its fingerprint matches, and otherwise serializes it.
-fn reuse_or_render(
-    previous: Option<&Entity>,
-    fingerprint: u64,
-    to_json: impl FnOnce() -> Value,
-) -> Entity {
-    let same = previous
-        .filter(|previous| previous.fingerprint == fingerprint)
-        .cloned();
-    same.unwrap_or_else(|| Entity {
-        fingerprint,
-        json: to_raw_json(&to_json()).into(),
-    })
-}
-
-/// Serializes a value to raw JSON, which can be embedded without being parsed again.
-pub(super) fn to_raw_json<T: ?Sized + Serialize>(value: &T) -> Box<RawValue> {
-    // Serialization cannot fail, because every value sent is valid JSON.
-    to_raw_value(value).unwrap_or_default()
+/// Collects entities from their IDs, fingerprints and render functions. Reuses a previous entity if
+/// its fingerprint matches.
+fn reuse_or_render<T>(
+    previous: &Entities<T>,
+    current: impl Iterator<Item = (u64, u64, impl FnOnce() -> T)>,
+) -> Entities<T> {
+    let entities = current.map(|(id, fingerprint, render)| match previous.get(&id) {
+        Some(entity) if entity.fingerprint == fingerprint => (id, entity.clone()),
+        _ => {
+            let value = render();
+            (id, Arc::new(Entity { fingerprint, value }))
+        }
+    });
+    entities.collect()
 }
 
 fn fingerprint(value: impl Hash) -> u64 {
@@ -195,39 +165,19 @@ fn fingerprint(value: impl Hash) -> u64 {
 
 fn store_fingerprint(store: &StoreRecord, leader_count: usize, view: &ClusterView<'_>) -> u64 {
     let report = view.reports.store(store.id);
-    let (heartbeat_age, interval) = (
-        view.heartbeat_age(store.id),
-        view.state.settings.heartbeat_interval_ms,
-    );
-    let is_overdue = heartbeat_age >= interval * 5 / 2;
-    let is_leaving = matches!(
-        store.intent,
-        StoreIntent::Draining | StoreIntent::Decommissioning
-    );
+    let capacity = report.map(|report| report.capacity);
+    let heartbeat_age = view.heartbeat_age(store.id);
+    let is_overdue = heartbeat_age >= view.state.settings.heartbeat_interval_ms * 5 / 2;
+    let is_leaving = [StoreIntent::Draining, StoreIntent::Decommissioning].contains(&store.intent);
+
     fingerprint((
-        (
-            &store.name,
-            &store.rpc_address,
-            &store.http_address,
-            &store.labels,
-        ),
-        (
-            store.intent as u8,
-            view.store_health(store.id) as u8,
-            leader_count,
-        ),
-        (
-            view.move_count(store.id),
-            report.map(|report| report.replicas.len()),
-            view.state.map.system().map(|range| range.epoch.membership),
-        ),
-        report.map(|report| {
-            (
-                report.capacity.total,
-                quantize(report.capacity.used),
-                quantize(report.capacity.available),
-            )
-        }),
+        (&store.name, &store.labels),
+        (&store.rpc_address, &store.http_address),
+        (store.intent as u8, view.store_health(store.id) as u8),
+        (leader_count, view.move_count(store.id)),
+        report.map(|report| report.replicas.len()),
+        view.state.map.system().map(|range| range.epoch.membership),
+        capacity.map(|disk| (disk.total, quantize(disk.used), quantize(disk.available))),
         // Update the heartbeat age of an overdue store every second.
         is_overdue.then_some(heartbeat_age / 1_000),
         // Drain obstacles and the time estimate can change even while nothing moves.
@@ -235,48 +185,33 @@ fn store_fingerprint(store: &StoreRecord, leader_count: usize, view: &ClusterVie
     ))
 }
 
-fn range_fingerprint(id: RangeId, view: &ClusterView<'_>) -> u64 {
-    let Some(range) = view.state.map.get(id) else {
-        return 0;
-    };
-    let span = view.state.map.effective_span(range);
+fn range_fingerprint(range: &Descriptor, view: &ClusterView<'_>) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (
-        span.start(),
-        span.end(),
-        range.epoch.bounds,
-        range.epoch.membership,
-    )
-        .hash(&mut hasher);
+    let span = view.state.map.effective_span(range);
+    (span.start(), span.end()).hash(&mut hasher);
+    (range.epoch.bounds, range.epoch.membership).hash(&mut hasher);
     for replica in &range.replicas {
         (replica.id, replica.store, replica.role as u8).hash(&mut hasher);
     }
-    let operator = view
-        .state
-        .operators
-        .on_range(id)
-        .map(|operator| operator.id);
-    (
-        view.leader(id).map(|leader| leader.store),
-        view.range_health(range) as u8,
-        view.rule(range).map(|rule| &rule.name),
-        operator,
-    )
-        .hash(&mut hasher);
-    if let Some(stats) = view.reports.leader_stats(id) {
+
+    let leader = view.leader(range.id).map(|leader| leader.store);
+    let rule = view.rule(range).map(|rule| &rule.name);
+    (leader, rule, view.range_health(range)).hash(&mut hasher);
+    let operator = view.state.operators.on_range(range.id);
+    operator.map(|operator| operator.id).hash(&mut hasher);
+
+    if let Some(stats) = view.reports.leader_stats(range.id) {
         (quantize(stats.size_bytes), quantize(stats.keys)).hash(&mut hasher);
         let load = stats.load();
         let rates =
             [load.reads, load.writes, load.read_bytes, load.written_bytes].map(quantize_rate);
         rates.hash(&mut hasher);
+
         let hot = stats.hot.as_deref();
         let hot_key = hot.and_then(|hot| hot.key.as_ref());
         let split = hot.and_then(|hot| hot.split.as_ref());
-        (
-            hot_key.map(|hot| (&hot.key, hot.percent / 10)),
-            split.map(|split| &split.at),
-        )
-            .hash(&mut hasher);
+        let hot_key = hot_key.map(|hot| (&hot.key, hot.percent / 10));
+        (hot_key, split.map(|split| &split.at)).hash(&mut hasher);
         for peer in &stats.peers {
             (peer.replica, peer.live, peer.lag_entries.map(quantize)).hash(&mut hasher);
         }
@@ -306,12 +241,7 @@ fn quantize_rate(per_second: f64) -> i64 {
     if per_second < 0.05 {
         return i64::MIN;
     }
-    #[allow(
-        clippy::cast_possible_truncation,
-        reason = "the logarithm of a finite number is small"
-    )]
-    let step = (per_second.ln() * 50.0).round() as i64;
-    step
+    (per_second.ln() * 50.0).round() as i64
 }
 
 #[cfg(test)]
@@ -319,6 +249,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures::future::join_all;
+    use holdfast_common::types::ids::StoreId;
 
     use super::*;
     use crate::fsm::command::Command;
@@ -351,24 +282,23 @@ mod tests {
         LiveSnapshot::build(
             &cluster.view(),
             &SchedulingState::default(),
-            Value::Null,
+            Cluster::default(),
             previous,
         )
     }
 
     #[test]
-    fn only_changed_entities_are_serialized_again() {
+    fn only_changed_entities_are_rendered_again() {
         let mut cluster = MockCluster::new(&["a", "b"]);
         let first = snapshot_of(&cluster, &LiveSnapshot::default());
         cluster.now += 5_000;
         let second = snapshot_of(&cluster, &first);
-        let is_reused = |one: &Entity, other: &Entity| Arc::ptr_eq(&one.json, &other.json);
         assert!(first.ranges.len() == 1 && first.stores.len() == 2);
         let mut ranges = first.ranges.values().zip(second.ranges.values());
-        assert!(ranges.all(|(one, other)| is_reused(one, other)));
+        assert!(ranges.all(|(one, other)| Arc::ptr_eq(one, other)));
         let mut stores = first.stores.values().zip(second.stores.values());
         assert!(
-            stores.all(|(one, other)| !is_reused(one, other)),
+            stores.all(|(one, other)| !Arc::ptr_eq(one, other)),
             "the stores' heartbeats are overdue"
         );
     }
@@ -385,10 +315,7 @@ mod tests {
             .written_bytes_per_second = 1e6;
         cluster.reports.apply_heartbeat(&heartbeat, cluster.now);
         let second = snapshot_of(&cluster, &first);
-        assert_ne!(
-            first.ranges[&RangeId(1)].fingerprint,
-            second.ranges[&RangeId(1)].fingerprint
-        );
+        assert_ne!(first.ranges[&1].fingerprint, second.ranges[&1].fingerprint);
     }
 
     #[test]
@@ -401,9 +328,11 @@ mod tests {
         (0..5).for_each(|_| cluster.heartbeats());
         let second = snapshot_of(&cluster, &first);
         let is_blocked = |snapshot: &LiveSnapshot| {
-            snapshot.stores[&store]
-                .json
-                .get()
+            let drain = snapshot.stores[&store.0].value.drain.as_ref();
+            drain
+                .expect("store is leaving")
+                .problems
+                .concat()
                 .contains("add a store first")
         };
         assert!(

@@ -1,0 +1,293 @@
+//! Conversions from internal types to the API types that several handlers return.
+
+use holdfast_api::cluster::{Sequencer, SequencerReplica};
+use holdfast_api::operator::{
+    Change, DecisionVerdict, LogPosition, Progress, ReplicaMove, Step, StepDetail, StepState,
+    StoreScore,
+};
+use holdfast_api::range::{Epoch, HotKey, LoadSplit, Range, Replica, ReplicaRole};
+use holdfast_api::store::{Capacity, DrainProgress, Store};
+use holdfast_api::{auth, key, operator as api};
+use holdfast_common::proto::access::Permission;
+use holdfast_common::proto::recovery::LogEnd;
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::range as descriptor;
+use holdfast_common::types::range::{Descriptor, Role};
+
+use crate::cluster::view::ClusterView;
+use crate::fsm::state::{StoreIntent, StoreRecord};
+use crate::metrics::store_state;
+use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep};
+use crate::schedule::decision::{Decision, DecisionOutcome};
+use crate::schedule::drain_progress::DrainEstimate;
+use crate::schedule::precheck::plan_evacuation;
+
+/// Renders a range with its latest reported statistics.
+pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Range {
+    let replicas = range.replicas.iter().map(|replica| {
+        let progress = view.progress(range.id, replica.id);
+        Replica {
+            id: replica.id.0,
+            store_id: replica.store.0,
+            role: replica_role(replica.role),
+            lag_entries: progress.and_then(|progress| progress.lag_entries),
+            live: progress.map(|progress| progress.live),
+        }
+    });
+    let operator = view.state.operators.on_range(range.id);
+
+    let stats = view.reports.leader_stats(range.id);
+    let load = stats.map(|stats| stats.load()).unwrap_or_default();
+    let hot = stats.and_then(|stats| stats.hot.as_deref());
+    let split = hot.and_then(|hot| hot.split.as_ref());
+
+    Range {
+        id: range.id.0,
+        span: span(&view.state.map.effective_span(range)),
+        epoch: epoch(range.epoch),
+        replicas: replicas.collect(),
+        leader_store: view.leader(range.id).map(|leader| leader.store.0),
+        size_bytes: stats.map_or(0, |stats| stats.size_bytes),
+        keys: stats.map_or(0, |stats| stats.keys),
+        reads_per_second: load.reads,
+        writes_per_second: load.writes,
+        read_bytes_per_second: load.read_bytes,
+        written_bytes_per_second: load.written_bytes,
+        load: load.units(),
+        hot_key: hot.and_then(|hot| hot.key.as_ref()).map(|hot| HotKey {
+            key: key::Key::new(hot.key.as_bytes()),
+            percent: hot.percent,
+        }),
+        load_split: split.map(|split| LoadSplit {
+            key: key::Key::new(split.at.as_bytes()),
+            left_percent: split.left_percent,
+            right_percent: split.right_percent,
+        }),
+        state: view.range_health(range),
+        rule: view.rule(range).map(|rule| rule.name.clone()),
+        operator_id: operator.map(|operator| operator.id.0),
+    }
+}
+
+/// Renders the summary of the system range in the cluster status.
+pub(super) fn sequencer(range: &Descriptor, view: &ClusterView<'_>) -> Sequencer {
+    let replicas = range.replicas.iter().map(|replica| SequencerReplica {
+        id: replica.id.0,
+        store_id: replica.store.0,
+        role: replica_role(replica.role),
+    });
+    Sequencer {
+        range_id: range.id.0,
+        leader_store: view.leader(range.id).map(|leader| leader.store.0),
+        replicas: replicas.collect(),
+        voters: range.voters().count(),
+        target_voters: view.target_voters(range),
+        state: view.range_health(range),
+    }
+}
+
+fn replica_role(role: Role) -> ReplicaRole {
+    match role {
+        Role::Voter => ReplicaRole::Voter,
+        Role::Learner => ReplicaRole::Learner,
+        Role::Outgoing => ReplicaRole::Outgoing,
+    }
+}
+
+pub(super) fn role(permission: Permission) -> auth::Role {
+    match permission {
+        Permission::ReadOnly => auth::Role::ReadOnly,
+        Permission::ReadWrite => auth::Role::ReadWrite,
+        Permission::Admin => auth::Role::Admin,
+    }
+}
+
+pub(super) fn epoch(descriptor::Epoch { bounds, membership }: descriptor::Epoch) -> Epoch {
+    Epoch { bounds, membership }
+}
+
+pub(super) fn log_end(LogEnd { term, index }: LogEnd) -> LogPosition {
+    LogPosition { term, index }
+}
+
+/// Renders `start` and `end`. For the system range they are null, and `system` is true.
+pub(super) fn span(span: &Span) -> key::Span {
+    if span.is_system() {
+        return key::Span {
+            system: true,
+            ..key::Span::default()
+        };
+    }
+    key::Span::new(span.start(), span.end())
+}
+
+/// Returns the `key` and `key_base64` fields of a split.
+fn split_key(at: Option<&Key>) -> (Option<String>, Option<String>) {
+    let (text, base64) = at.map(|at| key::encode(at.as_bytes())).unzip();
+    (text, base64.flatten())
+}
+
+/// Renders a store with its leader count and drain progress.
+pub(super) fn store(
+    store: &StoreRecord,
+    leaders: usize,
+    estimate: Option<DrainEstimate>,
+    view: &ClusterView<'_>,
+) -> Store {
+    let report = view.reports.store(store.id);
+    let replicas = report.iter().flat_map(|report| report.replicas.values());
+    let user_replicas = replicas.filter(|replica| !view.state.map.is_system(replica.descriptor.id));
+
+    let is_leaving = [StoreIntent::Draining, StoreIntent::Decommissioning].contains(&store.intent);
+    let remaining = is_leaving.then(|| plan_evacuation(store, store.intent, view));
+
+    Store {
+        id: store.id.0,
+        name: store.name.clone(),
+        state: store_state(store.intent, view.store_health(store.id)),
+        labels: store.labels.clone(),
+        rpc: store.rpc_address.clone(),
+        http: store.http_address.clone(),
+        capacity: report.map(|report| Capacity {
+            total: report.capacity.total,
+            used: report.capacity.used,
+            available: report.capacity.available,
+        }),
+        ranges: user_replicas.count(),
+        leaders,
+        operators: view.move_count(store.id),
+        last_heartbeat_age_ms: report.map(|_| view.heartbeat_age(store.id)),
+        drain: remaining.map(|remaining| DrainProgress {
+            leaders_left: remaining.leaders_left(),
+            ranges_left: remaining.replicas_left(),
+            bytes_left: remaining.bytes,
+            bytes_per_second: estimate.map_or(0.0, |estimate| estimate.bytes_per_second),
+            seconds_left: estimate.and_then(|estimate| estimate.seconds_left),
+            problems: remaining.problems,
+        }),
+    }
+}
+
+/// Renders an operator.
+pub(super) fn operator(operator: &Operator) -> api::Operator {
+    let is_running = operator.status == OperatorStatus::Running;
+    let steps = operator.steps.iter().enumerate().map(|(i, step)| Step {
+        name: step.name(),
+        state: match i {
+            i if i < operator.current => StepState::Done,
+            i if i == operator.current && is_running => StepState::Running,
+            _ => StepState::Pending,
+        },
+        detail: step_detail(step),
+    });
+
+    api::Operator {
+        id: operator.id.0,
+        kind: operator.intent.kind.change_kind(),
+        change: change(&operator.intent.kind),
+        range_id: operator.range().0,
+        source: operator.intent.source.clone(),
+        why: operator.intent.reason.clone(),
+        state: operator.status.state(),
+        reason: operator.status.reason().map(str::to_owned),
+        step: operator.current_step().map(OperatorStep::name),
+        steps: steps.collect(),
+        progress: Progress {
+            done: operator.current,
+            total: operator.steps.len(),
+        },
+        created_ms: operator.created_ms,
+        ended_ms: operator.ended_ms,
+    }
+}
+
+fn step_detail(step: &OperatorStep) -> StepDetail {
+    let mut detail = StepDetail::default();
+
+    match step {
+        OperatorStep::CreateFirst { replica }
+        | OperatorStep::CreateReplica { replica }
+        | OperatorStep::AddLearner { replica }
+        | OperatorStep::CatchUp { replica }
+        | OperatorStep::DestroyReplica { replica }
+        | OperatorStep::TransferLeader { to: replica } => {
+            detail.replica_id = Some(replica.id.0);
+            detail.store_id = Some(replica.store.0);
+        }
+        OperatorStep::ChangeVoters(change) => {
+            detail.promote = Some(change.promote.iter().map(|id| id.0).collect());
+            detail.remove = Some(change.remove.iter().map(|id| id.0).collect());
+        }
+        OperatorStep::Split { at, right, .. } => {
+            detail.right_range_id = Some(right.0);
+            (detail.key, detail.key_base64) = split_key(at.as_ref());
+        }
+        OperatorStep::Merge { .. } => {}
+        OperatorStep::Recover { store, request } => {
+            detail.store_id = Some(store.0);
+            detail.from_replica = Some(request.from.0);
+            detail.replica_id = Some(request.to.0);
+            detail.log_end = Some(log_end(request.log_end));
+        }
+    }
+    detail
+}
+
+/// Renders the parameters of an operator's change.
+pub(super) fn change(kind: &OperatorKind) -> Change {
+    let mut change = Change::default();
+
+    match kind {
+        OperatorKind::CreateFirst { on } => change.on_store = Some(on.0),
+        OperatorKind::Split { at } => (change.key, change.key_base64) = split_key(at.as_ref()),
+        OperatorKind::MoveReplica { from, to } => {
+            change.from_store = Some(from.0);
+            change.to_store = Some(to.0);
+        }
+        OperatorKind::AddReplica { to } | OperatorKind::TransferLeader { to } => {
+            change.to_store = Some(to.0);
+        }
+        OperatorKind::RemoveReplica { replica } => change.replica_id = Some(replica.0),
+        OperatorKind::Merge { into } => change.into_range_id = Some(into.0),
+        OperatorKind::Scatter { moves, leader } => {
+            let moves = moves.iter().map(|relocation| ReplicaMove {
+                from_store: relocation.from.0,
+                to_store: relocation.to.0,
+            });
+            change.moves = Some(moves.collect());
+            change.to_leader = Some(leader.0);
+        }
+        OperatorKind::Recover(recovery) => {
+            change.from_store = Some(recovery.survivor.store.0);
+            change.lost_stores = Some(recovery.lost_stores.iter().map(|id| id.0).collect());
+        }
+    }
+    change
+}
+
+/// Renders a scheduler decision.
+pub(super) fn decision(decision: &Decision) -> api::Decision {
+    let scores = decision.scores.iter().map(|score| StoreScore {
+        store_id: score.store.0,
+        score: score.score,
+    });
+    let (verdict, operator_id, reason) = match &decision.outcome {
+        DecisionOutcome::Started(operator) => (DecisionVerdict::Taken, Some(operator.0), None),
+        DecisionOutcome::Rejected(reason) => (DecisionVerdict::Rejected, None, Some(reason)),
+    };
+
+    api::Decision {
+        id: decision.id,
+        at_ms: decision.at_ms,
+        count: decision.count,
+        scheduler: decision.scheduler.to_owned(),
+        range_id: decision.range.0,
+        kind: decision.change.as_ref().map(OperatorKind::change_kind),
+        change: decision.change.as_ref().map(change),
+        why: decision.reason.clone(),
+        scores: scores.collect(),
+        verdict,
+        operator_id,
+        reason: reason.cloned(),
+    }
+}

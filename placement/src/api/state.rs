@@ -1,0 +1,152 @@
+//! The state that the handlers and the middleware share.
+
+use std::ops::Deref;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use holdfast_common::proto::access::AccessRules;
+use holdfast_common::proto::placement::Error;
+use holdfast_common::security::acl::AccessTable;
+use holdfast_common::security::csrf::AllowedHosts;
+use holdfast_common::security::tls::Tls;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::problem::Problem;
+use super::session_registry::SessionRegistry;
+use crate::cluster::view::ClusterView;
+use crate::config::Config;
+use crate::coordinator::leader_state::LeaderState;
+use crate::coordinator::member::Member;
+use crate::fsm::command::{Command, PlacementResult};
+use crate::fsm::state::ClusterState;
+use crate::metrics::RenderMetrics;
+
+/// An access table, and the version of the rules from which it was built.
+type VersionedTable = (u64, Arc<AccessTable>);
+
+/// State shared by all admin API handlers.
+#[derive(Clone)]
+pub struct AdminState {
+    pub(super) member: Arc<OnceLock<Arc<Member>>>,
+    pub(super) config: Arc<Config>,
+    /// TLS identity for the listener, and for connections to routers and the placement leader.
+    pub(super) tls: Option<Tls>,
+    pub(super) render: RenderMetrics,
+    pub(super) shutdown: CancellationToken,
+    pub(super) sessions: Arc<SessionRegistry>,
+    /// `Host` header values accepted while authentication is disabled.
+    pub(super) allowed_hosts: AllowedHosts,
+    /// Round-robin position of the router proxy.
+    pub(super) next_router: Arc<AtomicUsize>,
+    /// Requires credentials even if the replicated access rules do not.
+    require_auth: bool,
+    access_table: Arc<Mutex<Option<VersionedTable>>>,
+}
+
+impl AdminState {
+    /// Creates the state. `member` is set once the member has joined its cluster.
+    pub fn new(
+        member: Arc<OnceLock<Arc<Member>>>,
+        config: Config,
+        tls: Option<Tls>,
+        render: RenderMetrics,
+        shutdown: CancellationToken,
+    ) -> Self {
+        Self {
+            member,
+            require_auth: config.requires_auth(),
+            config: Arc::new(config),
+            tls,
+            render,
+            shutdown,
+            sessions: Arc::default(),
+            allowed_hosts: AllowedHosts::default(),
+            next_router: Arc::default(),
+            access_table: Arc::default(),
+        }
+    }
+
+    /// Returns the local member, or an error until it has joined its cluster.
+    pub(super) fn member(&self) -> Result<&Arc<Member>, Problem> {
+        self.member.get().ok_or_else(Problem::not_bootstrapped)
+    }
+
+    /// Returns true if this member is the leader.
+    pub(super) fn is_leader(&self) -> bool {
+        self.member
+            .get()
+            .is_some_and(|member| member.leader_state().is_ok())
+    }
+
+    /// Returns true if this member's copy of the rules requires no credentials. Ignores the local
+    /// override, because routers follow only the rules.
+    pub(super) fn is_auth_disabled(&self) -> bool {
+        let member = self.member.get();
+        member.is_none_or(|member| !member.state().access.rules.auth_required)
+    }
+
+    /// Returns the access table for this member's current rules.
+    pub(super) fn access_table(&self) -> Arc<AccessTable> {
+        let state = self.member.get().map(|member| member.state());
+        let empty = AccessRules::default();
+        let rules = state.as_ref().map_or(&empty, |state| &state.access.rules);
+        let mut table = self.access_table.lock();
+        match &*table {
+            Some((version, table)) if *version == rules.version => table.clone(),
+            _ => {
+                let fresh = Arc::new(AccessTable::new(rules, self.require_auth));
+                *table = Some((rules.version, fresh.clone()));
+                fresh
+            }
+        }
+    }
+}
+
+/// The local member and its leader state, passed to every handler that runs on the leader.
+#[derive(Clone)]
+pub(crate) struct LeaderContext {
+    pub(super) member: Arc<Member>,
+    pub(super) leader_state: Arc<LeaderState>,
+}
+
+impl LeaderContext {
+    /// Locks the replicated state for reading.
+    pub(super) fn state(&self) -> impl Deref<Target = ClusterState> + '_ {
+        self.member.state()
+    }
+
+    /// Calls `f` with the replicated state and the stores' reports, which are both locked.
+    pub(super) fn with_view<T>(&self, f: impl FnOnce(&ClusterView<'_>) -> T) -> T {
+        self.member.with_view(&self.leader_state, f)
+    }
+
+    /// Proposes a command and waits for its result.
+    pub(super) async fn propose(&self, command: &Command) -> Result<PlacementResult, Error> {
+        self.member.group.propose(command).await
+    }
+
+    /// Rejects a change to the settings or the access rules while they may be rolled back. The
+    /// change would reuse a version number, and the stores' newer backup would then never be
+    /// restored.
+    pub(super) fn check_config_is_current(&self) -> Result<(), Problem> {
+        if self.member.may_be_rolled_back() {
+            return Err(Problem::unavailable(
+                "no store has confirmed the settings and tokens since the placement driver started: \
+             start a store first",
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for LeaderContext {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
+        let ctx = parts.extensions.remove();
+        ctx.ok_or_else(|| Problem::unavailable("this member is not the placement leader"))
+    }
+}
