@@ -134,8 +134,8 @@ impl LeaderContext {
     pub(super) fn check_config_is_current(&self) -> Result<(), Problem> {
         if self.member.may_be_rolled_back() {
             return Err(Problem::unavailable(
-                "no store has confirmed the settings and tokens since the placement driver started: \
-             start a store first",
+                "no store has confirmed the settings and tokens since the placement driver \
+                 started: start a store first",
             ));
         }
         Ok(())

@@ -127,6 +127,7 @@ impl ScrapedMetrics {
         });
         let empty = Self::default();
         let earlier = if restarted { &empty } else { earlier };
+
         let histograms = self.histograms.iter().map(|(name, now)| {
             (
                 *name,
@@ -240,11 +241,13 @@ impl Sampler {
             self.previous = Some((now, scrape));
             return None;
         };
+
         let is_complete = previous.keys().all(|target| scrape.contains_key(target));
         if !is_complete && self.discarded < MAX_DISCARDED_SCRAPES {
             self.discarded += 1;
             return None;
         }
+
         let seconds = now.duration_since(*previous_time).as_secs_f64();
         let increases = scrape.iter().filter_map(|(target, metrics)| {
             Some((
@@ -254,6 +257,7 @@ impl Sampler {
         });
         let increases: Scrape = increases.collect();
         (self.previous, self.discarded) = (Some((now, scrape)), 0);
+
         Some(StatsSample {
             at_ms,
             interval: summarize(&increases, seconds, &STAGES.map(|(name, _)| name)),
