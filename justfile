@@ -118,7 +118,7 @@ deploy-check:
 reference:
     HOLDFAST_BLESS=1 cargo test --workspace --lib -- is_up_to_date
 
-# Test a live router against its OpenAPI document; needs `pip install schemathesis`
+# Test the data API and the admin API of a live cluster against their OpenAPI documents
 schemathesis:
     cargo build
     bash deploy/schemathesis.sh "{{target_dir}}/debug/holdfast"
@@ -196,6 +196,7 @@ console:
     # `npm ci` rejects the lock file if its optional packages were written by another npm version.
     npm install --no-save --no-audit --no-fund
     git diff --exit-code package-lock.json
+    npm run types
     npm run check
     npm test
     # Replace dist only if it differs, because Cargo rebuilds the crate that embeds it.

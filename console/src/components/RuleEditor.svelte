@@ -3,7 +3,8 @@
   import { put } from '../lib/api';
   import { feedback } from '../lib/feedback.svelte';
   import { live } from '../lib/live.svelte';
-  import { describeDryRun, rulePath, toForm, toSpec, type Rule } from '../lib/rules';
+  import { describeDryRun, rulePath, toForm, toSpec } from '../lib/rules';
+  import type { Rule } from '../lib/types';
 
   // Edits `rule`, or creates a rule if it is undefined.
   let { rule, existing, onClose }: { rule?: Rule; existing: Rule[]; onClose: () => void } =

@@ -7,23 +7,13 @@ import { bytes, plural, humanize } from './format.ts';
 import { toJsonKey, parseKey, formatKey } from './keys.ts';
 import { launcher } from './launcher.svelte.ts';
 import { live, type DecodedRange } from './live.svelte.ts';
-import type { Operator, Store } from './types.ts';
-
-interface DryRunPlan {
-  possible: boolean;
-  problems: string[];
-  ranges: number;
-  leaders: number;
-  size_bytes: number;
-  moves: { range_id: number; to_store: number; size_bytes: number }[];
-  shared_zones: unknown[] | number;
-}
+import type { EvacuationPlan, Operator, Store } from './types.ts';
 
 async function dryRun(
   store: Store,
   action: 'drain' | 'decommission',
 ): Promise<{ consequences: Consequence[]; isPossible: boolean }> {
-  const plan = await post<DryRunPlan>(`/v1/stores/${store.id}/${action}?dry_run=true`);
+  const plan = await post<EvacuationPlan>(`/v1/stores/${store.id}/${action}?dry_run=true`);
   const consequences: Consequence[] = plan.problems.map((text) => ({ text, severity: 'error' }));
   consequences.push({
     text: `${plural(plan.leaders, 'leader')} will be transferred. Clients may see a brief delay.`,
@@ -39,9 +29,7 @@ async function dryRun(
       perStore.set(move.to_store, (perStore.get(move.to_store) ?? 0) + 1);
     for (const [id, n] of perStore)
       consequences.push({ text: `${plural(n, 'replica')} → ${live.storeName(id)}` });
-    const sharedZones = Array.isArray(plan.shared_zones)
-      ? plan.shared_zones.length
-      : plan.shared_zones;
+    const sharedZones = plan.shared_zones;
     if (sharedZones > 0)
       consequences.push({
         text: `${plural(sharedZones, 'range')} will have two replicas in one zone.`,

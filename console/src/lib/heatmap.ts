@@ -1,19 +1,9 @@
 // Heat map data from the placement driver, and its color scale. Performs no I/O.
 
-export interface HeatMap {
-  metric: string;
-  unit: string;
-  buckets: { start: string; start_base64?: string; end: string; end_base64?: string }[];
-  /** Seconds since the Unix epoch. */
-  times: number[];
-  /** Length of each column. Older columns are longer. */
-  seconds: number[];
-  /** Indexed by time, then by bucket. */
-  values: number[][];
-}
+import type { Heatmap } from './types.ts';
 
 /** Returns the map indexed by time first, transposing it if necessary. */
-export function toTimeMajor(map: HeatMap): HeatMap {
+export function toTimeMajor(map: Heatmap): Heatmap {
   const [rows, columns] = [map.values.length, map.values[0]?.length ?? 0];
   const isTimeMajor = rows === map.times.length && columns === map.buckets.length;
   if (isTimeMajor || rows !== map.buckets.length) return map;
@@ -21,7 +11,7 @@ export function toTimeMajor(map: HeatMap): HeatMap {
 }
 
 /** Returns the column that covers each minute of the map, or -1 for a minute without data. */
-export function columnsByMinute({ times, seconds }: Pick<HeatMap, 'times' | 'seconds'>): number[] {
+export function columnsByMinute({ times, seconds }: Pick<Heatmap, 'times' | 'seconds'>): number[] {
   const columns: number[] = [];
   times.forEach((time, t) => {
     const first = (time - (times[0] ?? 0)) / 60;

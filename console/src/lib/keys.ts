@@ -15,8 +15,9 @@ export function toBase64(bytes: Uint8Array): string {
   return btoa(text);
 }
 
-export function toBytes(text: string, base64?: string): Uint8Array {
-  return base64 === undefined ? encoder.encode(text) : fromBase64(base64);
+/** Decodes a key from its JSON fields. The null bounds of the system range become empty. */
+export function toBytes(text: string | null, base64?: string): Uint8Array {
+  return base64 === undefined ? encoder.encode(text ?? '') : fromBase64(base64);
 }
 
 /** Decodes UTF-8, or returns null if the bytes are not valid UTF-8. */

@@ -3,17 +3,7 @@
 import { get, post } from './api.ts';
 import { live } from './live.svelte.ts';
 import { session } from './session.svelte.ts';
-
-export interface Node {
-  node_id: string;
-  role: 'placement' | 'store' | 'router';
-  id: number | null;
-  pid: number | null;
-  http: string;
-  data_dir: string | null;
-  state: 'running' | 'stopped' | 'exited';
-  status: 'online' | 'offline';
-}
+import type { Node, Nodes } from './types.ts';
 
 class Launcher {
   nodes = $state.raw<Node[]>([]);
@@ -31,7 +21,7 @@ class Launcher {
     if (!this.isAvailable || !session.may.administer) return;
     const requestId = ++this.#latestRequest;
     try {
-      const { nodes } = await get<{ nodes: Node[] }>('/api/control/nodes');
+      const { nodes } = await get<Nodes>('/api/control/nodes');
       if (requestId !== this.#latestRequest) return;
       this.nodes = nodes;
       this.error = null;

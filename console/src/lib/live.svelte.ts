@@ -4,8 +4,8 @@
 import { toBytes, compareBytes } from './keys.ts';
 import type {
   ServerInfo,
+  Settings,
   Cluster,
-  Config,
   Decision,
   StatsSample,
   StateUpdate,
@@ -49,7 +49,7 @@ class LiveState {
   now = $state(Date.now());
   about = $state.raw<ServerInfo | null>(null);
   cluster = $state.raw<Cluster | null>(null);
-  config = $state.raw<Config | null>(null);
+  config = $state.raw<Settings | null>(null);
   /** Sorted by ID. Excludes removed stores. */
   stores = $state.raw<Store[]>([]);
   /** Sorted by start key. */

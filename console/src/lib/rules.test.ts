@@ -1,5 +1,6 @@
 import { expect, test } from 'vitest';
-import { toForm, toSpec, type Rule } from './rules.ts';
+import { toForm, toSpec } from './rules.ts';
+import type { Rule } from './types.ts';
 
 test('editing a rule without changes preserves it', () => {
   const labels = { require: ['zone=a', 'zone=b'], forbid: [], leader_preference: ['zone=b'] };

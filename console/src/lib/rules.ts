@@ -3,32 +3,7 @@
 import type { Consequence } from './feedback.svelte.ts';
 import { count, plural } from './format.ts';
 import { decodeUtf8, formatKey, parseKey, toBase64, toBytes } from './keys.ts';
-
-export interface RuleSpec {
-  prefix: string;
-  prefix_base64?: string;
-  /** Null selects the cluster's replication factor. */
-  replicas: number | null;
-  require: string[];
-  forbid: string[];
-  leader_preference: string[];
-}
-
-export interface RuleStatus {
-  state: 'satisfied' | 'converging' | 'blocked' | 'unsatisfiable';
-  replicas: number;
-  /** The stores that the rule allows. */
-  stores: number[];
-  ranges: number;
-  pending_ranges: number;
-  problems: string[];
-  warnings: string[];
-}
-
-export interface Rule extends RuleSpec {
-  name: string;
-  status: RuleStatus;
-}
+import type { Rule, RuleSpec, RuleStatus } from './types.ts';
 
 export type RuleForm = ReturnType<typeof toForm>;
 

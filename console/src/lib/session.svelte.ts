@@ -3,18 +3,7 @@
 // them in the UI.
 
 import { get, request, onUnauthorized } from './api.ts';
-
-export interface Principal {
-  /** True if the cluster requires authentication. */
-  required: boolean;
-  /** True if the placement member was started with `--insecure`. */
-  insecure: boolean;
-  name: string | null;
-  role: 'admin' | 'read-write' | 'read-only' | null;
-  prefixes: string[];
-  expires_ms: number | null;
-  may: { read: boolean; write: boolean; administer: boolean };
-}
+import type { Session as Principal } from './types.ts';
 
 const ALL_PERMISSIONS = { read: true, write: true, administer: true };
 

@@ -1,237 +1,901 @@
-// JSON types of the placement driver's API.
+// Generated from docs/reference/api/placement.json by `npm run types`. Do not edit.
 
-export type StoreState =
-  'up' | 'suspect' | 'down' | 'draining' | 'decommissioning' | 'lost' | 'removed';
-export type RangeState = 'ok' | 'over' | 'under' | 'down_replica' | 'no_leader';
-
-export interface Member {
-  id: number;
-  name: string;
-  role: 'leader' | 'follower' | 'learner' | 'joining' | 'leaving';
-  /** True if the member responds to the placement leader. */
-  reachable: boolean;
-  rpc: string;
-  http: string;
-}
-
-export interface Cluster {
-  id: string;
-  health: 'ok' | 'degraded' | 'critical';
-  /** The failed health checks, most severe first. */
-  problems: { check: string; severity: 'degraded' | 'critical'; reason: string }[];
-  leader: string;
-  members: Member[];
-  routers: { address: string; state: 'up' | 'not_ready' | 'unknown' | 'down' }[];
-  sequencer: Sequencer | null;
-  /** The newest revision that a backup can restore. */
-  backup: { revision: string; time_ms: number; continuous: boolean } | null;
-  counts: { stores: number; ranges: number; replicas: number; operators: number };
-  stores: Partial<Record<StoreState, number>>;
-  ranges: Partial<Record<RangeState, number>>;
-  under_replicated_ranges: number;
-  unknown_spans: number;
-  divergent_ranges: Divergence[];
-  replication_factor: number;
-  settled: boolean;
-}
-
-/** The system range that allocates revisions. */
-export interface Sequencer {
-  range_id: number;
-  leader_store: number | null;
-  replicas: Pick<Replica, 'id' | 'store_id' | 'role'>[];
-  voters: number;
-  target_voters: number;
-  state: RangeState;
-}
-
-/** A range whose replicas failed a consistency check. */
-export interface Divergence {
-  range_id: number;
-  index: number;
-  replicas: { replica_id: number; store_id: number; suspect: boolean }[];
-}
-
-export interface DrainProgress {
-  leaders_left: number;
-  ranges_left: number;
-  bytes_left: number;
-  problems: string[];
-}
-
-export interface Store {
-  id: number;
-  name: string;
-  state: StoreState;
-  labels: Record<string, string>;
-  rpc: string;
-  http: string;
-  capacity: { total: number; used: number; available: number } | null;
-  ranges: number;
-  leaders: number;
-  operators: number;
-  last_heartbeat_age_ms: number | null;
-  drain: DrainProgress | null;
-}
-
-export interface Replica {
-  id: number;
-  store_id: number;
-  role: 'voter' | 'learner' | 'outgoing';
-  lag_entries: number | null;
-  live: boolean | null;
-}
-
-export interface Range {
-  id: number;
-  start: string;
-  start_base64?: string;
-  end: string;
-  end_base64?: string;
-  epoch: { bounds: number; membership: number };
-  replicas: Replica[];
-  leader_store: number | null;
-  size_bytes: number;
-  keys: number;
-  reads_per_second: number;
-  writes_per_second: number;
-  /** Name of the placement rule that applies. */
-  rule: string | null;
-  state: RangeState;
-  operator_id: number | null;
-}
-
-export interface Step {
-  name: string;
-  state: 'done' | 'running' | 'pending';
-  store_id?: number;
-  replica_id?: number;
-  key?: string;
-  key_base64?: string;
-}
-
-export interface Operator {
-  id: number;
-  kind: string;
-  change: Record<string, unknown>;
-  range_id: number;
-  source: string;
-  /** Motivation for the change. `reason` explains a failure or rejection. */
-  why: string;
-  state: 'running' | 'done' | 'failed' | 'cancelled' | 'timed_out';
-  reason: string | null;
-  step: string | null;
-  steps: Step[];
-  progress: { done: number; total: number };
-  created_ms: number;
-  ended_ms: number | null;
-}
-
-export interface Decision {
-  id: number;
-  at_ms: number;
-  count: number;
-  scheduler: string;
-  range_id: number;
-  kind: string | null;
-  change: Record<string, unknown> | null;
-  /** Motivation for the change. `reason` explains a failure or rejection. */
-  why: string;
-  scores: { store_id: number; score: number }[];
-  verdict: 'taken' | 'rejected';
-  operator_id: number | null;
-  reason: string | null;
-}
-
-export interface LatencySummary {
-  count: number;
-  mean: number;
-  p50: number;
-  p90: number;
-  p99: number;
-}
-
-export interface ProcessUsage {
-  role: 'router' | 'store' | 'placement';
-  /** A router's address, a store's ID or a placement member's name. */
-  id: string | number;
-  cpu_cores: number;
-  /** The largest resident set size in the interval. */
-  memory_bytes: number;
-}
-
-/** An entry of the slow-request log. Durations are in microseconds. */
-export interface SlowRequest {
-  id: number;
-  at_ms: number;
-  router: string;
-  request_id: string;
-  trace_id: string | null;
-  principal: string;
-  op: string;
-  status: number;
-  key?: string;
-  key_base64?: string;
-  us: Record<'total' | 'router' | 'network' | 'store', number>;
-  calls: number;
-  failures: number;
-  /** The longest calls, by start time. */
-  attempts: {
-    call: string;
-    range_id: number | null;
-    store_id: number | null;
-    start_us: number;
-    us: number;
-    failed: string | null;
-    store: Record<string, number> | null;
-  }[];
-}
-
-/** Rates per second and latencies over an interval of `seconds`. */
-export interface IntervalStats {
-  seconds: number;
-  routers: number;
-  traffic: {
-    reads: number;
-    writes: number;
-    scans: number;
-    failed: number;
-    bytes_in: number;
-    bytes_out: number;
+export type paths = Record<string, never>;
+export type webhooks = Record<string, never>;
+export interface components {
+  schemas: {
+    AddMembersRequest: {
+      members: string[];
+    };
+    AddNodeRequest: {
+      node_id: string;
+    };
+    AuthStatus: {
+      credentials: number;
+      required: boolean;
+    };
+    AuthSwitch: {
+      required: boolean;
+    };
+    BackupConfig: {
+      auth_required: boolean;
+      rules: components['schemas']['SavedRule'][];
+      settings: components['schemas']['Settings'];
+      tokens: components['schemas']['SavedCredential'][];
+    };
+    BackupStatus: {
+      continuous: boolean;
+      revision: string;
+      time_ms: number;
+    };
+    Beat: {
+      at_ms: number;
+    };
+    Capacity: {
+      available: number;
+      total: number;
+      used: number;
+    };
+    Change: {
+      from_store?: number;
+      into_range_id?: number;
+      key?: string;
+      key_base64?: string;
+      lost_stores?: number[];
+      moves?: components['schemas']['ReplicaMove'][];
+      on_store?: number;
+      replica_id?: number;
+      to_leader?: number;
+      to_store?: number;
+    };
+    ChangeKind:
+      | 'create_first'
+      | 'split'
+      | 'move_replica'
+      | 'add_replica'
+      | 'remove_replica'
+      | 'transfer_leader'
+      | 'merge'
+      | 'recover'
+      | 'scatter';
+    CheckReport: {
+      index: number;
+      range_id: number;
+      replicas: components['schemas']['ReplicaCheck'][];
+      verdict: components['schemas']['CheckVerdict'];
+    };
+    CheckVerdict: 'agree' | 'open' | 'differ';
+    Cluster: {
+      backup: null | components['schemas']['BackupStatus'];
+      counts: components['schemas']['Counts'];
+      divergent_ranges: components['schemas']['CheckReport'][];
+      health: components['schemas']['HealthStatus'];
+      id: string;
+      leader: string;
+      members: components['schemas']['Member'][];
+      problems: components['schemas']['HealthProblem'][];
+      ranges: {
+        [key: string]: number;
+      };
+      reasons: string[];
+      replication_factor: number;
+      routers: components['schemas']['Router'][];
+      sequencer: null | components['schemas']['Sequencer'];
+      settled: boolean;
+      stores: {
+        [key: string]: number;
+      };
+      under_replicated_ranges: number;
+      unknown_spans: number;
+    };
+    Compaction: {
+      dead_bytes: number;
+      sst_bytes: number;
+      state: components['schemas']['CompactionState'];
+      store_id: number;
+    };
+    CompactionState: 'idle' | 'queued' | 'running' | 'succeeded' | 'failed';
+    Counts: {
+      operators: number;
+      ranges: number;
+      replicas: number;
+      stores: number;
+    };
+    CreateTokenRequest: {
+      certificate?: string | null;
+      limits?: components['schemas']['Limits'];
+      name: string;
+      prefixes?: string[];
+      prefixes_base64?: string[];
+      role: components['schemas']['Role'];
+      ttl_seconds?: number | null;
+    };
+    CreatedCredential: components['schemas']['Credential'] & {
+      token?: string;
+    };
+    Credential: {
+      certificate?: string;
+      created_ms: number;
+      expires_ms: number | null;
+      id: number;
+      kind: components['schemas']['CredentialKind'];
+      limits: components['schemas']['Limits'];
+      name: string;
+      prefixes?: string[];
+      prefixes_base64?: string[];
+      role: components['schemas']['Role'];
+    };
+    CredentialKind: 'token' | 'certificate';
+    CredentialRestored: {
+      id: number;
+    };
+    Credentials: {
+      items: components['schemas']['Credential'][];
+      next_cursor: string | null;
+      required: boolean;
+    };
+    Decision: {
+      at_ms: number;
+      change: null | components['schemas']['Change'];
+      count: number;
+      id: number;
+      kind: null | components['schemas']['ChangeKind'];
+      operator_id: number | null;
+      range_id: number;
+      reason: string | null;
+      scheduler: string;
+      scores: components['schemas']['StoreScore'][];
+      verdict: components['schemas']['DecisionVerdict'];
+      why: string;
+    };
+    DecisionVerdict: 'taken' | 'rejected';
+    DrainProgress: {
+      bytes_left: number;
+      bytes_per_second: number;
+      leaders_left: number;
+      problems: string[];
+      ranges_left: number;
+      seconds_left: number | null;
+    };
+    Epoch: {
+      bounds: number;
+      membership: number;
+    };
+    EvacuationPlan: {
+      leaders: number;
+      moves: components['schemas']['PlannedMove'][];
+      possible: boolean;
+      problems: string[];
+      ranges: number;
+      sequencer_leader: boolean;
+      sequencer_replica: boolean;
+      shared_zones: number;
+      size_bytes: number;
+    };
+    HealthProblem: {
+      check: string;
+      reason: string;
+      severity: components['schemas']['HealthStatus'];
+    };
+    HealthStatus: 'ok' | 'degraded' | 'critical';
+    Heatmap: {
+      buckets: components['schemas']['Span'][];
+      metric: components['schemas']['HeatmapMetric'];
+      seconds: number[];
+      times: number[];
+      unit: string;
+      values: number[][];
+    };
+    HeatmapMetric: 'reads' | 'writes' | 'read_bytes' | 'written_bytes';
+    HotKey: components['schemas']['Key'] & {
+      percent: number;
+    };
+    IntervalStats: {
+      latency: {
+        [key: string]: components['schemas']['Latency'];
+      };
+      processes: components['schemas']['ProcessUsage'][];
+      routers: number;
+      seconds: number;
+      stages: {
+        [key: string]: components['schemas']['Latency'];
+      };
+      stores: components['schemas']['StoreStats'][];
+      traffic: components['schemas']['Traffic'];
+    };
+    Key: {
+      key: string;
+      key_base64?: string;
+    };
+    Latency: null | components['schemas']['LatencySummary'];
+    LatencySummary: {
+      count: number;
+      mean: number;
+      p50: number;
+      p90: number;
+      p99: number;
+    };
+    LauncherError: {
+      error: string;
+    };
+    LeaderTransferred: {
+      leader: string;
+      state: components['schemas']['Outcome'];
+    };
+    Limits: {
+      bytes_per_second?: number;
+      concurrent_requests?: number;
+      requests_per_second?: number;
+    };
+    LoadSplit: components['schemas']['Key'] & {
+      left_percent: number;
+      right_percent: number;
+    };
+    LogPosition: {
+      index: number;
+      term: number;
+    };
+    LoginRequest: {
+      token: string;
+    };
+    Member: {
+      http: string;
+      id: number;
+      name: string;
+      reachable: boolean;
+      role: components['schemas']['MemberRole'];
+      rpc: string;
+    };
+    MemberRemoved: {
+      name: string;
+      state: components['schemas']['Outcome'];
+    };
+    MemberRole: 'leader' | 'follower' | 'learner' | 'joining' | 'leaving';
+    MembersAdded: {
+      members: string[];
+      state: components['schemas']['Outcome'];
+    };
+    Node: {
+      data_dir: string | null;
+      http: string;
+      id: number | null;
+      name: string;
+      node_id: string;
+      number: number;
+      pid: number | null;
+      role: string;
+      rpc: string | null;
+      state: string;
+      status: string;
+    };
+    Nodes: {
+      nodes: components['schemas']['Node'][];
+    };
+    Operator: {
+      change: components['schemas']['Change'];
+      created_ms: number;
+      ended_ms: number | null;
+      id: number;
+      kind: components['schemas']['ChangeKind'];
+      progress: components['schemas']['Progress'];
+      range_id: number;
+      reason: string | null;
+      source: string;
+      state: components['schemas']['OperatorState'];
+      step: null | components['schemas']['StepName'];
+      steps: components['schemas']['Step'][];
+      why: string;
+    };
+    OperatorState: 'running' | 'done' | 'failed' | 'cancelled' | 'timed_out';
+    Outcome: 'done' | 'added' | 'removed';
+    Permissions: {
+      administer: boolean;
+      read: boolean;
+      write: boolean;
+    };
+    Plan: {
+      bytes_per_second: number;
+      changes: components['schemas']['PlannedChange'][];
+      changes_total: number;
+      converged: boolean;
+      initial_violations: components['schemas']['Violations'];
+      moves_total: number;
+      refused: components['schemas']['RejectedRemoval'][];
+      rounds: number;
+      rule_problems: string[];
+      seconds: number;
+      size_bytes: number;
+      stores: components['schemas']['PlannedStore'][];
+      stuck: string[];
+      violations: components['schemas']['Violations'];
+    };
+    PlanRequest: {
+      add_stores?: number;
+      bytes_per_second?: number | null;
+      delete_rules?: string[];
+      fail?: string[];
+      labels?: {
+        [key: string]: string;
+      };
+      remove_stores?: number[];
+      set_rules?: {
+        [key: string]: components['schemas']['RuleSpec'];
+      };
+    };
+    PlannedChange: {
+      change: components['schemas']['Change'];
+      kind: components['schemas']['ChangeKind'];
+      range_id: number;
+      round: number;
+      scheduler: string;
+      size_bytes: number;
+      why: string;
+    };
+    PlannedMove: {
+      range_id: number;
+      size_bytes: number;
+      to_store: number;
+    };
+    PlannedStore: {
+      after: null | components['schemas']['StoreSummary'];
+      before: null | components['schemas']['StoreSummary'];
+      id: number;
+    };
+    Presplit: {
+      failed: string[];
+      id: number;
+      keys: number;
+      ranges: number;
+      scattered: number;
+      split: number;
+      state: components['schemas']['OperatorState'];
+    };
+    Probe: {
+      status: string;
+    };
+    Problem: {
+      code: string;
+      detail: string;
+      request_id: string;
+      retryable: boolean;
+      status: number;
+      title: string;
+      type: string;
+    };
+    Process:
+      | {
+          id: string;
+          role: 'router';
+        }
+      | {
+          id: number;
+          role: 'store';
+        }
+      | {
+          id: string;
+          role: 'placement';
+        };
+    ProcessUsage: components['schemas']['Process'] & {
+      cpu_cores: number;
+      memory_bytes: number;
+    };
+    Progress: {
+      done: number;
+      total: number;
+    };
+    Range: components['schemas']['Span'] & {
+      epoch: components['schemas']['Epoch'];
+      hot_key: null | components['schemas']['HotKey'];
+      id: number;
+      keys: number;
+      leader_store: number | null;
+      load: number;
+      load_split: null | components['schemas']['LoadSplit'];
+      operator_id: number | null;
+      read_bytes_per_second: number;
+      reads_per_second: number;
+      replicas: components['schemas']['Replica'][];
+      rule: string | null;
+      size_bytes: number;
+      state: components['schemas']['RangeHealth'];
+      writes_per_second: number;
+      written_bytes_per_second: number;
+    };
+    RangeHealth: 'ok' | 'over' | 'under' | 'down_replica' | 'no_leader';
+    RangeRecovery: components['schemas']['Span'] & {
+      from_store: number | null;
+      keeps?: components['schemas']['Span'];
+      last_known_lag_entries: number | null;
+      operator_id: number | null;
+      range_id: number;
+      reason: string | null;
+      survivors: components['schemas']['Survivor'][];
+      verdict: components['schemas']['RecoveryVerdict'];
+    };
+    Recovery: {
+      items: components['schemas']['RangeRecovery'][];
+      operators?: components['schemas']['Operator'][];
+      state?: components['schemas']['OperatorState'];
+      warning: string;
+    };
+    RecoveryRequest: {
+      create_empty?: boolean;
+      lost_stores: number[];
+    };
+    RecoveryVerdict: 'has_quorum' | 'wait' | 'gone' | 'recover' | 'recreate_empty';
+    RejectedRemoval: {
+      problems: string[];
+      store_id: number;
+    };
+    RemoveMemberRequest: {
+      name: string;
+    };
+    RemoveRouterRequest: {
+      address: string;
+    };
+    Replica: {
+      id: number;
+      lag_entries: number | null;
+      live: boolean | null;
+      role: components['schemas']['ReplicaRole'];
+      store_id: number;
+    };
+    ReplicaCheck: {
+      bytes: number | null;
+      checksum: string | null;
+      entry: null | components['schemas']['LogPosition'];
+      epoch: null | components['schemas']['Epoch'];
+      replica_id: number;
+      rows: number | null;
+      store_id: number;
+      suspect: boolean;
+      unknown_reason: string | null;
+    };
+    ReplicaMove: {
+      from_store: number;
+      to_store: number;
+    };
+    ReplicaRole: 'voter' | 'learner' | 'outgoing';
+    RequestLatency: {
+      network: number;
+      router: number;
+      store: number;
+      total: number;
+    };
+    Restore: {
+      revision: string;
+      source: string;
+    };
+    RestoreStatus: {
+      anonymous?: boolean;
+      restore: null | components['schemas']['Restore'];
+    };
+    Role: 'read-only' | 'read-write' | 'admin';
+    Router: {
+      address: string;
+      state: components['schemas']['RouterState'];
+    };
+    RouterRemoved: {
+      address: string;
+      state: components['schemas']['Outcome'];
+    };
+    RouterState: 'up' | 'not_ready' | 'unknown' | 'down';
+    Rule: {
+      forbid: string[];
+      leader_preference: string[];
+      prefix: string | null;
+      prefix_base64?: string;
+      replicas: number | null;
+      require: string[];
+    } & {
+      name: string;
+      status: components['schemas']['RuleStatus'];
+    };
+    RuleDeleted: {
+      name: string;
+    };
+    RuleSpec: {
+      forbid?: string[];
+      leader_preference?: string[];
+      prefix?: string | null;
+      prefix_base64?: string | null;
+      replicas?: number | null;
+      require?: string[];
+    };
+    RuleState: 'satisfied' | 'converging' | 'blocked' | 'unsatisfiable';
+    RuleStatus: {
+      pending_ranges: number;
+      problems: string[];
+      ranges: number;
+      replicas: number;
+      state: components['schemas']['RuleState'];
+      stores: number[];
+      warnings: string[];
+    };
+    SavedCredential: {
+      certificate?: string | null;
+      created_ms: number;
+      expires_ms?: number | null;
+      id: number;
+      limits: components['schemas']['Limits'];
+      name: string;
+      prefixes_base64: string[];
+      role: components['schemas']['Role'];
+      token_hash?: string | null;
+    };
+    SavedRule: {
+      forbid: string[];
+      leader_preference: string[];
+      prefix: string | null;
+      prefix_base64?: string;
+      replicas: number | null;
+      require: string[];
+    } & {
+      name: string;
+    };
+    Schedulers: {
+      balance: boolean;
+      balance_leaders: boolean;
+      hot: boolean;
+      merge: boolean;
+      repair: boolean;
+      split: boolean;
+      split_by_load: boolean;
+    };
+    Sequencer: {
+      leader_store: number | null;
+      range_id: number;
+      replicas: components['schemas']['SequencerReplica'][];
+      state: components['schemas']['RangeHealth'];
+      target_voters: number;
+      voters: number;
+    };
+    SequencerReplica: {
+      id: number;
+      role: components['schemas']['ReplicaRole'];
+      store_id: number;
+    };
+    ServerInfo: {
+      has_launcher: boolean;
+      version: string;
+    };
+    Session: {
+      expires_ms: number | null;
+      insecure: boolean;
+      may: components['schemas']['Permissions'];
+      name: string | null;
+      prefixes: string[];
+      required: boolean;
+      role: null | components['schemas']['Role'];
+    };
+    Settings: {
+      heartbeat_interval_ms: number;
+      history_retention_seconds: number;
+      leader_preference: string[];
+      max_operators: number;
+      max_operators_per_store: number;
+      merge_after_ms: number;
+      merge_bytes: number;
+      merge_ops_per_second: number;
+      move_bytes_per_second: number;
+      replication_factor: number;
+      schedulers: components['schemas']['Schedulers'];
+      split_bytes: number;
+      split_bytes_per_second: number;
+      split_load_after_ms: number;
+      split_operations_per_second: number;
+      store_down_after_ms: number;
+      store_replace_after_ms: number;
+      store_suspect_after_ms: number;
+    };
+    SettingsPatch: {
+      heartbeat_interval_ms?: number | string;
+      history_retention_seconds?: number | string;
+      leader_preference?: string[];
+      max_operators?: number;
+      max_operators_per_store?: number;
+      merge_after_ms?: number | string;
+      merge_bytes?: number | string;
+      merge_ops_per_second?: number;
+      move_bytes_per_second?: number | string;
+      replication_factor?: number;
+      schedulers?: {
+        balance?: boolean;
+        balance_leaders?: boolean;
+        hot?: boolean;
+        merge?: boolean;
+        repair?: boolean;
+        split?: boolean;
+        split_by_load?: boolean;
+      };
+      split_bytes?: number | string;
+      split_bytes_per_second?: number | string;
+      split_load_after_ms?: number | string;
+      split_operations_per_second?: number;
+      store_down_after_ms?: number | string;
+      store_replace_after_ms?: number | string;
+      store_suspect_after_ms?: number | string;
+    };
+    SlowCall: {
+      call: string;
+      failed: string | null;
+      range_id: number | null;
+      start_us: number;
+      store: {
+        [key: string]: number;
+      };
+      store_id: number | null;
+      us: number;
+    };
+    SlowRequest: components['schemas']['Key'] & {
+      at_ms: number;
+      attempts: components['schemas']['SlowCall'][];
+      calls: number;
+      failures: number;
+      id: number;
+      op: string;
+      principal: string;
+      request_id: string;
+      router: string;
+      status: number;
+      trace_id: string | null;
+      us: components['schemas']['RequestLatency'];
+    };
+    Span: {
+      end: string | null;
+      end_base64?: string;
+      start: string | null;
+      start_base64?: string;
+      system?: boolean;
+    };
+    SplitRequest: {
+      key?: string | null;
+      key_base64?: string | null;
+      keys?: string[];
+      keys_base64?: string[];
+      range_id?: number | null;
+      scatter?: boolean;
+    };
+    StateUpdate: {
+      about?: components['schemas']['ServerInfo'];
+      at_ms: number;
+      cluster?: components['schemas']['Cluster'];
+      config?: components['schemas']['Settings'];
+      decisions?: components['schemas']['Decision'][];
+      first: boolean;
+      more: boolean;
+      operators?: components['schemas']['Operator'][];
+      ranges?: components['schemas']['Range'][];
+      removed_decisions?: number[];
+      removed_operators?: number[];
+      removed_ranges?: number[];
+      removed_stores?: number[];
+      stores?: components['schemas']['Store'][];
+    };
+    StatsSample: components['schemas']['IntervalStats'] & {
+      at_ms: number;
+      last_minute?: components['schemas']['IntervalStats'];
+    };
+    Step: components['schemas']['StepDetail'] & {
+      name: components['schemas']['StepName'];
+      state: components['schemas']['StepState'];
+    };
+    StepDetail: {
+      from_replica?: number;
+      key?: string;
+      key_base64?: string;
+      log_end?: components['schemas']['LogPosition'];
+      promote?: number[];
+      remove?: number[];
+      replica_id?: number;
+      right_range_id?: number;
+      store_id?: number;
+    };
+    StepName:
+      | 'create_first'
+      | 'create_replica'
+      | 'add_learner'
+      | 'catch_up'
+      | 'change_voters'
+      | 'transfer_leader'
+      | 'split'
+      | 'destroy_replica'
+      | 'merge'
+      | 'recover';
+    StepState: 'done' | 'running' | 'pending';
+    Store: {
+      capacity: null | components['schemas']['Capacity'];
+      drain: null | components['schemas']['DrainProgress'];
+      http: string;
+      id: number;
+      labels: {
+        [key: string]: string;
+      };
+      last_heartbeat_age_ms: number | null;
+      leaders: number;
+      name: string;
+      operators: number;
+      ranges: number;
+      rpc: string;
+      state: components['schemas']['StoreState'];
+    };
+    StoreScore: {
+      score: number;
+      store_id: number;
+    };
+    StoreState: 'up' | 'suspect' | 'down' | 'draining' | 'decommissioning' | 'lost' | 'removed';
+    StoreStats: {
+      id: number;
+      stages: {
+        [key: string]: components['schemas']['Latency'];
+      };
+      writes: number;
+    };
+    StoreSummary: {
+      leaders: number;
+      replicas: number;
+      size_bytes: number;
+    };
+    Survivor: {
+      log_end: components['schemas']['LogPosition'];
+      replica_id: number;
+      store_id: number;
+    };
+    Traffic: {
+      bytes_in: number;
+      bytes_out: number;
+      failed: number;
+      reads: number;
+      scans: number;
+      writes: number;
+    };
+    TransferLeaderRequest: {
+      to: string;
+    };
+    TransferRangeLeaderRequest: {
+      to_store: number;
+    };
+    Violation: {
+      range_id: number | null;
+      rule: components['schemas']['ViolationKind'];
+      store_id: number | null;
+    };
+    ViolationKind:
+      | 'no_quorum'
+      | 'under_replicated'
+      | 'shared_zone'
+      | 'placement_rule'
+      | 'disk_nearly_full'
+      | 'too_few_stores';
+    Violations: {
+      items: components['schemas']['Violation'][];
+      total: number;
+    };
   };
-  latency: Record<'read' | 'write' | 'batch' | 'scan' | 'other', LatencySummary | null>;
-  stages: Record<string, LatencySummary | null>;
-  stores: { id: number; writes: number; stages: Record<string, LatencySummary | null> }[];
-  processes: ProcessUsage[];
+  responses: never;
+  parameters: never;
+  requestBodies: never;
+  headers: never;
+  pathItems: never;
 }
-
-export interface StatsSample extends IntervalStats {
-  at_ms: number;
-  /** The server sends this only with its newest sample. */
-  last_minute?: IntervalStats;
-}
-
-export interface ServerInfo {
-  version: string;
-  has_launcher: boolean;
-}
-
-export type Config = Record<string, unknown>;
-
-/** Payload of a `state` event: a snapshot chunk or an incremental update. */
-export interface StateUpdate {
-  first: boolean;
-  more: boolean;
-  at_ms: number;
-  about?: ServerInfo;
-  cluster?: Cluster;
-  config?: Config;
-  stores?: Store[];
-  removed_stores?: number[];
-  ranges?: Range[];
-  removed_ranges?: number[];
-  operators?: Operator[];
-  removed_operators?: number[];
-  decisions?: Decision[];
-  removed_decisions?: number[];
-}
+export type AddMembersRequest = components['schemas']['AddMembersRequest'];
+export type AddNodeRequest = components['schemas']['AddNodeRequest'];
+export type AuthStatus = components['schemas']['AuthStatus'];
+export type AuthSwitch = components['schemas']['AuthSwitch'];
+export type BackupConfig = components['schemas']['BackupConfig'];
+export type BackupStatus = components['schemas']['BackupStatus'];
+export type Beat = components['schemas']['Beat'];
+export type Capacity = components['schemas']['Capacity'];
+export type Change = components['schemas']['Change'];
+export type ChangeKind = components['schemas']['ChangeKind'];
+export type CheckReport = components['schemas']['CheckReport'];
+export type CheckVerdict = components['schemas']['CheckVerdict'];
+export type Cluster = components['schemas']['Cluster'];
+export type Compaction = components['schemas']['Compaction'];
+export type CompactionState = components['schemas']['CompactionState'];
+export type Counts = components['schemas']['Counts'];
+export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
+export type CreatedCredential = components['schemas']['CreatedCredential'];
+export type Credential = components['schemas']['Credential'];
+export type CredentialKind = components['schemas']['CredentialKind'];
+export type CredentialRestored = components['schemas']['CredentialRestored'];
+export type Credentials = components['schemas']['Credentials'];
+export type Decision = components['schemas']['Decision'];
+export type DecisionVerdict = components['schemas']['DecisionVerdict'];
+export type DrainProgress = components['schemas']['DrainProgress'];
+export type Epoch = components['schemas']['Epoch'];
+export type EvacuationPlan = components['schemas']['EvacuationPlan'];
+export type HealthProblem = components['schemas']['HealthProblem'];
+export type HealthStatus = components['schemas']['HealthStatus'];
+export type Heatmap = components['schemas']['Heatmap'];
+export type HeatmapMetric = components['schemas']['HeatmapMetric'];
+export type HotKey = components['schemas']['HotKey'];
+export type IntervalStats = components['schemas']['IntervalStats'];
+export type Key = components['schemas']['Key'];
+export type Latency = components['schemas']['Latency'];
+export type LatencySummary = components['schemas']['LatencySummary'];
+export type LauncherError = components['schemas']['LauncherError'];
+export type LeaderTransferred = components['schemas']['LeaderTransferred'];
+export type Limits = components['schemas']['Limits'];
+export type LoadSplit = components['schemas']['LoadSplit'];
+export type LogPosition = components['schemas']['LogPosition'];
+export type LoginRequest = components['schemas']['LoginRequest'];
+export type Member = components['schemas']['Member'];
+export type MemberRemoved = components['schemas']['MemberRemoved'];
+export type MemberRole = components['schemas']['MemberRole'];
+export type MembersAdded = components['schemas']['MembersAdded'];
+export type Node = components['schemas']['Node'];
+export type Nodes = components['schemas']['Nodes'];
+export type Operator = components['schemas']['Operator'];
+export type OperatorState = components['schemas']['OperatorState'];
+export type Outcome = components['schemas']['Outcome'];
+export type Permissions = components['schemas']['Permissions'];
+export type Plan = components['schemas']['Plan'];
+export type PlanRequest = components['schemas']['PlanRequest'];
+export type PlannedChange = components['schemas']['PlannedChange'];
+export type PlannedMove = components['schemas']['PlannedMove'];
+export type PlannedStore = components['schemas']['PlannedStore'];
+export type Presplit = components['schemas']['Presplit'];
+export type Probe = components['schemas']['Probe'];
+export type Problem = components['schemas']['Problem'];
+export type Process = components['schemas']['Process'];
+export type ProcessUsage = components['schemas']['ProcessUsage'];
+export type Progress = components['schemas']['Progress'];
+export type Range = components['schemas']['Range'];
+export type RangeHealth = components['schemas']['RangeHealth'];
+export type RangeRecovery = components['schemas']['RangeRecovery'];
+export type Recovery = components['schemas']['Recovery'];
+export type RecoveryRequest = components['schemas']['RecoveryRequest'];
+export type RecoveryVerdict = components['schemas']['RecoveryVerdict'];
+export type RejectedRemoval = components['schemas']['RejectedRemoval'];
+export type RemoveMemberRequest = components['schemas']['RemoveMemberRequest'];
+export type RemoveRouterRequest = components['schemas']['RemoveRouterRequest'];
+export type Replica = components['schemas']['Replica'];
+export type ReplicaCheck = components['schemas']['ReplicaCheck'];
+export type ReplicaMove = components['schemas']['ReplicaMove'];
+export type ReplicaRole = components['schemas']['ReplicaRole'];
+export type RequestLatency = components['schemas']['RequestLatency'];
+export type Restore = components['schemas']['Restore'];
+export type RestoreStatus = components['schemas']['RestoreStatus'];
+export type Role = components['schemas']['Role'];
+export type Router = components['schemas']['Router'];
+export type RouterRemoved = components['schemas']['RouterRemoved'];
+export type RouterState = components['schemas']['RouterState'];
+export type Rule = components['schemas']['Rule'];
+export type RuleDeleted = components['schemas']['RuleDeleted'];
+export type RuleSpec = components['schemas']['RuleSpec'];
+export type RuleState = components['schemas']['RuleState'];
+export type RuleStatus = components['schemas']['RuleStatus'];
+export type SavedCredential = components['schemas']['SavedCredential'];
+export type SavedRule = components['schemas']['SavedRule'];
+export type Schedulers = components['schemas']['Schedulers'];
+export type Sequencer = components['schemas']['Sequencer'];
+export type SequencerReplica = components['schemas']['SequencerReplica'];
+export type ServerInfo = components['schemas']['ServerInfo'];
+export type Session = components['schemas']['Session'];
+export type Settings = components['schemas']['Settings'];
+export type SettingsPatch = components['schemas']['SettingsPatch'];
+export type SlowCall = components['schemas']['SlowCall'];
+export type SlowRequest = components['schemas']['SlowRequest'];
+export type Span = components['schemas']['Span'];
+export type SplitRequest = components['schemas']['SplitRequest'];
+export type StateUpdate = components['schemas']['StateUpdate'];
+export type StatsSample = components['schemas']['StatsSample'];
+export type Step = components['schemas']['Step'];
+export type StepDetail = components['schemas']['StepDetail'];
+export type StepName = components['schemas']['StepName'];
+export type StepState = components['schemas']['StepState'];
+export type Store = components['schemas']['Store'];
+export type StoreScore = components['schemas']['StoreScore'];
+export type StoreState = components['schemas']['StoreState'];
+export type StoreStats = components['schemas']['StoreStats'];
+export type StoreSummary = components['schemas']['StoreSummary'];
+export type Survivor = components['schemas']['Survivor'];
+export type Traffic = components['schemas']['Traffic'];
+export type TransferLeaderRequest = components['schemas']['TransferLeaderRequest'];
+export type TransferRangeLeaderRequest = components['schemas']['TransferRangeLeaderRequest'];
+export type Violation = components['schemas']['Violation'];
+export type ViolationKind = components['schemas']['ViolationKind'];
+export type Violations = components['schemas']['Violations'];
+export type $defs = Record<string, never>;
+export type operations = Record<string, never>;

@@ -5,7 +5,7 @@
   import { get } from '../lib/api';
   import { bytes, timeOfDay, rate } from '../lib/format';
   import { timeTicks } from '../lib/axis';
-  import { columnsByMinute, heatColor, toTimeMajor, intensity, type HeatMap } from '../lib/heatmap';
+  import { columnsByMinute, heatColor, toTimeMajor, intensity } from '../lib/heatmap';
   import { toBytes, formatKey } from '../lib/keys';
   import { live } from '../lib/live.svelte';
   import { Poll } from '../lib/poll.svelte';
@@ -13,6 +13,7 @@
   import { theme } from '../lib/theme.svelte';
   import { toQuery } from '../lib/time-range';
   import { timeline } from '../lib/timeline.svelte';
+  import type { Heatmap } from '../lib/types';
 
   const METRICS = [
     ['reads', 'Reads'],
@@ -32,7 +33,7 @@
     void [timeline.range, live.connection];
     const query = new URLSearchParams(toQuery(untrack(() => timeline.interval)));
     query.set('metric', metric);
-    return toTimeMajor(await get<HeatMap>(`/v1/heatmap?${query}`));
+    return toTimeMajor(await get<Heatmap>(`/v1/heatmap?${query}`));
   }, REFRESH_MS);
   const map = $derived(heat.value);
   const max = $derived(map ? Math.max(0, ...map.values.map((row) => Math.max(0, ...row))) : 0);
@@ -58,7 +59,7 @@
     if (canvas && map && width > 0) draw(canvas, map, max, theme.isDark);
   });
 
-  function draw(canvas: HTMLCanvasElement, map: HeatMap, max: number, isDark: boolean): void {
+  function draw(canvas: HTMLCanvasElement, map: Heatmap, max: number, isDark: boolean): void {
     const [columns, rows] = [Math.max(1, minutes.length), Math.max(1, map.buckets.length)];
     // Draw one pixel per minute and bucket and let the browser scale the canvas.
     [canvas.width, canvas.height] = [columns, rows];

@@ -41,15 +41,13 @@
 
   function describeChange(item: Operator | Decision): string {
     const change = item.change ?? {};
-    const store = (name: string) => live.storeName(change[name] as number);
-    if ('from_store' in change) return `${store('from_store')} → ${store('to_store')}`;
-    if ('to_store' in change) return `→ ${store('to_store')}`;
-    if ('on_store' in change) return `on ${store('on_store')}`;
-    if ('key' in change) {
-      const key = toBytes(change.key as string, change.key_base64 as string | undefined);
-      return `at ${formatKey(key)}`;
-    }
-    if ('replica_id' in change) return `replica ${String(change.replica_id)}`;
+    const { from_store: from, to_store: to, on_store: on } = change;
+    if (from && to) return `${live.storeName(from)} → ${live.storeName(to)}`;
+    if (from) return `from ${live.storeName(from)}`;
+    if (to) return `→ ${live.storeName(to)}`;
+    if (on) return `on ${live.storeName(on)}`;
+    if (change.key) return `at ${formatKey(toBytes(change.key, change.key_base64))}`;
+    if (change.replica_id) return `replica ${change.replica_id}`;
     return '';
   }
 

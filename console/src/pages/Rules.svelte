@@ -8,8 +8,9 @@
   import { count } from '../lib/format';
   import { toBytes } from '../lib/keys';
   import { Poll } from '../lib/poll.svelte';
-  import { rulePath, type Rule } from '../lib/rules';
+  import { rulePath } from '../lib/rules';
   import { session } from '../lib/session.svelte';
+  import type { Rule } from '../lib/types';
 
   const rules = new Poll(() => listAll<Rule>('/v1/rules'));
   let editing = $state.raw<{ rule?: Rule } | null>(null);
