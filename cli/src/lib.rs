@@ -16,7 +16,6 @@ mod exit;
 mod kv;
 mod lease;
 mod lock;
-pub mod metrics;
 mod output;
 mod probe;
 mod roles;

@@ -11,10 +11,11 @@ use divan::counter::ItemsCount;
 use futures::future::try_join_all;
 use holdfast_common::env::clock;
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Reply, Request, Role, Server,
-    ServerConfig, Service,
+    Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Reply, Request, Server, ServerConfig,
+    Service,
 };
 use holdfast_common::types::ids::ClusterId;
+use holdfast_common::types::role::Role;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
 

@@ -19,26 +19,9 @@ use crate::proto::lease;
 use crate::proto::sequencer::{
     Error, Hold, Rejection, Request, Response, RevisionBounds, generation_of,
 };
-use crate::telemetry::catalogue::{Metric, describe};
+use crate::telemetry::sequencer::SequencerMetrics;
 use crate::types::revision::Revision;
 use crate::{proto, rpc};
-
-const BATCH_DURATION: &str = "holdfast_sequencer_batch_duration_seconds";
-const BATCH_FAILURES: &str = "holdfast_sequencer_batch_failures_total";
-
-/// The client's metrics.
-pub const METRICS: &[Metric] = &[
-    Metric::histogram(
-        BATCH_DURATION,
-        &[],
-        "Latency of batched requests to the sequencer. Every write waits for one.",
-    ),
-    Metric::counter(
-        BATCH_FAILURES,
-        &[],
-        "Batched requests that no sequencer leader served in time.",
-    ),
-];
 
 /// Time after which a batch fails.
 const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
@@ -302,9 +285,7 @@ impl std::fmt::Debug for SequencerClient {
 
 /// Sends one batch at a time until all clones of the client are dropped.
 async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiver<Caller>) {
-    describe(METRICS);
-    let duration = metrics::histogram!(BATCH_DURATION);
-    let failures = metrics::counter!(BATCH_FAILURES);
+    let metrics = SequencerMetrics::register();
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH_CALLERS).await > 0 {
         let counts = batch.iter().map(|caller| match caller {
@@ -319,7 +300,7 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
             Ok(count) => transport.call(Request::Allocate(count), deadline).await,
             Err(_) => Err(Error::Unavailable("too many revisions requested".into())),
         };
-        duration.record(started.elapsed());
+        metrics.batch_duration.record(started.elapsed());
         #[cfg(feature = "simulation")]
         if remaining > 0 && result.is_ok() {
             crate::testing::simulation::delay_allocation().await;
@@ -328,7 +309,7 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
             .last_batch_failed
             .store(result.is_err(), Ordering::Relaxed);
         if result.is_err() {
-            failures.increment(1);
+            metrics.batch_failures.increment(1);
             // Later callers fail too, so that none waits for two timeouts.
             batch.extend(std::iter::from_fn(|| queue.try_recv().ok()));
         }
@@ -473,8 +454,9 @@ mod tests {
 
     use super::*;
     use crate::proto::sequencer::initial_revision;
-    use crate::rpc::{ClusterIdCell, PeerInfo, Reply, Role, Server, ServerConfig, Service};
+    use crate::rpc::{ClusterIdCell, PeerInfo, Reply, Server, ServerConfig, Service};
     use crate::types::ids::ClusterId;
+    use crate::types::role::Role;
 
     fn rpc_client() -> rpc::Client {
         let identity = PeerInfo::new(Role::Store, 1, "client");

@@ -7,7 +7,7 @@ use holdfast_common::security::acl::AccessTable;
 use holdfast_common::types::limits::{
     MAX_BATCH_OPS, MAX_IDEMPOTENCY_KEY_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS,
 };
-use holdfast_placement::api::fuzzing as admin;
+use holdfast_placement::api::testing as admin;
 use holdfast_router::fuzzing as router;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 

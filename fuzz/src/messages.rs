@@ -8,7 +8,7 @@ use holdfast_common::proto::{
     self, access, compaction, feed, hibernation, history, merge, recovery, rollback, router,
     sequencer,
 };
-use holdfast_raft::network::fuzzing;
+use holdfast_raft::network::testing;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -158,7 +158,7 @@ fn append(body: &[u8]) {
         return;
     };
     assert_eq!(AppendRequest::decode(message.encode()), Ok(message.clone()));
-    let Ok(Some(request)) = fuzzing::append(body) else {
+    let Ok(Some(request)) = testing::append(body) else {
         return;
     };
     assert_eq!(request.entries.len(), message.entries.len());
@@ -172,6 +172,6 @@ fn append(body: &[u8]) {
 fn snapshot(body: &[u8]) {
     round_trip::<raft::SnapshotMessage>(body);
     if let Ok(raft::SnapshotMessage::Offer(header)) = proto::decode(body) {
-        drop(fuzzing::snapshot(header));
+        drop(testing::snapshot(header));
     }
 }

@@ -7,7 +7,7 @@ use holdfast_store::fsm::idempotency::IdempotencyTable;
 use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::fsm::sessions::{SessionMeta, SessionTable};
 use holdfast_store::fsm::transactions::{TxnTable, TxnWatermarks};
-use holdfast_store::server::fuzzing;
+use holdfast_store::server::testing;
 use holdfast_store::storage::corruption::Corruption;
 use holdfast_store::storage::{keys, record};
 
@@ -42,13 +42,13 @@ pub(crate) fn target(data: &[u8]) {
             }
         }
         KEY => key(&Bytes::copy_from_slice(input.rest())),
-        DESTROY_INTENT => drop(fuzzing::destroy_intent(Bytes::copy_from_slice(
+        DESTROY_INTENT => drop(testing::destroy_intent(Bytes::copy_from_slice(
             input.rest(),
         ))),
-        RECOVERY_INTENT => drop(fuzzing::recovery_intent(Bytes::copy_from_slice(
+        RECOVERY_INTENT => drop(testing::recovery_intent(Bytes::copy_from_slice(
             input.rest(),
         ))),
-        IDENTITY => drop(fuzzing::is_identity(input.rest())),
+        IDENTITY => drop(testing::is_identity(input.rest())),
         LOCK => transactions(Some((input.section(), input.section())), None),
         _ => transactions(None, Some((input.section(), input.section()))),
     }

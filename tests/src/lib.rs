@@ -20,6 +20,7 @@ mod dataset;
 pub mod disk_snapshot;
 pub mod history;
 pub mod liveness;
+pub mod metrics;
 pub mod nemesis;
 pub mod netns_cluster;
 pub mod replica_check;

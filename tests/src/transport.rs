@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::rpc::tcp::TcpStream;
+use holdfast_common::env::tcp::TcpStream;
 use holdfast_common::testing::simulation;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;

@@ -19,7 +19,7 @@ use holdfast_client::admin::AdminClient;
 use holdfast_client::admin::cluster::Cluster;
 use holdfast_client::admin::store::{Store, StoreState};
 use holdfast_common::env::clock;
-use holdfast_common::text::redact::without_secrets;
+use holdfast_common::security::redact::without_secrets;
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::{Value, json};

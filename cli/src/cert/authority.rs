@@ -211,8 +211,8 @@ fn cluster_of(certificate: &X509Certificate<'_>) -> Option<ClusterId> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::rpc::Role;
     use holdfast_common::security::tls::{IdentityKind, Tls, TlsFiles};
+    use holdfast_common::types::role::Role;
 
     use super::*;
     use crate::exit::ExitKind;

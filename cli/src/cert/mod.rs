@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_common::env::clock;
-use holdfast_common::rpc::Role;
 use holdfast_common::security::tls::{CertIdentity, IdentityKind};
 use holdfast_common::text::units::Unit;
 use holdfast_common::types::ids::ClusterId;
+use holdfast_common::types::role::Role;
 use rustls::pki_types::ServerName;
 
 use self::authority::{CertAuthority, CertRequest};

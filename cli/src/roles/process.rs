@@ -81,9 +81,9 @@ where
     let insecure = settings.get("insecure").and_then(toml::Value::as_bool) == Some(true);
     let config = settings::parse(settings)?;
 
+    let metrics = Metrics::install(role).map_err(anyhow::Error::from)?;
     telemetry::init_logs(format).map_err(anyhow::Error::from)?;
     raise_fd_limit();
-    let metrics = Metrics::install(role).map_err(anyhow::Error::from)?;
     telemetry::report_insecure(insecure);
 
     threads.runtime(count)?.block_on(async {

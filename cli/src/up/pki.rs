@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use holdfast_common::rpc::Role;
+use holdfast_common::types::role::Role;
 
 use super::plan::{MemberRole, MemberSpec, PKI_DIR};
 use crate::auth::AuthArgs;

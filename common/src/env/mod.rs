@@ -1,6 +1,7 @@
-//! Access to the clock, blocking threads and data directories. The simulation replaces the first
-//! two.
+//! Access to the clock, blocking threads, TCP and data directories. The simulation replaces the
+//! first three.
 
 pub mod blocking;
 pub mod clock;
 pub mod data_dir;
+pub mod tcp;

@@ -17,9 +17,9 @@ use super::conn_limiter::{HttpConnLimiter, LimitedSocket};
 use super::listener::{AcceptedConn, Listener};
 use crate::env::clock;
 use crate::rpc::conn_limiter::ConnSlot;
-use crate::security::fair_share::PrincipalId;
 use crate::security::tls::CertIdentity;
 use crate::security::tls::socket::Socket;
+use crate::types::principal::PrincipalId;
 
 /// Maximum number of established connections waiting to be served. No new connection is accepted
 /// while one is waiting.

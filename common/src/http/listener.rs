@@ -13,8 +13,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::env::clock;
-use crate::rpc::tcp;
-use crate::rpc::tcp::{TcpListener, TcpStream};
+use crate::env::tcp;
+use crate::env::tcp::{TcpListener, TcpStream};
 use crate::security::tls::socket::{ListenerKind, Socket};
 use crate::security::tls::{CertIdentity, Tls};
 

@@ -258,7 +258,7 @@ impl ActionKind {
 pub struct IdempotencyKey {
     /// The idempotency key, 1 to [`crate::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`] bytes. It is
     /// scoped to the write's key: the same bytes on another key identify a different write. The
-    /// router prefixes it with its owner ([`crate::security::fair_share::PrincipalId::scope`]).
+    /// router prefixes it with its owner ([`crate::types::principal::PrincipalId::scope`]).
     pub bytes: Bytes,
     /// Deduplication window in milliseconds, by the range leader's clock. At least 1.
     pub window_ms: u64,

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::security::fair_share::PrincipalId;
 use crate::types::ids::LeaseId;
 use crate::types::key::Key;
+use crate::types::principal::PrincipalId;
 
 /// Maximum time for which [`Op::ClaimEnded`] waits for a lease to end.
 pub const CLAIM_WAIT: Duration = Duration::from_secs(1);

@@ -29,7 +29,7 @@ use postcard::ser_flavors::Size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::rpc::Role;
+use crate::types::role::Role;
 
 /// The wire version that this build writes, and the only one it reads.
 pub const VERSION: u8 = 1;

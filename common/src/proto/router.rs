@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::proto::placement::Capacity;
 use crate::proto::timing::StoreTiming;
-use crate::security::fair_share::PrincipalId;
 use crate::types::ids::{RangeId, StoreId};
+use crate::types::principal::PrincipalId;
 
 /// Interval between the heartbeats of a router.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);

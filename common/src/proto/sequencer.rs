@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::method;
-use crate::security::fair_share::PrincipalId;
+use crate::types::principal::PrincipalId;
 use crate::types::revision::Revision;
 
 /// History retention until the placement driver sends its setting, in seconds.

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::security::fair_share::{self, PrincipalId};
+use crate::security::fair_share;
+use crate::types::principal::PrincipalId;
 
 /// The owner and eviction token of each occupied slot, keyed by slot ID in arrival order.
 #[derive(Debug, Default)]

@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::error::ErrorCode;
 use crate::types::ids::ClusterId;
+use crate::types::role::Role;
 
 /// Oldest protocol version that this build supports.
 pub const PROTOCOL_MIN: u16 = 5;
@@ -31,32 +32,6 @@ pub(super) const MAX_HELLO_BYTES: usize = 1024;
 
 /// Maximum length of a process name, in bytes.
 pub const MAX_NAME_BYTES: usize = 255;
-
-/// A process's role in the cluster. The numbers are part of the wire format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[repr(u8)]
-pub enum Role {
-    /// A member of the placement driver.
-    Placement = 1,
-    /// A store.
-    Store = 2,
-    /// A router.
-    Router = 3,
-    /// An administrator's tool.
-    Admin = 4,
-}
-
-impl Role {
-    fn from_wire(number: u8) -> Option<Self> {
-        Some(match number {
-            1 => Self::Placement,
-            2 => Self::Store,
-            3 => Self::Router,
-            4 => Self::Admin,
-            _ => return None,
-        })
-    }
-}
 
 /// The identity that a process reports in the handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,7 +110,7 @@ impl PeerInfo {
             return Err(HelloError::Protocol { oldest, newest });
         }
         let number = body.try_get_u8()?;
-        let role = Role::from_wire(number).ok_or(HelloError::Role(number))?;
+        let role = Role::from_repr(number).ok_or(HelloError::Role(number))?;
         let node_id = body.try_get_u64()?;
         let name_len = usize::from(body.try_get_u8()?);
         let name = body.get(..name_len).ok_or(HelloError::Truncated)?;

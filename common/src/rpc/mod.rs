@@ -30,8 +30,6 @@ mod handshake;
 mod outbound;
 mod peer_leases;
 pub mod server;
-pub mod tcp;
-mod test_port;
 #[cfg(test)]
 mod tests;
 
@@ -40,11 +38,9 @@ pub use conn::KeepAlive;
 pub use error::{CloseReason, Error, ErrorCode};
 pub use frame::{MAX_BODY_BYTES, MAX_FRAME_BYTES, STREAM_WINDOW};
 pub use handshake::{
-    ClusterIdCell, HelloError, MAX_NAME_BYTES, PROTOCOL_MAX, PROTOCOL_MIN, PeerInfo, Role,
+    ClusterIdCell, HelloError, MAX_NAME_BYTES, PROTOCOL_MAX, PROTOCOL_MIN, PeerInfo,
 };
 pub use peer_leases::PeerLeases;
 pub use server::{
     Closed, ConnId, Reply, Request, Server, ServerConfig, Service, StreamReply, TrySendError,
 };
-#[doc(hidden)]
-pub use test_port::ReservedPort;

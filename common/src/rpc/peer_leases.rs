@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::handshake::{PeerInfo, Role};
+use super::handshake::PeerInfo;
+use crate::types::role::Role;
 
 /// Lease durations and protocol versions of the stores that this process has connected to. Clones
 /// share state.

@@ -13,12 +13,14 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
 
-use super::fair_share::PrincipalId;
 use super::tls::{CertIdentity, IdentityKind};
 use crate::env::clock;
 use crate::proto::access::{AccessRules, Authenticator, Credential, Permission};
-use crate::rpc::Role;
+use crate::telemetry::declare::LabelValue;
+use crate::telemetry::process::{AccessDecision, METRICS};
 use crate::types::key::Span;
+use crate::types::principal::PrincipalId;
+use crate::types::role::Role;
 
 /// Prefix of every token, so that people and secret scanners can recognize one.
 pub const TOKEN_PREFIX: &str = "hf_";
@@ -88,17 +90,28 @@ impl AccessDenied {
     pub fn is_unauthenticated(self) -> bool {
         self != Self::Forbidden
     }
+}
 
-    /// Returns the label used in logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Missing => "missing",
-            Self::Malformed => "malformed",
-            Self::Unknown => "unknown",
-            Self::Expired => "expired",
-            Self::NoGrant => "no_grant",
-            Self::Forbidden => "forbidden",
-        }
+/// Counts an access decision, and returns its name for the audit log.
+pub fn count_decision(result: Result<(), AccessDenied>) -> &'static str {
+    METRICS.access_decisions[decision(result)].increment(1);
+    decision_name(result)
+}
+
+/// Returns the name of an access decision in logs and metrics.
+pub fn decision_name(result: Result<(), AccessDenied>) -> &'static str {
+    decision(result).label()
+}
+
+fn decision(result: Result<(), AccessDenied>) -> AccessDecision {
+    match result {
+        Ok(()) => AccessDecision::Allowed,
+        Err(AccessDenied::Missing) => AccessDecision::Missing,
+        Err(AccessDenied::Malformed) => AccessDecision::Malformed,
+        Err(AccessDenied::Unknown) => AccessDecision::Unknown,
+        Err(AccessDenied::Expired) => AccessDecision::Expired,
+        Err(AccessDenied::NoGrant) => AccessDecision::NoGrant,
+        Err(AccessDenied::Forbidden) => AccessDecision::Forbidden,
     }
 }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
-use super::fair_share::{self, PrincipalId};
+use super::fair_share;
+use crate::types::principal::PrincipalId;
 
 /// A handle to a shared resource that charges reservations to one principal. Cheap to clone.
 #[derive(Clone, Debug)]

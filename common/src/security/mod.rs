@@ -5,4 +5,5 @@ pub mod acl;
 pub mod budget;
 pub mod csrf;
 pub mod fair_share;
+pub mod redact;
 pub mod tls;

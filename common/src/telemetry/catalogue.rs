@@ -1,13 +1,12 @@
-//! Metric definitions. Each metric is declared once, in a table that provides its Prometheus
-//! description, generates `docs/reference/metrics.md`, and lets tests verify a process's `/metrics`
-//! output.
-
-use std::fmt;
+//! Metric definitions, as produced by [`declare_metrics!`](crate::declare_metrics). They provide
+//! the Prometheus descriptions. Tests generate `docs/reference/metrics.md` from them, and check a
+//! process's `/metrics` output against them.
 
 use metrics::Unit;
 
 /// The Prometheus type of a metric.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum MetricKind {
     /// Increases monotonically until the process exits.
     Counter,
@@ -15,16 +14,6 @@ pub enum MetricKind {
     Gauge,
     /// Counts observations in buckets.
     Histogram,
-}
-
-impl fmt::Display for MetricKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Counter => "counter",
-            Self::Gauge => "gauge",
-            Self::Histogram => "histogram",
-        })
-    }
 }
 
 /// The possible values of a label.
@@ -120,22 +109,6 @@ impl Metric {
             Unit::Count
         }
     }
-
-    /// Returns the unit as human-readable text.
-    pub fn unit_name(&self) -> &'static str {
-        match self.unit() {
-            Unit::Seconds => "seconds",
-            Unit::Bytes => "bytes",
-            Unit::CountPerSecond => "per second",
-            _ => "count",
-        }
-    }
-
-    /// Returns true if all labels have fixed values, so that every series exists from startup.
-    pub fn has_fixed_labels(&self) -> bool {
-        let is_fixed = |label: &Label| matches!(label.values, LabelValues::OneOf(_));
-        self.labels.iter().all(is_fixed)
-    }
 }
 
 /// Registers the unit and help text of each metric with the installed recorder.
@@ -150,130 +123,21 @@ pub fn describe(metrics: &[Metric]) {
     }
 }
 
-/// Metrics exported by every process.
-pub const COMMON_METRICS: &[Metric] = &[
-    Metric::gauge(
-        "holdfast_wall_clock_seconds",
-        &[],
-        "Wall-clock time of the process when scraped, in seconds since the Unix epoch. Subtract \
-         the sample's `timestamp()` to get the clock skew.",
-    ),
-    Metric::gauge(
-        "holdfast_build_info",
-        &[
-            Label::dynamic("version", "the build version"),
-            Label::dynamic("commit", "the commit that was built, or `unknown`"),
-            Label::dynamic("role", "`placement`, `store` or `router`"),
-        ],
-        "Build information. The value is always 1.",
-    ),
-    Metric::gauge(
-        "holdfast_insecure",
-        &[],
-        "1 if the process was started with `--insecure`, so that its traffic can be read and \
-         forged; otherwise 0.",
-    ),
-    Metric::counter(
-        "holdfast_access_decisions_total",
-        &[Label::one_of("decision", &ACCESS_DECISIONS)],
-        "Access control decisions: rejected requests by reason, and changes allowed by placement \
-         members.",
-    ),
-    Metric::counter(
-        "holdfast_tls_reloads_total",
-        &[Label::one_of("result", &RELOAD_RESULTS)],
-        "Attempts to reload changed TLS certificate files, by result.",
-    ),
-    Metric::gauge(
-        "holdfast_tls_certificate_not_after_seconds",
-        &[],
-        "Expiry time of the process's certificate, in seconds since the Unix epoch; 0 without a \
-         certificate.",
-    ),
-    Metric::counter(
-        "holdfast_log_lines_dropped_total",
-        &[],
-        "Log lines dropped because standard error was not read fast enough.",
-    ),
-];
-
-/// Values of the `decision` label.
-const ACCESS_DECISIONS: [&str; 7] = [
-    "allowed",
-    "missing",
-    "malformed",
-    "unknown",
-    "expired",
-    "no_grant",
-    "forbidden",
-];
-
-/// Values of the `result` label for certificate reloads.
-const RELOAD_RESULTS: [&str; 2] = ["ok", "failed"];
-
-/// Initializes the access, TLS and logging series to zero, so that they exist before the first
-/// event.
-pub(super) fn init_series() {
-    for decision in ACCESS_DECISIONS {
-        metrics::counter!("holdfast_access_decisions_total", "decision" => decision).absolute(0);
-    }
-    for result in RELOAD_RESULTS {
-        metrics::counter!("holdfast_tls_reloads_total", "result" => result).absolute(0);
-    }
-    metrics::counter!("holdfast_log_lines_dropped_total").absolute(0);
-    metrics::gauge!("holdfast_insecure").set(0.0);
-    metrics::gauge!("holdfast_tls_certificate_not_after_seconds").set(0.0);
-}
-
-/// Operating system statistics for the process, under the standard names of the Prometheus client
-/// libraries.
-pub const PROCESS_METRICS: &[Metric] = &[
-    Metric::counter(
-        "process_cpu_seconds_total",
-        &[],
-        "Total user and system CPU time.",
-    ),
-    Metric::gauge(
-        "process_max_fds",
-        &[],
-        "Maximum number of open file descriptors.",
-    ),
-    Metric::gauge("process_open_fds", &[], "Number of open file descriptors."),
-    Metric::gauge(
-        "process_resident_memory_bytes",
-        &[],
-        "Resident memory size.",
-    ),
-    Metric::gauge(
-        "process_start_time_seconds",
-        &[],
-        "Start time of the process, in seconds since the Unix epoch.",
-    ),
-    Metric::gauge("process_threads", &[], "Number of threads."),
-    Metric::gauge("process_virtual_memory_bytes", &[], "Virtual memory size."),
-    Metric::gauge(
-        "process_virtual_memory_max_bytes",
-        &[],
-        "Maximum virtual memory size.",
-    ),
-];
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn unit_is_derived_from_the_name() {
-        let metric = |name| Metric::counter(name, &[], "");
+        let metric = |name| Metric {
+            name,
+            kind: MetricKind::Counter,
+            labels: &[],
+            help: "",
+        };
         assert_eq!(metric("holdfast_a_seconds").unit(), Unit::Seconds);
         assert_eq!(metric("holdfast_a_bytes_total").unit(), Unit::Bytes);
         assert_eq!(metric("holdfast_a_per_second").unit(), Unit::CountPerSecond);
         assert_eq!(metric("holdfast_a_total").unit(), Unit::Count);
-    }
-
-    #[test]
-    fn dynamic_label_is_not_fixed() {
-        assert!(!COMMON_METRICS[1].has_fixed_labels());
-        assert!(PROCESS_METRICS.iter().all(Metric::has_fixed_labels));
     }
 }

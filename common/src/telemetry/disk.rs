@@ -2,57 +2,49 @@
 
 use std::sync::LazyLock;
 
-use metrics::{Counter, counter};
+use crate::{declare_labels, declare_metrics};
 
-use super::catalogue::{Label, Metric};
+static METRICS: LazyLock<DiskMetrics> = LazyLock::new(DiskMetrics::register);
 
-/// The metrics defined by this module.
-pub const METRICS: &[Metric] = &[Metric::counter(
-    NAME,
-    &[
-        Label::one_of("dir", &DIRECTIONS),
-        Label::one_of("kind", &KINDS),
-    ],
-    "Bytes read from and written to files, including page cache hits. `wal`: the WALs of the Raft \
-     log and of the data; `flush`: SSTs written by memtable flushes and snapshot ingestion; \
-     `compaction`: input and output SSTs of compactions; `snapshot`: snapshot transfer files; \
-     `foreground`: SST blocks read for requests on a block cache miss.",
-)];
-
-const NAME: &str = "holdfast_disk_io_bytes_total";
-const DIRECTIONS: [&str; 2] = ["read", "write"];
-const KINDS: [&str; 5] = ["wal", "flush", "compaction", "snapshot", "foreground"];
-
-/// The purpose of a disk read or write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskIoKind {
-    /// Write-ahead logs.
-    Wal,
-    /// SSTs written by memtable flushes.
-    Flush,
-    /// Input and output SSTs of compactions.
-    Compaction,
-    /// Snapshot transfer files.
-    Snapshot,
-    /// Reads that a request waits for.
-    Foreground,
+declare_metrics! {
+    struct DiskMetrics {
+        /// Bytes read from and written to files, including page cache hits. `wal`: the WALs of the
+        /// Raft log and of the data; `flush`: SSTs written by memtable flushes and snapshot
+        /// ingestion; `compaction`: input and output SSTs of compactions; `snapshot`: snapshot
+        /// transfer files; `foreground`: SST blocks read for requests on a block cache miss.
+        io_bytes: Counter[dir: Direction, kind: DiskIoKind] = "holdfast_disk_io_bytes_total",
+    }
 }
 
-static HANDLES: LazyLock<[[Counter; 5]; 2]> = LazyLock::new(|| {
-    DIRECTIONS.map(|dir| KINDS.map(|kind| counter!(NAME, "dir" => dir, "kind" => kind)))
-});
+declare_labels! {
+    enum Direction { Read, Write }
+
+    /// The purpose of a disk read or write.
+    pub enum DiskIoKind {
+        /// Write-ahead logs.
+        Wal,
+        /// SSTs written by memtable flushes.
+        Flush,
+        /// Input and output SSTs of compactions.
+        Compaction,
+        /// Snapshot transfer files.
+        Snapshot,
+        /// Reads that a request waits for.
+        Foreground,
+    }
+}
 
 /// Initializes every series to zero.
 pub fn init() {
-    LazyLock::force(&HANDLES);
+    LazyLock::force(&METRICS);
 }
 
 /// Records that `bytes` were read.
 pub fn record_read(kind: DiskIoKind, bytes: u64) {
-    HANDLES[0][kind as usize].increment(bytes);
+    METRICS.io_bytes[Direction::Read][kind].increment(bytes);
 }
 
 /// Records that `bytes` were written.
 pub fn record_write(kind: DiskIoKind, bytes: u64) {
-    HANDLES[1][kind as usize].increment(bytes);
+    METRICS.io_bytes[Direction::Write][kind].increment(bytes);
 }

@@ -7,8 +7,9 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use metrics::counter;
 use parking_lot::{Condvar, Mutex};
+
+use super::process::METRICS;
 
 /// Maximum size of the buffer, in bytes. The writer thread may hold as much again.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
@@ -103,7 +104,7 @@ impl Write for &LogWriter {
         }
         drop(buffer);
         if !fits {
-            counter!("holdfast_log_lines_dropped_total").increment(1);
+            METRICS.log_lines_dropped.increment(1);
         }
         Ok(line.len())
     }

@@ -16,18 +16,22 @@ use tracing_subscriber::fmt::time::SystemTime;
 
 use self::log_escape::{EscapedFields, EscapedJson};
 use self::log_writer::LOG_WRITER;
+use self::process::{METRICS, ProcessMetrics};
 use self::render_cache::RenderCache;
 use crate::env::clock;
 use crate::text::escape;
 
 mod buckets;
 pub mod catalogue;
+pub mod declare;
 pub mod disk;
-pub mod exposition;
 mod log_escape;
 mod log_writer;
 mod peers;
+pub mod process;
 mod render_cache;
+pub mod resources;
+pub mod sequencer;
 
 pub use peers::peer_label;
 
@@ -74,7 +78,7 @@ const DEFAULT_FILTER: &str = "info,audit=info,openraft=error,openraft::raft=off,
 /// Sets the `holdfast_insecure` gauge, and logs a prominent warning if the process runs without
 /// encryption and authentication. Call it after the metrics recorder is installed.
 pub fn report_insecure(insecure: bool) {
-    metrics::gauge!("holdfast_insecure").set(f64::from(u8::from(insecure)));
+    METRICS.insecure.set(u8::from(insecure));
     if insecure {
         tracing::warn!(
             "INSECURE: started with --insecure; anyone who can reach this process can read and \
@@ -144,7 +148,8 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Installs the global recorder and publishes the build information, labeled with `role`.
+    /// Installs the global recorder and publishes the build information, labeled with `role`. Call
+    /// it first, because handles that are registered earlier record nothing.
     pub fn install(role: &'static str) -> Result<Self, Error> {
         let recorder = buckets::recorder_builder()?.install_recorder()?;
         let upkeep = recorder.clone();
@@ -157,22 +162,18 @@ impl Metrics {
                 }
             })
             .map_err(Error::MetricsThread)?;
-        catalogue::describe(catalogue::COMMON_METRICS);
-        catalogue::init_series();
+
+        let metrics = ProcessMetrics::register();
+        let version = env!("CARGO_PKG_VERSION");
         let commit = option_env!("HOLDFAST_COMMIT").unwrap_or("unknown");
-        metrics::gauge!(
-            "holdfast_build_info",
-            "version" => env!("CARGO_PKG_VERSION"),
-            "commit" => commit,
-            "role" => role
-        )
-        .set(1.0);
-        let process = metrics_process::Collector::default();
-        catalogue::describe(catalogue::PROCESS_METRICS);
+        let build_info = metrics.build_info.with(version).with(commit).with(role);
+        build_info.set(1);
+        catalogue::describe(resources::DEFINITIONS);
+
         Ok(Self {
             recorder,
-            process: Arc::new(process),
-            clock: metrics::gauge!("holdfast_wall_clock_seconds"),
+            process: Arc::default(),
+            clock: metrics.wall_clock,
             render_cache: Arc::default(),
         })
     }

@@ -1,5 +1,7 @@
-//! Fault injection and deterministic simulation. Release builds enable neither.
+//! Fault injection, deterministic simulation and test helpers. Release builds enable none of them.
 
 pub mod failpoint;
+#[cfg(any(test, feature = "testing"))]
+pub mod port;
 #[cfg(feature = "simulation")]
 pub mod simulation;

@@ -394,7 +394,7 @@ mod tests {
         assert!(system.overlaps(&system) && system.covers(&system));
         assert!(!system.contains(b"") && system.split_at(&least).is_none());
         assert_eq!(
-            crate::proto::decode(&crate::proto::encode(&system)),
+            postcard::from_bytes(&postcard::to_stdvec(&system).unwrap()),
             Ok(system)
         );
     }

@@ -4,5 +4,7 @@ pub mod ids;
 pub mod key;
 pub mod limits;
 pub mod load;
+pub mod principal;
 pub mod range;
 pub mod revision;
+pub mod role;

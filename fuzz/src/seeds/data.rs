@@ -16,9 +16,9 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::sequencer::{self, Hold, Rejection, RevisionBounds};
 use holdfast_common::proto::txn::{LockInfo, TxnId};
 use holdfast_common::proto::{self};
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
 use serde::Serialize;

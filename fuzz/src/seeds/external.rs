@@ -2,10 +2,11 @@
 
 use bytes::{Bytes, BytesMut};
 use holdfast_common::rpc::frame::{Frame, FrameHeader, FrameKind};
-use holdfast_common::rpc::{ErrorCode, PeerInfo, Role};
+use holdfast_common::rpc::{ErrorCode, PeerInfo};
 use holdfast_common::types::ids::ClusterId;
 use holdfast_common::types::key::Span;
-use holdfast_placement::api::fuzzing::BODY_PARSERS;
+use holdfast_common::types::role::Role;
+use holdfast_placement::api::testing::BODY_PARSERS;
 use holdfast_router::fuzzing::encode_cursor;
 
 use super::Seed;

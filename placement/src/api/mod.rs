@@ -6,7 +6,6 @@
 pub(crate) mod auth;
 mod console;
 mod extract;
-pub mod fuzzing;
 mod health;
 #[cfg(test)]
 mod openapi;
@@ -17,6 +16,8 @@ mod render;
 mod response;
 mod session_registry;
 mod state;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod v1;
 
 use std::io;
@@ -28,9 +29,9 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use holdfast_common::env::clock;
+use holdfast_common::env::tcp::TcpListener;
 use holdfast_common::http::acceptor;
 use holdfast_common::http::listener::Listener;
-use holdfast_common::rpc::tcp::TcpListener;
 use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::security::csrf::AllowedHosts;
 use tokio::task::JoinHandle;

@@ -10,12 +10,11 @@ use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::MemberStatus;
-use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Role, Server, ServerConfig,
-};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::{ClusterId, MemberId, ReplicaId, StoreId};
+use holdfast_common::types::role::Role;
 use holdfast_raft::log::{LogEngine, LogOptions, OpenError};
 use holdfast_raft::network::{Inbound, Outbound, SnapshotLimits, SnapshotStaging};
 use holdfast_raft::rollback::{DetectorConfig, DiskRollback, RollbackDetector};

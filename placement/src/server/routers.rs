@@ -7,7 +7,7 @@ use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::router::{
     ClusterSummary, HealthResponse, LeaveRequest, LeaveResponse, RouterHeartbeat, StoreSummary,
 };
-use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget};
+use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget, decision_name};
 use holdfast_common::types::ids::StoreId;
 
 use crate::api::auth::audit_object::describe_target;
@@ -178,7 +178,7 @@ fn authorize_leave(member: &Member, request: &LeaveRequest, require_auth: bool) 
         method = "POST",
         path = "/leave",
         object = %describe_target(&request.store),
-        decision = decision.map_or_else(|denied| denied.as_str(), |()| "allowed"),
+        decision = decision_name(decision),
         request_id = request.request_id,
         "admin request"
     );

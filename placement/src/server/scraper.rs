@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt};
 use holdfast_common::env::clock;
-use holdfast_common::rpc::Role;
 use holdfast_common::security::tls::Tls;
+use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::fetch_text;

@@ -18,9 +18,10 @@ use holdfast_common::proto::placement::{
 };
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Role, Service, StreamReply};
+use holdfast_common::rpc::{ErrorCode, PeerInfo, Reply, Request, Service, StreamReply};
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{MemberId, StoreId};
+use holdfast_common::types::role::Role;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -51,7 +51,7 @@ impl SlowRequests {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::security::fair_share::PrincipalId;
+    use holdfast_common::types::principal::PrincipalId;
 
     use super::*;
 

@@ -11,10 +11,10 @@ use holdfast_common::proto::placement::{
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig,
-    Service,
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Server, ServerConfig, Service,
 };
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::role::Role;
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use holdfast_common::security::budget::{Budget, Reservation};
-use holdfast_common::security::fair_share::PrincipalId;
+use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::sequencer::{Error, Hold, MIN_RETENTION_SECONDS};
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::sequencer_client::SequencerClient;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::oneshot;
 

@@ -3,8 +3,8 @@
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Error, Lease, Op, Request, Response};
 use holdfast_common::proto::method;
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::principal::PrincipalId;
 
 use super::retry::AttemptFailure;
 use super::sender::{RequestError, RequestSender};

@@ -8,8 +8,9 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{CountRequest, CountResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::security::fair_share::{self, PrincipalId};
+use holdfast_common::security::fair_share;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 

@@ -14,9 +14,9 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Lease, LeaseState, Op};
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::principal::PrincipalId;
 
 use self::revocation::found;
 pub(crate) use self::revocation::{clean_up_ended_leases, clean_up_if_ended};

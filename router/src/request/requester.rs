@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::env::clock;
 use holdfast_common::security::acl::{
-    AccessAction, AccessDenied, AccessTarget, Principal, key_tag,
+    AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::key::Span;
 use http::Method;
-use metrics::counter;
 
 use super::Service;
 use super::id::RequestId;
@@ -193,8 +192,7 @@ impl Requester {
     /// Counts a denial and writes it to the audit log with the principal, the action and the client
     /// address. The key is logged only as its tag.
     fn audit_denial(&self, principal: &str, action: &str, key_tag: String, denied: AccessDenied) {
-        let decision = denied.as_str();
-        counter!("holdfast_access_decisions_total", "decision" => decision).increment(1);
+        let decision = count_decision(Err(denied));
         if !should_audit(clock::wall_ms() / 1_000) {
             return;
         }

@@ -14,15 +14,16 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
+use holdfast_common::env::tcp::TcpListener;
 use holdfast_common::http::listener::Listener;
 use holdfast_common::placement_client::PlacementClient;
 use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::MapEvent;
-use holdfast_common::rpc::tcp::TcpListener;
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
+use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use self::listener::ConnConfig;

@@ -15,13 +15,13 @@ use holdfast_common::proto::placement::{MapEvent, MapVersion, RangeRoute, StoreR
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    ClusterIdCell, ConnId, ErrorCode, PeerInfo, Reply, Request, Role as Process, Server,
-    ServerConfig, Service,
+    ClusterIdCell, ConnId, ErrorCode, PeerInfo, Reply, Request, Server, ServerConfig, Service,
 };
 use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::role::Role as Process;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};

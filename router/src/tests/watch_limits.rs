@@ -7,9 +7,9 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::feed::Projection;
 use holdfast_common::proto::history::Change;
 use holdfast_common::security::budget::Budget;
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
+use holdfast_common::types::principal::PrincipalId;
 
 use super::watches::{
     LONG_IDLE_TIMEOUT_MS, WatchClient, start_with_idle_timeout, wait_for_open_streams,

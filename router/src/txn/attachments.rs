@@ -10,10 +10,10 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Action, ActionKind, Consistency};
 use holdfast_common::proto::lease::{LeaseState, Op, Response};
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 
 use super::manager::TxnSender;

@@ -6,9 +6,9 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{
     Action, ActionKind, CommittedTxn, Condition, IdempotencyKey, Record, Txn,
 };
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 

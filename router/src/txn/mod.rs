@@ -39,7 +39,7 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{IdempotencyKey, Txn};
-use holdfast_common::security::fair_share::PrincipalId;
+use holdfast_common::types::principal::PrincipalId;
 
 use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};

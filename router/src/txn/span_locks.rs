@@ -14,11 +14,11 @@ use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, Txn, W
 use holdfast_common::proto::txn::{LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 

@@ -14,7 +14,7 @@ use holdfast_common::proto::feed::{FeedNotice, FeedPage, SubscribeRequest, Subsc
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Lane, Peer};
 use holdfast_common::security::budget::Budget;
-use holdfast_common::security::fair_share::PrincipalId;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use holdfast_common::proto;
 use holdfast_common::proto::lease::LeaseState;
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::principal::PrincipalId;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::codec::Reader;

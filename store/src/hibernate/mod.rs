@@ -38,8 +38,9 @@ use holdfast_common::env::clock;
 use holdfast_common::proto::hibernation::{
     HibernateRequest, HibernateResponse, MAX_REPLICAS, PingResponse, WakeRequest,
 };
-use holdfast_common::rpc::{PeerInfo, Role};
+use holdfast_common::rpc::PeerInfo;
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;

@@ -1,7 +1,6 @@
 //! The store process: configuration, identity, startup and shutdown, and the RPC and HTTP servers.
 
 pub(crate) mod config;
-pub mod fuzzing;
 pub(crate) mod graceful_shutdown;
 pub(crate) mod http;
 pub mod identity;
@@ -11,6 +10,8 @@ pub mod quarantine;
 pub(crate) mod rebuild;
 pub(crate) mod run;
 pub(crate) mod service;
+#[cfg(feature = "testing")]
+pub mod testing;
 pub mod verify;
 
 use holdfast_common::placement_client;

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
-use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Role, Server, ServerConfig};
+use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::role::Role;
 use holdfast_raft::log;
 use holdfast_raft::log::LogEngine;
 use holdfast_raft::network::{Inbound, Outbound, RaftTimings, SnapshotLimits, SnapshotStaging};

@@ -7,9 +7,10 @@ use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error as CallError, PlacementClient};
 use holdfast_common::proto::recovery::CorruptionReport;
 use holdfast_common::proto::{method, placement};
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use super::Error;

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::tls::Tls;
+use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Config;

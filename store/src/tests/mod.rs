@@ -46,12 +46,13 @@ use holdfast_common::proto::kv::{
 };
 use holdfast_common::proto::placement::{Step, StepError, StoreRoute, VoterChange};
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, Lane, PeerInfo, Role};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, Lane, PeerInfo};
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{ClusterId, LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::range::{Replica, Role as MemberRole};
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::role::Role;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -18,11 +18,13 @@ use holdfast_common::proto::placement::{
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, ErrorCode, Lane, PeerInfo, Reply, Request, ReservedPort,
-    Role, Server, ServerConfig, Service, StreamReply,
+    Client, ClientConfig, ClusterIdCell, ErrorCode, Lane, PeerInfo, Reply, Request, Server,
+    ServerConfig, Service, StreamReply,
 };
+use holdfast_common::testing::port::ReservedPort;
 use holdfast_common::types::ids::{ClusterId, LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
+use holdfast_common::types::role::Role;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -2,8 +2,8 @@
 
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::proto::sequencer::{self, Hold, Request, Response, initial_revision};
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::range::Epoch;
 
 use super::*;

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use holdfast_cli::metrics::role_metrics;
-use holdfast_common::telemetry::exposition::Exposition;
+use holdfast_tests::metrics::exposition::Exposition;
+use holdfast_tests::metrics::role_metrics;
 use holdfast_tests::{Cluster, ClusterOptions};
 
 use crate::start_cluster;

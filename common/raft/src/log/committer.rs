@@ -20,6 +20,7 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
+use holdfast_common::telemetry::disk;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use tokio::runtime::Handle;
@@ -30,8 +31,8 @@ use super::database::{KEYSPACES, LogDatabase, LogKeyspace, LogRow};
 use super::error::Error;
 use super::health::LogHealth;
 use super::keys::{self, GroupId};
-use super::metrics::LogMetrics;
 use super::queue::{LogWrite, LogWriteQueue, TakeResult};
+use crate::metrics::METRICS;
 use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 
 /// Minimum fsync latency of a simulated disk. The maximum is twice as long.
@@ -54,7 +55,6 @@ pub(super) struct LogCommitter {
     pub(super) queue: Arc<LogWriteQueue>,
     pub(super) health: Arc<LogHealth>,
     pub(super) ack_file: AckFile,
-    pub(super) metrics: LogMetrics,
     /// The runtime that the committer enters to run callbacks.
     pub(super) runtime: Option<Handle>,
     /// Purge index of each group that was purged since the last sync. These entries must be kept,
@@ -179,7 +179,7 @@ impl LogCommitter {
         self.database.commit(rows.drain(..))?;
         failpoint::reached(CrashPoint::LogWritten);
 
-        self.metrics.observe_batch(bytes);
+        disk::record_write(disk::DiskIoKind::Wal, bytes as u64);
         self.commits.store(batch_number, Ordering::Relaxed);
         Ok(WrittenBatch {
             batch_number,
@@ -199,8 +199,9 @@ impl LogCommitter {
         self.database.sync()?;
         failpoint::reached(CrashPoint::LogSynced);
         let elapsed = clock::now().saturating_duration_since(started);
-        self.metrics
-            .observe_commit(batch.entries, batch.bytes, elapsed);
+        METRICS.commit_entries.record(batch.entries as f64);
+        METRICS.commit_bytes.record(batch.bytes as f64);
+        METRICS.fsync_duration.record(elapsed);
 
         // Publish the batch number only after the fsync. If a crash then lost the batch, the next
         // start would report corruption, and peers would report a disk rollback.
@@ -244,7 +245,7 @@ impl LogCommitter {
     fn complete_writes(&self, writes: &mut Vec<LogWrite>) {
         let now = clock::now();
         for write in writes.drain(..) {
-            write.completion.succeed(now, &self.metrics);
+            write.completion.succeed(now);
         }
     }
 

@@ -9,22 +9,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use holdfast_common::env::{blocking, data_dir};
 
-use super::metrics::LogMetrics;
+use crate::metrics::METRICS;
 
 /// Measures one log's directory.
 pub(super) struct LogDiskUsage {
     dir: PathBuf,
-    metrics: LogMetrics,
     /// Prevents concurrent measurements, so that a stalled disk blocks one thread rather than one
     /// per call.
     is_measuring: AtomicBool,
 }
 
 impl LogDiskUsage {
-    pub(super) fn new(dir: &Path, metrics: LogMetrics) -> Arc<Self> {
+    pub(super) fn new(dir: &Path) -> Arc<Self> {
         Arc::new(Self {
             dir: dir.to_owned(),
-            metrics,
             is_measuring: AtomicBool::new(false),
         })
     }
@@ -38,7 +36,7 @@ impl LogDiskUsage {
         blocking::spawn(move || {
             // Errors are ignored: the next commit reports a failing disk.
             if let Ok(bytes) = data_dir::size(&this.dir) {
-                this.metrics.observe_size(bytes);
+                METRICS.log_bytes.set(bytes as f64);
             }
             this.is_measuring.store(false, Ordering::Relaxed);
         });

@@ -29,7 +29,6 @@ mod format;
 mod group;
 mod health;
 mod keys;
-mod metrics;
 mod queue;
 mod reader;
 pub mod records;
@@ -68,7 +67,6 @@ use holdfast_common::env::blocking;
 use holdfast_common::proto;
 
 use self::keys::GroupRow;
-use self::metrics::LogMetrics;
 use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
 use self::state::GroupLogState;
 use crate::storage::stats::SstStatsTracker;
@@ -166,11 +164,6 @@ enum CachedGroup {
     Preloaded(Box<GroupLogState>),
     /// Handed out to a caller, which may have dropped it since.
     InUse(Weak<GroupInner>),
-}
-
-/// Registers all Raft log metrics with a value of zero.
-pub(super) fn init_metrics() {
-    drop(LogMetrics::new());
 }
 
 impl LogEngine {

@@ -17,8 +17,8 @@ use super::compaction_filter::PurgeFilterUpdate;
 use super::database::LogRow;
 use super::error::Error;
 use super::group::GroupInner;
-use super::metrics::LogMetrics;
 use super::state::StoredWatermark;
+use crate::metrics::METRICS;
 use crate::types::{TypeConfig, Vote};
 
 /// Maximum size of a batch, in bytes, unless a single write is larger.
@@ -94,7 +94,7 @@ impl WriteCompletion {
 
     /// Records the success in the group's state and notifies the waiter, which may have stopped
     /// waiting. The group is released first, so that the waiter can reload it.
-    pub(super) fn succeed(self, now: Instant, metrics: &LogMetrics) {
+    pub(super) fn succeed(self, now: Instant) {
         match self {
             Self::Detached { .. } => {}
             Self::Append {
@@ -105,7 +105,9 @@ impl WriteCompletion {
             } => {
                 group.on_entries_stored(watermark);
                 drop(group);
-                metrics.observe_append(now.saturating_duration_since(submitted_at));
+                METRICS
+                    .append_duration
+                    .record(now.saturating_duration_since(submitted_at));
                 callback.io_completed(Ok(()));
             }
             Self::Vote {

@@ -17,7 +17,6 @@ use super::disk_usage::LogDiskUsage;
 use super::error::Error;
 use super::health::LogHealth;
 use super::keys::{self, GroupId, GroupRow};
-use super::metrics::LogMetrics;
 use super::queue::LogWriteQueue;
 use super::reader::MAX_BLOCKING_READS;
 use super::records::{self, MalformedRecord};
@@ -54,14 +53,12 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
     let health = Arc::new(LogHealth::new());
     let commits = Arc::new(AtomicU64::new(last_batch));
     let last_durable = watch::Sender::new(last_batch);
-    let metrics = LogMetrics::new();
     let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
     let committer = LogCommitter {
         database: Arc::clone(&database),
         queue: Arc::clone(&queue),
         health: Arc::clone(&health),
         ack_file,
-        metrics: metrics.clone(),
         runtime,
         unsynced_purges: HashMap::new(),
         commits: Arc::clone(&commits),
@@ -79,7 +76,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         groups: Mutex::new(HashMap::new()),
         commits,
         last_durable,
-        disk_usage: LogDiskUsage::new(dir, metrics),
+        disk_usage: LogDiskUsage::new(dir),
         sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };

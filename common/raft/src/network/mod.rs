@@ -25,27 +25,21 @@
 //! been created yet.
 
 pub mod convert;
-pub mod fuzzing;
 mod inbound;
-mod metrics;
 mod outbound;
 mod rate_limiter;
 mod staging;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod timings;
 
 #[cfg(test)]
 mod tests;
 
 pub use self::inbound::{Inbound, MessageLeader, RaftGroups, is_raft};
-pub(super) use self::metrics::SNAPSHOT_PHASES;
 pub use self::outbound::{
     AddressResolver, CanDelayCommit, GroupNetwork, HeartbeatGate, Outbound, PausedFollowers,
     PeerReplica, PurgeWatermark,
 };
 pub use self::staging::{SnapshotLimits, SnapshotStaging};
 pub use self::timings::RaftTimings;
-
-/// Initializes every Raft network series to zero.
-pub(super) fn init_metrics() {
-    drop((metrics::SendMetrics::new(), metrics::ReceiveMetrics::new()));
-}

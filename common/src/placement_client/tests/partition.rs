@@ -12,10 +12,10 @@ use crate::proto::access::{AccessRules, AccessUpdate};
 use crate::proto::placement::{Error as PlacementError, MapEvent, MapVersion};
 use crate::proto::{self, method};
 use crate::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig,
-    Service,
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Server, ServerConfig, Service,
 };
 use crate::types::ids::ClusterId;
+use crate::types::role::Role;
 
 /// A timeout that only a hung test would reach.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);

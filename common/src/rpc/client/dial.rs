@@ -14,8 +14,9 @@ use crate::env::clock;
 use crate::rpc::conn::FrameReader;
 use crate::rpc::error::{Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
-use crate::rpc::handshake::{PeerInfo, Role, check_cluster_id};
+use crate::rpc::handshake::{PeerInfo, check_cluster_id};
 use crate::security::tls::socket::{Socket, SocketReader, SocketWriter};
+use crate::types::role::Role;
 
 /// A connection that has completed the handshake.
 pub(super) struct DialedConn {

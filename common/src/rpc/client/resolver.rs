@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::rpc::tcp::TcpStream;
+use crate::env::tcp::TcpStream;
 
 /// Maximum age of an unclaimed lookup result. Longer than the reconnect backoff.
 const MAX_RESULT_AGE: Duration = Duration::from_secs(5);

@@ -18,14 +18,15 @@ use super::reply::{Reply, StreamCredit};
 use super::{ConnId, PendingConn, Request, ServerContext};
 use crate::env::clock;
 use crate::env::clock::Instant;
+use crate::env::tcp::TcpStream;
 use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire};
 use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
-use crate::rpc::handshake::{PeerInfo, Role, check_cluster_id};
-use crate::rpc::tcp::TcpStream;
+use crate::rpc::handshake::{PeerInfo, check_cluster_id};
 use crate::security::tls::identity::Error as IdentityError;
 use crate::security::tls::socket::{ListenerKind, Socket, SocketReader, SocketWriter};
 use crate::security::tls::{CertIdentity, socket};
+use crate::types::role::Role;
 
 /// Serves one accepted socket until either side closes it.
 pub(super) async fn run(

@@ -17,11 +17,12 @@ use tokio_util::task::TaskTracker;
 pub use self::reply::{Closed, Reply, StreamReply, TrySendError};
 use super::conn::KeepAlive;
 use super::conn_limiter::{ConnLimiter, ConnSlot};
-use super::handshake::{ClusterIdCell, PeerInfo, Role};
-use super::tcp::{TcpListener, TcpStream};
+use super::handshake::{ClusterIdCell, PeerInfo};
 use crate::env::clock;
 use crate::env::clock::Instant;
+use crate::env::tcp::{TcpListener, TcpStream};
 use crate::security::tls::Tls;
+use crate::types::role::Role;
 
 /// Default limit on open streams per connection. A router opens one for each watched span.
 pub const MAX_STREAMS: usize = 16_384;

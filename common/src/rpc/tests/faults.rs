@@ -2,7 +2,7 @@ use super::*;
 
 #[tokio::test]
 async fn client_reconnects_to_a_restarted_server() {
-    let port = crate::rpc::ReservedPort::new().expect("bind a port");
+    let port = crate::testing::port::ReservedPort::new().expect("bind a port");
     let server = TestServer::start_at(&port.address(), |_| {}).await;
     let peer = client().peer(&server.addr, Lane::Fast);
     peer.call(ECHO, number(1), far_deadline())

@@ -23,6 +23,7 @@ use super::*;
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::types::ids::ClusterId;
+use crate::types::role::Role;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const OTHER_CLUSTER: ClusterId = ClusterId(8);

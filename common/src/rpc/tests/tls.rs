@@ -12,8 +12,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
+use crate::env::tcp;
 use crate::proto::is_permitted;
-use crate::rpc::tcp;
 use crate::security::tls::socket::{ListenerKind, Socket};
 use crate::security::tls::{Tls, TlsFiles};
 

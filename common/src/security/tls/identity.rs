@@ -16,8 +16,8 @@ use std::str::FromStr;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::rpc::Role;
 use crate::types::ids::ClusterId;
+use crate::types::role::Role;
 
 /// Maximum length of a name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;

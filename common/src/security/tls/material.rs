@@ -21,7 +21,7 @@ use x509_parser::parse_x509_certificate;
 use super::identity::{self, CertIdentity, IdentityKind};
 use super::revocation::{CRL_FILE, RevokedSet};
 use super::verifier::MemberVerifier;
-use crate::rpc::Role;
+use crate::types::role::Role;
 
 /// Maximum size of a certificate or key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;

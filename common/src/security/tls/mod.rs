@@ -19,7 +19,6 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{counter, gauge};
 use parking_lot::Mutex;
 
 pub use self::identity::{CertIdentity, IdentityKind};
@@ -28,8 +27,9 @@ pub use self::revocation::{CRL_FILE, read_crls};
 pub use self::verified_stream::VerifiedStream;
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::rpc::Role;
+use crate::telemetry::process::{METRICS, ReloadResult};
 use crate::types::ids::ClusterId;
+use crate::types::role::Role;
 
 /// Minimum interval between checks for changed certificate files.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -120,7 +120,7 @@ impl TlsShared {
                     revoked = new.revoked.len(),
                     "reloaded TLS certificates"
                 );
-                counter!("holdfast_tls_reloads_total", "result" => "ok").increment(1);
+                METRICS.tls_reloads[ReloadResult::Ok].increment(1);
                 report_expiry(&new);
                 state.material = Arc::new(new);
             }
@@ -128,18 +128,18 @@ impl TlsShared {
                 let (expected, found) = (&state.material.identity, &new.identity);
                 tracing::warn!(%expected, %found, "the new certificate has a different identity, \
                     keeping the old certificates");
-                counter!("holdfast_tls_reloads_total", "result" => "failed").increment(1);
+                METRICS.tls_reloads[ReloadResult::Failed].increment(1);
             }
             Err(error) => {
                 tracing::warn!(%error, "failed to reload TLS certificates, keeping the old ones");
-                counter!("holdfast_tls_reloads_total", "result" => "failed").increment(1);
+                METRICS.tls_reloads[ReloadResult::Failed].increment(1);
             }
         }
     }
 }
 
 fn report_expiry(material: &TlsMaterial) {
-    gauge!("holdfast_tls_certificate_not_after_seconds").set(material.not_after as f64);
+    METRICS.certificate_not_after.set(material.not_after as f64);
 }
 
 fn stamps(files: &TlsFiles) -> [Option<FileStamp>; 4] {

@@ -11,7 +11,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::identity::{self, CertIdentity};
 use super::{Tls, TlsMaterial, VerifiedStream};
-use crate::rpc::tcp::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
+use crate::env::tcp::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
 /// The server name that the TLS API requires. It is never checked, because peers are identified by
 /// their certificates.
@@ -138,7 +138,7 @@ impl Socket {
     /// # Errors
     /// Can fail if the peer has disconnected.
     pub fn set_keepalive(&self) -> io::Result<()> {
-        crate::rpc::tcp::set_keepalive(match self {
+        crate::env::tcp::set_keepalive(match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream) => stream.get_ref().0,
         })

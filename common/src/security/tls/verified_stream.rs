@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{CertIdentity, RELOAD_CHECK_INTERVAL, Tls, TlsMaterial};
 use crate::env::clock;
-use crate::rpc::tcp::TcpStream;
+use crate::env::tcp::TcpStream;
 
 /// An established TLS connection whose peer is verified for as long as it is open.
 #[derive(Debug)]

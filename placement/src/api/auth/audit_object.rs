@@ -7,7 +7,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_common::security::acl::key_tag;
-use holdfast_common::text::redact::{REDACTED, without_secrets};
+use holdfast_common::security::redact::{REDACTED, without_secrets};
 use holdfast_common::types::ids::StoreId;
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};

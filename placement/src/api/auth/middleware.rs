@@ -22,12 +22,13 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
 use holdfast_common::http::acceptor::RemotePeer;
-use holdfast_common::rpc::Role;
-use holdfast_common::security::acl::{AccessAction, AccessDenied, AccessTarget, Principal};
+use holdfast_common::security::acl::{
+    AccessAction, AccessDenied, AccessTarget, Principal, count_decision,
+};
+use holdfast_common::security::redact::without_secrets;
 use holdfast_common::security::tls::{CertIdentity, IdentityKind};
-use holdfast_common::text::redact::without_secrets;
 use holdfast_common::types::key::Span;
-use metrics::counter;
+use holdfast_common::types::role::Role;
 
 use super::audit_object::{AuditObject, describe, resolve_id};
 use crate::api::extract::REQUEST_ID;
@@ -218,8 +219,7 @@ pub(crate) fn audit(
     principal: &str,
     result: Result<(), AccessDenied>,
 ) {
-    let decision = result.err().map_or("allowed", AccessDenied::as_str);
-    counter!("holdfast_access_decisions_total", "decision" => decision).increment(1);
+    let decision = count_decision(result);
     let object = request.extensions().get::<AuditObject>();
     let object = object.filter(|_| !result.is_err_and(|denied| denied.is_unauthenticated()));
     write_audit_line(request, remote, principal, decision, object);

@@ -8,8 +8,8 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::Error;
-use holdfast_common::rpc::Role;
 use holdfast_common::types::ids::MemberId;
+use holdfast_common::types::role::Role;
 
 use super::relay::ProxyConnection;
 use crate::api::extract::MAX_BODY_BYTES;

@@ -8,10 +8,10 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, Version, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
-use holdfast_common::rpc::Role;
-use holdfast_common::rpc::tcp::TcpStream;
+use holdfast_common::env::tcp::TcpStream;
 use holdfast_common::security::tls::socket::Socket;
 use holdfast_common::security::tls::{IdentityKind, Tls};
+use holdfast_common::types::role::Role;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
-use holdfast_common::rpc::Role;
 use holdfast_common::security::csrf;
+use holdfast_common::types::role::Role;
 
 use super::relay::{ProxyConnection, ProxyError};
 use crate::api::problem::Problem;

@@ -118,8 +118,8 @@ pub(crate) fn key(ctx: &RequestContext<'_>) -> Result<Option<IdempotencyKey>, Pr
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::security::fair_share::PrincipalId;
     use holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES;
+    use holdfast_common::types::principal::PrincipalId;
     use http::header::HeaderValue;
 
     use super::*;

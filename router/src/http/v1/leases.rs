@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::lease::Lease;
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
+use holdfast_common::types::principal::PrincipalId;
 use http::header::{HeaderValue, LOCATION};
 use http::{Method, Response, StatusCode};
 use serde::Deserialize;

@@ -32,7 +32,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{IdempotencyKey, WriteOutcome};
-use holdfast_common::security::fair_share::{self, PrincipalId};
+use holdfast_common::security::fair_share;
+use holdfast_common::types::principal::PrincipalId;
 use numbered::ClientFloors;
 
 use super::sessions::{decode_outcome, encode_outcome};

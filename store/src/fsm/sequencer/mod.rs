@@ -14,8 +14,9 @@ use holdfast_common::proto::sequencer::{
     DEFAULT_RETENTION_SECONDS, DISCARD_GAP, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS,
     generation_of, initial_revision,
 };
-use holdfast_common::security::fair_share::{self, PrincipalId};
+use holdfast_common::security::fair_share;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::range::Epoch;
 use holdfast_common::types::revision::Revision;
 use serde::{Deserialize, Serialize};

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
-use holdfast_common::security::fair_share::PrincipalId;
 use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::principal::PrincipalId;
 
 use super::usage::Usage;
 use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};

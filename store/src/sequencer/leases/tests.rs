@@ -2,9 +2,9 @@ use std::collections::BTreeMap;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::LeaseState::{self, Expired, Open, Revoked};
-use holdfast_common::security::fair_share::PrincipalId::{self, Admin, Tenant};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::principal::PrincipalId::{self, Admin, Tenant};
 use proptest::prelude::*;
 
 use super::batch::Attachments;

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use holdfast_common::proto::lease::LeaseState;
-use holdfast_common::security::fair_share::{self, PrincipalId};
+use holdfast_common::security::fair_share;
+use holdfast_common::types::principal::PrincipalId;
 
 use crate::fsm::leases::LeaseRow;
 

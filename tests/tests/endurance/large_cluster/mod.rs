@@ -8,8 +8,9 @@ mod stores;
 use std::time::Duration;
 
 use anyhow::Context;
-use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Role};
+use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::types::ids::ClusterId;
+use holdfast_common::types::role::Role;
 use holdfast_tests::{Cluster, MemberInfo};
 
 /// Size of the simulated cluster.

@@ -8,7 +8,8 @@ use futures::future::try_join_all;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto;
 use holdfast_common::proto::sequencer::{Request, Response};
-use holdfast_common::rpc::{Lane, Peer, Role};
+use holdfast_common::rpc::{Lane, Peer};
+use holdfast_common::types::role::Role;
 
 use super::{ClusterSize, Endpoints, percentiles};
 use crate::idle::cpu_time;

@@ -14,10 +14,10 @@ use holdfast_common::proto::placement::{
 };
 use holdfast_common::proto::rollback::SeenState;
 use holdfast_common::proto::{self, method};
-use holdfast_common::rpc;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::{Descriptor, Epoch, Replica, Role};
+use holdfast_common::types::role;
 use holdfast_placement::fsm::command::MAX_ID_BLOCK;
 use holdfast_placement::operator::SYSTEM_RANGE;
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ pub(super) async fn start(
     let mut clients = Vec::new();
     for number in 1..=size.stores as u64 {
         let name = format!("store-{number}");
-        let client = placement.client(rpc::Role::Store, &name);
+        let client = placement.client(role::Role::Store, &name);
         let client = PlacementClient::new(placement.addresses.clone(), client);
         if number > 1 {
             let request = RegisterRequest {

@@ -26,8 +26,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use self::snapshots::SnapshotReceiver;
 use self::votes::PendingVotes;
-use super::metrics::ReceiveMetrics;
 use super::{SnapshotStaging, convert};
+use crate::metrics::{DropReason, METRICS};
 use crate::rollback::RollbackDetector;
 use crate::types::{Raft, StateMachine};
 
@@ -121,22 +121,19 @@ type VoterAdmission<SM> = Result<AdmittedVoter<SM>, RaftRejection>;
 /// Receives the Raft messages of all groups in a process.
 pub struct Inbound<SM: StateMachine> {
     groups: Arc<dyn RaftGroups<SM>>,
-    metrics: Arc<ReceiveMetrics>,
     snapshots: SnapshotReceiver<SM>,
     pending_votes: PendingVotes<SM>,
     task_permits: Arc<Semaphore>,
 }
 
 impl<SM: StateMachine> Inbound<SM> {
-    /// Creates the receiver. Must be called after the metrics recorder is installed.
+    /// Creates the receiver.
     pub fn new(groups: Arc<dyn RaftGroups<SM>>, staging: Arc<SnapshotStaging>) -> Self {
-        let metrics = Arc::new(ReceiveMetrics::new());
-        let snapshots = SnapshotReceiver::new(groups.clone(), staging, metrics.snapshots.clone());
+        let snapshots = SnapshotReceiver::new(groups.clone(), staging);
         let pending_votes = PendingVotes::new(groups.clone());
         let task_permits = Arc::new(Semaphore::new(MAX_TASKS));
         Self {
             groups,
-            metrics,
             snapshots,
             pending_votes,
             task_permits,
@@ -161,23 +158,23 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_append(&self, request: Request, reply: Reply) {
         let append = match AppendRequest::decode(request.body) {
             Ok(append) => append,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         let (route, term) = (append.route, append.term);
         let append = match convert::from_append(append) {
             Ok(append) => append,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         match self.find_follower(route, term) {
             Ok(raft) => appends::submit(raft, append, reply),
-            Err(rejection) => self.reject(reply, rejection),
+            Err(rejection) => reject(reply, rejection),
         }
     }
 
     fn handle_vote(&self, request: &Request, reply: Reply) {
         let message: VoteRequest = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         let admitted = self.admit_voter(message.route, votes::transfer_term(&message));
         if let Err(RaftRejection::UnknownReplica) = admitted
@@ -185,30 +182,29 @@ impl<SM: StateMachine> Inbound<SM> {
                 .pending_votes
                 .wait_for_voter(&message, request.deadline)
         {
-            let metrics = self.metrics.clone();
             tokio::spawn(async move {
                 match pending.await {
                     Ok(admitted) => votes::handle(admitted, message, reply).await,
-                    Err(rejection) => reject(&metrics, reply, rejection),
+                    Err(rejection) => reject(reply, rejection),
                 }
             });
             return;
         }
         match admitted {
             Ok(admitted) => drop(tokio::spawn(votes::handle(admitted, message, reply))),
-            Err(rejection) => self.reject(reply, rejection),
+            Err(rejection) => reject(reply, rejection),
         }
     }
 
     fn handle_transfer(&self, request: &Request, reply: Reply) {
         let message: TransferRequest = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         // A replica that may not vote may not campaign either.
         let (raft, permit) = match self.admit_voter(message.route, Some(message.term)) {
             Ok(admitted) => admitted,
-            Err(rejection) => return self.reject(reply, rejection),
+            Err(rejection) => return reject(reply, rejection),
         };
         tokio::spawn(async move {
             let _permit = permit;
@@ -223,11 +219,11 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_heartbeats(&self, request: &Request, reply: Reply) {
         let message = match heartbeats::decode_batch(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         let permit = match self.acquire_permit() {
             Ok(permit) => permit,
-            Err(rejection) => return self.reject(reply, rejection),
+            Err(rejection) => return reject(reply, rejection),
         };
         let heartbeats = message
             .heartbeats
@@ -249,7 +245,7 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_wal_position(&self, request: &Request, reply: Reply) {
         let report = match proto::decode(&request.body) {
             Ok(report) => report,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         let detector = self.groups.rollback_detector().ok_or(RaftRejection::Busy);
         respond(
@@ -261,10 +257,10 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_snapshot(&self, request: &Request, reply: Reply) {
         let message = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return self.reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(reply, &error),
         };
         if let Err((reply, rejection)) = self.snapshots.handle(message, reply) {
-            self.reject(reply, rejection);
+            reject(reply, rejection);
         }
     }
 
@@ -290,26 +286,24 @@ impl<SM: StateMachine> Inbound<SM> {
             .try_acquire_owned()
             .map_err(|_| RaftRejection::Busy)
     }
+}
 
-    fn reject(&self, reply: Reply, rejection: RaftRejection) {
-        reject(&self.metrics, reply, rejection);
-    }
-
-    fn reject_malformed(&self, reply: Reply, error: &dyn Display) {
-        self.metrics.malformed.increment(1);
-        reply.fail(ErrorCode::BadRequest, &error.to_string());
-    }
+fn reject_malformed(reply: Reply, error: &dyn Display) {
+    METRICS.dropped[DropReason::Malformed].increment(1);
+    reply.fail(ErrorCode::BadRequest, &error.to_string());
 }
 
 /// Sends a rejection and counts the message as dropped.
-fn reject(metrics: &ReceiveMetrics, reply: Reply, rejection: RaftRejection) {
-    let counter = match &rejection {
-        RaftRejection::UnknownReplica => &metrics.unknown_replica,
-        RaftRejection::NotVotingYet => &metrics.not_voting_yet,
-        RaftRejection::Stopped => &metrics.stopped,
-        RaftRejection::Busy | RaftRejection::TimedOut | RaftRejection::Snapshot(_) => &metrics.busy,
+fn reject(reply: Reply, rejection: RaftRejection) {
+    let reason = match &rejection {
+        RaftRejection::UnknownReplica => DropReason::UnknownReplica,
+        RaftRejection::NotVotingYet => DropReason::NotVotingYet,
+        RaftRejection::Stopped => DropReason::Stopped,
+        RaftRejection::Busy | RaftRejection::TimedOut | RaftRejection::Snapshot(_) => {
+            DropReason::Busy
+        }
     };
-    counter.increment(1);
+    METRICS.dropped[reason].increment(1);
     respond::<()>(reply, &Err(rejection));
 }
 

@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::{RaftGroups, respond};
+use crate::metrics::{Direction, METRICS, SnapshotPhase, TransferResult};
+use crate::network::convert;
 use crate::network::staging::TempFile;
-use crate::network::{convert, metrics};
 use crate::storage::hash_file;
 use crate::types::{Raft, Snapshot, SnapshotData, StateMachine};
 
@@ -55,7 +56,6 @@ pub(super) struct IncomingTransfer<SM: StateMachine> {
     header: SnapshotHeader,
     phase: TransferPhase,
     started_at: Instant,
-    metrics: metrics::SnapshotMetrics,
 }
 
 enum TransferPhase {
@@ -96,7 +96,6 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         header: SnapshotHeader,
         temp_file: TempFile,
         slot: Arc<ReceiveSlot>,
-        metrics: metrics::SnapshotMetrics,
     ) -> Self {
         let staged = StagedFile {
             temp_file,
@@ -112,7 +111,6 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
                 received: 0,
             },
             started_at: clock::now(),
-            metrics,
         }
     }
 
@@ -131,13 +129,13 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         let route = self.header.route;
         match (failure, &self.phase) {
             (Some(failure), _) => {
-                self.metrics.failed.increment(1);
+                METRICS.snapshots[Direction::Receive][TransferResult::Failed].increment(1);
                 tracing::warn!(?route, %failure, "failed to receive snapshot");
             }
             // An empty offer only reserves a slot while the sender spools the snapshot.
             (None, _) if self.header.len == 0 => {}
             (None, TransferPhase::Receiving { received, .. }) => {
-                self.metrics.cancelled.increment(1);
+                METRICS.snapshots[Direction::Receive][TransferResult::Cancelled].increment(1);
                 tracing::info!(
                     ?route,
                     received,
@@ -193,7 +191,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .await
             .map_err(|error| file_error("cannot be written", &error))?;
         *received += len;
-        self.metrics.bytes.increment(len);
+        METRICS.snapshot_bytes[Direction::Receive].increment(len);
         disk::record_write(disk::DiskIoKind::Snapshot, len);
         Ok(())
     }
@@ -217,7 +215,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         }
         // The file is read twice: for the checksum and for installation.
         disk::record_read(disk::DiskIoKind::Snapshot, 2 * self.header.len);
-        self.metrics.record_staged(self.started_at.elapsed());
+        METRICS.snapshot_duration[SnapshotPhase::Receive].record(self.started_at.elapsed());
         let verified_at = clock::now();
 
         // The replica may have been destroyed, or the disk filled, since the offer was accepted.
@@ -244,7 +242,8 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .await
             .map_err(|_| RaftRejection::Stopped)?;
 
-        self.metrics.record_completed(verified_at.elapsed());
+        METRICS.snapshot_duration[SnapshotPhase::Install].record(verified_at.elapsed());
+        METRICS.snapshots[Direction::Receive][TransferResult::Ok].increment(1);
         tracing::info!(
             ?route,
             bytes = self.header.len,

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 
 use super::RaftGroups;
 use super::snapshot_transfer::{IncomingTransfer, ReceiveSlot, TransferCommand};
-use crate::network::{SnapshotStaging, metrics};
+use crate::network::SnapshotStaging;
 use crate::types::StateMachine;
 
 /// Capacity of a transfer's command queue. It exceeds the number of requests that a sender keeps in
@@ -22,7 +22,6 @@ const MAX_QUEUED_COMMANDS: usize = 16;
 pub(super) struct SnapshotReceiver<SM: StateMachine> {
     groups: Arc<dyn RaftGroups<SM>>,
     staging: Arc<SnapshotStaging>,
-    metrics: metrics::SnapshotMetrics,
     transfers: Mutex<HashMap<(RangeId, ReplicaId), TransferHandle>>,
 }
 
@@ -36,15 +35,10 @@ struct TransferHandle {
 }
 
 impl<SM: StateMachine> SnapshotReceiver<SM> {
-    pub(super) fn new(
-        groups: Arc<dyn RaftGroups<SM>>,
-        staging: Arc<SnapshotStaging>,
-        metrics: metrics::SnapshotMetrics,
-    ) -> Self {
+    pub(super) fn new(groups: Arc<dyn RaftGroups<SM>>, staging: Arc<SnapshotStaging>) -> Self {
         Self {
             groups,
             staging,
-            metrics,
             transfers: Mutex::default(),
         }
     }
@@ -151,14 +145,7 @@ impl<SM: StateMachine> SnapshotReceiver<SM> {
             self.staging.temp_file("staged"),
         );
         let weak_slot = Arc::downgrade(&slot);
-        let transfer = IncomingTransfer::new(
-            self.groups.clone(),
-            raft,
-            header,
-            file,
-            slot,
-            self.metrics.clone(),
-        );
+        let transfer = IncomingTransfer::new(self.groups.clone(), raft, header, file, slot);
         Ok((transfer, weak_slot))
     }
 

@@ -9,8 +9,8 @@ use holdfast_common::types::ids::StoreId;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 
+use crate::metrics::{DropReason, METRICS};
 use crate::network::convert::{InvalidInbound, InvalidOutbound};
-use crate::network::metrics::SendMetrics;
 use crate::types::TypeConfig;
 
 /// The reason why a message failed or has an unknown outcome.
@@ -46,20 +46,20 @@ pub(super) enum SendFailure {
 
 impl SendFailure {
     /// Counts the message as dropped, unless it was withheld on purpose.
-    pub(super) fn record(&self, metrics: &SendMetrics) {
-        let counter = match self {
+    pub(super) fn record(&self) {
+        let reason = match self {
             Self::HeartbeatsSuppressed | Self::BehindPurgeWatermark | Self::ReplicationPaused => {
                 return;
             }
-            Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => &metrics.timeout,
-            Self::Net(error) if !error.certainly_not_delivered() => &metrics.lost,
-            Self::Rejected(_) => &metrics.rejected,
+            Self::Net(rpc::Error::DeadlineExceeded { sent: true }) => DropReason::Timeout,
+            Self::Net(error) if !error.certainly_not_delivered() => DropReason::Lost,
+            Self::Rejected(_) => DropReason::Rejected,
             Self::MalformedResponse(_) | Self::InvalidResponse(_) | Self::LogReverted => {
-                &metrics.bad_response
+                DropReason::BadResponse
             }
-            _ => &metrics.unreachable,
+            _ => DropReason::Unreachable,
         };
-        counter.increment(1);
+        METRICS.dropped[reason].increment(1);
     }
 
     /// Converts the failure for openraft. It retries immediately after a timeout or a lost

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use ::metrics::Histogram;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::proto::raft::{
@@ -24,14 +23,16 @@ use holdfast_common::proto::raft::{
 use holdfast_common::proto::{self, DecodeError, method};
 use holdfast_common::rpc;
 use holdfast_common::rpc::Lane;
+use holdfast_common::telemetry::peer_label;
 use holdfast_common::types::ids::StoreId;
+use metrics::Histogram;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::OutboundShared;
 use super::failure::SendFailure;
 use super::per_store::PerStore;
-use crate::network::metrics;
+use crate::metrics::{METRICS, MessageType};
 
 /// Batching delay added for each group that shares the batcher.
 const BATCH_DELAY_PER_GROUP: Duration = Duration::from_micros(200);
@@ -119,7 +120,7 @@ impl HeartbeatBatcher {
             store,
             senders: AtomicU32::new(0),
             queue: Mutex::default(),
-            rtt: metrics::rtt(store),
+            rtt: METRICS.peer_rtt.with(peer_label(store)),
         }
     }
 
@@ -158,7 +159,7 @@ impl HeartbeatBatcher {
                 heartbeats: pending.iter().map(|pending| pending.heartbeat).collect(),
             };
             let sent_at = clock::now();
-            shared.metrics.heartbeats.increment(1);
+            METRICS.sent[MessageType::Heartbeats].increment(1);
             let batcher = self.clone();
             // openraft abandons a heartbeat that gets no response within one interval.
             peer.call_with(

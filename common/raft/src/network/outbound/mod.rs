@@ -32,7 +32,6 @@ use holdfast_common::proto::raft::Route;
 use holdfast_common::rpc;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 
-use super::metrics::SendMetrics;
 use super::{RaftTimings, SnapshotStaging};
 use crate::types::{Node, TypeConfig};
 
@@ -53,15 +52,13 @@ struct OutboundShared {
     resolver: Arc<dyn AddressResolver>,
     staging: Arc<SnapshotStaging>,
     timings: RaftTimings,
-    metrics: SendMetrics,
     heartbeat_batchers: heartbeats::HeartbeatBatchers,
     /// Flow control windows for [lagging followers](catch_up), one per store.
     catch_up_windows: PerStore<Semaphore>,
 }
 
 impl Outbound {
-    /// Creates the sender. Must be called within a tokio runtime, after the metrics recorder is
-    /// installed.
+    /// Creates the sender. Must be called within a tokio runtime.
     pub fn new(
         client: rpc::Client,
         resolver: Arc<dyn AddressResolver>,
@@ -73,7 +70,6 @@ impl Outbound {
             resolver,
             staging,
             timings,
-            metrics: SendMetrics::new(),
             heartbeat_batchers: PerStore::new(),
             catch_up_windows: PerStore::new(),
         }))

@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use ::metrics::Counter;
 use futures::{FutureExt, Stream};
 use holdfast_common::env::clock;
 use holdfast_common::proto::raft::{
@@ -31,6 +30,7 @@ use super::heartbeats::HeartbeatSender;
 use super::pipeline::{Pipeline, Transport};
 use super::snapshot::SnapshotSendError;
 use super::{GroupNetwork, snapshot};
+use crate::metrics::{Direction, METRICS, MessageType, TransferResult};
 use crate::network::convert;
 use crate::types::{LogId, Snapshot, SnapshotData, TypeConfig, Vote};
 
@@ -101,7 +101,7 @@ impl PeerReplica {
         let body = convert::append(self.route, rpc)?.encode();
         let deadline = clock::now() + self.group.shared.timings.append_timeout;
         let len = body.len();
-        self.group.shared.metrics.append.increment(1);
+        METRICS.sent[MessageType::Append].increment(1);
         let call = self.peer()?.call(method::RAFT_APPEND, body, deadline);
         Ok((AppendCall::Sent(call), len))
     }
@@ -144,18 +144,18 @@ impl PeerReplica {
     async fn call<Q: Serialize, A: DeserializeOwned>(
         &mut self,
         (method, action): (u16, RPCTypes),
-        sent_counter: Counter,
+        kind: MessageType,
         request: Result<Q, convert::InvalidOutbound>,
         ttl: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
         let exchange = async {
             let body = proto::encode(&request?);
-            sent_counter.increment(1);
+            METRICS.sent[kind].increment(1);
             let response = self.peer()?.call(method, body, clock::now() + ttl).await?;
             proto::decode::<Result<A, RaftRejection>>(&response)?.map_err(SendFailure::from)
         };
         exchange.await.map_err(|failure: SendFailure| {
-            failure.record(&self.group.shared.metrics);
+            failure.record();
             failure.into_rpc_error(action, self.route, ttl)
         })
     }
@@ -166,17 +166,14 @@ impl PeerReplica {
         pre_vote: bool,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let sent_counter = if pre_vote {
-            &self.group.shared.metrics.pre_vote
+        let kind = if pre_vote {
+            MessageType::PreVote
         } else {
-            &self.group.shared.metrics.vote
-        }
-        .clone();
+            MessageType::Vote
+        };
         let request = convert::vote_request(self.route, rpc, pre_vote);
         let method = (method::RAFT_VOTE, RPCTypes::Vote);
-        let response: VoteReply = self
-            .call(method, sent_counter, request, option.soft_ttl())
-            .await?;
+        let response: VoteReply = self.call(method, kind, request, option.soft_ttl()).await?;
         Ok(convert::from_vote_reply(&response))
     }
 }
@@ -190,13 +187,13 @@ impl Transport for PeerReplica {
     }
 
     fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig> {
-        failure.record(&self.group.shared.metrics);
+        failure.record();
         let timeout = self.group.shared.timings.append_timeout;
         failure.into_rpc_error(RPCTypes::AppendEntries, self.route, timeout)
     }
 
     fn record_ack(&self, elapsed: Duration) {
-        self.group.shared.metrics.follower_ack.record(elapsed);
+        METRICS.follower_ack.record(elapsed);
     }
 
     fn lag(&mut self) -> &mut Lag {
@@ -299,15 +296,15 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         }
 
         let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);
-        let metrics = &self.group.shared.metrics.snapshots;
+        let transfers = &METRICS.snapshots[Direction::Send];
         tokio::select! {
             biased;
             closed = cancel => {
-                metrics.cancelled.increment(1);
+                transfers[TransferResult::Cancelled].increment(1);
                 Err(closed.into())
             }
             result = sending => result.map(SnapshotResponse::new).map_err(|failure| {
-                metrics.failed.increment(1);
+                transfers[TransferResult::Failed].increment(1);
                 if failure.is_busy() {
                     tracing::debug!(route = ?self.route, store = %self.store, %failure, "snapshot \
                         deferred: too many concurrent transfers");
@@ -326,11 +323,10 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let method = (method::RAFT_TRANSFER, RPCTypes::TransferLeader);
-        let sent_counter = self.group.shared.metrics.transfer.clone();
+        let kind = MessageType::Transfer;
         let message = convert::transfer(self.route, &request);
-        let response: TransferResponse = self
-            .call(method, sent_counter, message, option.soft_ttl())
-            .await?;
+        let response: TransferResponse =
+            self.call(method, kind, message, option.soft_ttl()).await?;
         Ok(convert::from_transfer_response(&request, response))
     }
 }

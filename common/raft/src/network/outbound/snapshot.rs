@@ -29,6 +29,7 @@ use openraft::errors::StreamingError;
 
 use super::OutboundShared;
 use super::failure::SendFailure;
+use crate::metrics::{Direction, METRICS, MessageType, SnapshotPhase, TransferResult};
 use crate::network::convert;
 use crate::network::staging::{SnapshotStaging, TempFile};
 use crate::storage::hash_file;
@@ -115,7 +116,7 @@ pub(super) async fn send(
     let content = SpooledFile::spool(&shared.staging, spool)
         .await
         .map_err(SnapshotSendError::Spool)?;
-    shared.metrics.snapshots.record_staged(started.elapsed());
+    METRICS.snapshot_duration[SnapshotPhase::Build].record(started.elapsed());
     // The file was written once and read back for its checksum.
     disk::record_write(disk::DiskIoKind::Snapshot, content.len);
     disk::record_read(disk::DiskIoKind::Snapshot, content.len);
@@ -128,7 +129,8 @@ pub(super) async fn send(
         acknowledged: 0,
     };
     let vote = transfer.run().await?;
-    shared.metrics.snapshots.record_completed(started.elapsed());
+    METRICS.snapshot_duration[SnapshotPhase::Send].record(started.elapsed());
+    METRICS.snapshots[Direction::Send][TransferResult::Ok].increment(1);
     tracing::info!(
         ?route,
         %store,
@@ -275,12 +277,7 @@ impl OutgoingTransfer<'_> {
                     .rate_limiter
                     .acquire(data.len())
                     .await;
-                self.target
-                    .shared
-                    .metrics
-                    .snapshots
-                    .bytes
-                    .increment(data.len() as u64);
+                METRICS.snapshot_bytes[Direction::Send].increment(data.len() as u64);
 
                 let SnapshotHeader {
                     route, transfer_id, ..
@@ -345,7 +342,7 @@ impl SnapshotTarget<'_> {
     }
 
     fn call(&self, peer: &Peer, message: &SnapshotMessage) -> Call {
-        self.shared.metrics.snapshot.increment(1);
+        METRICS.sent[MessageType::Snapshot].increment(1);
         peer.call(
             method::RAFT_SNAPSHOT,
             proto::encode(message),
@@ -359,7 +356,7 @@ impl SnapshotTarget<'_> {
             proto::decode::<Result<SnapshotAck, RaftRejection>>(&body)?.map_err(SendFailure::from)
         };
         result.await.map_err(|failure: SendFailure| {
-            failure.record(&self.shared.metrics);
+            failure.record();
             SnapshotSendError::Failed(failure)
         })
     }

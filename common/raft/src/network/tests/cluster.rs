@@ -16,10 +16,10 @@ use holdfast_common::proto::raft::{
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{
-    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Role, Server, ServerConfig,
-    Service,
+    Client, ClientConfig, ClusterIdCell, PeerInfo, Reply, Request, Server, ServerConfig, Service,
 };
 use holdfast_common::types::ids::{ClusterId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::role::Role;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ForwardReason;
 use openraft::network::RaftNetworkFactory;

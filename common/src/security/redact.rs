@@ -1,6 +1,6 @@
 //! Removal of secrets from audit log lines and debug bundles.
 
-use crate::security::acl::{TOKEN_BYTES, TOKEN_PREFIX};
+use super::acl::{TOKEN_BYTES, TOKEN_PREFIX};
 
 /// The text that replaces a secret.
 pub const REDACTED: &str = "[redacted]";

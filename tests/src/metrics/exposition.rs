@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalogue::{Label, LabelValues, Metric};
+use holdfast_common::telemetry::catalogue::{Label, LabelValues, Metric};
 
 /// Maximum number of series that a process may expose. Prometheus storage and scrape time grow with
 /// this number.
@@ -104,7 +104,7 @@ impl Exposition {
         for metric in definitions.values() {
             match self.series.get(metric.name) {
                 Some(series) => self.compare(metric, series, &mut problems),
-                None if metric.has_fixed_labels() => {
+                None if has_fixed_labels(metric) => {
                     problems.push(format!("{} is missing", metric.name))
                 }
                 None => {}
@@ -132,10 +132,16 @@ impl Exposition {
             problems.push(format!("{name} has unexpected labels {labels:?}"));
         }
         let expected = combinations(metric);
-        if metric.has_fixed_labels() && series.len() < expected {
+        if has_fixed_labels(metric) && series.len() < expected {
             problems.push(format!("{name} has {} of {expected} series", series.len()));
         }
     }
+}
+
+/// Returns true if all labels have fixed values, so that every series exists from startup.
+fn has_fixed_labels(metric: &Metric) -> bool {
+    let is_fixed = |label: &Label| matches!(label.values, LabelValues::OneOf(_));
+    metric.labels.iter().all(is_fixed)
 }
 
 fn allows(metric: &Metric, labels: &Labels) -> bool {
@@ -157,12 +163,36 @@ fn combinations(metric: &Metric) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::telemetry::catalogue::MetricKind;
+    use holdfast_common::telemetry::{process, resources};
+
     use super::*;
 
     const TABLE: &[Metric] = &[
-        Metric::counter("a_total", &[Label::one_of("way", &["in", "out"])], "A."),
-        Metric::histogram("b_seconds", &[], "B."),
-        Metric::gauge("c", &[Label::dynamic("store", "a store")], "C."),
+        Metric {
+            name: "a_total",
+            kind: MetricKind::Counter,
+            labels: &[Label {
+                name: "way",
+                values: LabelValues::OneOf(&["in", "out"]),
+            }],
+            help: "A.",
+        },
+        Metric {
+            name: "b_seconds",
+            kind: MetricKind::Histogram,
+            labels: &[],
+            help: "B.",
+        },
+        Metric {
+            name: "c",
+            kind: MetricKind::Gauge,
+            labels: &[Label {
+                name: "store",
+                values: LabelValues::Dynamic("a store"),
+            }],
+            help: "C.",
+        },
     ];
 
     const GOOD: &str = "# HELP a_total A.\n# TYPE a_total counter\na_total{way=\"in\"} \
@@ -171,6 +201,12 @@ mod tests {
 
     fn differences(text: &str) -> Vec<String> {
         Exposition::parse(text).differences(&[TABLE])
+    }
+
+    #[test]
+    fn dynamic_label_is_not_fixed() {
+        assert!(!has_fixed_labels(&process::DEFINITIONS[1]));
+        assert!(resources::DEFINITIONS.iter().all(has_fixed_labels));
     }
 
     #[test]

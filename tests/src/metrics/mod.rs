@@ -3,28 +3,27 @@
 
 use std::fmt::Write as _;
 
-use holdfast_common::sequencer_client;
-use holdfast_common::telemetry::catalogue::{
-    COMMON_METRICS, Label, LabelValues, Metric, PROCESS_METRICS,
-};
-use holdfast_common::telemetry::disk;
+use holdfast_common::telemetry::catalogue::{Label, LabelValues, Metric};
+use holdfast_common::telemetry::{disk, process, resources, sequencer};
+
+pub mod exposition;
 
 /// A section of the reference: its title and its metrics.
 type Section = (&'static str, &'static [Metric]);
 
 const SECTIONS: [Section; 7] = [
-    ("All processes", COMMON_METRICS),
+    ("All processes", process::DEFINITIONS),
     ("Router", holdfast_router::metrics::METRICS),
     ("Store", holdfast_store::metrics::METRICS),
     (
         "Raft log and network (stores and placement members)",
-        holdfast_raft::metrics::METRICS,
+        holdfast_raft::metrics::DEFINITIONS,
     ),
     (
         "Sequencer client (stores and routers)",
-        sequencer_client::METRICS,
+        sequencer::DEFINITIONS,
     ),
-    ("Disk (stores and placement members)", disk::METRICS),
+    ("Disk (stores and placement members)", disk::DEFINITIONS),
     ("Placement driver", holdfast_placement::metrics::METRICS),
 ];
 
@@ -61,21 +60,25 @@ Dashboards, recording rules and alerts are in [`grafana/`](../../grafana). The
 /// Panics if `role` is not `router`, `store` or `placement`.
 pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
     let role_tables = match role {
-        "router" => vec![holdfast_router::metrics::METRICS, sequencer_client::METRICS],
+        "router" => vec![holdfast_router::metrics::METRICS, sequencer::DEFINITIONS],
         "store" => vec![
             holdfast_store::metrics::METRICS,
-            sequencer_client::METRICS,
-            holdfast_raft::metrics::METRICS,
-            disk::METRICS,
+            sequencer::DEFINITIONS,
+            holdfast_raft::metrics::DEFINITIONS,
+            disk::DEFINITIONS,
         ],
         "placement" => vec![
             holdfast_placement::metrics::METRICS,
-            holdfast_raft::metrics::METRICS,
-            disk::METRICS,
+            holdfast_raft::metrics::DEFINITIONS,
+            disk::DEFINITIONS,
         ],
         other => panic!("unknown role {other}"),
     };
-    [vec![COMMON_METRICS, PROCESS_METRICS], role_tables].concat()
+    [
+        vec![process::DEFINITIONS, resources::DEFINITIONS],
+        role_tables,
+    ]
+    .concat()
 }
 
 /// Renders the contents of `docs/reference/metrics.md`.
@@ -83,7 +86,7 @@ pub fn render_reference() -> String {
     let mut text = INTRODUCTION.to_owned();
     for (title, metrics) in SECTIONS
         .into_iter()
-        .chain([("Process resources", PROCESS_METRICS)])
+        .chain([("Process resources", resources::DEFINITIONS)])
     {
         let _ = write!(
             text,
@@ -107,7 +110,7 @@ fn write_row(text: &mut String, metric: &Metric) {
     let Metric {
         name, kind, help, ..
     } = metric;
-    let unit = metric.unit_name();
+    let unit = metric.unit().as_str().replace("count_per_", "per ");
     let _ = writeln!(text, "| `{name}` | {kind} | {unit} | {labels} | {help} |");
 }
 
