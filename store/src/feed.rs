@@ -20,7 +20,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
 use crate::host::Host;
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::replica::Replica;
 use crate::replica::read::history;
 
@@ -99,7 +99,9 @@ pub(crate) fn read(
         collect(&host, changed, &request, &mut response).await;
 
         drop(host);
-        metrics::record_feed_events(response.page.changes.len());
+        METRICS
+            .feed_changes
+            .increment(response.page.changes.len() as u64);
         reply.wait_for_capacity().await;
         reply.send(proto::encode(&response));
     });
@@ -178,7 +180,7 @@ impl RangeRead<'_> {
         request: &FeedRequest,
         through: Revision,
     ) -> Result<FeedPage, Error> {
-        metrics::record_feed_history_read();
+        METRICS.feed_history_reads.increment(1);
         let max_bytes = request.max_bytes as usize;
         let read = history::changes(
             &self.replica,

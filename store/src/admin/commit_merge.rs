@@ -14,7 +14,7 @@ use crate::fsm::apply::merge::has_voters_only;
 use crate::fsm::command::{Command, CommitMerge};
 use crate::fsm::state::MergeState;
 use crate::host::Host;
-use crate::metrics;
+use crate::metrics::{METRICS, MergeReason};
 use crate::replica::Replica;
 
 impl Host {
@@ -151,7 +151,7 @@ impl Replica {
         self.propose_merge(term, Command::CommitMerge(command))
             .await?;
 
-        metrics::record_merge_commit();
+        METRICS.merges[MergeReason::Committed].increment(1);
         tracing::info!(range = %self.range, source = %request.source, "merged the right neighbor \
             into this range");
         Ok(())

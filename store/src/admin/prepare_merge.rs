@@ -23,7 +23,7 @@ use super::{StepGuard, busy, rejected};
 use crate::fsm::apply::MergeResult;
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
-use crate::metrics;
+use crate::metrics::{METRICS, MergeReason};
 use crate::replica::Replica;
 
 /// Maximum time the range stays frozen while a replica lacks the freeze entry.
@@ -170,7 +170,7 @@ impl Replica {
             bounds: descriptor.epoch.bounds,
         };
         self.propose_merge(term, command).await?;
-        metrics::record_merge_rollback();
+        METRICS.merges[MergeReason::RolledBack].increment(1);
         tracing::warn!(range = %self.range, reason, "merge rolled back");
         Ok(())
     }

@@ -11,7 +11,7 @@ use holdfast_common::types::range::Descriptor;
 use super::{STEP_TIMEOUT, busy, rejected};
 use crate::fsm::apply::SplitResult;
 use crate::fsm::command::{Command, Split};
-use crate::metrics;
+use crate::metrics::{METRICS, SplitReason};
 use crate::replica::Replica;
 use crate::storage::engine::EngineSnapshot;
 use crate::storage::split_check::{MAX_AUTO_SPLIT_KEY_BYTES, SplitPoint, shortest_separator};
@@ -74,7 +74,12 @@ impl Replica {
         let proposed = clock::timeout(STEP_TIMEOUT, self.propose_split(split)).await;
         proposed.map_err(|_| busy("the outcome of the split is not known yet"))??;
 
-        metrics::record_split(emergency);
+        let reason = if emergency {
+            SplitReason::Emergency
+        } else {
+            SplitReason::Placement
+        };
+        METRICS.splits[reason].increment(1);
         tracing::info!(range = %self.range, right = %request.right, %at, emergency, "range split");
         Ok(())
     }

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, StatVfs};
 use tokio_util::sync::CancellationToken;
 
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::storage::engine::Engine;
 
 /// Interval between disk usage measurements.
@@ -197,7 +197,7 @@ impl DiskGuard {
         let was_rejecting = self.rejects_puts();
         let rejecting = self.limits.should_reject(capacity, was_rejecting);
         let usable = self.limits.usable_capacity(capacity, rejecting);
-        metrics::set_capacity(usable);
+        METRICS.set_capacity(usable);
         *self.capacity.lock() = usable;
         self.rejecting.store(rejecting, Ordering::Relaxed);
 

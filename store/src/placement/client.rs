@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::Heartbeater;
 use crate::host::Host;
-use crate::metrics;
+use crate::metrics::METRICS;
 
 /// Timeout of one registration call. A timeout is logged and the call is retried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +45,7 @@ pub(crate) async fn register(
             }
             // The placement driver's state may yet be restored. Keep serving in the meantime.
             Err(Error::Rejected(error @ PlacementError::StateLost(_))) => {
-                metrics::record_unknown_to_placement();
+                METRICS.unknown_to_placement.increment(1);
                 tracing::error!(%error, "the placement driver does not recognize this store; \
                     continuing to serve");
                 clock::sleep(CALL_TIMEOUT).await;

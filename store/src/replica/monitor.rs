@@ -13,7 +13,7 @@ use super::Replica;
 use super::leadership::failover::LeaderAndTerm;
 use super::read::lease::VoterStatus;
 use super::write::stopping_error;
-use crate::metrics::{self, ElectionResult, Role};
+use crate::metrics::{ElectionResult, METRICS, Role};
 
 /// Runs until the replica is stopped. Acts whenever the vote, the role, the leader, the membership
 /// or the bounds change.
@@ -102,10 +102,10 @@ fn role_and_term(state: &RaftServerMetrics<TypeConfig>) -> RoleAndTerm {
 fn record_metrics(before: RoleAndTerm, after: RoleAndTerm) {
     let Some((role, _)) = after else { return };
     if before.map(|(role, _)| role) != after.map(|(role, _)| role) {
-        metrics::record_role_change(role);
+        METRICS.role_changes[role].increment(1);
     }
     if let Some(result) = election_result(before, after) {
-        metrics::record_election(result);
+        METRICS.elections[result].increment(1);
     }
 }
 

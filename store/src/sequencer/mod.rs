@@ -29,7 +29,7 @@ use self::leases::LeaseService;
 use crate::fsm::command::Command;
 use crate::fsm::sequencer::{SequencerCommand, SequencerOp, SequencerState};
 use crate::host::Host;
-use crate::metrics::sequencer as metrics;
+use crate::metrics::METRICS;
 use crate::replica::Replica;
 use crate::replica::read::lease::LeaseState;
 
@@ -75,7 +75,7 @@ impl Sequencer {
         let Some(mut response) = self.clone().call_local(request) else {
             let hint = self.leader_hint().map(|address| address.to_string());
             let response = Err(Rejection::NotLeader(hint));
-            metrics::record_response(request, &response);
+            METRICS.record_sequencer_response(request, &response);
             return reply.send(proto::encode(&response));
         };
         if let Some(response) = (&mut response).now_or_never() {
@@ -96,7 +96,7 @@ impl Sequencer {
             loop {
                 ticks.tick().await;
                 if !matches!(clock::timeout(TIMEOUT, self.tick()).await, Ok(Some(()))) {
-                    metrics::set_leader_state(None);
+                    METRICS.set_sequencer_state(None);
                 }
             }
         };
@@ -118,7 +118,7 @@ impl Sequencer {
             .filter(|replica| replica.lease() == LeaseState::Valid)?;
         let leader = self.confirm(replica).await.ok()?;
         let due = leader.with_counter(|counter, state| {
-            metrics::set_leader_state(Some((counter.bounds(state), state.holds())));
+            METRICS.set_sequencer_state(Some((counter.bounds(state), state.holds())));
             match seconds.saturating_mul(1_000) {
                 ms if ms != 0 && ms != state.retention_ms => Some(SequencerOp::SetRetention(ms)),
                 _ => counter.due(state, clock::wall_ms()),
@@ -237,7 +237,7 @@ impl Locator for Sequencer {
         let replica = self.replica().filter(|replica| replica.is_leader())?;
         Some(Box::pin(async move {
             let response = self.execute(replica, request).await;
-            metrics::record_response(request, &response);
+            METRICS.record_sequencer_response(request, &response);
             response
         }))
     }

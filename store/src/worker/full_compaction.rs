@@ -22,7 +22,7 @@ use holdfast_common::types::key::Span;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;
-use crate::metrics::{self, CompactionResult, CompactionTrigger};
+use crate::metrics::{CompactionResult, CompactionTrigger, METRICS};
 use crate::storage::engine::{Engine, Error};
 use crate::storage::{expiry_index, keys};
 
@@ -261,7 +261,7 @@ async fn run_rounds(host: &Host) {
     loop {
         let _ = clock::timeout(CHECK_INTERVAL, requests.changed()).await;
         let (mut sample, started) = (sample_space(host), clock::now());
-        metrics::set_dead_bytes(sample.dead_bytes());
+        METRICS.dead_bytes.set(sample.dead_bytes() as f64);
 
         let trigger = if advance_manual(CompactionState::Queued, CompactionState::Running) {
             CompactionTrigger::Manual
@@ -300,7 +300,7 @@ async fn run_rounds(host: &Host) {
             bytes_after = after.sst_bytes,
             "full compaction ended"
         );
-        metrics::record_full_compaction(trigger, result);
+        METRICS.full_compactions[trigger][result].increment(1);
 
         let succeeded = result == CompactionResult::Succeeded;
         if trigger == CompactionTrigger::LowSpace {

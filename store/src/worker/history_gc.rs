@@ -13,7 +13,7 @@ use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::Host;
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::storage::engine::Error;
 use crate::storage::history;
 
@@ -52,7 +52,8 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
             next_measurement =
                 started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(5 * INTERVAL);
         }
-        metrics::set_history(history_bytes, engine.gc_revision().0);
+        METRICS.history_bytes.set(history_bytes as f64);
+        METRICS.gc_revision.set(engine.gc_revision().0 as f64);
 
         // While the sequencer is unavailable, nothing is written and the history is kept.
         if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
@@ -65,7 +66,7 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
                     .await
                     .is_ok()
             {
-                metrics::record_early_compaction();
+                METRICS.early_compactions.increment(1);
             }
         }
         clock::sleep(INTERVAL).await;

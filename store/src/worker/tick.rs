@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::health::{disk_status, slow_disk};
 use crate::host::Host;
-use crate::metrics::{self, GroupCounts};
+use crate::metrics::{GroupState, HibernationRole, METRICS};
 use crate::replica::Replica;
 use crate::replica::log_retention::CheckpointNeed;
 use crate::replica::read::lease::VoterStatus;
@@ -58,7 +58,8 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         if tick.is_multiple_of(METRICS_TICKS) {
             record_group_metrics(&host);
             let (bytes, streams) = host.ctx.subscriptions.lock().usage();
-            metrics::set_feed_usage(bytes, streams);
+            METRICS.feed_bytes.set(bytes as f64);
+            METRICS.feed_streams.set(streams as f64);
             host.observe_storage();
         }
         if tick.is_multiple_of(RANGE_SIZE_TICKS) {
@@ -111,17 +112,20 @@ fn update_flow_control(host: &Host, now: Instant) {
     host.ctx
         .disk
         .reserve_for_compaction(pressure.backlog.next_compaction_bytes);
-    metrics::set_compaction_backlog(pressure.backlog.pending_bytes, pressure.l0_runs);
+    METRICS
+        .pending_compaction
+        .set(pressure.backlog.pending_bytes as f64);
+    METRICS.l0_runs.set(pressure.l0_runs as f64);
 }
 
 fn record_group_metrics(host: &Host) {
-    let mut groups = GroupCounts::default();
+    let mut groups = Vec::new();
     let mut max_lag = BTreeMap::new();
-    let (mut leaders, mut followers) = (0, 0);
+    let mut hibernating = Vec::new();
     for replica in host.replicas().iter() {
         match replica.hibernate_state() {
-            Some(hibernated) if hibernated.is_leader => leaders += 1,
-            Some(_) => followers += 1,
+            Some(hibernated) if hibernated.is_leader => hibernating.push(HibernationRole::Leader),
+            Some(_) => hibernating.push(HibernationRole::Follower),
             None => {}
         }
 
@@ -133,22 +137,22 @@ fn record_group_metrics(host: &Host) {
             continue;
         }
         if status.is_leader {
-            groups.leader += 1;
+            groups.push(GroupState::Leader);
         } else if replica.leader().is_none() {
-            groups.no_leader += 1;
+            groups.push(GroupState::NoLeader);
         } else if status.voter_status == VoterStatus::NonVoter {
-            groups.learner += 1;
+            groups.push(GroupState::Learner);
         } else {
-            groups.follower += 1;
+            groups.push(GroupState::Follower);
         }
     }
 
-    metrics::set_group_counts(groups);
-    metrics::set_hibernating(leaders, followers);
+    METRICS.groups.set_counts(groups);
+    METRICS.hibernating.set_counts(hibernating);
     let labeled = max_lag
         .into_iter()
         .map(|(store, lag)| (peer_label(store), lag));
-    metrics::set_max_replication_lag(&labeled.collect());
+    METRICS.set_max_replication_lag(&labeled.collect());
 }
 
 /// Records the replication lag of each follower of a range, and tracks the maximum per store.
@@ -161,7 +165,7 @@ fn record_lag(replica: &Replica, max_lag: &mut BTreeMap<StoreId, u64>) {
         let (Some(lag), Some(store)) = (peer.lag, store) else {
             continue;
         };
-        metrics::record_replication_lag(lag);
+        METRICS.replication_lag.record(lag as f64);
         let max = max_lag.entry(store).or_default();
         *max = lag.max(*max);
     }
@@ -173,5 +177,8 @@ fn record_range_sizes(host: &Host) {
     let leaders = replicas
         .iter()
         .filter(|replica| replica.is_leader() && !replica.is_system());
-    leaders.for_each(|replica| metrics::record_range_size(replica.shared.read().size_bytes));
+    for replica in leaders {
+        let bytes = replica.shared.read().size_bytes;
+        METRICS.range_size.record(bytes as f64);
+    }
 }

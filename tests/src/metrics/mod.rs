@@ -14,7 +14,7 @@ type Section = (&'static str, &'static [Metric]);
 const SECTIONS: [Section; 7] = [
     ("All processes", process::DEFINITIONS),
     ("Router", holdfast_router::metrics::METRICS),
-    ("Store", holdfast_store::metrics::METRICS),
+    ("Store", holdfast_store::metrics::DEFINITIONS),
     (
         "Raft log and network (stores and placement members)",
         holdfast_raft::metrics::DEFINITIONS,
@@ -62,7 +62,7 @@ pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
     let role_tables = match role {
         "router" => vec![holdfast_router::metrics::METRICS, sequencer::DEFINITIONS],
         "store" => vec![
-            holdfast_store::metrics::METRICS,
+            holdfast_store::metrics::DEFINITIONS,
             sequencer::DEFINITIONS,
             holdfast_raft::metrics::DEFINITIONS,
             disk::DEFINITIONS,

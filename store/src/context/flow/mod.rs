@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::controller::WriteLimit;
 use self::controller::{FlowController, WriteStats};
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::storage::engine::EnginePressure;
 
 /// Maximum time a write is delayed. Well below the router's attempt timeout.
@@ -94,7 +94,9 @@ impl FlowControl {
         drop(state);
         self.set_limit(limit);
         if limit == WriteLimit::Stopped && before != limit {
-            controller::stall_causes(pressure).for_each(metrics::record_write_stall);
+            for cause in controller::stall_causes(pressure) {
+                METRICS.write_stalls[cause].increment(1);
+            }
             tracing::warn!(?pressure, "write stall: rejecting writes");
         }
     }

@@ -42,7 +42,7 @@ use super::snapshot::RangeSnapshotBuilder;
 use super::state::{RangeState, ReplicaIdentity};
 use super::transactions::TxnTable;
 use super::{apply, range_row, snapshot};
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, WriteBatch};
 use crate::storage::keys;
@@ -276,7 +276,7 @@ impl RangeStateMachine {
                 .await?;
             failpoint::reached(CrashPoint::EntryApplied);
             let elapsed = started.elapsed();
-            metrics::record_apply_duration(elapsed);
+            METRICS.apply_duration.record(elapsed);
 
             // Responding ends the sealed batch, which lets waiting reads proceed. The rows are
             // visible by now.

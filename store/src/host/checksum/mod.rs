@@ -17,7 +17,7 @@ use self::hasher::{ChecksumError, RangeHasher};
 use crate::context::StoreContext;
 use crate::context::consistency_check::{ConsistencyChecker, stopping_reason};
 use crate::fsm::state::ReplicaIdentity;
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::storage::engine::EngineSnapshot;
 
 /// Maximum time that the apply loop waits for an engine snapshot.
@@ -129,7 +129,7 @@ impl ConsistencyChecker {
             })
             .await?;
             hasher = returned;
-            metrics::record_checksum_bytes(hasher.bytes() - before);
+            METRICS.check_bytes.increment(hasher.bytes() - before);
             if let Some(sum) = sum {
                 return Ok(sum);
             }

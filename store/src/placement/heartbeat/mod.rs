@@ -38,7 +38,7 @@ use self::report::Reporter;
 use self::retained::RetainedState;
 use crate::admin::SplitOrder;
 use crate::host::Host;
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::replica::Replica;
 
 /// Minimum time between two heartbeats.
@@ -324,7 +324,7 @@ impl Heartbeater {
     /// some data, so it keeps serving as it would during an outage. It keeps retrying, because the
     /// state may be restored.
     fn handle_unknown_store(&mut self, reason: &PlacementError) {
-        metrics::record_unknown_to_placement();
+        METRICS.unknown_to_placement.increment(1);
         if !std::mem::replace(&mut self.is_unknown_store, true) {
             tracing::error!(%reason, "the placement driver does not recognize this store; \
                 continuing to serve");

@@ -34,7 +34,7 @@ use super::policy::{FollowerView, HibernatePlan, HibernateState, LeaderView, Mem
 use crate::context::hibernation::liveness::LivenessStatus;
 use crate::context::hibernation::overload::{ActiveGuard, ActiveReplicas};
 use crate::fsm::state::MergeState;
-use crate::metrics::{self, WakeCause};
+use crate::metrics::{HibernationRole, METRICS, WakeCause};
 use crate::replica::read::lease::VoterStatus;
 use crate::replica::{Replica, voter_status};
 
@@ -186,7 +186,7 @@ impl Replica {
         self.heartbeat_gate.set_suppressed(false);
         self.update_timers(|timers| timers.is_hibernated = false);
         self.hibernation.hibernated.store(false, Ordering::SeqCst);
-        metrics::record_wake(cause);
+        METRICS.wakes[cause].increment(1);
     }
 
     /// Stops the timers. Returns false if the replica is already hibernated. The caller must then
@@ -309,7 +309,7 @@ impl Replica {
         }
         if self.plan_hibernation().as_ref() == Some(plan) {
             self.hibernation.inner.lock().failed_attempts = 0;
-            metrics::record_hibernation(true);
+            METRICS.hibernations[HibernationRole::Leader].increment(1);
         } else {
             self.wake(WakeCause::HibernateRejected);
         }
@@ -389,7 +389,7 @@ impl Replica {
             self.wake(WakeCause::HibernateRejected);
             return false;
         }
-        metrics::record_hibernation(false);
+        METRICS.hibernations[HibernationRole::Follower].increment(1);
         true
     }
 

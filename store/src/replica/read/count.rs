@@ -17,7 +17,7 @@ use holdfast_raft::storage::lsm::ScannedKey;
 
 use super::history::read_blocking;
 use super::scan::deleted_keys;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::storage::history::{ReadError, RevisionCursor};
 
@@ -37,7 +37,7 @@ pub(crate) fn start(replica: Arc<Replica>, request: CountRequest, deadline: Inst
         let outcome = result
             .as_ref()
             .map_or_else(OpResult::from_error, |_| OpResult::Ok);
-        metrics::record_ops(Op::Scan, outcome, 1);
+        METRICS.ops[Op::Scan][outcome].increment(1);
         let timing = StoreTiming::scan(reply.arrived());
         reply.send(timing.encode_after(&result));
     });

@@ -13,7 +13,7 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
 use crate::fsm::range_row::RangeRow;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::write::stopping_error;
 use crate::storage::engine::EngineSnapshot;
@@ -83,7 +83,7 @@ pub(crate) fn start(replica: &Arc<Replica>, request: HistoryRequest, reply: Repl
         let outcome = result
             .as_ref()
             .map_or_else(OpResult::from_error, |_| OpResult::Ok);
-        metrics::record_ops(Op::Scan, outcome, 1);
+        METRICS.ops[Op::Scan][outcome].increment(1);
         reply.wait_for_capacity().await;
         let timing = StoreTiming::scan(reply.arrived());
         reply.send(timing.encode_after(&result));

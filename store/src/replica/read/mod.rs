@@ -28,7 +28,7 @@ use std::sync::Arc;
 use holdfast_common::env::clock;
 
 use super::Replica;
-use crate::metrics::{self, ReadPath};
+use crate::metrics::{METRICS, ReadPath};
 
 /// Returns the staleness bound for a stale read, in milliseconds.
 pub(crate) async fn staleness_ms(replica: &Arc<Replica>) -> u64 {
@@ -39,6 +39,6 @@ pub(crate) async fn staleness_ms(replica: &Arc<Replica>) -> u64 {
         Some(staleness_ms) => staleness_ms,
         None => replica.refresh_staleness_ms().await,
     };
-    metrics::record_read_duration(ReadPath::Stale, arrived.elapsed());
+    METRICS.read_duration[ReadPath::Stale].record(arrived.elapsed());
     staleness_ms
 }

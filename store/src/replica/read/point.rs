@@ -16,7 +16,7 @@ use super::history;
 use super::stale::UNKNOWN_STALENESS_MS;
 use super::wait::blocks_read_at;
 use crate::failpoint;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::write::stopping_error;
 use crate::storage::keys::RecordKey;
@@ -56,7 +56,7 @@ pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
         };
         let result = read.map(|read| read.response);
         if result.is_ok() {
-            metrics::record_op_duration(Op::Get, arrived.elapsed());
+            METRICS.op_duration[Op::Get].record(arrived.elapsed());
         }
         respond(&replica, &request, &result, timing, reply);
     });
@@ -90,12 +90,12 @@ fn respond(
 fn record_result(replica: &Replica, request: &GetRequest, result: Result<&GetResponse, &Error>) {
     match result {
         Ok(response) => {
-            metrics::record_ops(Op::Get, OpResult::Ok, 1);
+            METRICS.ops[Op::Get][OpResult::Ok].increment(1);
             let (key, value) = (request.key.as_bytes(), response.record.as_ref());
             let bytes = key.len() + value.map_or(0, |record| record.value.len());
             replica.load.record_read(key, key, bytes);
         }
-        Err(error) => metrics::record_ops(Op::Get, OpResult::from_error(error), 1),
+        Err(error) => METRICS.ops[Op::Get][OpResult::from_error(error)].increment(1),
     }
 }
 

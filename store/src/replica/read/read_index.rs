@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::lease::LeaseState;
-use crate::metrics::{self, ReadPath};
+use crate::metrics::{METRICS, ReadPath};
 use crate::replica::Replica;
 use crate::replica::write::stopping_error;
 
@@ -81,7 +81,7 @@ async fn run_rounds(replica: Arc<Replica>) {
         };
         let confirmed = replica.read_index().await;
         if let Some((oldest, _)) = reads.first() {
-            metrics::record_read_duration(ReadPath::ReadIndex, oldest.elapsed());
+            METRICS.read_duration[ReadPath::ReadIndex].record(oldest.elapsed());
         }
         for (_, read) in reads {
             // The read may have been cancelled.

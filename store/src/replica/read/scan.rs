@@ -27,7 +27,7 @@ use holdfast_raft::storage::lsm::ScannedKey;
 use super::history::{open_view, range_row, read_failed};
 use super::page::{ScanPage, span_before};
 use super::stale::UNKNOWN_STALENESS_MS;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::storage::engine::EngineSnapshot;
 use crate::storage::history::{DeletedKeys, ReadError, RevisionCursor};
@@ -53,11 +53,11 @@ pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: 
         let result = scan(&replica, &request, staleness_ms).await;
         match &result {
             Ok(response) => {
-                metrics::record_ops(Op::Scan, OpResult::Ok, 1);
-                metrics::record_op_duration(Op::Scan, started.elapsed());
+                METRICS.ops[Op::Scan][OpResult::Ok].increment(1);
+                METRICS.op_duration[Op::Scan].record(started.elapsed());
                 record_load(&replica, &request, response);
             }
-            Err(error) => metrics::record_ops(Op::Scan, OpResult::from_error(error), 1),
+            Err(error) => METRICS.ops[Op::Scan][OpResult::from_error(error)].increment(1),
         }
         // Other responses may have filled the send buffer meanwhile, and a page can contain a large
         // value.

@@ -28,7 +28,7 @@ use super::pending::PendingWrite;
 use super::sealed::BatchId;
 use crate::fsm::apply::WriteResults;
 use crate::fsm::command::{BatchHeader, encode_writes};
-use crate::metrics::{self, Op, OpResult, ProposalResult};
+use crate::metrics::{METRICS, Op, OpResult, ProposalResult};
 use crate::replica::Replica;
 use crate::replica::load::LoadTotals;
 
@@ -64,7 +64,8 @@ impl InFlightEntry {
         let Some((_, first)) = self.batch.first() else {
             return self.finish();
         };
-        metrics::record_proposal(self.batch.len(), now - first.arrived);
+        METRICS.entry_writes.record(self.batch.len() as f64);
+        METRICS.propose_wait.record(now - first.arrived);
         self.proposed = now;
 
         // Reads below `first_revision` no longer have to wait for this batch.
@@ -99,7 +100,7 @@ impl InFlightEntry {
 
     /// Rejects the batch, which was not appended, and all queued writes.
     pub(super) fn reject(mut self, error: &Error) {
-        metrics::record_proposal_result(ProposalResult::Rejected);
+        METRICS.proposals[ProposalResult::Rejected].increment(1);
         for (_, pending) in self.batch.drain(..) {
             pending.reject(error);
         }
@@ -128,7 +129,7 @@ impl InFlightEntry {
                 }
 
                 // The writes are sealed again later, and get new revisions.
-                metrics::record_proposal_result(ProposalResult::Rejected);
+                METRICS.proposals[ProposalResult::Rejected].increment(1);
                 let proposals = &mut self.replica.writes.lock().proposals;
                 proposals.put_back(std::mem::take(&mut self.batch));
                 if proposals.pause() {
@@ -151,9 +152,11 @@ impl InFlightEntry {
     /// `apply_time` and ended at `now`.
     fn record_latency(&self, committed: Option<Instant>, apply_time: Duration, now: Instant) {
         if let Some(committed) = committed {
-            metrics::record_commit_duration(committed.saturating_duration_since(self.proposed));
+            METRICS
+                .commit_duration
+                .record(committed.saturating_duration_since(self.proposed));
             let since = now.saturating_duration_since(committed);
-            metrics::record_apply_wait(since.saturating_sub(apply_time));
+            METRICS.apply_wait.record(since.saturating_sub(apply_time));
         }
     }
 
@@ -207,31 +210,33 @@ impl InFlightEntry {
 
     /// Records the metrics and the load of the clients' writes.
     fn record_outcomes(&self, outcomes: &WriteResults, now: Instant) {
-        metrics::record_proposal_result(ProposalResult::Applied);
+        METRICS.proposals[ProposalResult::Applied].increment(1);
         let writes = self.batch.iter().map(|(_, pending)| pending).zip(outcomes);
         let expired = writes.clone().filter(|(pending, outcome)| {
             !pending.is_from_client() && matches!(outcome, Ok(WriteOutcome::Deleted(_)))
         });
-        metrics::record_expired(expired.count());
+        METRICS.expired.increment(expired.count() as u64);
         let writes = writes.filter(|(pending, _)| pending.is_from_client());
         let Some((first, _)) = writes.clone().next() else {
             return;
         };
-        metrics::record_op_duration(Op::Write, now.saturating_duration_since(first.arrived));
+        METRICS.op_duration[Op::Write].record(now.saturating_duration_since(first.arrived));
         let applied = writes.clone().filter_map(|(pending, outcome)| {
             let accesses = LoadTotals::of_write(&pending.write, outcome.as_ref().ok()?);
             Some((pending.write.key.as_bytes().as_ref(), accesses))
         });
-        metrics::record_key_writes(self.replica.load.record_entry(applied).writes);
+        METRICS
+            .key_writes
+            .increment(self.replica.load.record_entry(applied).writes);
         let mut ok = 0;
         for (_, outcome) in writes {
             match outcome {
                 Ok(_) => ok += 1,
                 Err(Error::Deferred(_)) => {}
-                Err(error) => metrics::record_ops(Op::Write, OpResult::from_error(error), 1),
+                Err(error) => METRICS.ops[Op::Write][OpResult::from_error(error)].increment(1),
             }
         }
-        metrics::record_ops(Op::Write, OpResult::Ok, ok);
+        METRICS.ops[Op::Write][OpResult::Ok].increment(ok as u64);
     }
 }
 
@@ -239,7 +244,7 @@ impl Drop for InFlightEntry {
     fn drop(&mut self) {
         let is_outcome_known = self.batch.is_empty();
         if !is_outcome_known {
-            metrics::record_proposal_result(ProposalResult::Unknown);
+            METRICS.proposals[ProposalResult::Unknown].increment(1);
         }
         for (_, pending) in self.batch.drain(..) {
             pending.reject(&Error::OutcomeUnknown);

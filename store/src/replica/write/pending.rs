@@ -15,7 +15,7 @@ use crate::context::write_limits::MemoryPermit;
 use crate::failpoint;
 use crate::fsm::command::Write;
 use crate::fsm::command::txn::action_len;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 
 /// Minimum size charged to an entry for a transaction that reads, in bytes. The values read can be
 /// a thousand times larger than the request, and all values read by one entry are in memory
@@ -95,7 +95,7 @@ impl PendingWrite {
     pub(crate) fn reject(self, error: &Error) {
         match self.responder {
             Responder::Rpc { reply, .. } => {
-                metrics::record_ops(Op::Write, OpResult::from_error(error), 1);
+                METRICS.ops[Op::Write][OpResult::from_error(error)].increment(1);
                 let timing = StoreTiming::failed(self.arrived);
                 reply.send(timing.encode_after(&Err::<WriteOutcome, _>(error)));
             }

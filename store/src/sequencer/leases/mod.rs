@@ -26,7 +26,7 @@ use self::usage::attached_bytes;
 use super::Sequencer;
 use crate::fsm::command::Command;
 use crate::fsm::leases::LeaseCommand;
-use crate::metrics::leases as metrics;
+use crate::metrics::METRICS;
 use crate::replica::Replica;
 use crate::storage::engine;
 
@@ -54,7 +54,7 @@ impl Sequencer {
         let Some(service) = self.leases.lock().clone() else {
             return reply.send(proto::encode(&Err::<Response, _>(not_leader())));
         };
-        metrics::record_request(&request.op);
+        METRICS.record_lease_request(&request.op);
         tokio::spawn(async move {
             let result = tokio::select! {
                 biased;
@@ -85,7 +85,7 @@ impl Sequencer {
                 }
             }
             *self.leases.lock() = None;
-            metrics::set_totals(0, 0, 0);
+            METRICS.set_lease_totals(0, 0, 0);
         }
     }
 
@@ -308,14 +308,15 @@ impl LeaseService {
         }
         if let Some(command) = batch.command {
             self.leadership.commit(command.clone()).await?;
-            metrics::record_entry(batch.expirations);
+            METRICS.lease_entries.increment(1);
+            METRICS.lease_expirations.increment(batch.expirations);
             let mut table = self.table.lock();
             table.advance(clock::now());
             table.commit(&command);
         }
         let usage = &self.table.lock().usage;
         let (open, total) = (usage.open, usage.total);
-        metrics::set_totals(open, total.leases - open, total.attached_bytes);
+        METRICS.set_lease_totals(open, total.leases - open, total.attached_bytes);
         Ok(batch.results)
     }
 }

@@ -33,7 +33,7 @@ use crate::feed;
 use crate::fsm::command::Write;
 use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
-use crate::metrics::{self, Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::read::{count, history};
 use crate::sequencer::Sequencer;
@@ -86,7 +86,7 @@ impl StoreService {
             return Some((replica, reply));
         }
         let error = range_not_found(&self.host, target, key);
-        metrics::record_ops(op, OpResult::from_error(&error), 1);
+        METRICS.ops[op][OpResult::from_error(&error)].increment(1);
         reply.send(proto::encode(&Err::<(), _>(error)));
         None
     }

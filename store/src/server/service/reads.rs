@@ -6,7 +6,7 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Consistency, GetRequest, ScanRequest};
 use holdfast_common::rpc::Reply;
 
-use crate::metrics::{self, Op, ReadPath};
+use crate::metrics::{METRICS, Op, ReadPath};
 use crate::replica::Replica;
 use crate::replica::read::lease::LeaseState;
 use crate::replica::read::{self, point, scan};
@@ -62,8 +62,8 @@ fn serve_batch(reads: Vec<PendingGet>, arrived: Instant) {
         last_check = Some((replica, lease));
     }
     if any_lease_read {
-        metrics::record_read_duration(ReadPath::Lease, arrived.elapsed());
-        metrics::record_op_duration(Op::Get, arrived.elapsed());
+        METRICS.read_duration[ReadPath::Lease].record(arrived.elapsed());
+        METRICS.op_duration[Op::Get].record(arrived.elapsed());
     }
 }
 

@@ -13,8 +13,7 @@ use crate::context::flow::WriteAdmission;
 use crate::context::write_limits::MemoryPermit;
 use crate::fsm::command::{Write, validation};
 use crate::host::Host;
-use crate::metrics;
-use crate::metrics::{Op, OpResult};
+use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::write::{PendingWrite, Responder};
 
@@ -100,7 +99,9 @@ async fn enqueue_after_delay(
     pending: PendingWrite,
     not_before: Instant,
 ) {
-    metrics::record_write_delay(not_before.saturating_duration_since(pending.arrived));
+    METRICS
+        .write_delay
+        .record(not_before.saturating_duration_since(pending.arrived));
     clock::sleep_until(not_before).await;
     // The range may have split or moved in the meantime.
     match find_proposer(&host, target, &pending.write) {
@@ -134,6 +135,6 @@ fn check_can_propose(replica: &Replica, target: TargetRange, write: &Write) -> R
 }
 
 fn reject(reply: Reply, error: Error) {
-    metrics::record_ops(Op::Write, OpResult::from_error(&error), 1);
+    METRICS.ops[Op::Write][OpResult::from_error(&error)].increment(1);
     reply.send(proto::encode(&Err::<WriteOutcome, _>(error)));
 }

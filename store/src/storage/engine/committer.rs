@@ -30,8 +30,7 @@ use super::pending::{DrainedBatches, PendingWrites, Sequence};
 use super::read_pool::{ReadLatency, ReadPool};
 use super::snapshot::EngineSnapshot;
 use super::{DATA, Options, Reply};
-use crate::metrics;
-use crate::metrics::StallCause;
+use crate::metrics::{METRICS, StallCause};
 use crate::storage::keys;
 
 /// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU,
@@ -135,7 +134,7 @@ impl EngineShared {
 
     pub(super) async fn wait_for_capacity(&self, limit: usize) {
         if self.pending_bytes() > limit {
-            metrics::record_write_stall(StallCause::Overlay);
+            METRICS.write_stalls[StallCause::Overlay].increment(1);
         }
         while self.pending_bytes() > limit {
             let notified = self.capacity_freed.notified();

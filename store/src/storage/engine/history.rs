@@ -10,7 +10,7 @@ use holdfast_raft::storage::lsm::{GarbageFilter, KeyspaceWrite};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{DATA, Engine, Error, Row, WriteBatch};
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::history::recent_deletes::RecentDeletes;
 use crate::storage::keys;
@@ -76,7 +76,7 @@ impl HistoryState {
         let Some(value) = &mut row.value else { return };
         if !self.try_spend(value.len() as u64) {
             *value = Bytes::from_static(DISCARDED);
-            metrics::record_history_value_discarded();
+            METRICS.discarded_values.increment(1);
         }
         if let Some((key, weight)) = format::size_sample(&row.key, value) {
             add(key, Some(weight));

@@ -43,7 +43,7 @@ pub use ingest::IngestRequest;
 pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
 
-use crate::metrics::{self, Cache};
+use crate::metrics::{Cache, Lookup, METRICS};
 use crate::storage::expiry_index;
 
 /// The only keyspace of the database.
@@ -135,10 +135,10 @@ impl Engine {
         let shared = &self.0.shared;
         // The overlay must be read before the database; see the `pending` module.
         if let Some(pending) = shared.pending.read().get(key) {
-            metrics::record_cache_requests(Cache::Rows, 1, 0);
+            METRICS.cache_requests[Cache::Rows][Lookup::Hit].increment(1);
             return Ok(pending);
         }
-        metrics::record_cache_requests(Cache::Rows, 0, 1);
+        METRICS.cache_requests[Cache::Rows][Lookup::Miss].increment(1);
         let started = clock::now();
         let stored = shared
             .db
@@ -246,11 +246,8 @@ impl Engine {
     pub(crate) fn record_metrics(&self) {
         let activity = self.0.shared.sst_stats.lock().observe(&self.stats());
         activity.record_metrics();
-        metrics::record_cache_requests(
-            Cache::Blocks,
-            activity.blocks_cached,
-            activity.blocks_loaded,
-        );
+        METRICS.cache_requests[Cache::Blocks][Lookup::Hit].increment(activity.blocks_cached);
+        METRICS.cache_requests[Cache::Blocks][Lookup::Miss].increment(activity.blocks_loaded);
     }
 
     /// Returns the size at which a memtable is flushed, in bytes.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{DATA, Engine};
-use crate::metrics;
+use crate::metrics::METRICS;
 
 /// Mean lookup latency above which reads count as slow. It corresponds to about one lookup in four
 /// taking the 300 µs of a good disk.
@@ -117,7 +117,7 @@ impl Engine {
         if keys.is_empty() {
             return;
         }
-        metrics::record_read_pool_rows(keys.len());
+        METRICS.read_pool_rows.increment(keys.len() as u64);
         let (done, all_done) = oneshot::channel();
         let done = Arc::new(done);
         let tasks = keys.into_iter().map(|key| PrefetchTask {

@@ -22,7 +22,7 @@ use crate::context::consistency_check::{MAX_SNAPSHOTS, stopping_reason};
 use crate::fsm::command::Command;
 use crate::fsm::state::MergeState;
 use crate::host::Host;
-use crate::metrics;
+use crate::metrics::METRICS;
 use crate::replica::Replica;
 
 /// Timeout of one RPC.
@@ -60,7 +60,7 @@ impl Host {
         range: RangeId,
     ) -> Result<CheckReport, StepError> {
         let result = self.try_check_consistency(range).await;
-        metrics::record_consistency_check(result.as_ref().ok().map(|report| &report.outcome));
+        METRICS.record_consistency_check(result.as_ref().ok().map(|report| &report.outcome));
         result
     }
 
@@ -303,7 +303,7 @@ impl Host {
             .lock()
             .record(report);
         if is_new {
-            metrics::record_divergence();
+            METRICS.divergences.increment(1);
             tracing::error!(
                 range = %report.range,
                 index = report.index,
@@ -342,7 +342,7 @@ impl Host {
     pub(crate) fn diverged_ranges(&self) -> Vec<CheckReport> {
         let mut divergences = self.ctx.consistency_checks.divergences.lock();
         divergences.retain(|range| self.replica(range)?.descriptor());
-        metrics::set_divergent_ranges(divergences.len());
+        METRICS.divergent_ranges.set(divergences.len() as f64);
         divergences.to_vec()
     }
 }
