@@ -111,11 +111,14 @@ pub struct Limits {
     /// admin role can use at most half.
     pub max_watches: usize,
     /// Maximum time, in milliseconds, from the first byte of a request to the end of its headers.
+    #[doc(hidden)]
     pub header_timeout_ms: u64,
     /// Maximum pause, in milliseconds, while a client sends a request body. A longer pause gets
     /// a 408.
+    #[doc(hidden)]
     pub body_idle_timeout_ms: u64,
     /// Maximum time, in milliseconds, to receive a complete request body.
+    #[doc(hidden)]
     pub body_timeout_ms: u64,
     /// Time, in milliseconds, without traffic in either direction after which a connection is
     /// closed. A response that an HTTP/2 client leaves unread for this long is reset. Must exceed

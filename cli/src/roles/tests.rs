@@ -28,6 +28,8 @@ const SHARED_SETTINGS: [&str; 2] = ["log_format", "threads"];
 struct DocumentedField {
     name: String,
     description: String,
+    /// True for a `#[doc(hidden)]` setting. Only tests change these, so the reference omits them.
+    is_hidden: bool,
 }
 
 /// Parses a struct's fields from its source code, since their descriptions exist only as doc
@@ -39,10 +41,13 @@ fn fields(source: &str, name: &str) -> Vec<DocumentedField> {
         .1;
     let mut parsed = Vec::new();
     let mut description = Vec::new();
+    let mut is_hidden = false;
     for line in body.lines().take_while(|line| *line != "}") {
         let line = line.trim();
         if let Some(text) = line.strip_prefix("///") {
             description.push(text.trim());
+        } else if line == "#[doc(hidden)]" {
+            is_hidden = true;
         } else if let Some((name, _)) = line
             .strip_prefix("pub ")
             .and_then(|rest| rest.split_once(':'))
@@ -50,6 +55,7 @@ fn fields(source: &str, name: &str) -> Vec<DocumentedField> {
             parsed.push(DocumentedField {
                 name: name.to_owned(),
                 description: strip_links(&description.join(" ")),
+                is_hidden: std::mem::take(&mut is_hidden),
             });
             description.clear();
         }
@@ -118,10 +124,16 @@ fn table(
         Some(_) => "| setting | flag | default | description |\n|---|---|---|---|\n".to_owned(),
         None => "| setting | default | description |\n|---|---|---|\n".to_owned(),
     };
-    for DocumentedField { name, description } in fields {
-        if defaults[name]
-            .as_object()
-            .is_some_and(|inner| !inner.is_empty())
+    for DocumentedField {
+        name,
+        description,
+        is_hidden,
+    } in fields
+    {
+        if *is_hidden
+            || defaults[name]
+                .as_object()
+                .is_some_and(|inner| !inner.is_empty())
         {
             continue;
         }

@@ -12,6 +12,14 @@ pub(crate) struct QueueLimits {
     pub bytes: usize,
 }
 
+impl QueueLimits {
+    /// The limits of the write queue and of the read queue at a range's leader.
+    pub(crate) const PER_RANGE: Self = Self {
+        items: 65_536,
+        bytes: 64 << 20,
+    };
+}
+
 /// Memory quota for writes that the store has accepted and not yet responded to, across all ranges.
 /// Cheap to clone.
 #[derive(Clone, Debug)]

@@ -60,6 +60,7 @@ pub struct Config {
     /// Number of active (not hibernated) replicas above which the store hibernates ranges as early
     /// as possible and followers tolerate late heartbeats. This prevents the timers of thousands of
     /// replicas from consuming all CPU time.
+    #[doc(hidden)]
     pub hibernate_max_active_replicas: usize,
     /// If the store's data is corrupt, move it to `quarantine-<time>` in the data directory and
     /// join as a new store, provided that the placement driver confirms that no range still needs
@@ -83,13 +84,8 @@ pub struct Config {
     pub disk_soft_limit_bytes: u64,
     /// Time, in milliseconds, for which the placement driver must be unreachable before a leader
     /// splits a greatly oversized range on its own. 0 disables emergency splits.
+    #[doc(hidden)]
     pub emergency_split_after_ms: u64,
-    /// Maximum bytes of writes waiting to be proposed at one range's leader. Further writes are
-    /// rejected with Busy.
-    pub max_pending_write_bytes: usize,
-    /// Maximum number of pending writes, and of pending reads, at one range's leader. Further
-    /// requests are rejected with Busy.
-    pub max_pending_requests: usize,
     /// Interval, in milliseconds, between consistency checks of each range that this store leads. 0
     /// disables periodic checks.
     pub consistency_check_interval_ms: u64,
@@ -126,8 +122,6 @@ impl Default for Config {
             disk_reserve_bytes: 1 << 30,
             disk_soft_limit_bytes: 0,
             emergency_split_after_ms: 60_000,
-            max_pending_write_bytes: 64 << 20,
-            max_pending_requests: 65_536,
             consistency_check_interval_ms: 24 * 60 * 60 * 1_000,
             consistency_check_bytes_per_second: 16 << 20,
             shutdown_grace_ms: 3_000,
@@ -236,20 +230,8 @@ impl Config {
         if heartbeat == 0 || heartbeat >= min / 2 || min >= max {
             return Err(ConfigError::Timings(heartbeat, min, max));
         }
-        for (field, bound) in [
-            (
-                "max_pending_write_bytes",
-                self.max_pending_write_bytes as u64,
-            ),
-            ("max_pending_requests", self.max_pending_requests as u64),
-            (
-                "consistency_check_bytes_per_second",
-                self.consistency_check_bytes_per_second,
-            ),
-        ] {
-            if bound == 0 {
-                return Err(ConfigError::Zero(field));
-            }
+        if self.consistency_check_bytes_per_second == 0 {
+            return Err(ConfigError::Zero("consistency_check_bytes_per_second"));
         }
         if (1..MIN_BYTES).contains(&self.memory_bytes) {
             return Err(ConfigError::Memory(self.memory_bytes));

@@ -203,10 +203,7 @@ impl Store {
             stopping_stores: PeerStatus::default(),
             slow_disks: SlowDisks::default(),
             dirty_ranges: DirtySet::default(),
-            queue_limits: QueueLimits {
-                items: config.max_pending_requests,
-                bytes: config.max_pending_write_bytes,
-            },
+            queue_limits: QueueLimits::PER_RANGE,
             write_budget: MemoryQuota::new(pending_writes),
             fatal: FatalSignal::default(),
             removed: CancellationToken::new(),
