@@ -222,11 +222,14 @@ impl SequencerClient {
         deadline: Instant,
     ) -> Result<lease::Response, lease::Error> {
         let body = proto::encode(&request);
+
+        // Large messages use the bulk lane, so that they do not delay small ones.
         let lane = match &request.op {
             lease::Op::Keys | lease::Op::List(_) => rpc::Lane::Bulk,
             _ if body.len() > MAX_FAST_LEASE_BYTES => rpc::Lane::Bulk,
             _ => rpc::Lane::Fast,
         };
+
         let (mut reason, mut pause) = (NO_LEADER.to_owned(), MIN_SEARCH_INTERVAL);
         loop {
             if let Some(leader) = self.leader_hint() {
@@ -242,9 +245,12 @@ impl SequencerClient {
                     Some(result) => return result,
                     None => {}
                 }
+
                 clock::sleep_until(deadline.min(clock::now() + pause)).await;
                 pause = (2 * pause).min(MAX_SEARCH_INTERVAL);
             }
+
+            // `current` searches for the leader, which updates the hint for the next attempt.
             if clock::now() >= deadline || self.current(deadline).await.is_err() {
                 return Err(lease::Error::Unavailable(reason));
             }
@@ -288,11 +294,14 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
     let metrics = SequencerMetrics::register();
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH_CALLERS).await > 0 {
+        // The batch is closed before its request is sent. A caller that joined a request in flight
+        // could get a revision from before its own call, which would break real-time order.
         let counts = batch.iter().map(|caller| match caller {
             Caller::Allocate(count, _) => u64::from(*count),
             Caller::Current(_) => 0,
         });
         let mut remaining: u64 = counts.sum();
+
         let started = clock::now();
         let deadline = started + BATCH_TIMEOUT;
         let result = match u32::try_from(remaining) {
@@ -305,6 +314,7 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
         if remaining > 0 && result.is_ok() {
             crate::testing::simulation::delay_allocation().await;
         }
+
         transport
             .last_batch_failed
             .store(result.is_err(), Ordering::Relaxed);
@@ -313,6 +323,9 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
             // Later callers fail too, so that none waits for two timeouts.
             batch.extend(std::iter::from_fn(|| queue.try_recv().ok()));
         }
+
+        // The allocated revisions end at `bounds.current`, and are divided in arrival order. With
+        // counts of 2 and 3 and a current revision of 15, the callers start at 11 and 13.
         for caller in batch.drain(..) {
             match caller {
                 Caller::Current(sender) => drop(sender.send(result.clone())),
@@ -358,6 +371,7 @@ impl Transport {
         let (mut in_flight, mut failed_in_round) = (vec![known], Vec::new());
         let (mut next_round, mut interval) = (clock::now() + HEDGE_DELAY, MIN_SEARCH_INTERVAL);
         let mut last_error = None;
+
         loop {
             let targets = tokio::select! {
                 biased;
@@ -375,6 +389,7 @@ impl Transport {
                         }
                         Err(Rejection::Failed(error)) => return Err(error),
                     }
+
                     in_flight.retain(|other| *other != target);
                     failed_in_round.push(target);
                     next_round = next_round.min(clock::now() + interval);
@@ -390,6 +405,9 @@ impl Transport {
                     self.candidates()
                 }
             };
+
+            // A store that failed is skipped until the next round, so that stores whose hints name
+            // each other cannot cause a busy loop.
             for target in targets {
                 if !in_flight.contains(&target) && !failed_in_round.contains(&target) {
                     in_flight.push(target.clone());

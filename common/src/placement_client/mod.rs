@@ -8,19 +8,18 @@
 //! While it watches the range map, the client also discovers members that were added later, because
 //! all of the initially configured members may eventually be replaced.
 
-mod access;
+mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::placement::{Error as PlacementError, MapEvent, MapVersion, WatchMapRequest};
+use crate::proto::placement::Error as PlacementError;
 use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::{Client, Lane};
@@ -34,9 +33,6 @@ const MIN_BACKOFF: Duration = Duration::from_millis(25);
 
 /// Maximum backoff, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(800);
-
-/// Interval at which a map watcher refreshes the member list.
-const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum number of discovered members, in addition to the configured ones.
 const MAX_DISCOVERED_MEMBERS: usize = 16;
@@ -156,6 +152,8 @@ impl PlacementClient {
         let body = proto::encode(request);
         let mut pacer = RetryPacer::default();
         loop {
+            // Each attempt has its own timeout, so that a member that hangs cannot use up the
+            // deadline.
             let target = self.target();
             let attempt_deadline = deadline.min(clock::now() + ATTEMPT_TIMEOUT);
             let response = self
@@ -163,6 +161,7 @@ impl PlacementClient {
                 .client
                 .call(&target, Lane::Fast, method, body.clone(), attempt_deadline)
                 .await;
+
             let decoded =
                 response.map(|body| proto::decode::<Result<Response, PlacementError>>(&body));
             let action = match decoded {
@@ -173,23 +172,6 @@ impl PlacementClient {
             };
             pacer.wait(action, deadline).await?;
         }
-    }
-
-    /// Returns a stream of range map updates, starting with the full map. The stream never ends: if
-    /// the underlying RPC stream breaks, it reconnects and resumes from the last version.
-    pub fn watch_map(&self) -> BoxStream<'static, MapEvent> {
-        let watcher = MapWatcher {
-            client: self.clone(),
-            from: None,
-            member: String::new(),
-            events: None,
-            refresh_at: clock::now() + MEMBER_REFRESH_INTERVAL,
-            pacer: RetryPacer::default(),
-        };
-        stream::unfold(watcher, |mut watcher| async move {
-            Some((watcher.next().await, watcher))
-        })
-        .boxed()
     }
 
     /// Refreshes the member list from `member`. Leaves the list unchanged on failure.
@@ -315,96 +297,6 @@ impl RetryPacer {
         }
         clock::sleep_until(retry_at).await;
         Ok(())
-    }
-}
-
-/// State of a range map watch.
-struct MapWatcher {
-    client: PlacementClient,
-    from: Option<MapVersion>,
-    /// The member contacted last.
-    member: String,
-    events: Option<rpc::ResponseStream>,
-    /// Time of the next member list refresh.
-    refresh_at: Instant,
-    pacer: RetryPacer,
-}
-
-impl MapWatcher {
-    async fn next(&mut self) -> MapEvent {
-        loop {
-            let retry = match &mut self.events {
-                None => self.open().await,
-                Some(events) => {
-                    let event = tokio::select! {
-                        biased;
-                        event = events.next() => event,
-                        () = clock::sleep_until(self.refresh_at) => {
-                            self.client.refresh_members(&self.member).await;
-                            self.refresh_at = clock::now() + MEMBER_REFRESH_INTERVAL;
-                            continue;
-                        }
-                    };
-                    match event.map(|item| item.map(|body| proto::decode(&body))) {
-                        Some(Ok(Ok(Ok(event)))) => return self.advance(event),
-                        Some(Ok(Ok(Err(rejection)))) => {
-                            Some(self.client.on_rejection(&self.member, rejection))
-                        }
-                        Some(Ok(Err(malformed))) => {
-                            Some(self.client.on_failure(&self.member, malformed.to_string()))
-                        }
-                        Some(Err(error)) => {
-                            Some(self.client.on_failure(&self.member, error.to_string()))
-                        }
-                        None => Some(
-                            self.client
-                                .on_failure(&self.member, "the stream ended".to_owned()),
-                        ),
-                    }
-                }
-            };
-            if let Some(action) = retry {
-                self.events = None;
-                self.back_off(action).await;
-            }
-        }
-    }
-
-    fn advance(&mut self, event: MapEvent) -> MapEvent {
-        self.pacer = RetryPacer::default();
-        self.from = Some(event.version);
-        event
-    }
-
-    /// Opens the stream. Returns the retry action if that fails.
-    async fn open(&mut self) -> Option<PlacementRetryAction> {
-        self.member = self.client.target();
-        let body = proto::encode(&WatchMapRequest { from: self.from });
-        let opened = self.client.0.client.stream(
-            &self.member,
-            Lane::Fast,
-            method::PLACEMENT_WATCH_MAP,
-            body,
-            clock::now() + ATTEMPT_TIMEOUT,
-        );
-        match opened.await {
-            Ok(events) => {
-                self.events = Some(events);
-                None
-            }
-            Err(error) => Some(self.client.on_rpc_error(&self.member, error)),
-        }
-    }
-
-    /// Backs off as for a call, but never gives up, because a watch has no deadline and no caller
-    /// to fail. A rejection is logged and retried, since its cause may be fixed.
-    async fn back_off(&mut self, action: PlacementRetryAction) {
-        let far_deadline = clock::now() + Duration::from_secs(3600);
-        if let Err(error) = self.pacer.wait(action, far_deadline).await {
-            tracing::error!(%error, "failed to watch the range map on the placement driver, \
-                retrying");
-            clock::sleep(clock::jittered(MAX_BACKOFF)).await;
-        }
     }
 }
 

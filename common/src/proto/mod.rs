@@ -52,8 +52,6 @@ pub mod method {
     pub const KV_COUNT: u16 = 0x010d;
     /// [`super::history::HistoryRequest`] → `Result<HistoryResponse, kv::Error>`.
     pub const KV_HISTORY: u16 = 0x010e;
-    /// Last data method number.
-    pub const KV_LAST: u16 = 0x010f;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;
@@ -205,6 +203,9 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::STORE_PROBE
             | method::LEASE
     );
+
+    // The high byte is the method's group: 1 is data, 2 Raft, 3 placement, 4 store control and 5
+    // the sequencer.
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,
         _ if from_routers => caller == Role::Router,

@@ -24,7 +24,8 @@ pub const HEADER_LEN: usize = 28;
 pub const MAX_BODY_BYTES: usize = 16 * 1024 * 1024;
 
 /// Maximum size of a frame, in bytes.
-pub const MAX_FRAME_BYTES: usize = HEADER_LEN + MAX_BODY_BYTES;
+#[cfg(test)]
+const MAX_FRAME_BYTES: usize = HEADER_LEN + MAX_BODY_BYTES;
 
 /// Flow-control window of a stream: the unread bytes, including item headers, allowed before the
 /// receiver must grant more credit. The last item may exceed it.

@@ -103,12 +103,15 @@ impl PeerInfo {
         cluster_id: ClusterId,
         addr: Option<SocketAddr>,
     ) -> Result<Self, HelloError> {
+        // The versions are checked first, because the rest may have another layout in a version
+        // that this build does not support.
         let oldest = body.try_get_u16()?;
         let newest = body.try_get_u16()?;
         let protocol = newest.min(PROTOCOL_MAX);
         if protocol < oldest.max(PROTOCOL_MIN) {
             return Err(HelloError::Protocol { oldest, newest });
         }
+
         let number = body.try_get_u8()?;
         let role = Role::from_repr(number).ok_or(HelloError::Role(number))?;
         let node_id = body.try_get_u64()?;
@@ -118,6 +121,7 @@ impl PeerInfo {
             .map_err(|_| HelloError::Name)?
             .to_owned();
         let lease_ms = (&body[name_len..]).try_get_u32()?;
+
         Ok(Self {
             role,
             node_id,

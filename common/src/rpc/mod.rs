@@ -36,7 +36,7 @@ mod tests;
 pub use client::{Call, Client, ClientConfig, Lane, OpenStream, Peer, ResponseStream};
 pub use conn::KeepAlive;
 pub use error::{CloseReason, Error, ErrorCode};
-pub use frame::{MAX_BODY_BYTES, MAX_FRAME_BYTES, STREAM_WINDOW};
+pub use frame::{MAX_BODY_BYTES, STREAM_WINDOW};
 pub use handshake::{
     ClusterIdCell, HelloError, MAX_NAME_BYTES, PROTOCOL_MAX, PROTOCOL_MIN, PeerInfo,
 };

@@ -19,7 +19,7 @@ const MAX_UNSEEN_BOUNDS_CHANGES: u64 = 1 << 20;
 /// increase, and a larger value is more recent.
 ///
 /// The counters increase independently, so epochs are only partially ordered. Compare them with
-/// [`Epoch::is_newer_than`]; a derived `Ord` would be wrong.
+/// [`Epoch::is_at_least`]; a derived `Ord` would be wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Epoch {
     /// Increased by every split and merge.
@@ -30,7 +30,8 @@ pub struct Epoch {
 
 impl Epoch {
     /// Returns true if either counter in `self` is greater than in `other`.
-    pub fn is_newer_than(self, other: Epoch) -> bool {
+    #[cfg(test)]
+    fn is_newer_than(self, other: Epoch) -> bool {
         self.bounds > other.bounds || self.membership > other.membership
     }
 

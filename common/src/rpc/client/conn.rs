@@ -108,6 +108,7 @@ impl ClientConn {
             if matches!(state.phase, ConnPhase::Draining { .. } | ConnPhase::Closed) {
                 return Err(SubmitError::Closed(call));
             }
+
             let NewCall {
                 method,
                 body,
@@ -117,6 +118,9 @@ impl ClientConn {
             if state.pending.len() >= self.shared.config.max_calls {
                 return Err(SubmitError::Failed(waiter, self.queue_full()));
             }
+
+            // A call that cannot be queued was never sent. If the connection has closed, the call
+            // is returned whole, so that the link can submit it to a new one.
             let (id, timer_changed) = state.pending.insert(waiter, deadline);
             let header = self.request_header(id, method, deadline, now);
             if let Err(error) = self.enqueue(&mut state, &header, &body)
@@ -134,6 +138,7 @@ impl ClientConn {
             }
             (id, timer_changed)
         };
+
         if timer_changed {
             self.timer_changed.notify_one();
         }
@@ -231,6 +236,7 @@ impl ClientConn {
                 return None;
             }
         };
+
         tracing::debug!(
             addr = %self.addr,
             lane = ?self.lane,
@@ -238,6 +244,7 @@ impl ClientConn {
             name = peer.name,
             "connected"
         );
+
         self.open(peer);
         let conn = self.clone();
         tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
@@ -475,6 +482,7 @@ impl Drop for CloseGuard {
             .outbound
             .close_reason()
             .unwrap_or(CloseReason::Local);
+
         let (phase, entries) = {
             let mut state = conn.state.lock();
             state.unsent.clear();
@@ -483,6 +491,9 @@ impl Drop for CloseGuard {
                 state.pending.drain(),
             )
         };
+
+        // The error tells callers whether a retry is safe. Nothing was sent on a connection that
+        // never opened, but on any other a pending call may have been executed.
         let not_connected = || self.link.unreachable(&reason.to_string());
         let (opened_at, pending_error, later_error) = match phase {
             ConnPhase::Connecting { failed } => {
@@ -513,6 +524,7 @@ impl Drop for CloseGuard {
             }
             ConnPhase::Closed => return,
         };
+
         // Update the link first, so that a waiter that retries immediately is subject to the
         // backoff.
         self.link.on_closed(

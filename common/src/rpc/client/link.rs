@@ -83,6 +83,7 @@ impl PeerLink {
             call.waiter.finish(Err(error));
             return None;
         }
+
         // The current connection may be closing, and is then replaced. Its replacement can be
         // closed too only if it failed immediately.
         for _ in 0..2 {
@@ -105,6 +106,7 @@ impl PeerLink {
                 }
             }
         }
+
         call.waiter
             .finish(Err(self.unreachable("the connection is closing")));
         None

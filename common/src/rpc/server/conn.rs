@@ -47,6 +47,7 @@ pub(super) async fn run(
                 the handshake");
         }
     };
+
     // The handshake has succeeded or failed, so release its slot.
     drop(slot);
     let EstablishedConn {
@@ -63,6 +64,7 @@ pub(super) async fn run(
         Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection rejected"),
         Err(_) => return tracing::debug!(%addr, "connection closed: handshake timed out"),
     };
+
     let session = ServerSession::start(ServerConn::new(context, id, peer, authenticated), writer);
     session.serve(reader, stopping).await;
 }
@@ -296,12 +298,15 @@ impl ServerConn {
                 )
             },
         )?;
+
         if self.draining.load(Ordering::Acquire) {
             return Err((
                 ErrorCode::ShuttingDown,
                 "the server is shutting down".to_owned(),
             ));
         }
+
+        // Without a certificate a peer can claim any role, so checking it would protect nothing.
         if self.authenticated && !(config.is_method_allowed)(self.peer.role, header.method) {
             let (role, name, method) = (self.peer.role, &self.peer.name, header.method);
             tracing::warn!(?role, name, method, addr = ?self.peer.addr, "request rejected: role \
@@ -309,6 +314,9 @@ impl ServerConn {
             let message = format!("role {role:?} may not call method {method:#06x} on this server");
             return Err((ErrorCode::Forbidden, message));
         }
+
+        // An idle connection accepts a request of any size. A request larger than the limit could
+        // otherwise never be served.
         let requests = self.requests.load(Ordering::Relaxed);
         let bytes = self.request_bytes.load(Ordering::Relaxed);
         let fits = requests == 0 || bytes + body_len <= config.max_request_bytes;
@@ -421,6 +429,7 @@ impl ServerSession {
             .wire
             .read_until_closed(&mut reader, self, self.close_signals(stopping))
             .await;
+
         let peer = &conn.peer;
         if reason.is_violation() {
             tracing::warn!(
@@ -439,6 +448,7 @@ impl ServerSession {
                 "connection closed"
             );
         }
+
         conn.wire.outbound.close(reason);
     }
 }

@@ -203,6 +203,7 @@ impl Server {
     pub async fn serve(self, shutdown: CancellationToken) {
         let stopping = shutdown.child_token();
         let _stop_when_dropped = stopping.clone().drop_guard();
+
         let connections = TaskTracker::new();
         let handshakes = ConnLimiter::new(self.context.config.max_pending_handshakes);
         let mut next_id = 0;
@@ -227,6 +228,8 @@ impl Server {
                 Err(error) => back_off_after(&error).await,
             }
         }
+
+        // Close the port first, so that new connections are refused while the others drain.
         drop(self.listener);
         connections.close();
         connections.wait().await;

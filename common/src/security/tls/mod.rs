@@ -108,9 +108,11 @@ impl TlsShared {
         if !changed && !state.read_failed {
             return;
         }
+
         state.stamps = stamps;
         let new = read(&self.files);
         state.read_failed = matches!(new, Err(Error::Io { .. }));
+
         match new {
             Err(Error::Io { .. }) if !changed => {}
             Ok(new) if new.identity == state.material.identity => {

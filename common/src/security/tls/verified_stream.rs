@@ -88,6 +88,8 @@ impl VerifiedStream {
         let status = Arc::<TrustStatus>::default();
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         material.check_revocation(chain).map_err(io::Error::other)?;
+
+        // A connection can outlive the peer's certificate, so a task keeps checking the chain.
         let mut monitor = None;
         if let Some(peer) = peer {
             let expiries = chain.iter().map(|der| super::identity::not_after(der));
@@ -106,6 +108,7 @@ impl VerifiedStream {
             let task = tokio::spawn(chain.monitor(tls.clone(), peer.clone(), status.clone()));
             monitor = Some(AbortOnDropHandle::new(task));
         }
+
         Ok(Self {
             stream,
             status,

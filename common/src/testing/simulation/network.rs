@@ -251,6 +251,8 @@ impl SimNetwork {
                 self.due.insert((due, pipe.id));
                 return;
             }
+
+            // As in TCP, a lost packet is retransmitted with backoff and delays all later ones.
             let lost = self.is_partitioned(pipe.from, pipe.to)
                 || self.powered_off.contains(&pipe.to)
                 || (self.conditions.loss > 0.0 && self.random.random_bool(self.conditions.loss));
@@ -264,6 +266,7 @@ impl SimNetwork {
                 self.due.insert((retry_at, pipe.id));
                 return;
             }
+
             pipe.losses = 0;
             let packet = pipe.in_flight.pop_front().and_then(|(_, packet)| packet);
             if pipe.reader_closed && packet.is_none() {
@@ -284,6 +287,7 @@ impl SimNetwork {
                 self.pipes.remove(&id);
                 return;
             }
+
             self.delivered += 1;
             match packet {
                 Some(bytes) => {
@@ -356,6 +360,7 @@ impl SimNetwork {
         if Arc::strong_count(&dial.state) == 1 {
             return; // The dialer has given up.
         }
+
         let (from, to) = (dial.from.ip(), dial.to.ip());
         if self.is_partitioned(from, to)
             || self.is_partitioned(to, from)
@@ -367,6 +372,7 @@ impl SimNetwork {
             self.due.insert((self.now + delay, id));
             return;
         }
+
         let result = match self.listeners.get(&dial.to).cloned() {
             Some(backlog) if backlog.lock().waiting.len() < BACKLOG => {
                 let (client_end, server_end) = self.connect(dial.from, dial.to);
@@ -377,6 +383,7 @@ impl SimNetwork {
             }
             _ => Err(io::ErrorKind::ConnectionRefused.into()),
         };
+
         let mut state = dial.state.lock();
         state.result = Some(result);
         wake(&mut state.dialer);
