@@ -18,12 +18,11 @@ use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::CertIdentity;
 use http::{HeaderMap, Uri};
-use metrics::gauge;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::quota::{QuotaExceeded, QuotaGuard, Quotas};
-use crate::metrics::ACCESS_VERSION;
+use crate::metrics::METRICS;
 
 /// Reason for rejecting a request at admission.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,7 +122,7 @@ impl Authorizer {
                 required = table.is_required(),
                 "access rules updated"
             );
-            gauge!(ACCESS_VERSION).set(version as f64);
+            METRICS.access_version.set(version as f64);
             self.quotas.retain_credentials(&rules);
             self.version.store(version, Ordering::Relaxed);
             let allows_anonymous = !table.is_required();

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::security::budget::{Budget, Reservation};
-use metrics::{Counter, counter};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +20,7 @@ use tonic::{Request, Status};
 use super::FinishedRequest;
 use super::spans::SpanBatch;
 use crate::config::ConfigError;
-use crate::metrics::TRACES;
+use crate::metrics::{METRICS, TraceResult};
 
 /// Capacity of the queue. A trace uses one unit, plus one for each of its recorded calls.
 const QUEUE_CAPACITY: usize = 16_384;
@@ -45,7 +44,6 @@ pub(super) struct Exporter {
     /// Bounded by `budget`.
     queue: mpsc::UnboundedSender<QueuedTrace>,
     budget: Budget,
-    dropped: Counter,
     stopping: CancellationToken,
 }
 
@@ -71,7 +69,6 @@ impl Exporter {
         Ok(Self {
             queue,
             budget: Budget::new(QUEUE_CAPACITY),
-            dropped: counter!(TRACES, "result" => "dropped"),
             stopping,
         })
     }
@@ -87,7 +84,7 @@ impl Exporter {
             // The task only ends at shutdown.
             let _ = self.queue.send((request.clone(), reservation));
         } else {
-            self.dropped.increment(1);
+            METRICS.traces[TraceResult::Dropped].increment(1);
         }
     }
 
@@ -160,8 +157,12 @@ impl Collector {
                 _ => {}
             }
             is_failing = result.is_err();
-            let result = if is_failing { "failed" } else { "exported" };
-            counter!(TRACES, "result" => result).increment(traces);
+            let result = if is_failing {
+                TraceResult::Failed
+            } else {
+                TraceResult::Exported
+            };
+            METRICS.traces[result].increment(traces);
         }
     }
 

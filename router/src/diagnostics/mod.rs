@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::security::acl::Principal;
+use holdfast_common::telemetry::declare::LabelValue;
 use http::{HeaderMap, StatusCode};
 
 use self::exporter::Exporter;
@@ -127,7 +128,7 @@ impl Diagnostics {
             principal: principal.clone(),
             name: recording
                 .grpc_path
-                .unwrap_or(op.name())
+                .unwrap_or(op.label())
                 .trim_start_matches('/'),
             status: status.map_or(CLIENT_CLOSED, u16::from),
             trace: recording.trace,

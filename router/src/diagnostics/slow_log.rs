@@ -8,12 +8,11 @@ use std::sync::Arc;
 use holdfast_common::proto::router::{MAX_SLOW_REQUESTS, SlowCall, SlowRequest};
 use holdfast_common::security::fair_share::eviction_victim;
 use holdfast_common::types::principal::PrincipalId;
-use metrics::counter;
 use parking_lot::Mutex;
 
 use super::FinishedRequest;
 use super::timeline::keep_longest;
-use crate::metrics::SLOW_REQUESTS;
+use crate::metrics::METRICS;
 
 /// Maximum number of calls that an entry lists.
 const MAX_LISTED_CALLS: usize = 8;
@@ -26,7 +25,7 @@ impl SlowLog {
     /// Adds a request. If the log is full, evicts the fastest request of the principal with the
     /// most entries.
     pub(super) fn record(&self, request: Arc<FinishedRequest>) {
-        counter!(SLOW_REQUESTS).increment(1);
+        METRICS.slow_requests.increment(1);
         let mut pending = self.0.lock();
         pending.push((request.principal.id(), request));
         let entries = pending.iter().enumerate();

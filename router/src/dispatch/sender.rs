@@ -337,11 +337,12 @@ impl RequestSender {
             operation.selector(),
             &retry_state.tried,
         );
-        self.metrics.record_cache_lookup(if destination.is_ok() {
+        let lookup = if destination.is_ok() {
             CacheLookup::Hit
         } else {
             CacheLookup::Miss
-        });
+        };
+        self.metrics.cache_lookups[lookup].increment(1);
         destination
     }
 
@@ -501,7 +502,7 @@ impl RequestSender {
         match retry::decide(failure, context) {
             RetryDecision::Fail(code) => Err(request_error(code)),
             RetryDecision::Retry { backoff, action } => {
-                self.metrics.record_retry(failure.retry_reason());
+                self.metrics.retries[failure.retry_reason()].increment(1);
                 if !backoff.is_zero() {
                     retry_state.attempts_since_backoff = 0;
                 }
@@ -533,7 +534,7 @@ impl RequestSender {
             failure,
             AttemptFailure::NotLeader | AttemptFailure::StaleEpoch | AttemptFailure::NoSuchRange
         ) {
-            self.metrics.record_cache_lookup(CacheLookup::Stale);
+            self.metrics.cache_lookups[CacheLookup::Stale].increment(1);
         } else {
             self.routing.invalidate_leader(destination);
         }

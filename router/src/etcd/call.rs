@@ -153,9 +153,7 @@ impl Call {
     /// Charges and counts the bytes of a request.
     pub(super) fn record_received(&self, bytes: usize) {
         self.charge_bytes(bytes);
-        self.service
-            .metrics
-            .record_request_bytes(self.0.method.op, bytes);
+        self.service.metrics.request_bytes[self.0.method.op].increment(bytes as u64);
     }
 
     /// Reserves `bytes` more memory until the call ends. The first [`SMALL_BYTES`] are free.

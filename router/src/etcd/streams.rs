@@ -233,7 +233,7 @@ impl ResponseStream {
         }
         self.call.charge_bytes(chunk.len());
         let metrics = &self.call.service.metrics;
-        metrics.record_response_bytes(self.call.method().op, chunk.len());
+        metrics.response_bytes[self.call.method().op].increment(chunk.len() as u64);
         Ok(Some(chunk))
     }
 

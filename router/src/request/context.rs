@@ -176,7 +176,7 @@ impl<'a> RequestContext<'a> {
         self.body = RequestBody::Read;
 
         let (op, len) = (self.metrics_guard.op, received.bytes.len());
-        self.service.metrics.record_request_bytes(op, len);
+        self.service.metrics.request_bytes[op].increment(len as u64);
         Ok(received)
     }
 
@@ -233,9 +233,7 @@ impl<'a> RequestContext<'a> {
             strip_body(&mut response);
         }
         let bytes = response.body().known_len().unwrap_or(0);
-        self.service
-            .metrics
-            .record_response_bytes(self.metrics_guard.op, bytes);
+        self.service.metrics.response_bytes[self.metrics_guard.op].increment(bytes as u64);
         match self.quota_guard.take() {
             Some(quota_guard) => response.map(|body| body.with_quota(quota_guard)),
             None => response,

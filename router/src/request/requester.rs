@@ -98,7 +98,7 @@ impl Requester {
     }
 
     fn overloaded(&self, reason: RejectionReason, detail: &'static str) -> Problem {
-        self.service.metrics.record_rejection(reason);
+        self.service.metrics.rejections[reason].increment(1);
         Problem::new(ProblemCode::Overloaded, detail)
     }
 

@@ -135,9 +135,9 @@ impl Service {
     /// Counts `problem` as a rejection if the memory budget or a quota caused it.
     pub(crate) fn record_rejection(&self, problem: &Problem) {
         if *problem == Problem::memory_exhausted() {
-            self.metrics.record_rejection(RejectionReason::Memory);
+            self.metrics.rejections[RejectionReason::Memory].increment(1);
         } else if problem.code == ProblemCode::LimitExceeded {
-            self.metrics.record_rejection(RejectionReason::Quota);
+            self.metrics.rejections[RejectionReason::Quota].increment(1);
         }
     }
 }

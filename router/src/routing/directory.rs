@@ -383,7 +383,7 @@ impl RoutingTable {
     }
 
     fn notify_change(&self, state: &RoutingState) {
-        self.metrics.set_cache_entries(state.ranges.len());
+        self.metrics.cache_entries.set(state.ranges.len() as f64);
         self.changed.send_replace(());
     }
 }

@@ -120,10 +120,7 @@ fn dispatch_connection(incoming: IncomingConn, workers: &[HttpWorker], max_conne
     if open_connections(workers) >= max_connections
         && (service.authorizer.allows_anonymous() || !service.conn_quota.evict_unauthenticated())
     {
-        shared
-            .service
-            .metrics
-            .record_rejection(RejectionReason::Connections);
+        shared.service.metrics.rejections[RejectionReason::Connections].increment(1);
         return incoming.reject(TOO_MANY_CONNECTIONS);
     }
     // A connection polls these tokens on every wake-up, which takes their locks. Per-connection

@@ -145,7 +145,7 @@ impl Router {
         let listener = TcpListener::bind(config.http).await.map_err(bind_error)?;
         let address = listener.local_addr().map_err(bind_error)?;
 
-        let metrics = Arc::new(RouterMetrics::new());
+        let metrics = Arc::new(RouterMetrics::register());
         let advertise = config.advertise.as_deref();
         let registered_address = membership::registered_address(address, advertise);
         let diagnostics = Diagnostics::start(&config, &registered_address)?;

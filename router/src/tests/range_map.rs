@@ -17,7 +17,7 @@ pub(super) async fn cluster_with_routing() -> (MockCluster, RoutingTable) {
         ClusterIdCell::known(CLUSTER),
         identity,
     );
-    let routing = RoutingTable::new(vec![client], Arc::new(RouterMetrics::new()));
+    let routing = RoutingTable::new(vec![client], Arc::new(RouterMetrics::register()));
     routing.apply_map_event(cluster.map());
     (cluster, routing)
 }

@@ -28,7 +28,7 @@ async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 
         ClusterIdCell::known(CLUSTER),
         identity,
     );
-    let metrics = Arc::new(RouterMetrics::new());
+    let metrics = Arc::new(RouterMetrics::register());
     let routing = Arc::new(RoutingTable::new(vec![client], metrics.clone()));
     routing.apply_map_event(cluster.map());
     let feeds = Feeds::new(&RequestSender::new(

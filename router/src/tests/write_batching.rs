@@ -68,7 +68,7 @@ async fn only_small_writes_are_batched_under_load() {
     let write_batch_max_delay = Duration::from_millis(10);
     let sender = RequestSender::new(
         Arc::new(routing),
-        Arc::new(RouterMetrics::new()),
+        Arc::new(RouterMetrics::register()),
         MINUTE,
         write_batch_max_delay,
         Arc::new(|_, _| {}),

@@ -109,9 +109,7 @@ pub(super) fn spawn<T: Send + 'static, E: From<RequestError> + Send + 'static>(
     mut protocol: impl Protocol<T, E>,
 ) -> Result<impl Future<Output = Result<T, E>>, RequestError> {
     let Some(permit) = sender.txn_manager().try_acquire_permit() else {
-        sender
-            .metrics()
-            .record_rejection(RejectionReason::Transactions);
+        sender.metrics().rejections[RejectionReason::Transactions].increment(1);
         return Err(AttemptFailure::RouterOverloaded.into());
     };
     let cancel_on_drop = client_disconnected.clone().drop_guard();
@@ -230,7 +228,7 @@ impl Driver {
     }
 
     fn record(&self, result: CrossRangeTxnResult) {
-        self.sender.metrics().record_cross_range_txn(result);
+        self.sender.metrics().transactions[result].increment(1);
     }
 }
 

@@ -106,7 +106,7 @@ pub(super) async fn resolve_txn(
     };
 
     if is_resolved {
-        sender.metrics().record_lock_resolution(outcome);
+        sender.metrics().locks_resolved[outcome].increment(1);
     }
     is_resolved
 }

@@ -354,6 +354,6 @@ fn prepare_retry(
         part.tried.push(destination.store);
     }
     part.timeouts += u32::from(failure == F::ResponseTimeout);
-    sender.metrics().record_retry(failure.retry_reason());
+    sender.metrics().retries[failure.retry_reason()].increment(1);
     Ok(part)
 }

@@ -13,7 +13,7 @@ type Section = (&'static str, &'static [Metric]);
 
 const SECTIONS: [Section; 7] = [
     ("All processes", process::DEFINITIONS),
-    ("Router", holdfast_router::metrics::METRICS),
+    ("Router", holdfast_router::metrics::DEFINITIONS),
     ("Store", holdfast_store::metrics::DEFINITIONS),
     (
         "Raft log and network (stores and placement members)",
@@ -60,7 +60,10 @@ Dashboards, recording rules and alerts are in [`grafana/`](../../grafana). The
 /// Panics if `role` is not `router`, `store` or `placement`.
 pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
     let role_tables = match role {
-        "router" => vec![holdfast_router::metrics::METRICS, sequencer::DEFINITIONS],
+        "router" => vec![
+            holdfast_router::metrics::DEFINITIONS,
+            sequencer::DEFINITIONS,
+        ],
         "store" => vec![
             holdfast_store::metrics::DEFINITIONS,
             sequencer::DEFINITIONS,

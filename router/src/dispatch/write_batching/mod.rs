@@ -82,7 +82,7 @@ impl WriteBatcher {
             && self.max_delay < deadline.saturating_duration_since(arrived) / 4;
         let batch = if may_wait { self.join_batch() } else { None };
         if let Some(batch) = &batch {
-            self.metrics.record_batched_write();
+            self.metrics.batched_writes.increment(1);
             batch.released.cancelled().await;
         }
         InFlightWrite {

@@ -16,7 +16,7 @@ fn far_deadline() -> Instant {
 
 /// Returns a batcher that has seen a loaded window and is now in a batching trial.
 async fn batcher_in_trial(max_delay: Duration) -> Arc<WriteBatcher> {
-    let batcher = WriteBatcher::new(max_delay, Arc::new(RouterMetrics::new()));
+    let batcher = WriteBatcher::new(max_delay, Arc::new(RouterMetrics::register()));
     while batcher.state.lock().tuner.mode() == SendMode::Immediate {
         let _writes = join_all((0..16).map(|_| batcher.admit(far_deadline()))).await;
         clock::sleep(TICK).await;

@@ -379,7 +379,8 @@ impl Multiplexer {
             self.call
                 .service
                 .metrics
-                .record_watch_events(events.len() as u64);
+                .watch_events
+                .increment(events.len() as u64);
             self.responses.push_back(WatchResponse {
                 events,
                 fragment: !chunk.ends_revision,

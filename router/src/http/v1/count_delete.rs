@@ -141,10 +141,8 @@ impl BulkOp {
                 None => op.advance(clock::now() + op.timeout).await,
             };
             let (lines, is_last) = op.progress_lines(result);
-            op.requester
-                .service
-                .metrics
-                .record_response_bytes(op.op_kind.request_op(), lines.len());
+            op.requester.service.metrics.response_bytes[op.op_kind.request_op()]
+                .increment(lines.len() as u64);
             Some((lines, ((!is_last).then_some(op), None)))
         });
         Ok(response.map(|_| Body::stream(lines)))

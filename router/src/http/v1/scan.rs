@@ -343,7 +343,7 @@ impl ScanResponder {
             let (gzip, bytes) = gzip::compress(scan.gzip.take(), chunk, scan.is_ended).await;
             scan.gzip = gzip;
             let metrics = &scan.requester.service.metrics;
-            metrics.record_response_bytes(RequestOp::Scan, bytes.len());
+            metrics.response_bytes[RequestOp::Scan].increment(bytes.len() as u64);
             Ok(Some((bytes, (scan, None))))
         });
         let chunks = chunks.try_filter(|bytes| future::ready(!bytes.is_empty()));

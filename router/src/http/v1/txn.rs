@@ -104,7 +104,7 @@ pub(super) async fn run(
         let reserved = SMALL_BYTES.max(read_reservation.amount());
         let fits = bytes <= reserved || read_reservation.grow(bytes - read_reservation.amount());
         if !fits {
-            metrics.record_rejection(RejectionReason::Memory);
+            metrics.rejections[RejectionReason::Memory].increment(1);
         }
         fits
     };

@@ -174,7 +174,7 @@ impl WatchResponder {
             false => self.next_progress_at = now + PROGRESS_DELAY,
         }
         self.next_keepalive_at = now + self.requester.service.keepalive_interval;
-        metrics.record_response_bytes(RequestOp::Watch, out.len());
+        metrics.response_bytes[RequestOp::Watch].increment(out.len() as u64);
         Some(out.into())
     }
 
@@ -192,7 +192,7 @@ impl WatchResponder {
                     ends_revision,
                 }) => {
                     sse::write_change(out, &change, ends_revision, self.projection);
-                    self.requester.service.metrics.record_watch_events(1);
+                    self.requester.service.metrics.watch_events.increment(1);
                     self.progress = None;
                 }
                 Some(WatchEvent::Progress(revision)) => self.progress = Some(revision),
