@@ -1,15 +1,18 @@
 //! Code shared by all Holdfast processes.
 //!
 //! # Modules
-//! * [`types`] holds IDs, keys, range descriptors, revisions and size limits. Performs no I/O.
-//! * [`proto`] defines the RPC messages, and [`rpc`] is the transport that carries them.
+//! Each module imports only those listed after it.
+//!
 //! * [`placement_client`] finds and follows the leader of the placement driver.
 //! * [`sequencer_client`] requests revisions from the sequencer.
 //! * [`http`] has the listener, query parsing and error responses of the HTTP APIs.
+//! * [`rpc`] is the transport between processes.
 //! * [`security`] provides TLS, access control and cross-site request checks.
-//! * [`env`](mod@env) gives access to the clock, blocking threads and data directories.
-//! * [`telemetry`] sets up logging and Prometheus metrics.
+//! * [`proto`] defines the RPC messages.
+//! * [`telemetry`] sets up logging, and declares and exports Prometheus metrics.
+//! * [`env`](mod@env) gives access to the clock, blocking threads, TCP and data directories.
 //! * [`text`] parses sizes and durations, and escapes data for terminals.
+//! * [`types`] holds IDs, keys, range descriptors, revisions and size limits. Performs no I/O.
 //! * [`testing`] provides failpoints and deterministic simulation.
 //!
 //! Raft and storage support is in `holdfast-raft`, on which routers must not depend.

@@ -1,7 +1,7 @@
 //! Fuzzes the decoding of gRPC requests ([`target`]) and JSON gateway requests
 //! ([`gateway_target`]). Decoding must stay within the memory that the router reserves for it.
 
-use holdfast_router::fuzzing as router;
+use holdfast_router::testing as router;
 
 use crate::input::Input;
 use crate::memory;

@@ -8,7 +8,7 @@ use holdfast_common::types::limits::{
     MAX_BATCH_OPS, MAX_IDEMPOTENCY_KEY_BYTES, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_ITEMS,
 };
 use holdfast_placement::api::testing as admin;
-use holdfast_router::fuzzing as router;
+use holdfast_router::testing as router;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::input::Input;

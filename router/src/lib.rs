@@ -38,7 +38,6 @@ mod config;
 mod diagnostics;
 mod dispatch;
 mod etcd;
-pub mod fuzzing;
 mod http;
 mod kv;
 mod lease;
@@ -48,6 +47,8 @@ mod problem;
 mod request;
 pub mod routing;
 mod server;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -7,7 +7,7 @@ use holdfast_common::types::ids::ClusterId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::role::Role;
 use holdfast_placement::api::testing::BODY_PARSERS;
-use holdfast_router::fuzzing::encode_cursor;
+use holdfast_router::testing::encode_cursor;
 
 use super::Seed;
 use crate::input::InputBuilder;

@@ -8,13 +8,14 @@
 mod call;
 mod cluster;
 mod concurrency;
-pub(super) mod fuzzing;
 mod gateway;
 mod kv;
 mod lease;
 mod methods;
 mod status;
 mod streams;
+#[cfg(any(test, feature = "testing"))]
+pub(super) mod testing;
 mod watch;
 mod wire;
 

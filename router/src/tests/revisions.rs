@@ -9,7 +9,7 @@ use super::cross_range_txn::start_split_at;
 use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
-use crate::fuzzing::encode_cursor;
+use crate::testing::encode_cursor;
 
 /// The reads that accept `revision` and `at`.
 const READS: [&str; 5] = [

@@ -8,7 +8,7 @@ use holdfast_common::types::revision::Revision;
 use http::HeaderMap;
 use serde::de::DeserializeOwned;
 
-pub use crate::etcd::fuzzing::{gateway, grpc};
+pub use crate::etcd::testing::{gateway, grpc};
 use crate::http::codec::query::Query;
 use crate::http::codec::{etag, idempotency};
 use crate::http::resource::Resource;
