@@ -22,8 +22,9 @@ macro_rules! named_enums {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+        #[derive(strum::VariantArray, strum::VariantNames)]
         pub enum $type {
-            $($(#[$variant_meta])* #[serde(rename = $name)] $variant,)*
+            $($(#[$variant_meta])* #[serde(rename = $name)] #[strum(serialize = $name)] $variant,)*
         }
 
         impl $type {

@@ -35,20 +35,6 @@ pub struct Label {
     pub values: LabelValues,
 }
 
-impl Label {
-    /// Defines a label with a fixed set of values.
-    pub const fn one_of(name: &'static str, values: &'static [&'static str]) -> Self {
-        let values = LabelValues::OneOf(values);
-        Self { name, values }
-    }
-
-    /// Defines a label whose values are known only at run time.
-    pub const fn dynamic(name: &'static str, description: &'static str) -> Self {
-        let values = LabelValues::Dynamic(description);
-        Self { name, values }
-    }
-}
-
 /// The definition of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metric {
@@ -63,39 +49,6 @@ pub struct Metric {
 }
 
 impl Metric {
-    /// Defines a counter.
-    pub const fn counter(name: &'static str, labels: &'static [Label], help: &'static str) -> Self {
-        Self::new(MetricKind::Counter, name, labels, help)
-    }
-
-    /// Defines a gauge.
-    pub const fn gauge(name: &'static str, labels: &'static [Label], help: &'static str) -> Self {
-        Self::new(MetricKind::Gauge, name, labels, help)
-    }
-
-    /// Defines a histogram.
-    pub const fn histogram(
-        name: &'static str,
-        labels: &'static [Label],
-        help: &'static str,
-    ) -> Self {
-        Self::new(MetricKind::Histogram, name, labels, help)
-    }
-
-    const fn new(
-        kind: MetricKind,
-        name: &'static str,
-        labels: &'static [Label],
-        help: &'static str,
-    ) -> Self {
-        Self {
-            name,
-            kind,
-            labels,
-            help,
-        }
-    }
-
     /// Returns the unit, derived from the name's suffix.
     pub fn unit(&self) -> Unit {
         let name = self.name.strip_suffix("_total").unwrap_or(self.name);

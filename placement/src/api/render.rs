@@ -14,9 +14,8 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range as descriptor;
 use holdfast_common::types::range::{Descriptor, Role};
 
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, store_state};
 use crate::fsm::state::{StoreIntent, StoreRecord};
-use crate::metrics::store_state;
 use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep};
 use crate::schedule::decision::{Decision, DecisionOutcome};
 use crate::schedule::drain_progress::DrainEstimate;

@@ -11,9 +11,8 @@ use holdfast_common::types::range::Descriptor;
 
 use super::routers::RouterState;
 use super::rule_status;
-use super::view::{ClusterView, StoreHealth};
+use super::view::{ClusterView, StoreHealth, store_state};
 use crate::fsm::state::StoreRecord;
-use crate::metrics::store_state;
 
 /// Maximum number of processes named in one reason. The rest are only counted.
 const MAX_LISTED: usize = 8;

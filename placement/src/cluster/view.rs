@@ -8,6 +8,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashSet};
 
 use holdfast_api::range::RangeHealth;
+use holdfast_api::store::StoreState;
 use holdfast_common::proto::consistency_check::{CheckOutcome, CheckReport};
 use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -38,6 +39,20 @@ pub enum StoreHealth {
     Suspect,
     /// No heartbeat for `store_down_after_ms`, or the store has left. Nothing is scheduled to it.
     Down,
+}
+
+/// Returns a store's state as shown in the admin API and the metrics, combining its target state
+/// and its liveness.
+pub fn store_state(intent: StoreIntent, health: StoreHealth) -> StoreState {
+    match (intent, health) {
+        (StoreIntent::Removed, _) => StoreState::Removed,
+        (StoreIntent::Lost, _) => StoreState::Lost,
+        (_, StoreHealth::Down) => StoreState::Down,
+        (StoreIntent::Draining, _) => StoreState::Draining,
+        (StoreIntent::Decommissioning, _) => StoreState::Decommissioning,
+        (StoreIntent::Active, StoreHealth::Suspect) => StoreState::Suspect,
+        (StoreIntent::Active, StoreHealth::Up) => StoreState::Up,
+    }
 }
 
 /// The replicated state, the stores' reports and the current time.

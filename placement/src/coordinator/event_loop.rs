@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::leader_state::{LeaderState, is_long_pause};
 use super::member::Member;
+use super::observe;
 use super::pacing::ScanPacer;
 use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
@@ -33,7 +34,7 @@ use crate::execution::step::next_command;
 use crate::execution::{self, OperatorProgress, check_progress};
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::StoreIntent;
-use crate::metrics;
+use crate::metrics::{METRICS, WorkKind};
 use crate::operator::{Operator, OperatorIntent, OperatorStatus};
 use crate::schedule::controller::SchedulerPass;
 use crate::schedule::decision::DecisionOutcome;
@@ -86,8 +87,8 @@ pub async fn run(member: Arc<Member>, shutdown: CancellationToken) {
             () = shutdown.cancelled() => false,
         };
         member.set_leader_state(None);
-        metrics::set_leader(false);
-        metrics::reset_leader_gauges();
+        METRICS.leader.set(0);
+        observe::reset_leader_gauges();
         tracing::info!(term, "lost placement leadership");
         if !keep_running {
             return;
@@ -150,7 +151,7 @@ async fn coordinate(member: &Arc<Member>) {
     member.group.shared().hub().restart();
     member.with_view(&leader, |view| member.update_rollback_check(view));
     member.set_leader_state(Some(leader.clone()));
-    metrics::set_leader(true);
+    METRICS.leader.set(1);
     tracing::info!(member = %member.name, "became placement leader");
 
     let conf_change = ConfChangeInFlight::default();
@@ -190,7 +191,7 @@ async fn coordinate(member: &Arc<Member>) {
         if is_due(&mut last_stats_update, stats_interval) {
             let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
             let busy = update_stats(member, &leader, elapsed).await;
-            metrics::work_done("stats", busy);
+            METRICS.work_duration[WorkKind::Stats].record(busy);
             stats_interval = interval::next_interval(busy, false).max(STATS_INTERVAL);
         }
         reconcile::reconcile(member, &conf_change);
@@ -205,11 +206,9 @@ async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) 
         .run(|| member.with_view(leader, LagTracker::observe))
         .await;
     leader.reports().lag = lag;
+    scans.run(|| observe::health(&member.health(leader))).await;
     scans
-        .run(|| metrics::observe_health(&member.health(leader)))
-        .await;
-    scans
-        .run(|| member.with_view(leader, metrics::observe))
+        .run(|| member.with_view(leader, observe::cluster))
         .await;
     scans.run(|| update_loads(member, leader, elapsed)).await;
     scans.run(|| reconcile_reports(member, leader)).await;
@@ -377,7 +376,7 @@ fn on_operator_ended(
     status: &OperatorStatus,
 ) {
     let duration = Duration::from_millis(clock::wall_ms().saturating_sub(operator.created_ms));
-    metrics::operator_ended(operator, status, duration);
+    observe::operator_ended(operator, status, duration);
     leader
         .scheduling()
         .controller
@@ -430,7 +429,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
         |view: &ClusterView<'_>| leader.scheduling().controller.run_next(&mut pass, view);
     while scans.run(|| member.with_view(leader, &mut run_next)).await {}
     let proposals = pass.reviewed;
-    metrics::work_done("schedule", scans.busy);
+    METRICS.work_duration[WorkKind::Schedule].record(scans.busy);
 
     let is_idle = member.state().operators.running_len() == 0;
     let schedule_interval = interval::next_interval(scans.busy, is_idle && proposals.is_empty());

@@ -4,6 +4,7 @@
 pub mod event_loop;
 pub mod leader_state;
 pub mod member;
+pub(crate) mod observe;
 mod pacing;
 pub mod reconcile;
 pub mod replica_checker;

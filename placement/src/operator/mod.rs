@@ -195,19 +195,6 @@ impl OperatorKind {
             Self::Scatter { .. } => ChangeKind::Scatter,
         }
     }
-
-    /// All names, for registering metrics at startup.
-    pub const NAMES: [&str; 9] = [
-        "create_first",
-        "split",
-        "move_replica",
-        "add_replica",
-        "remove_replica",
-        "transfer_leader",
-        "merge",
-        "recover",
-        "scatter",
-    ];
 }
 
 /// The reason why an operator was not started.
@@ -264,9 +251,6 @@ impl OperatorStatus {
             Self::TimedOut(_) => OperatorState::TimedOut,
         }
     }
-
-    /// The names of all final statuses, for registering metrics at startup.
-    pub const FINAL_NAMES: [&str; 4] = ["done", "failed", "cancelled", "timed_out"];
 
     /// Returns the reason why the operator failed, was cancelled or timed out.
     pub fn reason(&self) -> Option<&str> {

@@ -27,6 +27,7 @@ use crate::api::AdminState;
 use crate::config::{Config, ConfigError, ConfiguredMembers};
 use crate::coordinator::event_loop;
 use crate::coordinator::member::Member;
+use crate::coordinator::observe;
 use crate::fsm::command::Command;
 use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::SnapshotStore;
@@ -119,7 +120,8 @@ async fn serve(
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let peers = Arc::new(config.validate()?);
-    metrics::describe();
+    metrics::init();
+    observe::reset_leader_gauges();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
     let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
 

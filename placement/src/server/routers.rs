@@ -12,11 +12,10 @@ use holdfast_common::types::ids::StoreId;
 
 use crate::api::auth::audit_object::describe_target;
 use crate::cluster::routers::RouterState;
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, store_state};
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
 use crate::fsm::state::StoreIntent;
-use crate::metrics::store_state;
 use crate::schedule::precheck::plan_evacuation;
 
 /// Records a heartbeat that arrived from `source`, and registers the router if it is new.

@@ -35,7 +35,7 @@ use crate::fsm::command::{Command, PlacementResult, check_text, unexpected_resul
 use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
-use crate::metrics;
+use crate::metrics::{METRICS, WorkKind};
 use crate::recovery::rollback::{self, retire_member};
 use crate::recovery::store_failure;
 
@@ -351,7 +351,7 @@ fn handle_heartbeat(tasks: &RequestTasks, member: Arc<Member>, request: &Request
             });
         }
     }
-    metrics::work_done("heartbeat", started.elapsed());
+    METRICS.work_duration[WorkKind::Heartbeat].record(started.elapsed());
 }
 
 async fn with_permit(permit: OwnedSemaphorePermit, body: impl Future<Output = ()>) {

@@ -24,7 +24,7 @@ const SECTIONS: [Section; 7] = [
         sequencer::DEFINITIONS,
     ),
     ("Disk (stores and placement members)", disk::DEFINITIONS),
-    ("Placement driver", holdfast_placement::metrics::METRICS),
+    ("Placement driver", holdfast_placement::metrics::DEFINITIONS),
 ];
 
 const INTRODUCTION: &str = "# Metrics
@@ -71,7 +71,7 @@ pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
             disk::DEFINITIONS,
         ],
         "placement" => vec![
-            holdfast_placement::metrics::METRICS,
+            holdfast_placement::metrics::DEFINITIONS,
             holdfast_raft::metrics::DEFINITIONS,
             disk::DEFINITIONS,
         ],

@@ -22,10 +22,9 @@ use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::routers::RouterState;
-use crate::cluster::view::ClusterView;
+use crate::cluster::view::{ClusterView, store_state};
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::membership::raft_group::replica_id;
-use crate::metrics::store_state;
 use crate::schedule::repair::is_sequencer_changing;
 
 /// Time to wait for a leadership transfer.
