@@ -33,6 +33,10 @@ const BANK_CLIENTS: usize = 4;
 /// Interval and timeout of the lookups of the sequencer's leader.
 const SEQUENCER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Time for which the clients continue after a store is wiped. That store stays down, so waiting
+/// for full replication would only run into the timeout.
+const LOAD_AFTER_WIPE: Duration = Duration::from_secs(10);
+
 /// The phase of a simulation run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SimPhase {
@@ -190,7 +194,13 @@ impl Scenario {
         {
             self.results.lock().errors.push(format!("{error:#}"));
         }
-        let replicated = liveness::wait_replicated(&admins[0]).await;
+        let replicated = tokio::select! {
+            biased;
+            replicated = liveness::wait_replicated(&admins[0]) => replicated,
+            () = tokio::time::sleep(LOAD_AFTER_WIPE), if self.options.wipe_store => {
+                Ok(Duration::ZERO)
+            }
+        };
         let bank = bank.close().await;
         let ingested = match writable.is_ok() {
             true => ingest_task.await?.and(ingest::verify().await),
