@@ -158,6 +158,7 @@ fn accepts_ndjson(headers: &HeaderMap) -> bool {
 }
 
 /// Validates a raw scan query and returns its span.
+#[cfg(any(test, feature = "testing"))]
 pub(crate) fn parse_query(raw: &str) -> Result<Option<Span>, Problem> {
     let query = Query::parse(Some(raw), &PARAMETERS)?;
     query.flag("count")?;
