@@ -259,11 +259,35 @@ impl Cluster {
     }
 
     async fn control(&self, path: &str, body: serde_json::Value) -> anyhow::Result<()> {
-        let url = format!("http://127.0.0.1:{}/api/control/{path}", self.base_port + 9);
-        let response = reqwest::Client::new().post(url).json(&body).send().await?;
+        let (scheme, client) = if self.options.tls {
+            ("https", self.admin_tls_client()?)
+        } else {
+            ("http", reqwest::Client::new())
+        };
+        let url = format!("{scheme}://{}/api/control/{path}", self.control_address());
+        let response = client.post(url).json(&body).send().await?;
         let (status, text) = (response.status(), response.text().await?);
         ensure!(status.is_success(), "{path}: {status}: {text}");
         Ok(())
+    }
+
+    /// Returns the `host:port` of the launcher's control API.
+    pub fn control_address(&self) -> String {
+        format!("127.0.0.1:{}", self.base_port + 9)
+    }
+
+    /// Returns a client with the admin certificate, which opens a connection for each request.
+    pub(crate) fn admin_tls_client(&self) -> anyhow::Result<reqwest::Client> {
+        let read = |name| std::fs::read(self.dir().join("pki").join(name));
+        let identity = [read("admin.pem")?, read("admin-key.pem")?].concat();
+        Ok(reqwest::Client::builder()
+            .use_rustls_tls()
+            .add_root_certificate(reqwest::Certificate::from_pem(&read("ca.pem")?)?)
+            .identity(reqwest::Identity::from_pem(&identity)?)
+            .pool_max_idle_per_host(0)
+            .timeout(Duration::from_secs(60))
+            .no_proxy()
+            .build()?)
     }
 
     /// Returns the members listed in `cluster.json`.

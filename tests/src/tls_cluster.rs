@@ -7,7 +7,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use reqwest::{Certificate, Identity};
 use serde_json::{Value, json};
 
 use crate::admin::Admin;
@@ -54,17 +53,7 @@ impl TlsCluster {
             ..ClusterOptions::default()
         };
         let cluster = Cluster::start(program, options)?;
-
-        let read = |name| fs::read(cluster.dir().join("pki").join(name));
-        let identity = [read("admin.pem")?, read("admin-key.pem")?].concat();
-        let admin = reqwest::Client::builder()
-            .use_rustls_tls()
-            .add_root_certificate(Certificate::from_pem(&read("ca.pem")?)?)
-            .identity(Identity::from_pem(&identity)?)
-            .pool_max_idle_per_host(0)
-            .timeout(TIMEOUT)
-            .no_proxy()
-            .build()?;
+        let admin = cluster.admin_tls_client()?;
         Ok(Self { cluster, admin })
     }
 

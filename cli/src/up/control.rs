@@ -4,25 +4,27 @@
 //! Handlers send a [`ControlRequest`] to the launcher and wait for its reply. Only the launcher
 //! manages processes.
 
-use std::net::{Ipv4Addr, SocketAddr};
-
 use axum::extract::rejection::JsonRejection;
-use axum::extract::{Path, Request as HttpRequest, State};
+use axum::extract::{ConnectInfo, Path, Request as HttpRequest, State};
 use axum::http::StatusCode;
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
+use holdfast_common::env::tcp::TcpListener;
+use holdfast_common::http::acceptor::{self, RemotePeer};
+use holdfast_common::http::listener::Listener;
 use holdfast_common::security::csrf;
 use holdfast_common::security::csrf::AllowedHosts;
+use holdfast_common::security::tls::{IdentityKind, Tls};
+use holdfast_common::types::role::Role;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
 use super::cluster_file::{MemberEntry, ProcessState as MemberState};
 use super::decommission::delete_store;
-use super::log;
 use super::ready::ReadinessProbe;
 
 /// An action for the launcher to execute.
@@ -97,19 +99,34 @@ pub(super) async fn serve(
     port: u16,
     launcher: mpsc::Sender<ControlRequest>,
     probe: ReadinessProbe,
+    tls: Option<Tls>,
 ) -> std::io::Result<()> {
-    let listener = TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).await?;
-    let routes = routes(
-        AllowedHosts::new(listener.local_addr()?, false, ""),
-        launcher,
-    )
-    .layer(Extension(probe));
-    tokio::spawn(async move {
-        if let Err(error) = axum::serve(listener, routes).await {
-            log(format_args!("control API failed: {error}"));
-        }
-    });
+    let listener = TcpListener::bind(format!("127.0.0.1:{port}").as_str()).await?;
+    let allowed_hosts = AllowedHosts::new(listener.local_addr()?, tls.is_some(), "");
+    let mut routes = routes(allowed_hosts, launcher).layer(Extension(probe));
+    if tls.is_some() {
+        routes = routes.layer(from_fn(require_admin));
+    }
+    acceptor::serve(
+        Listener::new(listener, tls),
+        routes,
+        CancellationToken::new(),
+    );
     Ok(())
+}
+
+/// Admits only admins, and placement members, which forward only the requests of admins.
+async fn require_admin(
+    ConnectInfo(remote): ConnectInfo<RemotePeer>,
+    request: HttpRequest,
+    next: Next,
+) -> Response {
+    let kind = remote.identity.map(|identity| identity.kind);
+    if let Some(IdentityKind::Node(Role::Admin | Role::Placement)) = kind {
+        return next.run(request).await;
+    }
+    let reason = "an admin certificate is required: use pki/admin.pem in the data directory";
+    (StatusCode::FORBIDDEN, Json(json!({"error": reason}))).into_response()
 }
 
 fn routes(allowed_hosts: AllowedHosts, launcher: mpsc::Sender<ControlRequest>) -> Router {
@@ -123,8 +140,8 @@ fn routes(allowed_hosts: AllowedHosts, launcher: mpsc::Sender<ControlRequest>) -
         .layer(from_fn_with_state(allowed_hosts, reject_cross_site))
 }
 
-/// Rejects cross-site browser requests (CSRF and DNS rebinding). The control API has no
-/// authentication.
+/// Rejects cross-site browser requests (CSRF and DNS rebinding). Without TLS, the control API has
+/// no authentication.
 async fn reject_cross_site(
     State(allowed_hosts): State<AllowedHosts>,
     request: HttpRequest,
@@ -239,6 +256,8 @@ pub(super) fn check_name(name: &str) -> Result<(), ControlError> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
 
     #[test]

@@ -140,7 +140,9 @@ impl Launcher {
     /// control requests.
     async fn supervise(&mut self) -> CliResult {
         let port = self.args.base_port + plan::CONTROL_PORT_OFFSET;
-        let served = control::serve(port, self.control.clone(), self.probe.clone()).await;
+        let tls = self.args.tls.then(|| pki::control_tls(self.members.dir()));
+        let (launcher, probe) = (self.control.clone(), self.probe.clone());
+        let served = control::serve(port, launcher, probe, tls.transpose()?).await;
         served.map_err(|error| {
             CliError::usage(format!(
                 "cannot listen on port {port}: {error}: if another cluster is running, choose \

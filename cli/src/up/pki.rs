@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use holdfast_common::security::tls::{Tls, TlsFiles};
 use holdfast_common::types::role::Role;
 
 use super::plan::{MemberRole, MemberSpec, PKI_DIR};
@@ -60,4 +61,13 @@ pub(super) fn issue(dir: &Path, member: &MemberSpec) -> CliResult {
         MemberRole::Router => Role::Router,
     };
     cert::issue_local(&dir.join(PKI_DIR), role, name)
+}
+
+/// Loads the certificate for the control API. That API is part of the admin API, so it uses the
+/// certificate of the first placement member.
+pub(super) fn control_tls(dir: &Path) -> CliResult<Tls> {
+    let pki = dir.join(PKI_DIR);
+    let (ca, _) = cert::paths(&pki, "ca");
+    let (cert, key) = cert::paths(&pki, "placement-1");
+    Tls::load(TlsFiles { ca, cert, key }).map_err(CliError::usage)
 }

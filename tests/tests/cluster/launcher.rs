@@ -58,9 +58,17 @@ async fn cluster_restarts_without_removed_stores() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tls_cluster_adds_and_deletes_stores() -> anyhow::Result<()> {
+async fn only_admins_add_and_delete_the_stores_of_a_tls_cluster() -> anyhow::Result<()> {
     let cluster = TlsCluster::start(PROGRAM)?;
     let ca = cluster.ca()?;
+    let anonymous = reqwest::Client::builder()
+        .add_root_certificate(reqwest::Certificate::from_pem(&ca)?)
+        .no_proxy()
+        .build()?;
+    let address = cluster.control_address();
+    let stop = anonymous.post(format!("https://{address}/api/control/stop/store-1"));
+    ensure!(stop.send().await?.status() == 403);
+
     for name in ["ca", "admin", "store-1-key"] {
         let error = cluster.add_store(name).await.err().context(name)?;
         ensure!(error.to_string().contains("is reserved"), "{error}");

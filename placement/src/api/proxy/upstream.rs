@@ -70,8 +70,9 @@ pub(crate) async fn control(
     let address = admin.config.control.as_deref().ok_or_else(|| {
         Problem::not_found("no launcher: this cluster was not started by `holdfast up`")
     })?;
-    // The launcher listens on loopback, without TLS.
-    let connection = ProxyConnection::connect(address, None).await?;
+    // The launcher presents the certificate of a placement member.
+    let tls_role = admin.tls.as_ref().map(|tls| (tls, Role::Placement));
+    let connection = ProxyConnection::connect(address, tls_role).await?;
     Ok(connection.send(request).await?)
 }
 
