@@ -119,9 +119,8 @@ reference:
     HOLDFAST_BLESS=1 cargo test --workspace --lib -- is_up_to_date
 
 # Test the data API and the admin API of a live cluster against their OpenAPI documents
-schemathesis:
-    cargo build
-    bash deploy/schemathesis.sh "{{target_dir}}/debug/holdfast"
+schemathesis: build-holdfast
+    bash deploy/schemathesis.sh "{{holdfast}}"
 
 # Run the unit and integration tests, including those on clusters of real processes
 test *args:

@@ -22,31 +22,19 @@ command -v perf >/dev/null || { echo "perf not found: apt-get install linux-perf
 
 out=${CARGO_TARGET_DIR:-target}/profile
 mkdir -p "$out"
-work=$(mktemp -d)
-up=
-trap '[ -z "$up" ] || { kill -INT "$up" 2>/dev/null && wait "$up"; } || true; rm -rf "$work"' EXIT
-
-base=${BASE_PORT:-9300}
-router=http://127.0.0.1:$base
-placement=http://127.0.0.1:$((base + 10))
-"$holdfast" up --data-dir "$work/data" --base-port "$base" >"$work/up.log" 2>&1 &
-up=$!
-curl --silent --fail --output /dev/null --retry 100 --retry-delay 1 --retry-all-errors \
-    "$router/ready"
+source deploy/local-cluster.sh
+start_cluster "$holdfast" data
 
 # Disable the schedulers that would change the requested ranges.
-"$holdfast" config set 'schedulers={"hot":false,"split_by_load":false,"merge":false}' \
-    --placement "$placement" >/dev/null
+"$holdfast" config set 'schedulers={"hot":false,"split_by_load":false,"merge":false}' >/dev/null
 keys=()
 for ((part = 1; part < ranges; part++)); do
     keys+=(--key "$(printf 'k%015d' $((part * 1000000000000000 / ranges)))")
 done
-[ ${#keys[@]} -eq 0 ] \
-    || "$holdfast" range split --placement "$placement" "${keys[@]}" --scatter >/dev/null
+[ ${#keys[@]} -eq 0 ] || "$holdfast" range split "${keys[@]}" --scatter >/dev/null
 
 # Load the data before sampling starts. Clients share connections, as they do in `compare`.
-load=("$holdfast" bench "$workload" --clients "$clients" --clients-per-connection 64
-    --router "$router")
+load=("$holdfast" bench "$workload" --clients "$clients" --clients-per-connection 64)
 "${load[@]}" --seconds 2 >/dev/null
 "${load[@]}" --no-load --seconds $((seconds + 3)) >"$work/bench.log" &
 bench=$!

@@ -1,12 +1,10 @@
 // Browser tests for login, roles and session termination, against a cluster of real processes that
 // requires authentication.
 import assert from 'node:assert/strict';
-import { mkdir, mkdtemp, rm } from 'node:fs/promises';
-import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { mkdir } from 'node:fs/promises';
 import { after, before, test } from 'node:test';
 import { launch } from './browser.mjs';
-import { startCluster, startInsecure } from './cluster.mjs';
+import { startCluster } from './cluster.mjs';
 
 const OUT = new URL('out/', import.meta.url).pathname;
 /** Generous, so that only a real failure times out. */
@@ -149,8 +147,7 @@ test('a prefix-scoped user can browse and edit that prefix', async () => {
 });
 
 test('a member started with --insecure shows a warning on every page', async () => {
-  const dir = await mkdtemp(join(tmpdir(), 'holdfast-console-'));
-  const member = await startInsecure(join(dir, 'p'));
+  const member = await startCluster(1, { HOLDFAST_PLACEMENT_INSECURE: 'true' });
   const page = await browser.newPage({ viewport: { width: 1280, height: 860 } });
   try {
     for (const path of ['/', '/ranges', '/settings']) {
@@ -164,6 +161,5 @@ test('a member started with --insecure shows a warning on every page', async () 
   } finally {
     await page.close();
     await member.stop();
-    await rm(dir, { recursive: true });
   }
 });

@@ -10,7 +10,7 @@ import time
 import urllib.request
 
 import structure
-from processes import wait_for
+from harness import wait_for
 
 
 def puts(prefix, count):
@@ -62,10 +62,10 @@ def panel_values(prometheus, uid, title, since):
 
 def find_errors(cluster, prometheus):
     """Sends the load and returns the panels that do not converge to their expected values."""
-    wait_for("the cluster has settled", 60, lambda: cluster.api("/v1/cluster")["settled"])
+    wait_for("a settled cluster", lambda: cluster.api("/v1/cluster")["settled"], 60)
     since = time.time()
     scraped = f"min(timestamp(up)) > {since}"
-    wait_for("the next scrape", 60, lambda: prometheus.request("query", query=scraped)["result"])
+    wait_for("the next scrape", lambda: prometheus.request("query", query=scraped)["result"], 60)
     sizes = send_load(cluster.router)
     roles = [member["role"] for member in cluster.members()]
     sequencer = cluster.api("/v1/cluster")["sequencer"]

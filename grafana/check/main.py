@@ -1,5 +1,7 @@
 #!/usr/bin/env python3
-"""Tests the dashboards, rules and alerts against a live cluster. Usage: main.py PATH-TO-HOLDFAST.
+"""Tests the dashboards, rules and alerts against a live cluster. Usage: main.py [--static]
+
+HOLDFAST names the binary under test. `--static` checks only the files.
 
 Prometheus scrapes every process while the cluster is under load, a range is split, a replica is
 moved by snapshot, and a store is killed and restarted. Every panel query must return data. The
@@ -17,10 +19,12 @@ import urllib.request
 from pathlib import Path
 
 sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[2] / "tests/compat"))
 
 import known_load  # noqa: E402
 import structure  # noqa: E402
-from processes import GRAFANA, Cluster, Prometheus, Sandbox, get, wait_for  # noqa: E402
+from harness import HOLDFAST, CommandFailed, Sandbox, http_get, log, wait_for  # noqa: E402
+from processes import GRAFANA, Cluster, Prometheus  # noqa: E402
 
 # Alerts that a killed store triggers. Scrapes fail immediately, the placement driver marks the
 # store down after 30 seconds, and each alert then waits for its `for` duration.
@@ -30,10 +34,6 @@ STORE_DOWN_ALERTS = {"HoldfastProcessDown", "HoldfastStoreHeartbeatMissing", "Ho
 MAY_BE_EMPTY = {
     ("holdfast-router", "Error latency p99"): "losing a store does not always fail a request",
 }
-
-
-def log(text):
-    print(f"{time.monotonic() - STARTED:5.0f} s  {text}", flush=True)
 
 
 def fail_on(errors, check):
@@ -69,7 +69,7 @@ def check_metrics(cluster):
     errors = []
     for member in cluster.members():
         if member["state"] == "running":
-            text = get(f"{member['http']}/metrics")
+            text = http_get(f"{member['http']}/metrics")
             errors += [
                 f"{member['name']}: {error}" for error in promtool("check", "metrics", text=text)
             ]
@@ -85,7 +85,7 @@ def grant_lease(cluster):
 def split_and_move(cluster):
     """Splits a range and moves a replica by snapshot. Returns the name of the target store."""
     cluster.admin("range", "split", "--at", "k000000000010000")
-    return wait_for("a range was moved", 90, lambda: try_move(cluster))
+    return wait_for("a move", lambda: try_move(cluster), 90)
 
 
 def try_move(cluster):
@@ -102,7 +102,7 @@ def try_move(cluster):
         return None
     try:
         cluster.admin("range", "move", range_info["id"], "--from", source, "--to", target)
-    except subprocess.CalledProcessError:
+    except CommandFailed:
         return None
     return stores[target]
 
@@ -144,17 +144,19 @@ def query_error(prometheus, expression, since):
 
 
 def main():
-    if len(sys.argv) != 2:
-        sys.exit("usage: main.py PATH-TO-HOLDFAST")
-    holdfast = Path(sys.argv[1]).resolve()
+    if sys.argv[1:] not in ([], ["--static"]):
+        sys.exit("usage: main.py [--static]")
     for program in ("prometheus", "promtool"):
         if not shutil.which(program):
             sys.exit(f"{program} not found: install the Debian package prometheus")
     # Turn SIGTERM into an exception so that the child processes are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     check_files()
-    with Sandbox() as sandbox:
-        cluster = Cluster(sandbox, holdfast, stores=4)
+    if "--static" in sys.argv:
+        return
+
+    with Sandbox("dashboards") as sandbox:
+        cluster = Cluster(sandbox, stores=4)
         prometheus = Prometheus(
             sandbox, [member["http"].removeprefix("http://") for member in cluster.members()]
         )
@@ -163,50 +165,49 @@ def main():
         check_metrics(cluster)
         fail_on(known_load.find_errors(cluster, prometheus), "panel values under a known load")
         grant_lease(cluster)
-        backup = (sandbox.dir / "backup").as_uri()
+        backup = (sandbox.directory / "backup").as_uri()
         cluster.admin("backup", "create", backup, "--router", cluster.router)
-        bench = [holdfast, "bench"]
+        bench = [HOLDFAST, "bench"]
         common = ["--seconds", 150, "--router", cluster.router]
         mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]
         scans = ["--clients", 1, "--rate", 5, "--keys", 1000]
-        sandbox.start("load", [*bench, "mixed", *common, *mixed])
-        sandbox.start("scans", [*bench, "scan", *common, *scans])
+        sandbox.spawn("load", *bench, "mixed", *common, *mixed)
+        sandbox.spawn("scans", *bench, "scan", *common, *scans)
         victim = cluster.member(split_and_move(cluster))
         wait_for(
-            "a snapshot was sent",
-            60,
+            "a snapshot",
             lambda: prometheus.request(
                 "query",
                 query='sum(holdfast_raft_snapshots_total{direction="receive",result="ok"}) > 0',
             )["result"],
+            60,
         )
-        wait_for("no alert is firing", 60, lambda: not prometheus.firing())
+        wait_for("all alerts to clear", lambda: not prometheus.firing(), 60)
         # The latency quantile has no value unless a scrape separates the two calls.
         calls = "holdfast_router_grpc_call_duration_seconds_count"
         wait_for(
-            "the first etcd call was scraped",
-            60,
+            "a scrape of the first etcd call",
             lambda: prometheus.request("query", query=calls)["result"],
+            60,
         )
         grant_lease(cluster)
         os.kill(victim["pid"], signal.SIGKILL)
         killed = time.monotonic()
         log(f"split a range, moved a replica and killed {victim['name']}")
         wait_for(
-            f"{sorted(STORE_DOWN_ALERTS)} fire",
-            100,
+            f"{sorted(STORE_DOWN_ALERTS)} to fire",
             lambda: STORE_DOWN_ALERTS <= prometheus.firing(),
+            100,
         )
         log(f"alerts fired {time.monotonic() - killed:.0f} s after the kill")
         check_panels(prometheus, since)
         check_metrics(cluster)
         cluster.restart(victim["name"])
         restarted = time.monotonic()
-        wait_for("the alerts clear", 60, lambda: not STORE_DOWN_ALERTS & prometheus.firing())
+        wait_for("the alerts to clear", lambda: not STORE_DOWN_ALERTS & prometheus.firing(), 60)
         log(f"alerts cleared {time.monotonic() - restarted:.0f} s after the restart")
     log("all dashboard, rule and alert checks passed")
 
 
-STARTED = time.monotonic()
 if __name__ == "__main__":
     main()
