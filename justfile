@@ -10,13 +10,13 @@ holdfast := env("HOLDFAST", target_dir / "release/holdfast")
 bench_profile := "dist"
 bench_dir := target_dir / bench_profile
 
-# Long test runs repay the time it takes to optimize the store and the router.
+# Long test runs repay the time it takes to optimize the store and the router. Short ones reuse the
+# build of `cargo test` instead: `just optimized= sim`.
 optimized := "--config profile.dev.package.holdfast-store.opt-level=1" + \
     " --config profile.dev.package.holdfast-router.opt-level=1"
 
 # These recipes share one build, so one can run while another uses its executables.
-long_test := "cargo test " + optimized + \
-    " --workspace --features holdfast-bench/etcd"
+long_test := "cargo test " + optimized + " --workspace"
 
 [private]
 default:
@@ -31,10 +31,43 @@ dist:
     cargo build --profile dist --locked
     bash deploy/package.sh "{{target_dir}}/dist/holdfast" "{{target_dir}}/dist"
 
-# Run all CI checks
-ci: format spelling links workflows lint docs deploy-check console \
-    (with-background "test" "build-unoptimized-release") smoke-unoptimized build-long-tests \
-    (with-background "live-checks" "simulations")
+# Every test uses the build of `cargo test`, so each crate's code is generated once.
+[doc("Run the checks that every change must pass")]
+ci: format spelling links workflows deploy-check dashboard-files console (test "--no-run") \
+    (with-background "test" "rust-checks")
+    cargo test --workspace --no-run --test faults
+    HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} \
+        with-background short-live-tests short-simulations
+
+[private]
+rust-checks: lint docs
+
+[private]
+short-live-tests: browser-test (compat "tutorials" "differential" "--short")
+    {{just_executable()}} optimized= faults --smoke
+
+[private]
+short-simulations:
+    {{just_executable()}} optimized= sim-directed
+
+# Run the long checks, which take hours and need root and an idle machine
+nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz")
+
+# Run the nightly checks of the release binary
+nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat")
+
+# Run the nightly simulations and fault tests
+nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults")
+
+# Runs each recipe even if an earlier one failed, and lists the failures at the end.
+[private]
+keep-going +recipes:
+    #!/usr/bin/env bash
+    failed=()
+    for recipe in {{recipes}}; do
+        {{just_executable()}} --timestamp $recipe || failed+=("$recipe")
+    done
+    [ ${#failed[@]} -eq 0 ] || { printf 'failed: just %s\n' "${failed[@]}"; exit 1; }
 
 # Tests on real processes often wait. This recipe gives the spare CPU time to work that does not
 # depend on real time, under `SCHED_IDLE` so that it does not disturb them.
@@ -52,33 +85,6 @@ with-background foreground background:
     {{just_executable()}} --timestamp {{foreground}}
     trap 'cat "$log"' EXIT
     wait "$job"
-
-# Has the features and settings of a release build. Optimizing it would add 20 CPU minutes to CI.
-[private]
-build-unoptimized-release:
-    cargo build --release --quiet --target-dir "{{target_dir}}/unoptimized" \
-        --config profile.release.opt-level=0 \
-        --config profile.release.package.holdfast-placement.opt-level=0
-
-[private]
-smoke-unoptimized:
-    HOLDFAST="{{target_dir}}/unoptimized/release/holdfast" {{just_executable()}} smoke
-
-[private]
-build-long-tests:
-    {{long_test}} --no-run --test sim --test faults --bin compare --test compare --test etcd
-
-[private]
-live-checks: (faults "--smoke")
-    HOLDFAST="{{target_dir}}/debug/holdfast-under-test" {{just_executable()}} --timestamp \
-        bench-smoke dashboards browser-test compat tutorials differential kubernetes --short
-
-# A simulation uses one core, so two run at once.
-[private]
-simulations: (with-background "sim-seeds-and-directed" "sim-crash-points")
-
-[private]
-sim-seeds-and-directed: (sim "--seeds" "20") sim-directed
 
 [private]
 build-holdfast:
@@ -104,6 +110,10 @@ workflows:
 lint:
     cargo clippy --workspace --all-targets \
         --test endurance --test faults --features holdfast-bench/etcd -- -D warnings
+    # The binary alone, which lacks the features that the tests enable.
+    cargo clippy -- -D warnings
+    # The part of the backup library that the router may use.
+    cargo clippy -p holdfast-backup --no-default-features -- -D warnings
 
 # Build the Rust API documentation, with warnings as errors
 docs:
@@ -126,13 +136,12 @@ schemathesis: build-holdfast
 test *args:
     cargo test --workspace {{args}}
 
-# The load generators are optimized, because they would otherwise use half of the CPU time. Set
-# HOLDFAST=PATH to test another binary.
+# The limits assume the release binary. The load generators are optimized too, because they would
+# otherwise use half of the CPU time.
 [doc("Run the long load tests, or one of them: `just endurance scale_out`")]
-endurance *args:
-    cargo test {{optimized}} --config profile.dev.package.holdfast-tests.opt-level=2 \
-        --workspace --test endurance \
-        -- --test-threads 1 --nocapture {{args}}
+endurance *args: build-holdfast
+    HOLDFAST="{{holdfast}}" cargo test --config profile.dev.package.holdfast-tests.opt-level=2 \
+        --workspace --test endurance -- --test-threads 1 --nocapture {{args}}
 
 # Injects kills, pauses, partitions, packet loss, clock jumps and disk faults into clusters in
 # network namespaces, then checks the client histories. Needs root and the Debian packages
@@ -172,7 +181,8 @@ smoke: build-holdfast
 
 # Test the `compare` tool, including a one-second run against the release binary
 bench-smoke: build-holdfast
-    HOLDFAST_BIN="{{holdfast}}" {{long_test}} --bin compare --test compare --test etcd
+    HOLDFAST_BIN="{{holdfast}}" cargo test --workspace --features holdfast-bench/etcd \
+        --bin compare --test compare --test etcd
 
 # Installs the programs under target/compat; needs APT, `micromamba` and Python's `venv` module.
 [doc("Test the etcd API with real programs, or with some: `just compat etcdctl kubernetes`")]
@@ -185,9 +195,13 @@ generate-dashboards *args:
     target/grafana-sdk/bin/pip install --quiet --no-compile -r grafana/requirements.txt
     target/grafana-sdk/bin/python -B grafana/generate.py {{args}}
 
+# Check that the dashboards are current, and run the unit tests of the alerts; needs `promtool`
+dashboard-files: (generate-dashboards "--check")
+    python3 -B grafana/check/main.py --static
+
 # Check all dashboard queries, rules and alerts on a live cluster; needs `prometheus` and `promtool`
-dashboards: (generate-dashboards "--check") build-holdfast
-    python3 -B grafana/check/main.py "{{holdfast}}"
+dashboards: build-holdfast
+    HOLDFAST="{{holdfast}}" python3 -B grafana/check/main.py
 
 # Check and test the console, and verify that console/dist is current; needs Node 20.19 or 22.12
 [working-directory: 'console']

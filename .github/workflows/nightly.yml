@@ -1,0 +1,21 @@
+name: Nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  nightly:
+    strategy:
+      fail-fast: false
+      matrix:
+        # The parts of `just nightly`, each on its own machine, and the advisory check.
+        recipe: [nightly-release, nightly-faults, mutants, endurance, fuzz, deny]
+    uses: ./.github/workflows/checks.yml
+    with:
+      recipe: ${{ matrix.recipe }}
+      timeout-minutes: 240
