@@ -1,7 +1,8 @@
-"""Runs the commands in the README and the getting-started guide, and compares their output.
+"""Runs the commands in the README and the tutorials, and compares their output.
 
 Each line of an `sh` block must succeed. Each `$` line of a `console` block must also print the
-lines below it, in which `...` stands for any lines and `…` for any text within a line.
+lines below it, in which `...` stands for any lines and `…` for any text within a line. A line
+that is indented by four spaces continues the command.
 """
 
 import os
@@ -11,12 +12,20 @@ import shutil
 import tools
 from harness import HOLDFAST, assert_equal, command, free_ports, http_get, log, wait_for
 
-DOCUMENTS = ["README.md", "docs/getting-started.md"]
+DOCUMENTS = ["README.md", "docs/getting-started.md", "docs/guide/admin-api.md"]
 DEFAULT_PORT = 7400
 CARGO_TIMEOUT = 3 * 3600
 
 # These commands show state that heartbeats update, so they are repeated until their output matches.
-POLLED = ("holdfast range ls", "holdfast store ls", "holdfast status")
+POLLED = (
+    "holdfast range ls",
+    "holdfast store ls",
+    "holdfast status",
+    "curl -s $A/v1/cluster ",
+    "curl -s $A/v1/operators/",
+    "curl -s $A/v1/ranges/1 ",
+    'curl -s "$A/v1/ranges?',
+)
 
 # Output that differs between runs.
 VARIABLE = [
@@ -45,7 +54,7 @@ def steps(text):
         else:
             assert language == "console" and block.startswith("$ "), f"cannot run:\n{block}"
             for step in re.split(r"(?m)^\$ ", block)[1:]:
-                yield step.split("\n", 1)
+                yield re.split(r"\n(?!    )", step, maxsplit=1)
 
 
 def normalize(output):
@@ -139,15 +148,17 @@ class Tutorial:
                 assert_equal(self.spawn("cargo", line.split()).child.wait(CARGO_TIMEOUT), 0)
             elif re.match(r"(export )?\w+=\S+$", line):
                 self.assignments.append(line)
+            elif capture := re.match(r"(\w+)=\$\((.*)\)$", line):
+                self.assignments.append(f"{capture[1]}={self.shell(capture[2])}")
             else:
                 self.check(line, expected)
 
         # The steps that the documents give in prose: the console, Ctrl-C and a restart.
         assert "<html" in http_get(re.search(r"<(http://127.*?)>", text)[1])
-        greeting = self.shell("holdfast kv get greeting")
+        data = self.shell("holdfast kv scan | cksum")
         assert_equal(launcher.interrupt(), 0)
         launcher = self.start_cluster("restart", self.up)
-        assert_equal(self.shell("holdfast kv get greeting"), greeting)
+        assert_equal(self.shell("holdfast kv scan | cksum"), data)
         assert_equal(launcher.interrupt(), 0)
 
 
