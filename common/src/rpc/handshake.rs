@@ -17,14 +17,14 @@ use crate::types::ids::ClusterId;
 use crate::types::role::Role;
 
 /// Oldest protocol version that this build supports.
-pub const PROTOCOL_MIN: u16 = 5;
+pub const PROTOCOL_MIN: u16 = 6;
 
-/// Newest protocol version that this build supports. Consecutive releases share at least one
-/// version.
+/// Newest protocol version that this build supports. Releases that allow a rolling upgrade share at
+/// least one version.
 ///
 /// Raise it for a change that peers must know about, and enable that change only where
 /// [`PeerLeases::all_support`](super::PeerLeases::all_support) allows it.
-pub const PROTOCOL_MAX: u16 = 5;
+pub const PROTOCOL_MAX: u16 = 6;
 
 /// Maximum size of a `Hello` or `Welcome` body, in bytes. This limits what a peer can make this
 /// process buffer before the handshake completes.
