@@ -502,6 +502,8 @@ fn free_base_port() -> CliResult<u16> {
     let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     (0..1_000)
         .map(|_| 10_000 + clock::random_below(220) as u16 * 100)
+        // A launcher binds this port first. Probing its other ports could make a member fail.
+        .filter(|base| is_free(base + plan::CONTROL_PORT_OFFSET))
         .find(|&base| (base..base + plan::PORT_COUNT).all(is_free))
         .ok_or_else(|| CliError::usage("no free ports from 10000 to 31999: set --base-port"))
 }
