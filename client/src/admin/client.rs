@@ -19,6 +19,9 @@ use crate::transport::send::describe_error;
 /// The [`Problem::code`] that the client reports if the server lacks the requested endpoint.
 pub const NOT_ADMIN_API: &str = "not_admin_api";
 
+/// The [`Problem::code`] of a response that is not a problem document.
+const NO_CODE: &str = "unknown";
+
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// A client for one placement member, which forwards requests to the leader. Cheap to clone.
@@ -192,6 +195,8 @@ impl AdminClient {
 
         let problem = parse_problem(status, &body.unwrap_or_default());
         Err(match status.as_u16() {
+            // A proxy may have forwarded the change before it failed.
+            500.. if !is_read && problem.code == NO_CODE => Error::OutcomeUnknown(problem.detail),
             504 if !is_read => Error::OutcomeUnknown(problem.detail),
             429 | 503 | 504 | 507 => Error::Unavailable(problem.detail),
             _ => Error::Rejected(problem),
@@ -204,7 +209,7 @@ impl AdminClient {
 fn parse_problem(status: StatusCode, body: &[u8]) -> Problem {
     let mut problem = serde_json::from_slice(body).unwrap_or_else(|_| Problem {
         status: status.as_u16(),
-        code: "unknown".to_owned(),
+        code: NO_CODE.to_owned(),
         detail: match String::from_utf8_lossy(body).trim_end() {
             "" => status.to_string(),
             text => text.chars().take(500).collect(),
@@ -237,6 +242,15 @@ mod tests {
         );
         assert!(server.requests()[1].starts_with("GET /v1/x?y=1&cursor=a%26b "));
         Ok(())
+    }
+
+    #[tokio::test]
+    async fn proxy_error_leaves_the_outcome_of_a_change_unknown() {
+        for status in [502, 503] {
+            let server = MockRouter::start(vec![reply(status, "", "upstream reset")]).await;
+            let result = client(&server.address).revoke_token(1).await;
+            assert!(matches!(result, Err(Error::OutcomeUnknown(_))), "{status}");
+        }
     }
 
     #[tokio::test]
