@@ -80,6 +80,7 @@ fn validate(settings: &Settings) -> Result<(), SettingsError> {
             Err(SettingsError::OutOfRange { name, expected })
         }
     };
+
     check(
         (1..=7).contains(&settings.replication_factor),
         "replication_factor",
@@ -95,6 +96,7 @@ fn validate(settings: &Settings) -> Result<(), SettingsError> {
         "merge_after_ms",
         "at most 30 days",
     )?;
+
     check(
         (100..=60_000).contains(&settings.heartbeat_interval_ms),
         "heartbeat_interval_ms",
@@ -120,6 +122,7 @@ fn validate(settings: &Settings) -> Result<(), SettingsError> {
         "store_replace_after_ms",
         "at least store_down_after_ms and at most 30 days",
     )?;
+
     check(
         (1..=10_000).contains(&settings.max_operators),
         "max_operators",
@@ -130,6 +133,7 @@ fn validate(settings: &Settings) -> Result<(), SettingsError> {
         "max_operators_per_store",
         "1 to 1,000",
     )?;
+
     check(
         (10..=1_000_000_000).contains(&settings.split_operations_per_second),
         "split_operations_per_second",
@@ -156,6 +160,7 @@ fn validate(settings: &Settings) -> Result<(), SettingsError> {
         "history_retention_seconds",
         "10 seconds to 30 days",
     )?;
+
     let is_label = |label: &String| parse_label(label).is_some();
     check(
         settings.leader_preference.len() <= MAX_PREFERENCES

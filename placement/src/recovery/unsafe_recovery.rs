@@ -402,6 +402,7 @@ fn blocked_by_unsplit_parent(
             !descriptor.replicas.is_empty() && descriptor.epoch.bounds < range.epoch.bounds;
         is_member && is_older && descriptor.span.contains(range.span.start())
     };
+
     let mut surviving = view
         .reports
         .stores()

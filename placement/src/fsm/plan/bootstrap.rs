@@ -110,8 +110,8 @@ pub(super) fn plan(
         return Ok(vec![OperatorStep::CreateFirst { replica }]);
     };
 
-    // The previous store may have created the range unnoticed. Wait until it has left for good, and
-    // then use a later generation, so that its range can never replace this one.
+    // The previous store may have created the range unnoticed. Wait until it has left permanently,
+    // and then use a later generation, so that its range can never replace this one.
     let Some(previous_target) = bootstrap_target(previous)
         .filter(|previous_target| !is_member(state, previous_target.store))
     else {

@@ -105,6 +105,7 @@ impl ScrapedMetrics {
                 let Some(kind) = histogram_name(metric, series) else {
                     return;
                 };
+
                 let histogram = self.histograms.entry(kind).or_default();
                 match part {
                     HistogramPart::Sum => histogram.add_sum(series.value),
@@ -256,6 +257,7 @@ impl Sampler {
             ))
         });
         let increases: Scrape = increases.collect();
+
         (self.previous, self.discarded) = (Some((now, scrape)), 0);
 
         Some(StatsSample {
