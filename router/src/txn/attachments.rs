@@ -16,7 +16,7 @@ use holdfast_common::types::limits::MAX_SCAN_PAGE_BYTES;
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 
-use super::manager::TxnSender;
+use super::sender::TxnSender;
 use crate::dispatch::lease_call::LeaseCall;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};

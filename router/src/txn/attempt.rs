@@ -21,8 +21,8 @@ use holdfast_common::types::key::Key;
 use super::context::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
 use super::driver::{Driver, Failure, NextStep, after_commit_failure, after_lock_failure};
 use super::lock_order::LockStrategy;
-use super::manager::TxnSender;
 use super::requests::LockOp;
+use super::sender::TxnSender;
 use super::{attachments, lock_order, requests};
 use crate::dispatch::sender::RequestError;
 

@@ -12,8 +12,8 @@ use super::attempt::TxnAttempt;
 use super::context::{ReserveReadBytes, TxnContext, TxnOutcome};
 use super::driver::{self, AttemptResult, Driver, NextStep, Protocol};
 use super::lock_order::LockStrategy;
-use super::manager::TxnSender;
 use super::requests::{self, AnchorOp, send_despite_overload};
+use super::sender::TxnSender;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 

@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::attachments::prepare_retry;
 use super::lock_resolver::resolve_txn;
-use super::manager::{TxnSender, schedule_cleanup};
 use super::requests::back_off;
 use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
+use super::sender::{TxnSender, schedule_cleanup};
 use crate::diagnostics::timeline;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::RequestError;

@@ -18,7 +18,7 @@
 //! * `snapshot` runs read-only transactions, and repeats the reads of a duplicate.
 //! * `lock_resolver` resolves abandoned locks.
 //! * `attachments` adds keys to a lease's list, and removes those that no longer belong to it.
-//! * `manager` holds the state that all transactions of a router share.
+//! * `sender` holds the state that all transactions of a router share.
 //! * `clock` allocates transaction IDs. Performs no I/O.
 
 pub(crate) mod attachments;
@@ -29,9 +29,9 @@ mod coordinator;
 mod driver;
 mod lock_order;
 mod lock_resolver;
-mod manager;
 mod requests;
 mod secondaries;
+mod sender;
 mod snapshot;
 mod span_locks;
 
@@ -44,7 +44,7 @@ use holdfast_common::types::principal::PrincipalId;
 use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};
 pub(crate) use self::lock_resolver::conflict_handler;
-pub(crate) use self::manager::{MAX_IN_FLIGHT_TXNS, TxnSender};
+pub(crate) use self::sender::{MAX_IN_FLIGHT_TXNS, TxnSender};
 pub(crate) use self::span_locks::{LockedSpans, execute_locked};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;

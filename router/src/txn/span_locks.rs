@@ -28,9 +28,9 @@ use super::driver::{
     after_lock_failure,
 };
 use super::lock_order::may_be_locked;
-use super::manager::TxnSender;
 use super::requests::{INVALID_RESPONSE, sessionless_request};
 use super::secondaries::one_per_range;
+use super::sender::TxnSender;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{Operation, RequestError};
 use crate::kv::point::WriteOp;
