@@ -2,7 +2,7 @@
 //! engine and one data engine.
 //!
 //! The top-level modules form layers, listed here from the bottom up. A module imports only modules
-//! of lower layers; `tests/tests/tidy.rs` checks this.
+//! of lower layers; `tests/tests/tidy` checks this.
 //!
 //! 1. [`metrics`] and `failpoint`: instrumentation.
 //! 2. [`storage`]: the LSM engine and the on-disk formats of keys and values.

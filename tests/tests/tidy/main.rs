@@ -1,24 +1,14 @@
 //! Repository conventions that the compiler does not check.
 
+mod imports;
+mod layers;
+mod workspace;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-const CRATES: [&str; 12] = [
-    "common",
-    "common/api",
-    "common/backup",
-    "common/grpc",
-    "placement",
-    "store",
-    "router",
-    "client",
-    "cli",
-    "bench",
-    "tests",
-    "fuzz",
-];
+use self::workspace::{ROOT, cargo_tree, crates};
 
 fn sources() -> Vec<PathBuf> {
     fn walk(dir: &Path, paths: &mut Vec<PathBuf>) {
@@ -32,8 +22,8 @@ fn sources() -> Vec<PathBuf> {
         }
     }
     let mut paths = Vec::new();
-    for name in CRATES {
-        walk(&Path::new(ROOT).join(name), &mut paths);
+    for member in crates() {
+        walk(&member.dir, &mut paths);
     }
     paths
 }
@@ -62,69 +52,9 @@ fn no_module_has_a_vague_name() {
 
 #[test]
 fn every_crate_forbids_unsafe_code() {
-    for name in CRATES {
-        let text =
-            fs::read_to_string(Path::new(ROOT).join(name).join("src/lib.rs")).expect("read lib.rs");
-        assert!(text.contains("#![forbid(unsafe_code)]"), "{name}");
-    }
-}
-
-/// The store's top-level modules from the bottom layer up, as described in `store/src/lib.rs`.
-const STORE_LAYERS: [&[&str]; 12] = [
-    &["metrics", "failpoint"],
-    &["storage"],
-    &["fsm"],
-    &["lifecycle"],
-    &["context"],
-    &["replica"],
-    &["host"],
-    &["admin"],
-    &["feed", "health", "hibernate", "sequencer"],
-    &["worker"],
-    &["placement"],
-    &["server"],
-];
-
-#[test]
-fn store_modules_import_only_lower_layers() {
-    let layer = |name: &str| STORE_LAYERS.iter().position(|names| names.contains(&name));
-    let root = Path::new(ROOT).join("store/src");
-    for path in sources() {
-        let Ok(file) = path.strip_prefix(&root) else {
-            continue;
-        };
-        let file = file.with_extension("");
-        let modules: Vec<_> = file.iter().filter_map(|name| name.to_str()).collect();
-        if modules == ["lib"] || modules.contains(&"tests") {
-            continue;
-        }
-        let own = layer(modules[0]).expect("every top-level module is in STORE_LAYERS");
-        let text = fs::read_to_string(&path).expect("read source file");
-        let code: String = text
-            .lines()
-            .take_while(|line| *line != "mod tests {")
-            .filter(|line| !line.trim_start().starts_with("//"))
-            .collect();
-        for rest in code.split("crate::").skip(1) {
-            // Either `crate::a::B` or `crate::{a, b}`.
-            let names = match rest.strip_prefix('{') {
-                Some(list) => list.split('}').next(),
-                None => rest
-                    .split(|c: char| !c.is_alphanumeric() && c != '_')
-                    .next(),
-            };
-            for name in names
-                .unwrap_or_default()
-                .split_terminator(',')
-                .map(str::trim)
-            {
-                assert!(
-                    name == modules[0] || layer(name).is_some_and(|other| other < own),
-                    "{} imports `{name}`, which is not in a lower layer",
-                    path.display()
-                );
-            }
-        }
+    for member in crates() {
+        let text = fs::read_to_string(member.dir.join("src/lib.rs")).expect("read lib.rs");
+        assert!(text.contains("#![forbid(unsafe_code)]"), "{}", member.name);
     }
 }
 
@@ -140,12 +70,7 @@ fn backup_writer_has_no_raft_or_storage_dependency() {
 }
 
 fn assert_no_raft_or_storage_dependency(package: &[&str]) {
-    let output = Command::new(env!("CARGO"))
-        .args(["tree", "--edges", "normal", "--prefix", "none", "--offline"])
-        .args(package)
-        .current_dir(ROOT)
-        .output();
-    let tree = String::from_utf8(output.expect("cargo tree").stdout).expect("output is UTF-8");
+    let tree = cargo_tree(&format!("{} --edges normal", package.join(" ")));
     assert!(tree.contains("hyper"), "not a dependency tree: {tree}");
     for crate_name in [
         "openraft",
