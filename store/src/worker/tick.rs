@@ -149,10 +149,14 @@ fn record_group_metrics(host: &Host) {
 
     METRICS.groups.set_counts(groups);
     METRICS.hibernating.set_counts(hibernating);
-    let labeled = max_lag
-        .into_iter()
-        .map(|(store, lag)| (peer_label(store), lag));
-    METRICS.set_max_replication_lag(&labeled.collect());
+
+    // Peers beyond the limit share one label.
+    let mut labeled = BTreeMap::new();
+    for (store, lag) in max_lag {
+        let max = labeled.entry(peer_label(store)).or_default();
+        *max = lag.max(*max);
+    }
+    METRICS.set_max_replication_lag(&labeled);
 }
 
 /// Records the replication lag of each follower of a range, and tracks the maximum per store.
