@@ -157,7 +157,11 @@ impl PlacementService {
                 respond(reply, &result);
             }
             method::PLACEMENT_REGISTER => {
-                let (store, reply) = decode_request(request, reply)?;
+                let (store, reply) = decode_request::<RegisterRequest>(request, reply)?;
+                if request.peer.role == Role::Store && request.peer.name != store.name {
+                    reply.fail(ErrorCode::Forbidden, "a store must register its own name");
+                    return None;
+                }
                 tasks.spawn(reply, async move { register_store(&member, store).await });
             }
             method::PLACEMENT_ALLOCATE_IDS => {
@@ -165,6 +169,7 @@ impl PlacementService {
                 tasks.spawn(reply, async move { allocate_ids(&member, allocate).await });
             }
             method::PLACEMENT_REPORT_CORRUPTION => {
+                // The directory ID in the report proves its sender.
                 let (lost, reply) = decode_request(request, reply)?;
                 tasks.spawn(reply, async move {
                     store_failure::handle_store_lost(&member, &lost).await

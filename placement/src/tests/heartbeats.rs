@@ -62,6 +62,18 @@ async fn send_empty_heartbeat(
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn store_registers_only_its_own_name() {
+    let placement = TestPlacement::started(1).await;
+    let identity = PeerInfo::new(Role::Store, 0, "store-1");
+    let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
+    let client = PlacementClient::new(placement.rpc_addresses(), client);
+
+    let error = register(&client, 2, "127.0.0.1:9", None).await.unwrap_err();
+    assert!(error.to_string().contains("its own name"), "{error}");
+    register(&client, 1, "127.0.0.1:9", None).await.unwrap();
+}
+
 /// A certificate proves only the store's name. The ID is self-reported.
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeat_for_another_store_is_rejected() {
