@@ -31,7 +31,8 @@ pub(crate) struct BenchArgs {
     via: Transport,
     /// Use the etcd API of this etcd member (preferably the leader) or router instead of --router,
     /// without TLS or credentials
-    #[arg(long, value_name = "URL", conflicts_with_all = ["via", "watch", "clients_per_connection"])]
+    #[arg(long, value_name = "URL")]
+    #[arg(conflicts_with_all = ["via", "watch", "clients_per_connection"])]
     etcd: Option<String>,
     /// Measure the latency from each write of the put workload to its watch event, through the
     /// client library

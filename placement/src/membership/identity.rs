@@ -295,7 +295,8 @@ mod tests {
             fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
             let error = claim(dir.path()).unwrap_err();
             assert!(
-                matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. }) if found == version),
+                matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. })
+                    if found == version),
                 "{error}"
             );
         }

@@ -377,7 +377,8 @@ mod tests {
     proptest! {
         #[test]
         fn each_requested_key_is_locked_once(bounds in vec((0..20u8, 0..20u8), 0..6)) {
-            let spans: Vec<_> = bounds.iter().filter_map(|(start, end)| span(*start, *end)).collect();
+            let spans: Vec<_> =
+                bounds.iter().filter_map(|(start, end)| span(*start, *end)).collect();
             let (mut remaining, mut locked) = (normalize(spans.clone()), Vec::new());
             for range in [span(12, 0), span(5, 12), span(0, 5)].into_iter().flatten() {
                 let requested = spans_in_range(&remaining, &range);

@@ -335,7 +335,8 @@ mod tests {
             fs::write(&path, &text).unwrap();
             let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
             assert!(
-                matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. }) if found == version),
+                matches!(error, Error::Directory(identity::Error::UnsupportedFormat { found, .. })
+                    if found == version),
                 "{error}"
             );
             assert!(!error.is_corruption());

@@ -1,9 +1,9 @@
-//! The Raft transport: openraft's network implemented over [`holdfast_common::rpc`] with the messages of
-//! [`holdfast_common::proto::raft`].
+//! The Raft transport: openraft's network implemented over [`holdfast_common::rpc`] with the
+//! messages of [`holdfast_common::proto::raft`].
 //!
 //! [`Outbound`] sends the messages of all Raft groups in this process, and gives each group a
 //! [`GroupNetwork`] for openraft. [`Inbound`] receives messages and dispatches them to the group
-//! that it finds through [`RaftGroups`]. The process's [`rpc::Service`](holdfast_common::rpc::Service)
+//! that it finds through [`RaftGroups`]. The process's [`Service`](holdfast_common::rpc::Service)
 //! forwards the methods for which [`is_raft`] returns true. Stores (many groups) and placement
 //! members (one group) use the same code.
 //!

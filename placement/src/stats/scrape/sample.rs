@@ -442,7 +442,11 @@ mod tests {
                 ScrapedMetrics::parse(&text),
             )])
         };
-        let usage = |cpu: f64, memory: u64| json!([{"role": "placement", "id": "p", "cpu_cores": cpu, "memory_bytes": memory}]);
+        let usage = |cpu: f64, memory: u64| {
+            let process =
+                json!({"role": "placement", "id": "p", "cpu_cores": cpu, "memory_bytes": memory});
+            json!([process])
+        };
         // The process joins late, and restarts before the last scrape.
         let samples = samples([Scrape::new(), up(7.0, 10), up(8.5, 30), up(0.5, 20)], 2);
         assert_eq!(samples[0]["processes"], json!([]));
