@@ -287,7 +287,9 @@ impl CallTimer<'_> {
     /// Records the result of the call. A timer that is dropped without this records a canceled
     /// call.
     pub(crate) fn finish(mut self, failure: Option<impl Display>) {
-        self.call.failure = failure.map(|failure| failure.to_string().into());
+        if self.is_recorded {
+            self.call.failure = failure.map(|failure| failure.to_string().into());
+        }
     }
 }
 

@@ -119,7 +119,8 @@ impl SessionWindow {
     }
 
     fn begin(&mut self, new_session_id: impl FnOnce() -> SessionId) -> SessionWriteId {
-        // Raising the floor instead would let ranges forget a write that may still be resent.
+        // Start a new session when the window is full. Raising the floor instead would let ranges
+        // forget a write that may still be resent.
         if self.finished.len() >= MAX_WINDOW_LEN {
             *self = Self::new(new_session_id());
         }

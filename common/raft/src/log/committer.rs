@@ -203,8 +203,8 @@ impl LogCommitter {
         METRICS.commit_bytes.record(batch.bytes as f64);
         METRICS.fsync_duration.record(elapsed);
 
-        // Publish the batch number only after the fsync. If a crash then lost the batch, the next
-        // start would report corruption, and peers would report a disk rollback.
+        // Publish the batch number only after the fsync. Otherwise a crash could lose a published
+        // batch: the next start would report corruption, and peers a disk rollback.
         self.last_durable.send_replace(batch.batch_number);
         self.ack_file
             .record(batch.batch_number)
