@@ -7,7 +7,7 @@ use std::fmt::Write;
 use std::path::Path;
 
 use clap::{Command, CommandFactory};
-use holdfast_api::settings::Settings;
+use holdfast_client::admin::settings::Settings;
 use serde_json::{Value, json};
 use toml::Table;
 
