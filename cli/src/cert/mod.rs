@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use holdfast_common::env::clock;
-use holdfast_common::security::tls::{CertIdentity, IdentityKind};
+use holdfast_common::security::tls::{CertIdentity, IdentityKind, read_chain};
 use holdfast_common::text::units::Unit;
 use holdfast_common::types::ids::ClusterId;
 use holdfast_common::types::role::Role;
@@ -189,9 +189,22 @@ pub(crate) fn create_local_ca(dir: &Path) -> CliResult {
     files::write(dir, "ca", &pair, false)
 }
 
-/// Issues or replaces a certificate of a local cluster, next to its CA in `dir`.
+/// Issues or renews a certificate of a local cluster, next to its CA in `dir`.
+///
+/// # Errors
+/// Fails if a certificate with another role has this name. Its holder would gain the new role.
 pub(crate) fn issue_local(dir: &Path, role: Role, name: &str) -> CliResult {
-    let pair = sign(dir, IdentityKind::Node(role), name, Vec::new(), None)?.1;
+    let (identity, pair) = sign(dir, IdentityKind::Node(role), name, Vec::new(), None)?;
+    let (path, _) = paths(dir, name);
+    if let Some(der) = read_chain(&path).unwrap_or_default().first()
+        && let Ok(existing) = CertIdentity::from_certificate(der)
+        && existing.kind != identity.kind
+    {
+        return Err(CliError::usage(format!(
+            "the name {name} is reserved for {existing}: choose another name, or remove {}",
+            path.display()
+        )));
+    }
     files::write(dir, name, &pair, true)
 }
 

@@ -291,7 +291,8 @@ impl Launcher {
         let dir = escape::single_line(dir);
         let (mut flags, mut variables) = (String::new(), String::new());
         if self.args.tls {
-            let file = |name| format!("{dir}/{}/{name}.pem", plan::PKI_DIR);
+            let quoted = dir.replace('\'', r"'\''");
+            let file = |name| format!("'{quoted}/{}/{name}.pem'", plan::PKI_DIR);
             let [ca, cert, key] = ["ca", "admin", "admin-key"].map(file);
             flags = format!(" --cacert {ca} --cert {cert} --key {key}");
             variables = format!(" HOLDFAST_CA={ca} HOLDFAST_CERT={cert} HOLDFAST_CERT_KEY={key}");

@@ -50,7 +50,7 @@ pub(super) fn issue_all(dir: &Path, members: &[MemberSpec], is_new: bool) -> Cli
 /// Fails if its files could replace those of another certificate.
 pub(super) fn issue(dir: &Path, member: &MemberSpec) -> CliResult {
     let name = &member.name;
-    if name == ADMIN || name.ends_with("-key") {
+    if name.ends_with("-key") {
         return Err(CliError::usage(format!(
             "the name {name} is reserved for certificate files: choose another name"
         )));

@@ -69,7 +69,8 @@ async fn only_admins_add_and_delete_the_stores_of_a_tls_cluster() -> anyhow::Res
     let stop = anonymous.post(format!("https://{address}/api/control/stop/store-1"));
     ensure!(stop.send().await?.status() == 403);
 
-    for name in ["ca", "admin", "store-1-key"] {
+    cluster.cert_command(&["create-client", "--name", "app"])?;
+    for name in ["ca", "admin", "app", "store-1-key"] {
         let error = cluster.add_store(name).await.err().context(name)?;
         ensure!(error.to_string().contains("is reserved"), "{error}");
     }
