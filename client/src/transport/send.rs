@@ -416,7 +416,9 @@ fn revision(headers: &HeaderMap) -> Option<u64> {
 pub(crate) fn describe_error(address: &str, error: &reqwest::Error) -> String {
     match root_cause(error).as_str() {
         NOT_HTTP_ERROR => format!("{address} does not accept plain HTTP: try https"),
-        cause if error.is_connect() => format!("cannot connect to {address}: {cause}"),
+        cause if error.is_connect() => {
+            format!("cannot connect to {address}: {cause}: is the cluster running?")
+        }
         cause => format!("no response from {address}: {cause}"),
     }
 }
