@@ -108,8 +108,9 @@ workflows:
 
 # Run Clippy on all targets, with warnings as errors
 lint:
-    cargo clippy --workspace --all-targets \
-        --test endurance --test faults --features holdfast-bench/etcd -- -D warnings
+    cargo clippy --workspace --features holdfast-bench/etcd --all-targets -- -D warnings
+    # `--all-targets` omits the tests that run only when named.
+    cargo clippy --workspace --features holdfast-bench/etcd --test '*' -- -D warnings
     # The binary alone, which lacks the features that the tests enable.
     cargo clippy -- -D warnings
     # The part of the backup library that the router may use.
