@@ -22,7 +22,6 @@ POLLED = (
     "holdfast store ls",
     "holdfast status",
     "curl -s $A/v1/cluster ",
-    "curl -s $A/v1/operators/",
     "curl -s $A/v1/ranges/1 ",
     'curl -s "$A/v1/ranges?',
 )
