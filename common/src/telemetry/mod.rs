@@ -72,8 +72,12 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// a peer that is down, which the network layer reports once. It also logs an error, as if the
 /// group had failed, when a call or heartbeat reaches a replica that is stopping or is no longer
 /// the leader. Callers handle those errors, and the store reports real group failures.
+///
+/// lsm-tree likewise logs a compaction as failed when the store cancels it. It also returns every
+/// error that it logs there, and the store reports the real ones.
 const DEFAULT_FILTER: &str = "info,audit=info,openraft=error,openraft::raft=off,\
-    openraft::core::heartbeat::worker=off,fjall=warn,lsm_tree=warn";
+    openraft::core::heartbeat::worker=off,fjall=warn,lsm_tree=warn,\
+    lsm_tree::compaction::worker=off";
 
 /// Sets the `holdfast_insecure` gauge, and logs a prominent warning if the process runs without
 /// encryption and authentication. Call it after the metrics recorder is installed.
