@@ -8,7 +8,6 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 
-use crate::args::AdminArgs;
 use crate::exit::{self, CliResult};
 use crate::{admin, backup, bench, cert, kv, lease, lock, output, probe, roles, up};
 
@@ -122,7 +121,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Config(admin::config::ConfigCommand),
     /// Show cluster health; exits with code 8 if it is critical
-    Status(AdminArgs),
+    Status(admin::status::StatusArgs),
     /// Manage access tokens and client certificate grants
     #[command(subcommand)]
     Token(admin::token::TokenCommand),

@@ -13,7 +13,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct ProbeArgs {
-    /// URL to check, such as https://localhost:7410/ready; the path defaults to /health
+    /// URL to check, such as https://localhost:7410/ready; the path defaults to /livez
     url: String,
     #[command(flatten)]
     auth: AuthArgs,
@@ -29,12 +29,12 @@ pub(crate) async fn run(args: ProbeArgs) -> CliResult {
     }
 }
 
-/// Splits a URL into its base and its path, which defaults to `/health`.
+/// Splits a URL into its base and its path, which defaults to `/livez`.
 fn split_url(url: &str) -> (&str, &str) {
     let host = url.find("://").map_or(0, |at| at + 3);
     match url[host..].find('/') {
         Some(at) => url.split_at(host + at),
-        None => (url, "/health"),
+        None => (url, "/livez"),
     }
 }
 
@@ -43,9 +43,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn path_defaults_to_health() {
+    fn path_defaults_to_livez() {
         assert_eq!(split_url("https://a:1/ready"), ("https://a:1", "/ready"));
-        assert_eq!(split_url("https://a:1"), ("https://a:1", "/health"));
+        assert_eq!(split_url("https://a:1"), ("https://a:1", "/livez"));
         assert_eq!(split_url("a:1/ready"), ("a:1", "/ready"));
     }
 }

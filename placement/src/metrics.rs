@@ -21,7 +21,7 @@ pub(crate) fn init() {
 }
 
 declare_metrics! {
-    /// Only the leader reports cluster-wide metrics. They are 0 on other members.
+    /// Only the leader reports cluster-wide metrics. They are NaN on other members.
     pub(crate) struct PlacementMetrics {
         /// 1 if this member is the placement leader, otherwise 0.
         leader: Gauge = "holdfast_placement_leader",
@@ -68,7 +68,7 @@ declare_metrics! {
         /// Number of running operators by type. Reported by the leader.
         pending: Gauge[type: ChangeKind] = "holdfast_placement_operators_pending",
 
-        /// Time since a store's last heartbeat; 0 for a removed store. Reported by the leader.
+        /// Time since a store's last heartbeat; NaN for a removed store. Reported by the leader.
         heartbeat_age: Gauge[store: "store ID"] = "holdfast_placement_heartbeat_age_seconds",
 
         /// Per-store replica count, leader count, and load in work units per second. Reported by

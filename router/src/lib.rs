@@ -14,7 +14,7 @@
 //! problem, membership  client-facing errors; readiness and heartbeats to the placement driver
 //! lease, watch         client leases; changes from any number of ranges, in revision order
 //! txn                  transactions over any number of ranges (2PC), lock resolution
-//! kv                   point reads and writes, scans, counts, key history
+//! kv, probe            point reads and writes, scans, counts, key history; the readiness probe
 //! dispatch             the attempts of one operation: retries, write sessions, write batching
 //! diagnostics          the timeline of a request, for traces and the slow-request log
 //! routing, auth        the cached range map; the cached access rules and per-principal quotas
@@ -43,6 +43,7 @@ mod kv;
 mod lease;
 mod membership;
 pub mod metrics;
+mod probe;
 mod problem;
 mod request;
 pub mod routing;

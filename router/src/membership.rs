@@ -20,11 +20,13 @@ use holdfast_common::rpc::{Client, Lane};
 use holdfast_common::security::acl::hash_token;
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::authorizer::Authorizer;
 use crate::diagnostics::Diagnostics;
 use crate::dispatch::sender::RequestSender;
+use crate::probe::DataPath;
 use crate::routing::directory::RoutingTable;
 
 /// The etcd version that the router reports. Kubernetes sends watch progress requests only if etcd
@@ -51,6 +53,8 @@ pub(crate) struct Membership {
     pub(crate) scheme: &'static str,
     /// Traces and slow requests. Heartbeats carry the latter.
     pub(crate) diagnostics: Diagnostics,
+    /// The result of the readiness probe.
+    pub(crate) data_path: watch::Sender<DataPath>,
     /// The address under which the router registers.
     address: String,
     /// The latest heartbeat response. Until there is one, it lists only this router.
@@ -75,6 +79,7 @@ impl Membership {
     ) -> Self {
         Self {
             diagnostics,
+            data_path: watch::Sender::default(),
             scheme,
             member_id: member_id(&address).into(),
             summary: Mutex::new(Arc::new(ClusterSummary {
@@ -112,15 +117,24 @@ impl Membership {
         address.is_ok_and(|address| address.ip().is_unspecified())
     }
 
-    /// Returns the reason why the router cannot serve any data request, if there is one.
+    /// Returns true if the readiness probe shows that requests fail.
+    pub(crate) fn is_probe_failing(&self) -> bool {
+        self.data_path.borrow().is_failing()
+    }
+
+    /// Returns the reason why clients should not use this router, if there is one.
     pub(crate) fn not_ready_reason(&self) -> Option<String> {
-        let fewest_failures = self.failed_probes.lock().values().min().copied();
+        let probed = || self.data_path.borrow().not_ready_reason();
+        self.rejection_reason()
+            .or_else(|| probed().map(str::to_owned))
+    }
+
+    /// Returns the reason why requests fail before the router sends them to a store, if they do.
+    pub(crate) fn rejection_reason(&self) -> Option<String> {
         let reason = if self.shutdown.is_cancelled() {
             "the router is shutting down"
         } else if !self.routing.is_ready() {
             "the router has no range map yet: check that the placement driver is running"
-        } else if fewest_failures >= Some(MAX_FAILED_PROBES) {
-            "the router cannot reach any store"
         } else {
             return self
                 .authorizer
@@ -139,6 +153,7 @@ impl Membership {
             biased;
             () = self.shutdown.cancelled() => {}
             never = heartbeats => match never {},
+            never = self.update_gauges(sender) => match never {},
             never = self.probe_stores(client, sender) => match never {},
         }
         // Deregister even if no heartbeat has succeeded, because the first may still be in flight.
@@ -158,6 +173,21 @@ impl Membership {
         {
             tracing::warn!(%error, "failed to deregister: start this router again, or run \
                 `holdfast router remove`");
+        }
+    }
+
+    /// Reports this router's view of the cluster, for alerts that work without a placement leader.
+    async fn update_gauges(&self, sender: &RequestSender) -> Infallible {
+        let metrics = sender.metrics();
+        loop {
+            let ranges = self
+                .routing
+                .ranges_without_quorum(&self.unreachable_stores());
+            metrics.unreachable_ranges.set(ranges as f64);
+            metrics
+                .ready
+                .set(u8::from(self.not_ready_reason().is_none()));
+            clock::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
@@ -202,8 +232,8 @@ impl Membership {
         unreachable.map(|(store, _)| *store).collect()
     }
 
-    /// Probes the stores periodically. Failed requests cannot serve this purpose, because a router
-    /// that is not ready receives no requests and would never recover.
+    /// Probes the stores periodically. Failed requests cannot serve this purpose, because a store
+    /// that leads no range receives none.
     ///
     /// A store's response also lists the locks on expired keys. The router resolves them here,
     /// because there may never be a client request that conflicts with them.

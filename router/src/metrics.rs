@@ -22,8 +22,10 @@ pub(crate) static METRICS: LazyLock<RouterMetrics> = LazyLock::new(RouterMetrics
 declare_metrics! {
     pub(crate) struct RouterMetrics {
         /// Requests by operation and response status. `op="other"`: health checks, metrics,
-        /// `/v1/revision` and unknown paths. `code="499"`: the client disconnected before the
-        /// response. A stream that ends with an error is counted again with that error's status.
+        /// `/v1/revision` and unknown paths. `code="499"`: the client cancelled or timed out within
+        /// 500 ms while the readiness probe passed, or while it waited for a lock. Any other
+        /// cancellation counts as 504, and an unsupported request as 400. Each etcd keep-alive
+        /// counts. A stream or batch with an error is counted again with that error's status.
         requests: Counter[op: RequestOp, code: StatusLabel] = "holdfast_router_requests_total",
 
         /// Keys read, keys written and scans, including each key of a batch, transaction or range
@@ -34,7 +36,7 @@ declare_metrics! {
             "holdfast_router_operations_total",
 
         /// Request latency, from the request headers to the response headers or until the client
-        /// disconnected, which counts as `client_error`.
+        /// disconnected. Omits gRPC streams, and lock requests that waited for another holder.
         request_duration: Histogram[op: RequestOp, outcome: RequestOutcome] =
             "holdfast_router_request_duration_seconds",
 
@@ -55,6 +57,15 @@ declare_metrics! {
         /// Sampled traces. `failed`: the collector did not accept their batch. `dropped`: the
         /// export queue was full.
         traces: Counter[result: TraceResult] = "holdfast_router_traces_total",
+
+        /// 1 if the router is ready, otherwise 0.
+        ready: Gauge = "holdfast_router_ready",
+
+        /// 1 if the readiness probe gets no response from the sequencer, or from any range.
+        probe_failing: Gauge[target: ProbeTarget] = "holdfast_router_probe_failing",
+
+        /// Cached ranges for which this router cannot reach the stores of a majority of the voters.
+        unreachable_ranges: Gauge = "holdfast_router_unreachable_ranges",
 
         /// Requests in flight.
         in_flight: Gauge = "holdfast_router_requests_in_flight",
@@ -129,6 +140,8 @@ declare_labels! {
         Watch,
         /// Grants, renews, reads or revokes leases.
         Lease,
+        /// Calls etcd's lock or election service.
+        Lock,
         /// Health checks, metrics, `/v1/revision` and unknown paths.
         Other,
     }
@@ -175,6 +188,7 @@ declare_labels! {
         Other,
     }
 
+    pub(crate) enum ProbeTarget { Sequencer, Ranges }
     pub(crate) enum OperationResult { Ok, Failed }
     pub(crate) enum RequestOutcome { Ok, ClientError, ServerError }
     pub(crate) enum TraceResult { Exported, Failed, Dropped }
@@ -217,12 +231,19 @@ impl RouterMetrics {
             started,
             op: RequestOp::Other,
             status: None,
+            records_latency: true,
+            is_finished: false,
         }
     }
 
     /// Records a finished request. `status` is `None` if the client disconnected before the
     /// response.
-    fn record_request(&self, op: RequestOp, status: Option<StatusCode>, duration: Duration) {
+    fn record_request(
+        &self,
+        op: RequestOp,
+        status: Option<StatusCode>,
+        duration: Option<Duration>,
+    ) {
         self.requests[op][StatusLabel(status)].increment(1);
         if let Some(status) = status {
             self.count_request_operation(op, status);
@@ -232,25 +253,33 @@ impl RouterMetrics {
             Some(status) if !status.is_client_error() => RequestOutcome::Ok,
             _ => RequestOutcome::ClientError,
         };
-        self.request_duration[op][outcome].record(duration);
+        if let Some(duration) = duration {
+            self.request_duration[op][outcome].record(duration);
+        }
     }
 
     /// Records an error that ended a streamed response after its headers were sent.
-    pub(crate) fn record_stream_error(&self, op: RequestOp, status: StatusCode) {
-        self.requests[op][StatusLabel(Some(status))].increment(1);
-        self.count_request_operation(op, status);
+    pub(crate) fn record_stream_error(&self, op: RequestOp, status: Option<StatusCode>) {
+        self.record_request(op, status, None);
+    }
+
+    /// Records that an operation of a batch failed, which the batch's own status does not show.
+    pub(crate) fn record_batch_error(&self, status: Option<StatusCode>) {
+        self.requests[RequestOp::Batch][StatusLabel(status)].increment(1);
     }
 
     /// Counts a request as one operation, unless its handler counts the operations that it
     /// contains.
     fn count_request_operation(&self, op: RequestOp, status: StatusCode) {
-        use RequestOp::{Batch, Delete, DeleteRange, Get, Lease, Other, Put, Scan, Txn, Watch};
+        use RequestOp::{
+            Batch, Delete, DeleteRange, Get, Lease, Lock, Other, Put, Scan, Txn, Watch,
+        };
         let kind = match op {
             Get => OperationKind::Read,
             Put | Delete => OperationKind::Write,
             Scan => OperationKind::Scan,
             Batch | Txn | DeleteRange if !status.is_success() => OperationKind::Write,
-            Batch | Txn | DeleteRange | Watch | Lease | Other => return,
+            Batch | Txn | DeleteRange | Watch | Lease | Lock | Other => return,
         };
         self.record_operations(kind, status.as_u16(), 1);
     }
@@ -318,19 +347,24 @@ pub(crate) struct RequestMetricsGuard<'a> {
     pub op: RequestOp,
     /// Status to record. A gRPC call sets the HTTP equivalent of its code.
     pub status: Option<StatusCode>,
+    /// False if the duration says nothing about the server.
+    pub records_latency: bool,
+    is_finished: bool,
 }
 
 impl RequestMetricsGuard<'_> {
-    /// Sets the response status, unless it is already set.
-    pub(crate) fn finish(&mut self, status: StatusCode) {
-        self.status.get_or_insert(status);
+    /// Sets the status to record. Only the first call has an effect.
+    pub(crate) fn finish(&mut self, status: Option<StatusCode>) {
+        if !std::mem::replace(&mut self.is_finished, true) {
+            self.status = status;
+        }
     }
 }
 
 impl Drop for RequestMetricsGuard<'_> {
     fn drop(&mut self) {
-        self.metrics
-            .record_request(self.op, self.status, clock::now() - self.started);
+        let duration = self.records_latency.then(|| clock::now() - self.started);
+        self.metrics.record_request(self.op, self.status, duration);
     }
 }
 
@@ -417,11 +451,11 @@ pub(crate) mod tests {
             guard.op = RequestOp::Put;
             guard
         };
-        begin().finish(StatusCode::CREATED);
+        begin().finish(Some(StatusCode::CREATED));
         drop(begin());
         assert_eq!(counters.requests("put", "201"), 1);
         assert_eq!(counters.requests("put", "499"), 1);
-        metrics.record_stream_error(RequestOp::Scan, StatusCode::SERVICE_UNAVAILABLE);
+        metrics.record_stream_error(RequestOp::Scan, Some(StatusCode::SERVICE_UNAVAILABLE));
         assert_eq!(counters.requests("scan", "503"), 1);
     }
 

@@ -7,7 +7,7 @@ use holdfast_api::backup::{
     BackupStatus, CredentialRestored, Restore, RestoreStatus, SavedCredential,
 };
 use holdfast_api::cluster::{
-    AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded,
+    AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Readiness,
     RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
 };
 use holdfast_api::operator::{Operator, ReplicaMove};
@@ -30,6 +30,11 @@ impl AdminClient {
     /// Returns the cluster's health, members and counts.
     pub async fn cluster(&self) -> Result<Cluster> {
         self.get("/v1/cluster").await
+    }
+
+    /// Returns the readiness of each process as this member sees it. Needs no placement leader.
+    pub async fn readiness(&self) -> Result<Readiness> {
+        self.get("/v1/readiness").await
     }
 
     /// Makes the member named `to` the placement leader.

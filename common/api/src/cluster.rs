@@ -217,6 +217,28 @@ pub struct Probe {
     pub status: String,
 }
 
+/// The response of `GET /v1/readiness`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Readiness {
+    /// The processes that the responding member knows. Without a leader, the list may be outdated.
+    pub processes: Vec<ProcessReadiness>,
+}
+
+/// The result of requesting one process's `/ready`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ProcessReadiness {
+    /// `placement`, `store` or `router`.
+    pub role: String,
+    /// The name of the process, or the address of a router.
+    pub name: String,
+    /// True if it is ready, or null if it did not respond.
+    pub ready: Option<bool>,
+    /// The reason why it is not ready.
+    pub reason: Option<String>,
+}
+
 named_enums! {
     /// Overall health, in increasing severity.
     #[derive(Default)]

@@ -74,6 +74,15 @@ pub struct GetResponse {
     pub staleness_ms: u64,
 }
 
+/// Checks that a range can serve reads and writes, without reading or changing any key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangeProbe {
+    /// The range expected to own the span.
+    pub target: TargetRange,
+    /// The keys that the router routes to the range.
+    pub span: Span,
+}
+
 /// The precondition of a write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Condition {

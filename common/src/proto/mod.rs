@@ -52,6 +52,8 @@ pub mod method {
     pub const KV_COUNT: u16 = 0x010d;
     /// [`super::history::HistoryRequest`] → `Result<HistoryResponse, kv::Error>`.
     pub const KV_HISTORY: u16 = 0x010e;
+    /// [`super::kv::RangeProbe`] → `Result<(), kv::Error>`.
+    pub const KV_PROBE: u16 = 0x010f;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;

@@ -119,11 +119,11 @@ spec:
             - { name: http, containerPort: 7410 }
             - { name: rpc, containerPort: 7450 }
           startupProbe:
-            httpGet: { path: /health, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: http, scheme: HTTPS }
             periodSeconds: 2
             failureThreshold: 30
           livenessProbe:
-            httpGet: { path: /health, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: http, scheme: HTTPS }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

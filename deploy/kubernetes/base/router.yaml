@@ -79,7 +79,7 @@ spec:
           ports:
             - { name: http, containerPort: 7400 }
           startupProbe:
-            httpGet: { path: /health, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: http, scheme: HTTPS }
             periodSeconds: 1
             failureThreshold: 30
           # Use TCP, not HTTP: a router at its connection limit rejects HTTP probes too, and killing

@@ -102,11 +102,11 @@ spec:
             - { name: http, containerPort: 7420 }
             - { name: rpc, containerPort: 7460 }
           startupProbe:
-            httpGet: { path: /health, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: http, scheme: HTTPS }
             periodSeconds: 2
             failureThreshold: 60
           livenessProbe:
-            httpGet: { path: /health, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: http, scheme: HTTPS }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6

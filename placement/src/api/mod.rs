@@ -22,12 +22,12 @@ mod v1;
 
 use std::io;
 
-use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::HeaderValue;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
+use axum::{Extension, Router};
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpListener;
 use holdfast_common::http::acceptor;
@@ -70,8 +70,10 @@ pub async fn serve(mut admin: AdminState, stop: CancellationToken) -> io::Result
 fn routes(admin: AdminState) -> Router {
     let to_leader = from_fn_with_state(admin.clone(), route_to_leader);
     let leader_routes = v1::routes().route_layer(to_leader);
+    let check_lock = Extension(v1::readiness::CheckLock::default());
     let local_routes = Router::new()
         .route("/health", get(health::health))
+        .route("/livez", get(health::health))
         .route("/ready", get(health::ready))
         .route("/metrics", get(health::metrics))
         .route("/openapi.json", get(health::openapi))
@@ -81,6 +83,7 @@ fn routes(admin: AdminState) -> Router {
                 .post(auth::session::log_in)
                 .delete(auth::session::log_out),
         )
+        .route("/v1/readiness", get(v1::readiness::show).layer(check_lock))
         .route("/router/{*path}", any(proxy::upstream::router))
         .route("/api/control/{*path}", any(proxy::upstream::control));
 

@@ -29,19 +29,27 @@ pub(super) fn operator_ended(operator: &Operator, status: &OperatorStatus, durat
     METRICS.operator_duration[kind].record(duration);
 }
 
-/// Zeroes the gauges that only the leader reports. At startup, this creates the series of each
-/// health check.
+/// Sets the gauges that only the leader reports to NaN, because zero would mean that nothing is
+/// wrong. Prometheus's `max` ignores NaN unless no member has a value. At startup, this creates the
+/// series of each health check.
 pub(crate) fn reset_leader_gauges() {
-    health(&ClusterHealth {
-        problems: Vec::new(),
-    });
-    METRICS.stores.set_counts([]);
-    METRICS.ranges.set_counts([]);
-    METRICS.pending.set_counts([]);
-    set_hot_ranges(Direction::Read, Vec::new());
-    set_hot_ranges(Direction::Write, Vec::new());
-    set_backup(None);
-    set_sequencer(0, 0, StoreId::NONE);
+    let single = [
+        &METRICS.health,
+        &METRICS.backup_age,
+        &METRICS.backup_continuous,
+        &METRICS.sequencer_leader,
+    ];
+    single
+        .into_iter()
+        .chain(METRICS.stores.iter())
+        .chain(METRICS.ranges.iter())
+        .chain(METRICS.pending.iter())
+        .chain(METRICS.sequencer_voters.iter())
+        .chain(METRICS.hot_ranges.iter().flat_map(|rank| rank.iter()))
+        .for_each(|gauge| gauge.set(f64::NAN));
+    for check in health::check_names() {
+        METRICS.check_failing.with(check).set(f64::NAN);
+    }
     reset_absent_stores(BTreeSet::new());
 }
 
@@ -117,16 +125,16 @@ fn set_stores(view: &ClusterView<'_>) {
     reset_absent_stores(present);
 }
 
-/// Zeroes the gauges of stores that are not in `present`, so that they show no load and no overdue
+/// Clears the gauges of stores that are not in `present`, so that they show no load and no overdue
 /// heartbeat.
 fn reset_absent_stores(present: BTreeSet<StoreId>) {
     static EXPORTED_STORES: Mutex<BTreeSet<StoreId>> = Mutex::new(BTreeSet::new());
 
     let mut exported = EXPORTED_STORES.lock();
     for absent in exported.difference(&present) {
-        METRICS.heartbeat_age.with(absent.to_string()).set(0);
+        METRICS.heartbeat_age.with(absent.to_string()).set(f64::NAN);
         let scores = METRICS.store_score.with(absent.to_string());
-        scores.iter().for_each(|score| score.set(0));
+        scores.iter().for_each(|score| score.set(f64::NAN));
     }
     *exported = present;
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -19,6 +20,8 @@ use tonic::Status;
 use super::methods::Method;
 use super::status;
 use crate::auth::quota::QuotaGuard;
+use crate::metrics::RequestOp;
+use crate::probe::{DataPath, Verdict};
 use crate::problem::Problem;
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::SMALL_BYTES;
@@ -40,6 +43,10 @@ struct CallState {
     quota_guard: Option<QuotaGuard>,
     authority: Option<Authority>,
     deadline: Instant,
+    /// True if the client sent `hasleader`.
+    requires_leader: bool,
+    /// See [`RequestContext::waits_for_clients`].
+    waits_for_clients: Option<Arc<AtomicBool>>,
     response_memory: Mutex<Option<Reservation>>,
     /// Bytes passed to [`Call::reserve`], and the reservation for those above [`SMALL_BYTES`].
     memory: Mutex<(usize, Option<Reservation>)>,
@@ -60,6 +67,10 @@ impl Call {
         method: &'static Method,
         timeout: Option<Duration>,
     ) -> Self {
+        ctx.waits_for_clients = method
+            .is_long_lived()
+            .then(|| Arc::new(method.is_stream().into()));
+        let has_leader = ctx.head.headers.get("hasleader");
         let host = || ctx.head.headers.get("host")?.as_bytes().try_into().ok();
         Self(Arc::new(CallState {
             requester: Requester {
@@ -70,6 +81,8 @@ impl Call {
             authority: ctx.head.uri.authority().cloned().or_else(host),
             quota_guard: ctx.quota_guard.take(),
             deadline: ctx.started + timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE),
+            requires_leader: has_leader.is_some_and(|value| value == "true"),
+            waits_for_clients: ctx.waits_for_clients.clone(),
             memory: Mutex::default(),
             response_memory: Mutex::default(),
         }))
@@ -125,6 +138,41 @@ impl Call {
             revision: revision.0.cast_signed(),
             raft_term: RAFT_TERM,
         })
+    }
+
+    /// Records that the call waits for another client, which must not count as latency.
+    pub(super) fn mark_waiting(&self) {
+        if let Some(waits) = &self.0.waits_for_clients {
+            waits.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Fails if the client requires a leader and the readiness probe fails.
+    pub(super) fn check_leader(&self) -> Result<(), Status> {
+        let data_path = &self.service.membership.data_path;
+        match self.0.requires_leader && self.lacks_leader(&data_path.borrow()) {
+            true => Err(status::no_leader()),
+            false => Ok(()),
+        }
+    }
+
+    /// Waits until [`Self::check_leader`] would fail. As in etcd, this ends only streams: any other
+    /// call may already have been applied.
+    pub(super) async fn leader_lost(&self) {
+        if !self.0.requires_leader || !self.0.method.is_stream() {
+            return std::future::pending().await;
+        }
+        // The channel stays open, because this call keeps its sender alive.
+        let mut changes = self.service.membership.data_path.subscribe();
+        let _ = changes.wait_for(|path| self.lacks_leader(path)).await;
+    }
+
+    fn lacks_leader(&self, data_path: &DataPath) -> bool {
+        match self.0.method.op {
+            // Leases expire while the sequencer works, so their clients must be able to renew them.
+            RequestOp::Lease => data_path.sequencer == Verdict::Failing,
+            _ => data_path.is_failing(),
+        }
     }
 
     /// Fails if the principal would no longer be admitted.

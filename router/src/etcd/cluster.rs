@@ -36,7 +36,7 @@ use crate::request::stores;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval at which a health watch checks the router's readiness.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Memory in bytes for the descriptors of one reflection stream.
 const REFLECTION_BYTES: usize = 512 * 1024;
@@ -108,6 +108,7 @@ impl pb::maintenance_server::Maintenance for Services {
         let summary = call.service.membership.summary();
         // Routers have no leader, but tools expect all endpoints to name the same member.
         let leader = bounds.and(summary.routers.first());
+        let leader = leader.filter(|_| !call.service.membership.is_probe_failing());
         let errors = [
             leader
                 .is_none()

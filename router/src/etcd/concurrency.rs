@@ -184,6 +184,7 @@ async fn acquire(
             break;
         };
         contender.deletes_on_drop = true;
+        call.mark_waiting();
         changes_after(call, span, ahead.header)
             .try_any(|it| ready(!matches!(it.kind, ChangeKind::Put(_))))
             .await?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::{FutureExt, try_join};
 use futures::stream::{BoxStream, StreamExt};
+use holdfast_common::env::clock;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
@@ -13,13 +14,14 @@ use holdfast_grpc::etcdserverpb::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, ResponseHeader, lease_server,
 };
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::call::Call;
 use super::{Services, status};
 use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::RequestError;
 use crate::lease;
+use crate::metrics::RequestOp;
 
 /// etcd raises a shorter TTL to this many seconds, given its default election timeout.
 const MIN_TTL_SECONDS: i64 = 2;
@@ -148,7 +150,17 @@ pub(super) async fn grant(
     })
 }
 
+/// Serves one keep-alive, which the metrics count as a request of its own.
 async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    let mut metrics_guard = call.service.metrics.track_request(clock::now());
+    metrics_guard.op = RequestOp::Lease;
+    let result = renew(call, id).await;
+    let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
+    metrics_guard.finish(status::for_metrics(code));
+    result
+}
+
+async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let renewal = lease::keep_alive_with_max_wait(
         call.sender(),
         call.caller(),

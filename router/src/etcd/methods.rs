@@ -111,30 +111,30 @@ methods! {
     "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"] Write DeleteRange unary(Kv::delete_range);
     "/etcdserverpb.KV/Compact" ["kv/compaction"] Write Other unary(Kv::compact);
     "/etcdserverpb.Watch/Watch" ["watch"] LongLived Watch bidirectional(Watch::watch);
-    "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] Write Other unary(Lease::lease_grant);
+    "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] Write Lease unary(Lease::lease_grant);
     "/etcdserverpb.Lease/LeaseRevoke" ["lease/revoke", "kv/lease/revoke"]
-        Write Other unary(Lease::lease_revoke);
+        Write Lease unary(Lease::lease_revoke);
     "/etcdserverpb.Lease/LeaseKeepAlive" ["lease/keepalive"]
-        LongLived Other bidirectional(Lease::lease_keep_alive);
+        LongLived Lease bidirectional(Lease::lease_keep_alive);
     "/etcdserverpb.Lease/LeaseTimeToLive" ["lease/timetolive", "kv/lease/timetolive"]
-        Read Other unary(Lease::lease_time_to_live);
+        Read Lease unary(Lease::lease_time_to_live);
     "/etcdserverpb.Lease/LeaseLeases" ["lease/leases", "kv/lease/leases"]
-        Read Other unary(Lease::lease_leases);
+        Read Lease unary(Lease::lease_leases);
     "/etcdserverpb.Cluster/MemberList" ["cluster/member/list"]
         Read Other unary(Cluster::member_list);
     "/etcdserverpb.Maintenance/Status" ["maintenance/status"] Read Other unary(Maintenance::status);
     "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"] Read Other unary(Maintenance::alarm);
     "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Read Other unary(Auth::auth_status);
     "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"] Public Other unary(Auth::authenticate);
-    "/v3lockpb.Lock/Lock" ["lock/lock"] LongLived Other unary(Lock::lock);
-    "/v3lockpb.Lock/Unlock" ["lock/unlock"] Write Other unary(Lock::unlock);
+    "/v3lockpb.Lock/Lock" ["lock/lock"] LongLived Lock unary(Lock::lock);
+    "/v3lockpb.Lock/Unlock" ["lock/unlock"] Write Lock unary(Lock::unlock);
     "/v3electionpb.Election/Campaign" ["election/campaign"]
-        LongLived Other unary(Election::campaign);
-    "/v3electionpb.Election/Proclaim" ["election/proclaim"] Write Other unary(Election::proclaim);
-    "/v3electionpb.Election/Leader" ["election/leader"] Read Other unary(Election::leader);
+        LongLived Lock unary(Election::campaign);
+    "/v3electionpb.Election/Proclaim" ["election/proclaim"] Write Lock unary(Election::proclaim);
+    "/v3electionpb.Election/Leader" ["election/leader"] Read Lock unary(Election::leader);
     "/v3electionpb.Election/Observe" ["election/observe"]
-        LongLived Other server_stream(Election::observe);
-    "/v3electionpb.Election/Resign" ["election/resign"] Write Other unary(Election::resign);
+        LongLived Lock server_stream(Election::observe);
+    "/v3electionpb.Election/Resign" ["election/resign"] Write Lock unary(Election::resign);
     "/holdfast.v1.Cluster/JoinCluster" [] Read Other unary(Stores::join_cluster);
     "/holdfast.v1.Cluster/LeaveCluster" [] Write Other unary(Stores::leave_cluster);
     "/holdfast.v1.Cluster/ListStores" [] Read Other unary(Stores::list_stores);

@@ -167,7 +167,7 @@ pub(super) async fn handle(
     };
     let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
     outcome.code = outcome.code.and(Some(code));
-    ctx.metrics_guard.status = Some(status::describe(code).1);
+    ctx.metrics_guard.finish(status::for_metrics(code));
     result.unwrap_or_else(|status| protocol.error_response(status, outcome.method.is_stream()))
 }
 
@@ -188,16 +188,21 @@ async fn serve(
     let timeout = timeout
         .map(|value| wire::timeout(value.as_bytes()))
         .transpose()?;
+    ctx.timeout = timeout.unwrap_or(DEFAULT_DEADLINE);
     let admitted = admit(ctx, conn_state, protocol, method).await;
     admitted
         .inspect_err(|problem| service.record_rejection(problem))
         .map_err(status::not_admitted)?;
     let _in_flight = ctx.reserve_in_flight(&service.operations, 1)?;
-    if method.op != RequestOp::Other {
+    if !matches!(
+        method.op,
+        RequestOp::Lease | RequestOp::Lock | RequestOp::Other
+    ) {
         service.foreground_load.record_request(ctx.started);
     }
 
     let call = Call::new(ctx, method, timeout);
+    call.check_leader()?;
     let expiry = timeout.and_then(|timeout| ctx.started.checked_add(timeout));
     match method.handler {
         Handler::Unary(handler) => {

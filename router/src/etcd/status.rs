@@ -128,6 +128,18 @@ pub(super) fn describe(code: Code) -> (&'static str, http::StatusCode) {
     }
 }
 
+/// Returns the HTTP status that stands for `code` in the request metrics, or `None` if the client
+/// stopped waiting.
+pub(super) fn for_metrics(code: Code) -> Option<http::StatusCode> {
+    match code {
+        // The router's own timeouts are `Unavailable`.
+        Code::Cancelled | Code::DeadlineExceeded => None,
+        // etcd uses this code for ordinary results, such as an election without a leader.
+        Code::Unknown => Some(http::StatusCode::BAD_REQUEST),
+        _ => Some(describe(code).1),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,7 +40,8 @@ fn reserve(call: &Call, bytes: usize) -> Result<Reservation, Status> {
     reservation.ok_or_else(|| call.reject(Problem::memory_exhausted()))
 }
 
-/// Ends a long-lived call at shutdown, at its `grpc-timeout`, or when its credential is revoked.
+/// Ends a long-lived call at shutdown, at its `grpc-timeout`, when its credential is revoked, or
+/// when it requires a leader and there is none.
 pub(super) struct Supervisor {
     interrupted: BoxFuture<'static, Status>,
     _memory: Reservation,
@@ -78,8 +79,11 @@ async fn interruption(call: Call, expiry: Option<Instant>) -> Status {
     loop {
         let next_check = clock::now() + call.service.keepalive_interval;
         let due = expiry.map_or(next_check, |expiry| expiry.min(next_check));
-        if clock::timeout_at(due, shutdown.cancelled()).await.is_ok() {
-            return status::stopped();
+        tokio::select! {
+            biased;
+            () = shutdown.cancelled() => return status::stopped(),
+            () = call.leader_lost() => return status::no_leader(),
+            () = clock::sleep_until(due) => {}
         }
         if Some(due) == expiry {
             return Status::deadline_exceeded("context deadline exceeded");
@@ -131,7 +135,7 @@ async fn forward_frames(
             chunk = poll_fn(|context| body.poll_next(context)), if is_open => chunk,
             else => break,
         };
-        let Some(chunk) = chunk.map_err(|error| Status::unavailable(error.to_string()))? else {
+        let Some(chunk) = chunk.map_err(|error| Status::cancelled(error.to_string()))? else {
             is_open = false;
             continue;
         };

@@ -207,10 +207,17 @@ async fn status(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let call = membership
         .placement
         .call(method::PLACEMENT_HEALTH, &(), deadline);
-    let HealthResponse { health, reasons } = call.await.unwrap_or_else(|error| HealthResponse {
+    let HealthResponse {
+        mut health,
+        mut reasons,
+    } = call.await.unwrap_or_else(|error| HealthResponse {
         health: "degraded".to_owned(),
         reasons: vec![error.to_string()],
     });
+    if membership.is_probe_failing() {
+        health = "critical".to_owned();
+        reasons.splice(..0, membership.not_ready_reason());
+    }
     json["health"] = health.into();
     json["reasons"] = reasons.into();
     Ok(Body::full(json.to_string()).respond(JSON))

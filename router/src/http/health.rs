@@ -1,17 +1,34 @@
-//! Operational endpoints: `/health`, `/ready`, `/version`, `/metrics` and `/openapi.json`.
+//! Operational endpoints: liveness, readiness, `/version`, `/metrics` and `/openapi.json`.
 
-use http::Response;
+use http::{Response, StatusCode};
+use serde_json::json;
 
 use crate::membership::ETCD_VERSION;
 use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
 use crate::transport::body::{Body, JSON};
 
-/// Liveness probe: succeeds while the process is running. etcd's probes read the `health` field,
-/// which gives the readiness.
+/// Liveness probe: succeeds while the process is running.
+pub(super) fn live() -> Response<Body> {
+    Body::full(r#"{"status":"ok"}"#).respond(JSON)
+}
+
+/// Readiness probe in etcd's format. Deployments of etcd check liveness with `serializable=true`.
 pub(super) fn health(ctx: &RequestContext<'_>) -> Response<Body> {
-    let is_ready = ctx.service.membership.not_ready_reason().is_none();
-    Body::full(format!(r#"{{"status":"ok","health":"{is_ready}"}}"#)).respond(JSON)
+    let reason = ctx.service.membership.not_ready_reason();
+    let Some(reason) = reason.filter(|_| !has_parameter(ctx, "serializable=true")) else {
+        return Body::full(r#"{"status":"ok","health":"true"}"#).respond(JSON);
+    };
+    let json = json!({"status": "not ready", "health": "false", "reason": reason});
+    let mut response = Body::full(json.to_string()).respond(JSON);
+    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+    response
+}
+
+/// Returns true if the query contains `pair`. Probes ignore unknown parameters, as in etcd.
+fn has_parameter(ctx: &RequestContext<'_>, pair: &str) -> bool {
+    let query = ctx.head.uri.query().unwrap_or_default();
+    query.split('&').any(|other| other == pair)
 }
 
 /// Returns the version from which etcd clients infer the available API.
@@ -22,7 +39,11 @@ pub(super) fn version() -> Response<Body> {
 
 /// Readiness probe: succeeds if the router can serve data requests.
 pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    match ctx.service.membership.not_ready_reason() {
+    let reason = match has_parameter(ctx, "exclude=linearizable_read") {
+        true => ctx.service.membership.rejection_reason(),
+        false => ctx.service.membership.not_ready_reason(),
+    };
+    match reason {
         Some(reason) => Err(Problem::new(ProblemCode::Unavailable, reason)),
         None => Ok(Body::full(r#"{"status":"ready"}"#).respond(JSON)),
     }

@@ -34,8 +34,8 @@ pub(crate) async fn handle(
     ctx.metrics_guard.op = resource.op(&ctx.head.method);
     ctx.check_origin()?;
     if !resource.is_public() {
-        let timeout = codec::query::admission_timeout(ctx.head.uri.query());
-        ctx.admit(conn_state, timeout).await?;
+        ctx.timeout = codec::query::admission_timeout(ctx.head.uri.query());
+        ctx.admit(conn_state, ctx.timeout).await?;
     }
     ctx.check_host()?;
 
@@ -69,6 +69,7 @@ pub(crate) async fn handle(
         Resource::Txn => Box::pin(v1::txn::handle(ctx)).await,
         Resource::Leases(route) => Box::pin(v1::leases::handle(ctx, route)).await,
         Resource::Watch => Box::pin(v1::watch::handle(ctx)).await,
+        Resource::Live => Ok(health::live()),
         Resource::Health => Ok(health::health(ctx)),
         Resource::Ready => health::ready(ctx),
         Resource::Version => Ok(health::version()),

@@ -208,6 +208,8 @@ struct Status {
     status: String,
     /// Only in `/health`, for etcd's probes: `true` if the router is ready, else `false`.
     health: Option<String>,
+    /// Only in `/health`: the reason why the router is not ready.
+    reason: Option<String>,
 }
 
 #[utoipa::path(
@@ -629,10 +631,22 @@ fn watch() {}
 
 #[utoipa::path(
     get,
-    path = "/health",
+    path = "/livez",
     tag = "Operations",
     summary = "Liveness probe",
     responses((status = 200, description = "The process is running", body = Status)),
+)]
+fn live() {}
+
+#[utoipa::path(
+    get,
+    path = "/health",
+    tag = "Operations",
+    summary = "Readiness probe in etcd's format",
+    responses(
+        (status = 200, description = "The router can serve requests", body = Status),
+        (status = 503, description = "The router is not ready", body = Status),
+    ),
 )]
 fn health() {}
 
@@ -766,7 +780,7 @@ fn compat_leave() {}
         504 means that a write may or may not have been applied."),
     paths(
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
-        txn, history, revision, health, ready, metrics, document,
+        txn, history, revision, live, health, ready, metrics, document,
         put_hold, release_hold,
         advance_revision, grant_lease, list_leases, get_lease, keep_lease_alive, revoke_lease,
         ingest, compat_get, compat_put, compat_delete_key, compat_all, compat_set,
@@ -924,7 +938,7 @@ fn add_common_fields(path: &str, method: &Method, operation: &mut Operation) {
 fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
     let is_operational = matches!(
         path,
-        "/health" | "/ready" | "/metrics" | "/openapi.json" | "/status"
+        "/livez" | "/health" | "/ready" | "/metrics" | "/openapi.json" | "/status"
     );
     let has_key_in_path = path.ends_with("{key}");
     let is_hold = path == "/v1/holds/{id}";
@@ -955,7 +969,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         }
         ProblemCode::Unavailable => !is_operational || path == "/ready",
         ProblemCode::InvalidParameter => {
-            path != "/health" && path != "/ready" && path != "/metrics"
+            !matches!(path, "/livez" | "/health" | "/ready" | "/metrics")
         }
         _ if is_operational => false,
         ProblemCode::NotFound | ProblemCode::PreconditionFailed if path == "/leave" => true,
@@ -1064,7 +1078,7 @@ mod tests {
                 );
                 let has_problem = responses.keys().any(|status| status.as_str() >= "400");
                 assert!(
-                    has_problem || path == "/health" || path == "/metrics",
+                    has_problem || path == "/livez" || path == "/metrics",
                     "{method} {path}"
                 );
             }

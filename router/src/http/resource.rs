@@ -32,6 +32,7 @@ pub(crate) enum Resource {
     Leases(leases::LeaseRoute),
     /// Stream of changes.
     Watch,
+    Live,
     Health,
     Ready,
     /// The etcd version that the router is compatible with.
@@ -58,7 +59,8 @@ impl Resource {
             "/v1/ingest" => Self::Ingest,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
-            "/health" | "/livez" => Self::Health,
+            "/livez" => Self::Live,
+            "/health" => Self::Health,
             "/ready" | "/readyz" => Self::Ready,
             "/version" => Self::Version,
             "/metrics" => Self::Metrics,
@@ -85,9 +87,12 @@ impl Resource {
             Self::Keys => "GET, HEAD, DELETE",
             Self::Export => "GET",
             Self::Batch | Self::Ingest | Self::Txn => "POST",
-            Self::Health | Self::Ready | Self::Version | Self::Metrics | Self::OpenApi => {
-                "GET, HEAD"
-            }
+            Self::Live
+            | Self::Health
+            | Self::Ready
+            | Self::Version
+            | Self::Metrics
+            | Self::OpenApi => "GET, HEAD",
             Self::Watch => "GET",
             Self::Leases(route) => route.allow(),
             Self::Compat(route) => route.allow(),
@@ -123,6 +128,7 @@ impl Resource {
             Self::Compat(route) => route.op(method),
             Self::Revision
             | Self::Hold
+            | Self::Live
             | Self::Health
             | Self::Ready
             | Self::Version
@@ -137,7 +143,8 @@ impl Resource {
     pub(crate) fn is_public(&self) -> bool {
         matches!(
             self,
-            Self::Health
+            Self::Live
+                | Self::Health
                 | Self::Ready
                 | Self::Version
                 | Self::Metrics

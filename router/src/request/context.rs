@@ -2,11 +2,13 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::security::acl::Principal;
 use holdfast_common::security::csrf;
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, Version};
@@ -29,6 +31,12 @@ pub(crate) struct RequestContext<'a> {
     pub head: Parts,
     pub body: RequestBody,
     pub started: Instant,
+    /// The client's timeout, which counts from `started`.
+    pub timeout: Duration,
+    /// The time at which the request had arrived completely, or `None` while its body is arriving.
+    received: Option<Instant>,
+    /// Set once the duration of a long-lived call depends on clients, as in a wait for a lock.
+    pub waits_for_clients: Option<Arc<AtomicBool>>,
     pub metrics_guard: RequestMetricsGuard<'a>,
     /// `None` if the request can be neither traced nor logged as slow.
     pub recording: Option<Recording>,
@@ -57,6 +65,18 @@ impl Drop for RequestContext<'_> {
     fn drop(&mut self) {
         // Also record a request whose client has disconnected, because these are often the slowest.
         self.end_recording();
+
+        // The server is not responsible for the time that it spent waiting for a client.
+        let waits = self.waits_for_clients.as_ref();
+        let waits = waits.is_some_and(|waits| waits.load(Ordering::Relaxed));
+        let status = self.metrics_guard.status;
+        let allowed = match (self.received, status) {
+            (Some(received), Some(_)) => self.timeout.saturating_sub(received - self.started),
+            (Some(received), None) if !waits => clock::now() - received,
+            _ => Duration::ZERO,
+        };
+        self.metrics_guard.status = self.service.counted_status(status, allowed);
+        self.metrics_guard.records_latency = !waits;
     }
 }
 
@@ -83,6 +103,9 @@ impl<'a> RequestContext<'a> {
             head,
             body: body.map_or(RequestBody::Read, RequestBody::Unread),
             started,
+            timeout: DEFAULT_DEADLINE,
+            received: Some(started),
+            waits_for_clients: None,
             metrics_guard: service.metrics.track_request(started),
             quota_guard: None,
             close_connection: false,
@@ -171,9 +194,10 @@ impl<'a> RequestContext<'a> {
             return Ok(ReceivedBody::default());
         };
         let (limits, memory) = (self.service.read_limits, self.requester.memory());
+        self.received = None;
         let received = body::read(body, BodyReadLimits { bytes, ..limits }, &memory).await;
         let received = received.inspect_err(|_| self.body = RequestBody::Failed)?;
-        self.body = RequestBody::Read;
+        (self.body, self.received) = (RequestBody::Read, Some(clock::now()));
 
         let (op, len) = (self.metrics_guard.op, received.bytes.len());
         self.service.metrics.request_bytes[op].increment(len as u64);
@@ -189,11 +213,13 @@ impl<'a> RequestContext<'a> {
                 .declared_len
                 .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
             && !self.head.headers.contains_key(EXPECT)
-            && body::read(body, self.service.read_limits, &self.service.budget)
-                .await
-                .is_ok()
         {
-            self.body = RequestBody::Read;
+            let received = self.received.take();
+            let read = body::read(body, self.service.read_limits, &self.service.budget);
+            if read.await.is_ok() {
+                self.body = RequestBody::Read;
+            }
+            self.received = received;
         }
     }
 
@@ -224,7 +250,7 @@ impl<'a> RequestContext<'a> {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
 
-        self.metrics_guard.finish(status);
+        self.metrics_guard.finish(Some(status));
         self.end_recording();
         let id = std::mem::replace(&mut self.requester.id, RequestId::from_static("0"));
         headers.insert(X_REQUEST_ID, id.into_header());

@@ -5,6 +5,7 @@
 //! * [`Requester`] is the request's client. It authorizes operations and reserves resources. A
 //!   streamed response keeps a clone, because it outlives the context.
 
+mod attribution;
 mod context;
 pub(crate) mod id;
 pub(crate) mod page_size;

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::security::budget::Budget;
+use http::StatusCode;
 use tokio_util::sync::CancellationToken;
 
+use super::attribution;
 use super::id::RequestIdGenerator;
 use super::page_size::ForegroundLoad;
 use crate::auth::authorizer::Authorizer;
@@ -130,6 +132,15 @@ impl Service {
             shutdown: self.shutdown.clone(),
             membership: self.membership.clone(),
         }
+    }
+
+    /// See [`attribution::counted_status`].
+    pub(crate) fn counted_status(
+        &self,
+        status: Option<StatusCode>,
+        allowed: Duration,
+    ) -> Option<StatusCode> {
+        attribution::counted_status(status, allowed, || self.membership.is_probe_failing())
     }
 
     /// Counts `problem` as a rejection if the memory budget or a quota caused it.

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
 use std::sync::Arc;
 
+use bytes::Bytes;
+use holdfast_common::env::clock;
 use holdfast_common::proto::kv;
 use holdfast_common::proto::placement::{MapEvent, RangeRoute, StoreRoute};
 use holdfast_common::rpc::{Client, Lane, Peer};
@@ -164,6 +166,32 @@ impl RoutingTable {
             }
         }
         stores
+    }
+
+    /// Returns the start keys of up to `count` routes, evenly spaced from a random one.
+    pub(crate) fn sample_start_keys(&self, count: usize) -> Vec<Bytes> {
+        let state = self.state.read();
+        let step = state.ranges.len().div_ceil(count.max(1)).max(1);
+        let first = clock::random_below(step as u64) as usize;
+        let routes = state.ranges.routes().skip(first).step_by(step).take(count);
+        routes.map(|route| route.span.start().clone()).collect()
+    }
+
+    /// Counts the cached ranges that have no majority of voters without `stores`.
+    pub(crate) fn ranges_without_quorum(&self, stores: &BTreeSet<StoreId>) -> usize {
+        let lacks_quorum = |route: &&CachedRoute| {
+            let voters = || route.descriptor.voters();
+            2 * voters()
+                .filter(|voter| stores.contains(&voter.store))
+                .count()
+                >= voters().count()
+        };
+        self.state
+            .read()
+            .ranges
+            .routes()
+            .filter(lacks_quorum)
+            .count()
     }
 
     /// Returns true if a route for `route_key` is cached.

@@ -35,6 +35,7 @@ use crate::dispatch::sender::RequestSender;
 use crate::lease;
 use crate::membership::{self, Membership};
 use crate::metrics::{RenderMetrics, RouterMetrics};
+use crate::probe;
 use crate::request::Service;
 use crate::routing::directory::RoutingTable;
 use crate::routing::map_feed;
@@ -84,8 +85,9 @@ pub struct Router {
     access: BoxStream<'static, AccessUpdate>,
     requires_auth: bool,
     names: AllowedHosts,
-    /// True if the router polls for ended leases. Tests that count requests turn this off.
-    pub(crate) cleans_up_ended_leases: bool,
+    /// True if the router probes the data path and polls for ended leases. Tests that count
+    /// requests turn this off.
+    pub(crate) sends_own_requests: bool,
 }
 
 impl Router {
@@ -173,7 +175,7 @@ impl Router {
             access,
             requires_auth,
             names,
-            cleans_up_ended_leases: true,
+            sends_own_requests: true,
         })
     }
 
@@ -231,10 +233,17 @@ impl Router {
 
         let access_task = tokio::spawn(authorizer.follow_updates(self.access));
         let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
-        let lease_task = self.cleans_up_ended_leases.then(|| {
+        let lease_task = self.sends_own_requests.then(|| {
             tokio::spawn(lease::clean_up_ended_leases(
                 background_sender.clone_handle(),
             ))
+        });
+        let probe_task = self.sends_own_requests.then(|| {
+            let (sender, result) = (
+                background_sender.clone_handle(),
+                membership.data_path.clone(),
+            );
+            tokio::spawn(async move { probe::run(&sender, &result).await })
         });
 
         let (stopping, grace) = (shutdown.clone(), limits.shutdown_grace());
@@ -261,6 +270,9 @@ impl Router {
         }
 
         membership.diagnostics.shutdown().await;
+        if let Some(task) = probe_task {
+            task.abort();
+        }
         map_task.abort();
         access_task.abort();
         self.client.close();

@@ -334,9 +334,15 @@ async fn batch_operations_are_authorized_individually() {
 #[tokio::test]
 async fn operational_endpoints_need_no_token() {
     let (_cluster, router, mut client) = start_with_auth().await;
-    for path in ["/health", "/ready", "/metrics", "/openapi.json"] {
+    for path in [
+        "/livez",
+        "/health?serializable=true",
+        "/metrics",
+        "/openapi.json",
+    ] {
         assert_eq!(client.get(path).await.status, 200, "{path}");
     }
+    assert_ne!(client.get("/ready").await.status, 401);
     assert_eq!(client.get("/nothing/here").await.status, 404);
     router.stop().await;
 }

@@ -41,3 +41,23 @@ async fn request_that_is_not_admitted_is_counted_under_its_operation() {
     assert_eq!(counters.get("requests_total put 403"), 1);
     assert_eq!(counters.get("operations_total write ok"), 0);
 }
+
+#[tokio::test]
+async fn unavailable_range_is_a_server_error_unless_the_deadline_is_short() {
+    let counters = CounterRecorder::default();
+    let _recorder = ::metrics::set_default_local_recorder(&counters);
+    let (cluster, _router, mut client) = start().await;
+    cluster.set_leader(0, None);
+    for (timeout_ms, code) in [(5, 499), (1_000, 503)] {
+        client
+            .get(&format!("/v1/kv/a?timeout_ms={timeout_ms}"))
+            .await;
+        assert_eq!(counters.get(&format!("requests_total get {code}")), 1);
+
+        let path = format!("/v1/batch?timeout_ms={timeout_ms}");
+        let body = br#"{"ops":[{"get":{"key":"a"}},{"get":{"key":"b"}}]}"#;
+        client.send("POST", &path, &[], body).await;
+        assert_eq!(counters.get(&format!("requests_total batch {code}")), 1);
+    }
+    assert_eq!(counters.get("operations_total read failed"), 3);
+}

@@ -81,7 +81,7 @@ async fn send_without_waiting(client: &mut TestClient, query: &str) {
 async fn disconnect(router: &TestRouter, client: TestClient) {
     drop(client);
     // By the time another client is served, the router has noticed the disconnect.
-    assert_eq!(router.client().await.get("/health").await.status, 200);
+    assert_eq!(router.client().await.get("/livez").await.status, 200);
 }
 
 /// Starts two ranges and a transaction whose client disconnects after the first lock. The

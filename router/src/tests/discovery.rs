@@ -78,7 +78,7 @@ async fn router_discovers_cluster_and_map_from_any_member() {
     let mut client = TestClient::connect(address).await;
     // The request waits for the map, and the stores accept the router's cluster ID.
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
-    assert_eq!(client.get("/ready").await.status, 200);
+    super::readiness::await_readiness(&mut client, 200).await;
     shutdown.cancel();
     serving.await.expect("task should not panic");
 }

@@ -203,7 +203,7 @@ async fn failed_export_aborts_the_response() {
         Ok::<_, h2::Error>(())
     };
     assert!(read.await.is_err());
-    let health = send_http2(&client, Request::get("http://router/health")).await;
+    let health = send_http2(&client, Request::get("http://router/livez")).await;
     assert_eq!(health.await.expect("receive a response").status(), 200);
 }
 

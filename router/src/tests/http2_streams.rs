@@ -14,7 +14,7 @@ use super::*;
 /// Asserts that the router responds to a request sent after all earlier ones.
 async fn assert_responsive(client: &SendRequest<Bytes>) {
     let health = async {
-        send_http2(client, Request::head("http://router/health"))
+        send_http2(client, Request::head("http://router/livez"))
             .await
             .await
     };
@@ -114,7 +114,7 @@ async fn each_response_has_a_date_and_a_unique_request_id() {
     let client = connect_with_window(&router, 1 << 16).await;
     let mut request_ids = HashSet::new();
     for _ in 0..3 {
-        let response = send_http2(&client, Request::head("http://router/health"))
+        let response = send_http2(&client, Request::head("http://router/livez"))
             .await
             .await;
         let headers = response.expect("receive a response").into_parts().0.headers;

@@ -178,7 +178,7 @@ async fn pipelined_request_does_not_abort_the_previous_response() {
         .await;
     client.wait_for_response().await;
     client
-        .write(b"GET /health HTTP/1.1\r\nhost: router\r\n\r\n")
+        .write(b"GET /livez HTTP/1.1\r\nhost: router\r\n\r\n")
         .await;
     tokio::time::sleep(std::time::Duration::from_millis(4 * HEADER_TIMEOUT_MS)).await;
     assert_eq!(
@@ -196,7 +196,7 @@ async fn options_lists_methods_and_head_returns_headers() {
         ("/v1/kv", "GET, HEAD, DELETE, OPTIONS"),
         ("/v1/batch", "POST, OPTIONS"),
         ("/v1/txn", "POST, OPTIONS"),
-        ("/health", "GET, HEAD, OPTIONS"),
+        ("/livez", "GET, HEAD, OPTIONS"),
         ("/set", "POST, OPTIONS"),
     ] {
         let response = client.send("OPTIONS", path, &[], b"").await;

@@ -440,7 +440,7 @@ async fn wrong_method_gets_405_and_unknown_path_404() {
         ("DELETE", "/v1/txn", "POST"),
         ("PUT", "/v1/explain/a", "GET"),
         ("POST", "/openapi.json", "GET, HEAD"),
-        ("POST", "/health", "GET, HEAD"),
+        ("POST", "/livez", "GET, HEAD"),
         ("PUT", "/ready", "GET, HEAD"),
         ("DELETE", "/metrics", "GET, HEAD"),
     ] {
@@ -460,7 +460,7 @@ async fn wrong_method_gets_405_and_unknown_path_404() {
         "/v1/kv%2Fa",
         "/V1/kv/a",
         "//v1/kv/a",
-        "/healthz",
+        "/livezz",
     ] {
         let response = client.get(path).await;
         assert_eq!(
@@ -480,9 +480,9 @@ async fn every_response_has_a_request_id() {
     assert_eq!(with_id.header("x-request-id"), Some("mine-1"));
     assert_eq!(with_id.problem_code(), "not_found");
     let invalid_id = client
-        .send("GET", "/health", &["x-request-id: no good"], b"")
+        .send("GET", "/livez", &["x-request-id: no good"], b"")
         .await;
-    let without_id = client.get("/health").await;
+    let without_id = client.get("/livez").await;
     let request_id = |response: &http_client::TestResponse| {
         response
             .header("x-request-id")
@@ -495,11 +495,11 @@ async fn every_response_has_a_request_id() {
 }
 
 #[tokio::test]
-async fn readiness_requires_the_range_map_but_health_does_not() {
+async fn readiness_requires_the_range_map_but_liveness_does_not() {
     let cluster = MockCluster::start().await;
     let router = TestRouter::start_cold(Limits::default()).await;
     let mut client = router.client().await;
-    assert_eq!(client.get("/health").await.status, 200);
+    assert_eq!(client.get("/livez").await.status, 200);
     let not_ready = client.get("/ready").await;
     assert_eq!(
         (
@@ -512,7 +512,8 @@ async fn readiness_requires_the_range_map_but_health_does_not() {
     router.send_map(cluster.map());
     // This request waits for the range map, so the router is ready afterwards.
     assert_eq!(client.get("/v1/kv/a").await.status, 404);
-    assert_eq!(client.get("/ready").await.status, 200);
+    let ready = client.get("/ready?exclude=linearizable_read").await;
+    assert_eq!(ready.status, 200);
     let metrics = client.get("/metrics").await;
     assert_eq!((metrics.status, metrics.text()), (200, "# metrics\n"));
     assert!(

@@ -12,8 +12,8 @@ async fn excess_connections_get_503_with_retry_after() {
     let mut second = router.client().await;
     assert_eq!(
         (
-            first.get("/health").await.status,
-            second.get("/health").await.status
+            first.get("/livez").await.status,
+            second.get("/livez").await.status
         ),
         (200, 200)
     );
@@ -25,7 +25,7 @@ async fn excess_connections_get_503_with_retry_after() {
     );
     assert!(third.is_closed().await);
     assert_eq!(
-        first.get("/health").await.status,
+        first.get("/livez").await.status,
         200,
         "existing connections are still served"
     );
@@ -38,10 +38,9 @@ async fn slow_headers_time_out() {
         ..Limits::default()
     };
     let (_cluster, router, mut idle) = start_with(limits).await;
-    assert_eq!(idle.get("/health").await.status, 200);
+    assert_eq!(idle.get("/livez").await.status, 200);
     let mut slow = router.client().await;
-    slow.write(b"GET /health HTTP/1.1\r\nhost: router\r\n")
-        .await;
+    slow.write(b"GET /livez HTTP/1.1\r\nhost: router\r\n").await;
     assert!(slow.is_closed().await);
     let mut silent = router.client().await;
     assert!(
@@ -49,7 +48,7 @@ async fn slow_headers_time_out() {
         "a connection without a first request is closed"
     );
     assert_eq!(
-        idle.get("/health").await.status,
+        idle.get("/livez").await.status,
         200,
         "the header timeout does not apply between requests"
     );
@@ -104,13 +103,13 @@ async fn oversized_headers_are_rejected() {
     let (_cluster, router, mut client) = start().await;
     let large = format!("x-large: {}", "a".repeat(70_000));
     assert_eq!(
-        client.send("GET", "/health", &[&large], b"").await.status,
+        client.send("GET", "/livez", &[&large], b"").await.status,
         431
     );
     let mut client = router.client().await;
     let many: Vec<String> = (0..200).map(|number| format!("x-{number}: 1")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!(client.send("GET", "/health", &many, b"").await.status, 431);
+    assert_eq!(client.send("GET", "/livez", &many, b"").await.status, 431);
     let mut client = router.client().await;
     let path = format!("/v1/kv/{}", "a".repeat(65_600));
     assert!(matches!(client.get(&path).await.status, 414 | 431));
@@ -232,7 +231,7 @@ async fn excess_scans_are_rejected() {
 async fn shutdown_drains_in_flight_requests() {
     let (cluster, router, mut busy) = start().await;
     let mut idle = router.client().await;
-    assert_eq!(idle.get("/health").await.status, 200);
+    assert_eq!(idle.get("/livez").await.status, 200);
     let release = CancellationToken::new();
     cluster.state.lock().gate = Some(release.clone());
     let request = busy.put("/v1/kv/a", b"v");

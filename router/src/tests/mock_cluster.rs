@@ -69,6 +69,8 @@ pub(super) struct MockState {
     pub requests: usize,
     /// Stores and connections on which requests arrived.
     pub connections: HashSet<(StoreId, ConnId)>,
+    /// If set, every readiness probe fails with this error.
+    pub probe_rejection: Option<kv::Error>,
     /// Spans of the scans that were served.
     pub scanned: Vec<Span>,
     /// Number of requests to serve before faults are injected.
@@ -283,6 +285,16 @@ impl Service for MockStoreService {
         if request.method == method::SEQUENCER {
             let request = proto::decode(&request.body).expect("valid request");
             return reply.send(proto::encode(&state.serve_sequencer(request)));
+        }
+        if request.method == method::KV_PROBE {
+            let RangeProbe { target, span } = proto::decode(&request.body).expect("valid request");
+            let result = match state.probe_rejection.clone() {
+                Some(error) => Err(error),
+                None => {
+                    self.check_epoch_and_leader(&state, target, &span, Consistency::Linearizable)
+                }
+            };
+            return reply.send(proto::encode(&result));
         }
         if request.method == method::LEASE {
             // The mock has no leases.

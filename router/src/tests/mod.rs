@@ -22,6 +22,7 @@ mod mock_operations;
 mod mock_txn;
 mod parallel_locking;
 mod range_map;
+mod readiness;
 mod revisions;
 mod scans;
 mod slow_readers;
@@ -70,6 +71,15 @@ impl TestRouter {
     }
 
     async fn start_with_threads(threads: usize, limits: Limits) -> Self {
+        Self::launch(threads, limits, false).await
+    }
+
+    /// Starts a router that runs its readiness probe.
+    async fn start_probing() -> Self {
+        Self::launch(1, Limits::default(), true).await
+    }
+
+    async fn launch(threads: usize, limits: Limits, sends_own_requests: bool) -> Self {
         let (map_tx, mut events) = mpsc::unbounded_channel();
         let config = Config {
             http: "127.0.0.1:0".parse().expect("valid address"),
@@ -110,7 +120,7 @@ impl TestRouter {
         )
         .await
         .expect("start the router");
-        router.cleans_up_ended_leases = false;
+        router.sends_own_requests = sends_own_requests;
         let (address, shutdown) = (router.local_addr(), CancellationToken::new());
         let serving = tokio::spawn(router.serve(shutdown.clone()));
         let _shutdown_guard = shutdown.clone().drop_guard();

@@ -216,7 +216,7 @@ async fn history_follows_a_compaction_during_the_request() {
 async fn plain_stale_and_known_reads_work_without_the_sequencer() {
     let (cluster, _router, mut client) = start_with_history().await;
     cluster.state.lock().sequencer.is_down = true;
-    for path in ["/ready", "/v1/kv/a", "/kv/a", "/v1/kv?consistency=stale"] {
+    for path in ["/v1/kv/a", "/kv/a", "/v1/kv?consistency=stale"] {
         assert_eq!(snapshot_of(&client.get(path).await), (200, None), "{path}");
     }
     assert_eq!(cluster.state.lock().sequencer.requests, 0);

@@ -43,7 +43,7 @@ async fn wait_until_admitted(other: &mut TestClient, path: &str, clients: &[&Sen
     let admitted = async {
         while other.get(path).await.status == 429 {
             for client in clients {
-                let health = send_http2(client, Request::head("http://router/health")).await;
+                let health = send_http2(client, Request::head("http://router/livez")).await;
                 assert_eq!(health.await.expect("receive a response").status(), 200);
             }
             tokio::time::sleep(Duration::from_millis(10)).await;

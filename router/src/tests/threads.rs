@@ -32,8 +32,8 @@ async fn connection_limit_is_shared_across_workers() {
     };
     let router = TestRouter::start_with_threads(2, limits).await;
     let (mut first, mut second) = (router.client().await, router.client().await);
-    assert_eq!(first.get("/health").await.status, 200);
-    assert_eq!(second.get("/health").await.status, 200);
+    assert_eq!(first.get("/livez").await.status, 200);
+    assert_eq!(second.get("/livez").await.status, 200);
     let mut third = router.client().await;
     assert_eq!(third.read_response(false).await.status, 503);
 }

@@ -73,6 +73,7 @@ pub(crate) async fn serve(
     let names = AllowedHosts::new(listener.local_addr()?, tls.is_some(), advertised);
     let routes = Router::new()
         .route("/health", get(health))
+        .route("/livez", get(health))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
         .route(

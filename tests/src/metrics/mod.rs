@@ -41,7 +41,7 @@ text for Prometheus. Tests check the page against the code and against running p
   API; the 20 hottest ranges are exported here by rank. A process has at most 3,000 series.
 * Latency histograms have buckets from 0.1 ms to 10 s, or from 10 ms to 1 h for operators and
   snapshots.
-* Cluster-wide `holdfast_placement_*` metrics are reported by the placement leader and are 0 on
+* Cluster-wide `holdfast_placement_*` metrics are reported by the placement leader and are NaN on
   followers. Aggregate them with `max`.
 
 Each stage of the write path has a histogram. In order: `holdfast_raft_propose_wait_seconds` →

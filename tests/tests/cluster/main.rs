@@ -44,6 +44,7 @@ mod placement_failover;
 mod placement_rules;
 mod placement_scale_out;
 mod plaintext;
+mod readiness;
 mod restore;
 mod scheduling;
 mod sequencer;

@@ -65,7 +65,7 @@ async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
 
     cluster.stop_member("store-1").await?;
     await_health(&cluster, "critical", "store 1 (store-1) is suspect").await?;
-    await_health(&cluster, "critical", "cannot reach any store").await?;
+    await_health(&cluster, "critical", "the sequencer is unreachable").await?;
     cluster.start_member("store-1").await?;
     await_health(&cluster, "ok", "").await?;
 

@@ -39,7 +39,7 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "router",
-        "config metrics < routing auth < diagnostics < dispatch < kv < txn < lease watch \
+        "config metrics < routing auth < diagnostics < dispatch < kv probe < txn < lease watch \
          < problem membership < transport < request < http etcd < server testing",
     ),
     (

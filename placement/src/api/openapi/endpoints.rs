@@ -8,7 +8,7 @@ use holdfast_api::backup::{
     BackupConfig, BackupStatus, CredentialRestored, Restore, RestoreStatus, SavedCredential,
 };
 use holdfast_api::cluster::{
-    AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Probe,
+    AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Probe, Readiness,
     RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
 };
 use holdfast_api::live::{Beat, StateUpdate};
@@ -38,6 +38,10 @@ pub(super) fn all() -> Vec<Endpoint> {
                  counts",
             )
             .ok::<Cluster>()
+            .problems(READ_ERRORS),
+        Endpoint::new("GET /v1/readiness")
+            .summary("Check the readiness of every process; works without a placement leader")
+            .ok::<Readiness>()
             .problems(READ_ERRORS),
         Endpoint::new("GET /v1/live")
             .summary("Stream cluster changes")
@@ -403,6 +407,9 @@ pub(super) fn all() -> Vec<Endpoint> {
             .problems(&[404, 503, 504]),
         Endpoint::new("GET /health")
             .summary("Liveness check")
+            .ok::<Probe>(),
+        Endpoint::new("GET /livez")
+            .summary("Liveness check, under the path that all roles share")
             .ok::<Probe>(),
         Endpoint::new("GET /ready")
             .summary("Readiness check")

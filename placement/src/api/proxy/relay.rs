@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, Version, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpStream;
@@ -157,15 +157,23 @@ pub(crate) async fn fetch_text(
     path: &str,
     max_bytes: usize,
 ) -> Option<String> {
+    let (status, text) = fetch(address, tls_role, path, max_bytes).await?;
+    status.is_success().then_some(text)
+}
+
+/// Like [`fetch_text`], but accepts any status.
+pub(crate) async fn fetch(
+    address: &str,
+    tls_role: Option<(&Tls, Role)>,
+    path: &str,
+    max_bytes: usize,
+) -> Option<(StatusCode, String)> {
     let connection = ProxyConnection::connect(address, tls_role).await.ok()?;
     let request = Request::builder().uri(path).body(Body::empty()).ok()?;
-    let response = connection
-        .send(request)
-        .await
-        .ok()
-        .filter(|response| response.status().is_success())?;
+    let response = connection.send(request).await.ok()?;
+    let status = response.status();
     let bytes = axum::body::to_bytes(response.into_body(), max_bytes)
         .await
         .ok()?;
-    String::from_utf8(bytes.into()).ok()
+    Some((status, String::from_utf8(bytes.into()).ok()?))
 }

@@ -10,6 +10,7 @@ mod operators;
 pub(super) mod plan;
 mod presplit;
 pub(super) mod ranges;
+pub(super) mod readiness;
 mod rules;
 mod settings;
 mod stats;

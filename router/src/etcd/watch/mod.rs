@@ -3,10 +3,7 @@
 
 mod multiplexer;
 
-use std::time::Duration;
-
 use futures::stream::{self, BoxStream, StreamExt};
-use holdfast_common::env::clock;
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_grpc::etcdserverpb::{WatchRequest, WatchResponse, watch_server};
 use holdfast_grpc::mvccpb::event::EventType;
@@ -15,10 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::multiplexer::Multiplexer;
 use super::call::Call;
-use super::{Services, kv, status};
-
-/// Interval at which a stream that requires a leader checks the sequencer.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+use super::{Services, kv};
 
 #[tonic::async_trait]
 impl watch_server::Watch for Services {
@@ -29,38 +23,11 @@ impl watch_server::Watch for Services {
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let call = Call::of(&request)?;
-        let requires_leader = request
-            .metadata()
-            .get("hasleader")
-            .is_some_and(|it| it == "true");
-
-        let multiplexer = Box::new(Multiplexer::new(call.clone(), request.into_inner().boxed()));
+        let multiplexer = Box::new(Multiplexer::new(call, request.into_inner().boxed()));
         let responses = stream::try_unfold(multiplexer, |mut multiplexer| async move {
             Ok(Some((multiplexer.next().await?, multiplexer)))
         });
-        if !requires_leader {
-            return Ok(Response::new(responses.boxed()));
-        }
-
-        // No write can succeed without the sequencer, so the router reports an unavailable
-        // sequencer as "no leader".
-        call.sender().revision_bounds(call.deadline()).await?;
-        let leader_lost = stream::once(async move {
-            loop {
-                clock::sleep(LEADER_CHECK_INTERVAL).await;
-                if call
-                    .sender()
-                    .revision_bounds(call.deadline())
-                    .await
-                    .is_err()
-                {
-                    return Err(status::no_leader());
-                }
-            }
-        });
-        Ok(Response::new(
-            stream::select(responses, leader_lost).boxed(),
-        ))
+        Ok(Response::new(responses.boxed()))
     }
 }
 

@@ -124,8 +124,18 @@ pub(crate) fn raw_value<'a>(raw: Option<&'a str>, name: &str) -> Option<&'a str>
 /// Returns how long a request may wait for admission: its `timeout_ms`, capped at the default
 /// timeout.
 pub(crate) fn admission_timeout(raw: Option<&str>) -> Duration {
-    let requested = raw_value(raw, "timeout_ms").and_then(|ms| ms.parse().ok());
-    let requested = requested.map(Duration::from_millis);
+    // The other parameters are not known yet, so parse each candidate on its own. A client may
+    // percent-encode the name too.
+    let is_candidate = |(name, _): (&str, &str)| name == "timeout_ms" || name.contains('%');
+    let pairs = raw.unwrap_or_default().split('&');
+    let requested = pairs
+        .filter(|pair| pair.split_once('=').is_some_and(is_candidate))
+        .find_map(|pair| {
+            Query::parse(Some(pair), &["timeout_ms"])
+                .ok()?
+                .timeout()
+                .ok()
+        });
     requested.unwrap_or(DEFAULT_DEADLINE).min(DEFAULT_DEADLINE)
 }
 
@@ -205,6 +215,7 @@ mod tests {
         for (raw, expected) in [
             (None, DEFAULT_DEADLINE),
             (Some("limit=1&timeout_ms=30&nope"), ms(30)),
+            (Some("timeout_ms=%31"), ms(1)),
             (Some("timeout_ms=60000"), DEFAULT_DEADLINE),
             (Some("timeout_ms=x"), DEFAULT_DEADLINE),
             (Some("my_timeout_ms=30&timeout_ms"), DEFAULT_DEADLINE),

@@ -83,6 +83,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         min_write_time: MIN_WRITE_TIME.min(timeout / 4),
         outcomes: (0..validated.len()).map(|_| None).collect(),
         reservation: ctx.reserve_memory(0)?,
+        has_failed: false,
     };
     let permitted = executor.authorize(ctx, validated);
     executor.execute_all(ctx, permitted).await;
@@ -121,6 +122,8 @@ struct BatchExecutor {
     outcomes: Vec<Option<BatchOpResult>>,
     /// Memory reserved for the values read.
     reservation: Reservation,
+    /// True once an operation has failed in a way that a retry may change.
+    has_failed: bool,
 }
 
 impl BatchExecutor {
@@ -152,11 +155,7 @@ impl BatchExecutor {
     ) {
         let mut waiting = group_by_key(operations).into_iter();
         let mut in_flight = FuturesUnordered::new();
-        let (sender, idempotency_key, deadline) = (
-            &ctx.service.sender,
-            self.idempotency_key.clone(),
-            self.deadline,
-        );
+        let (idempotency_key, deadline) = (self.idempotency_key.clone(), self.deadline);
         let last_write_start = deadline - self.min_write_time;
 
         let next = |mut queue: KeyQueue| {
@@ -198,14 +197,31 @@ impl BatchExecutor {
             match outcome {
                 Some((index, kind, outcome)) => {
                     let outcome = self.reserve_result(outcome);
-                    sender
-                        .metrics()
-                        .record_operations(kind, outcome.status(), 1);
+                    self.record(ctx, kind, &outcome);
                     self.outcomes[index] = Some(outcome);
                     in_flight.push(next(queue));
                 }
                 None => in_flight.extend(waiting.next().map(&next)),
             }
+        }
+    }
+
+    /// Counts an operation. The first failure also counts as a failed request. Later ones may only
+    /// be its consequences.
+    fn record(&mut self, ctx: &RequestContext<'_>, kind: OperationKind, outcome: &BatchOpResult) {
+        let metrics = &ctx.service.metrics;
+        let BatchOpResult::Failed(problem) = outcome else {
+            return metrics.record_operations(kind, outcome.status(), 1);
+        };
+
+        let status = ctx
+            .service
+            .counted_status(Some(problem.code.status()), ctx.timeout);
+        if let Some(status) = status {
+            metrics.record_operations(kind, status.as_u16(), 1);
+        }
+        if outcome.may_change_on_retry() && !std::mem::replace(&mut self.has_failed, true) {
+            metrics.record_batch_error(status);
         }
     }
 

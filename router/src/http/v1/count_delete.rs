@@ -157,10 +157,11 @@ impl BulkOp {
             let is_last = self.scanner.is_finished();
             return (self.count_line(is_last).into(), is_last);
         };
-        self.requester
-            .service
+        let service = &self.requester.service;
+        let status = service.counted_status(Some(problem.code.status()), self.timeout);
+        service
             .metrics
-            .record_stream_error(self.op_kind.request_op(), problem.code.status());
+            .record_stream_error(self.op_kind.request_op(), status);
         let mut lines = Vec::new();
         if has_progress {
             lines.extend_from_slice(&self.count_line(false));

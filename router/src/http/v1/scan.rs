@@ -405,7 +405,7 @@ impl ScanResponder {
     /// Ends a stream with an error trailer, or aborts it if the format has no trailer.
     fn fail(&mut self, problem: Problem) -> Result<Bytes, BodyAborted> {
         let Requester { service, id, .. } = &self.requester;
-        let status = problem.code.status();
+        let status = service.counted_status(Some(problem.code.status()), self.timeout);
         service.metrics.record_stream_error(RequestOp::Scan, status);
         if self.listing.is_export() {
             tracing::warn!(reason = %problem.detail, "export aborted");

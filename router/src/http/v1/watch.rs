@@ -165,7 +165,7 @@ impl WatchResponder {
         }
         let (now, metrics) = (clock::now(), &self.requester.service.metrics);
         if let Err(problem) = result {
-            metrics.record_stream_error(RequestOp::Watch, problem.code.status());
+            metrics.record_stream_error(RequestOp::Watch, Some(problem.code.status()));
             sse::write_end(&mut out, &problem.to_json(self.requester.id.as_str()));
         }
 

@@ -18,6 +18,7 @@ pub(crate) mod history;
 pub(crate) mod lease;
 pub(crate) mod page;
 pub(crate) mod point;
+mod probe;
 pub(crate) mod read_index;
 pub(crate) mod scan;
 pub(crate) mod stale;

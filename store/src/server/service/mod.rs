@@ -16,7 +16,8 @@ use holdfast_common::proto::consistency_check::ConsistencyCheckRequest;
 use holdfast_common::proto::hibernation::{PingRequest, SupportRequest};
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    CountRequest, Error, GetRequest, IdempotentWriteRequest, ScanRequest, TargetRange, WriteRequest,
+    CountRequest, Error, GetRequest, IdempotentWriteRequest, RangeProbe, ScanRequest, TargetRange,
+    WriteRequest,
 };
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
@@ -243,6 +244,7 @@ impl StoreService {
             method::KV_SCAN => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
             method::KV_HISTORY => self.history(request, reply),
+            method::KV_PROBE => self.spawn(request, reply, probe_range),
             method::LEASE => {
                 if let Some((request, reply)) = decode(request, reply) {
                     self.sequencer.serve_lease(request, reply);
@@ -290,6 +292,13 @@ impl StoreService {
             }
             _ => reply.fail(ErrorCode::UnknownMethod, "unknown store method"),
         }
+    }
+}
+
+async fn probe_range(host: Arc<Host>, probe: RangeProbe) -> Result<(), Error> {
+    match host.replica(probe.target.range) {
+        Some(replica) => replica.probe(&probe).await,
+        None => Err(range_not_found(&host, probe.target, probe.span.start())),
     }
 }
 

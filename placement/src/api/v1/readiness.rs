@@ -1,0 +1,93 @@
+//! The readiness of all processes, which any member can report without a leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::{Extension, Json};
+use futures::stream::{self, StreamExt};
+use holdfast_api::cluster::{ProcessReadiness, Readiness};
+use holdfast_common::env::clock;
+use holdfast_common::security::acl::AccessDenied;
+use holdfast_common::security::tls::IdentityKind;
+use holdfast_common::types::role::Role;
+use serde_json::Value;
+use tokio::sync::Mutex;
+
+use crate::api::auth::middleware::UnverifiedToken;
+use crate::api::extract::NoQuery;
+use crate::api::problem::Problem;
+use crate::api::proxy::relay::fetch;
+use crate::api::response::Reply;
+use crate::api::state::AdminState;
+use crate::fsm::state::ClusterState;
+
+/// Timeout for one process. A placement member waits a second for its leader.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of processes that are checked concurrently.
+const MAX_CONCURRENT_CHECKS: usize = 64;
+
+/// Maximum size of one process's response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 4096;
+
+/// Lets one request run at a time, which bounds the number of outgoing connections.
+#[derive(Clone, Default)]
+pub(crate) struct CheckLock(Arc<Mutex<()>>);
+
+/// A process's role, name and HTTP address.
+type Process = (Role, String, String);
+
+/// `GET /v1/readiness`
+pub(crate) async fn show(
+    State(admin): State<AdminState>,
+    Extension(lock): Extension<CheckLock>,
+    unverified: Option<Extension<UnverifiedToken>>,
+    _: NoQuery,
+) -> Reply<Readiness> {
+    // The middleware leaves an unknown token to the leader, but this request is not forwarded.
+    if unverified.is_some() {
+        return Err(Problem::denied(AccessDenied::Unknown));
+    }
+
+    let _running = lock.0.lock().await;
+    let known = known_processes(&admin.member()?.state());
+    let checks = stream::iter(known).map(|process| check(&admin, process));
+    let processes = checks.buffered(MAX_CONCURRENT_CHECKS).collect().await;
+    Ok(Json(Readiness { processes }))
+}
+
+fn known_processes(state: &ClusterState) -> Vec<Process> {
+    let members = state.members.values();
+    let members = members.map(|member| (Role::Placement, &member.name, &member.http_address));
+    let stores = state.present_stores();
+    let stores = stores.map(|store| (Role::Store, &store.name, &store.http_address));
+    let routers = state.routers.keys();
+    let routers = routers.map(|address| (Role::Router, address, address));
+
+    let all = members.chain(stores).chain(routers);
+    all.map(|(role, name, address)| (role, name.clone(), address.clone()))
+        .collect()
+}
+
+async fn check(admin: &AdminState, (role, name, address): Process) -> ProcessReadiness {
+    let tls_role = admin.tls.as_ref().map(|tls| (tls, role));
+    let request = fetch(&address, tls_role, "/ready", MAX_RESPONSE_BYTES);
+    let response = clock::timeout(TIMEOUT, request).await.ok().flatten();
+    let ready = response.as_ref().map(|(status, _)| status.is_success());
+
+    // A router responds with a problem document, and the other roles with a status.
+    let reason = response
+        .filter(|_| ready == Some(false))
+        .and_then(|(_, body)| {
+            let body: Value = serde_json::from_str(&body).ok()?;
+            let reason = body["detail"].as_str().or(body["status"].as_str());
+            reason.map(str::to_owned)
+        });
+    ProcessReadiness {
+        role: IdentityKind::Node(role).as_str().to_owned(),
+        name,
+        ready,
+        reason,
+    }
+}
