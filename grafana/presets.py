@@ -56,14 +56,20 @@ def chart(title, description, unit, queries, width=8, stack=False, thresholds=()
         .show_points("never")
         .stacking(common.StackingConfig().mode("normal" if stack else "none"))
         .thresholds_style(common.GraphThresholdsStyleConfig().mode("line" if thresholds else "off"))
-        .legend(legend.calcs(["lastNotNull", "max"]))
+        .legend(legend.calcs(["last", "max"]))
         .tooltip(common.VizTooltipOptions().mode("multi").sort("desc"))
     )
 
 
 def single_stat(title, description, expression, thresholds, unit="none"):
+    """Shows a value that is not negative, or a gray "Unknown" if it is missing or NaN."""
+    # Grafana gives a missing value the color of the first step.
+    (_, color), *others = thresholds
+    steps = [(None, "gray"), (0, color), *others]
+    targets = [query("", f"({expression}) >= 0").instant()]
     return (
-        panel(stat.Panel(), title, description, unit, [query("", expression).instant()], thresholds)
+        panel(stat.Panel(), title, description, unit, targets, steps)
+        .no_value("Unknown")
         .span(4)
         .height(4)
         .color_scheme(dashboard.FieldColor().mode("thresholds"))

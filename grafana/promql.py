@@ -7,6 +7,9 @@ CLUSTER = 'job=~"$job"'
 # Excludes health checks and metrics scrapes from the router's request metrics.
 CLIENT_REQUESTS = ',op!="other"'
 
+# Keeps the series of the store that leads the sequencer. The other stores report zeros.
+ON_SEQUENCER_LEADER = " and on (job, instance) holdfast_sequencer_revision{#} > 0"
+
 
 def rate(metric, by="", where=""):
     grouped = f" by ({by}) " if by else ""

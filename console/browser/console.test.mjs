@@ -411,6 +411,7 @@ test('a lost connection is reported and recovers', async () => {
   const { page, close, screenshot } = await open('/stores', ['ERR_', '503']);
   await fetch(`${cluster.control}/stop/placement-1`, { method: 'POST' });
   await page.locator('aside').getByText('Connection lost').last().waitFor();
+  await row(page, 'store-1').getByText('unknown', { exact: true }).first().waitFor();
   await screenshot('lost');
   await fetch(`${cluster.control}/start/placement-1`, { method: 'POST' });
   await page.getByText('Live from placement-1').waitFor();

@@ -12,7 +12,7 @@
   import { route } from './lib/route.svelte';
   import { session } from './lib/session.svelte';
   import { theme } from './lib/theme.svelte';
-  import { assessHealth } from './lib/health';
+  import { assessHealth, DISCONNECTED } from './lib/health';
   import Data from './pages/Data.svelte';
   import HeatMapPage from './pages/HeatMapPage.svelte';
   import Leases from './pages/Leases.svelte';
@@ -47,16 +47,18 @@
   /** Changes whenever a store changes state, which triggers a refresh of the launcher's list. */
   const storeStates = $derived(live.stores.map((store) => `${store.id}${store.state}`).join());
   const health = $derived(
-    live.cluster
-      ? assessHealth(
-          live.cluster,
-          live.stores,
-          live.ranges,
-          live.operators,
-          live.stats.at(-1),
-          live.heartbeatMs,
-        )
-      : null,
+    live.connection === 'lost'
+      ? DISCONNECTED
+      : live.cluster
+        ? assessHealth(
+            live.cluster,
+            live.stores,
+            live.ranges,
+            live.operators,
+            live.stats.at(-1),
+            live.heartbeatMs,
+          )
+        : null,
   );
   let shortcuts = $state<Shortcuts>();
 

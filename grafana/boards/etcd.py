@@ -1,7 +1,7 @@
 """The etcd API and lease row of the router dashboard."""
 
 from presets import chart
-from promql import quantile, rate
+from promql import ON_SEQUENCER_LEADER, quantile, rate
 
 CALLS = "holdfast_router_grpc_calls_total"
 
@@ -34,7 +34,7 @@ PANELS = [
         "Leases",
         "Leases in the cluster. An ended lease remains until a router has deleted its keys.",
         "none",
-        [("{{state}}", "sum by (state) (holdfast_leases{#})")],
+        [("{{state}}", f"sum by (state) (holdfast_leases{{#}}{ON_SEQUENCER_LEADER})")],
     ),
     chart(
         "Lease requests",

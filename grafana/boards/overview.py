@@ -1,5 +1,6 @@
 """Overview dashboard: cluster health, traffic and capacity."""
 
+from grafana_foundation_sdk.models.dashboard import ValueMap, ValueMappingResult
 from presets import board, chart, single_stat
 from promql import CLIENT_REQUESTS, quantile, rate
 
@@ -10,6 +11,18 @@ from .sequencer import SEQUENCER
 OK, WARNING, CRITICAL = "green", "orange", "red"
 
 HEALTH = [
+    single_stat(
+        "Routers ready",
+        "Routers whose own requests to the sequencer and to a range succeed.",
+        "sum(holdfast_router_ready{#})",
+        ((None, CRITICAL), (1, OK)),
+    ).span(12),
+    single_stat(
+        "Routers not ready",
+        "Routers that are running but cannot serve requests.",
+        "sum(1 - holdfast_router_ready{#})",
+        ((None, OK), (1, CRITICAL)),
+    ).span(12),
     single_stat(
         "Stores up",
         "Stores that are sending heartbeats and are not draining or being decommissioned.",
@@ -53,7 +66,8 @@ HEALTH = [
     single_stat(
         "Sequencer unavailable",
         "1 if the sequencer has no leader or no quorum, so that all writes fail.",
-        'max(holdfast_placement_health_check_failing{#,check="sequencer_unavailable"})',
+        'min(holdfast_router_probe_failing{#,target="sequencer"}) > 0 '
+        'or max(holdfast_placement_health_check_failing{#,check="sequencer_unavailable"})',
         ((None, OK), (1, CRITICAL)),
     ),
     single_stat(
@@ -85,10 +99,10 @@ HEALTH = [
     single_stat(
         "Backup age",
         "Time since the newest revision that a backup can restore.",
-        "max(holdfast_placement_backup_age_seconds{#}) > 0",
-        ((None, "transparent"), (0, OK), (26 * 3600, WARNING)),
+        "max(holdfast_placement_backup_age_seconds{#})",
+        ((None, OK), (26 * 3600, WARNING)),
         unit="s",
-    ).no_value("No backup"),
+    ).mappings([ValueMap(options={"0": ValueMappingResult(text="No backup", color="gray")})]),
 ]
 
 TRAFFIC = [

@@ -1,7 +1,7 @@
 """The sequencer row of the overview dashboard."""
 
 from presets import chart
-from promql import quantile, rate
+from promql import ON_SEQUENCER_LEADER, quantile, rate
 
 PANELS = [
     chart(
@@ -39,8 +39,8 @@ PANELS = [
         "history below the GC revision.",
         "short",
         [
-            ("current", "max(holdfast_sequencer_revision{#})"),
-            ("compact", "max(holdfast_sequencer_compact_revision{#})"),
+            ("current", "max(holdfast_sequencer_revision{#} > 0)"),
+            ("compact", f"max(holdfast_sequencer_compact_revision{{#}}{ON_SEQUENCER_LEADER})"),
             ("GC", "min(holdfast_history_gc_revision{#})"),
         ],
     ),
@@ -48,7 +48,7 @@ PANELS = [
         "History holds",
         "Exports that keep their revision readable beyond the retention time.",
         "none",
-        [("holds", "max(holdfast_sequencer_holds{#})")],
+        [("holds", f"max(holdfast_sequencer_holds{{#}}{ON_SEQUENCER_LEADER})")],
     ),
 ]
 

@@ -71,6 +71,8 @@ def panel_errors(panel, metrics):
         yield "unit is missing or unsupported"
     if panel["datasource"] != {"type": "prometheus", "uid": "${datasource}"}:
         yield "data source is not the datasource variable"
+    if panel["type"] == "stat" and panel["fieldConfig"]["defaults"].get("noValue") != "Unknown":
+        yield "a missing value is not shown as unknown"
     if not panel["targets"]:
         yield "no queries"
     for target in panel["targets"]:

@@ -35,7 +35,9 @@ groups:
             It is unreachable, lagging or not a voter. Another failure may cost the quorum.
           runbook_url: docs/operations/runbook.md#holdfastplacementmemberdown
       - alert: HoldfastRouterDown
-        expr: max by (job) (holdfast_placement_health_check_failing{check="router_not_up"}) > 0
+        expr: |
+          max by (job) (holdfast_placement_health_check_failing{check="router_not_up"}) > 0
+            or min by (job) (holdfast_router_ready) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -64,6 +66,15 @@ groups:
 
   - name: holdfast-availability
     rules:
+      # Alerts about outages use the routers' metrics, because the placement driver may be down too.
+      - alert: HoldfastClusterUnavailable
+        expr: max by (job) (holdfast_router_ready) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "No router of {{ $labels.job }} can serve requests"
+          description: "Reads and writes fail. Run holdfast status for the reasons."
+          runbook_url: docs/operations/runbook.md#holdfastclusterunavailable
       - alert: HoldfastProcessDown
         expr: up{job=~"holdfast.*"} == 0
         for: 1m
@@ -106,6 +117,7 @@ groups:
       - alert: HoldfastSequencerUnavailable
         expr: |
           max by (job) (holdfast_placement_health_check_failing{check="sequencer_unavailable"}) > 0
+            or min by (job) (holdfast_router_probe_failing{target="sequencer"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -114,7 +126,9 @@ groups:
             It has no leader or no quorum. All writes, snapshot reads and new watches fail.
           runbook_url: docs/operations/runbook.md#holdfastsequencerunavailable
       - alert: HoldfastRangesWithoutLeader
-        expr: job_health:holdfast_placement_ranges:max{health="no_leader"} > 0
+        expr: |
+          max by (job) (job_health:holdfast_placement_ranges:max{health="no_leader"}) > 0
+            or min by (job) (holdfast_router_unreachable_ranges) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -135,7 +149,7 @@ groups:
       - alert: HoldfastReplicaRepairStalled
         expr: |
           sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
-            and on (job) sum by (job) (holdfast_placement_operators_pending) == 0
+            and on (job) max by (job) (holdfast_placement_operators_pending) == 0
         # The placement driver waits for a down store (10 minutes by default) before repairing.
         for: 15m
         labels: {severity: critical}
@@ -154,9 +168,8 @@ groups:
         annotations:
           summary: "The placement driver of {{ $labels.job }} has no leader"
           description: >-
-            Ranges are not split, moved or repaired, and no store or router can join. Reads and
-            writes continue, but with authentication on, only for limits.access_stale_ms (15
-            minutes).
+            Ranges are not split, moved or repaired, and no store or router can join. With
+            authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
           runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
       - alert: HoldfastPlacementStateLost
         expr: sum by (job) (increase(holdfast_store_unknown_to_placement_total[2m])) > 0
@@ -165,8 +178,8 @@ groups:
           summary: "The placement driver of {{ $labels.job }} has lost its state"
           description: >-
             It does not recognize running stores. Ranges are not split, moved or repaired, and no
-            store or router can join. Reads and writes continue, but with authentication on, only
-            for limits.access_stale_ms (15 minutes).
+            store or router can join. With
+            authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
           runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
       - alert: HoldfastNoRouter
         expr: |
@@ -192,7 +205,7 @@ groups:
       # this on a healthy cluster.
       - alert: HoldfastClientCancellations
         expr: |
-          sum by (job) (rate(holdfast_router_requests_total{code="499"}[5m]))
+          sum by (job) (rate(holdfast_router_requests_total{op!="other",code="499"}[5m]))
             / sum by (job) (rate(holdfast_router_requests_total{op!="other"}[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
@@ -208,7 +221,10 @@ groups:
   - name: holdfast-latency
     rules:
       - alert: HoldfastRequestsSlow
-        expr: job_op:holdfast_router_request_duration_seconds:p99_5m{op=~"get|put|delete"} > 1
+        expr: |
+          job_op:holdfast_router_request_duration_seconds:p99_5m{
+            op=~"get|put|delete|delete_range|txn|lease|lock"
+          } > 1
         for: 10m
         labels: {severity: warning}
         annotations:

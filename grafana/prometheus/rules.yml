@@ -43,7 +43,7 @@ groups:
               last_over_time(instance_role:holdfast_build_info:last[1h])
                 and on (job, instance) up{job=~"holdfast.*"}
             )
-      # Only the placement leader reports these gauges; the other members report 0.
+      # Only the placement leader reports these gauges; the other members report NaN.
       - record: job_state:holdfast_placement_stores:max
         expr: max by (job, state) (holdfast_placement_stores)
       - record: job_health:holdfast_placement_ranges:max

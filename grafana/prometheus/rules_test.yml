@@ -15,7 +15,7 @@ tests:
       - series: 'holdfast_store_capacity_bytes{job="holdfast",instance="s",kind="available"}'
         values: '250x40'
       - series: 'holdfast_placement_stores{job="holdfast",instance="a",state="up"}'
-        values: '0x40'
+        values: 'NaN NaN NaN NaN NaN'
       - series: 'holdfast_placement_stores{job="holdfast",instance="b",state="up"}'
         values: '3x40'
     promql_expr_test:
@@ -273,9 +273,8 @@ tests:
             exp_annotations:
               summary: "The placement driver of holdfast has no leader"
               description: >-
-                Ranges are not split, moved or repaired, and no store or router can join. Reads and
-                writes continue, but with authentication on, only for limits.access_stale_ms (15
-                minutes).
+                Ranges are not split, moved or repaired, and no store or router can join. With
+                authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
               runbook_url: docs/operations/runbook.md#holdfastnoplacementleader
       - alertname: HoldfastNoRouter
         eval_time: 3h
@@ -316,6 +315,54 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastsequencerunavailable
       - {alertname: HoldfastSequencerUnavailable, eval_time: 4m}
 
+  - name: outage alerts fire without a placement leader, but not for one isolated router
+    interval: 1m
+    input_series:
+      - series: 'holdfast_placement_ranges{job="holdfast",instance="p",health="no_leader"}'
+        values: 'NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN'
+      - series: 'holdfast_router_ready{job="holdfast",instance="a"}'
+        values: '0x9'
+      - series: 'holdfast_router_probe_failing{job="holdfast",instance="a",target="sequencer"}'
+        values: '1x9'
+      - series: 'holdfast_router_unreachable_ranges{job="holdfast",instance="a"}'
+        values: '3x9'
+      - series: 'holdfast_router_ready{job="holdfast",instance="b"}'
+        values: '1x4 0x4'
+      - series: 'holdfast_router_probe_failing{job="holdfast",instance="b",target="sequencer"}'
+        values: '0x4 1x4'
+      - series: 'holdfast_router_unreachable_ranges{job="holdfast",instance="b"}'
+        values: '0x4 3x4'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="HoldfastRouterDown"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 7m
+        exp_samples:
+          - {labels: '{alertname="HoldfastClusterUnavailable"}', value: 1}
+          - {labels: '{alertname="HoldfastRangesWithoutLeader"}', value: 1}
+          - {labels: '{alertname="HoldfastSequencerUnavailable"}', value: 1}
+
+  - name: latency alert covers transactions, leases and locks, but not scans
+    interval: 1m
+    input_series:
+      - series: 'job_op:holdfast_router_request_duration_seconds:p99_5m{job="holdfast",op="txn"}'
+        values: '2x15'
+      - series: 'job_op:holdfast_router_request_duration_seconds:p99_5m{job="holdfast",op="lease"}'
+        values: '2x15'
+      - series: 'job_op:holdfast_router_request_duration_seconds:p99_5m{job="holdfast",op="lock"}'
+        values: '2x15'
+      - series: 'job_op:holdfast_router_request_duration_seconds:p99_5m{job="holdfast",op="scan"}'
+        values: '2x15'
+    promql_expr_test:
+      - expr: count by (op) (ALERTS{alertstate="firing",alertname="HoldfastRequestsSlow"})
+        eval_time: 12m
+        exp_samples:
+          - {labels: '{op="txn"}', value: 1}
+          - {labels: '{op="lease"}', value: 1}
+          - {labels: '{op="lock"}', value: 1}
+
   - name: state loss alert clears when the placement data directory is restored
     interval: 15s
     input_series:
@@ -331,8 +378,8 @@ tests:
               summary: "The placement driver of holdfast has lost its state"
               description: >-
                 It does not recognize running stores. Ranges are not split, moved or repaired, and
-                no store or router can join. Reads and writes continue, but with authentication on,
-                only for limits.access_stale_ms (15 minutes).
+                no store or router can join. With
+                authentication on, routers stop serving after limits.access_stale_ms (15 minutes).
               runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
       - {alertname: HoldfastPlacementStateLost, eval_time: 6m}
 

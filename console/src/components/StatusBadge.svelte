@@ -1,8 +1,10 @@
 <script lang="ts">
   import { humanize } from '../lib/format';
+  import { live } from '../lib/live.svelte';
 
   // Status label with an icon whose shape conveys severity without relying on color alone.
-  let { state, title }: { state: string; title?: string } = $props();
+  let { state: lastKnown, title }: { state: string; title?: string } = $props();
+  const state = $derived(live.connection === 'lost' ? 'unknown' : lastKnown);
 
   const severities: Record<string, 'ok' | 'warn' | 'error' | 'busy' | 'idle'> = {
     up: 'ok',

@@ -39,7 +39,7 @@ export const DISCONNECTED: HealthSummary = {
     {
       severity: 'warn',
       title: 'The placement driver is unreachable',
-      detail: 'This member is down or has no leader.',
+      detail: 'This member is down or has no leader. Run holdfast status to check the processes.',
       href: '/settings',
     },
   ],

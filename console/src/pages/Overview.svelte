@@ -15,9 +15,10 @@
   import { assessHealth, DISCONNECTED } from '../lib/health';
 
   const cluster = $derived(live.cluster!);
-  const latest = $derived(live.stats.at(-1));
+  const isLost = $derived(live.connection === 'lost');
+  const latest = $derived(isLost ? undefined : live.stats.at(-1));
   const health = $derived(
-    live.connection === 'lost'
+    isLost
       ? DISCONNECTED
       : assessHealth(cluster, live.stores, live.ranges, live.operators, latest, live.heartbeatMs),
   );
@@ -38,7 +39,7 @@
   });
   const dataBytes = $derived(live.ranges.reduce((sum, range) => sum + range.size_bytes, 0));
   const keys = $derived(live.ranges.reduce((sum, range) => sum + range.keys, 0));
-  const up = $derived(live.stores.filter((store) => store.state === 'up').length);
+  const up = $derived(isLost ? '–' : live.stores.filter((store) => store.state === 'up').length);
   const recent = $derived(live.operators.slice(0, 5));
   const severityClasses = {
     ok: 'bg-ok',
@@ -237,7 +238,7 @@
                   label="Disk usage of {store.name}"
                 />
                 <span class="w-10 shrink-0 text-right text-sm text-fg-subtle">
-                  {percent(diskUsage)}
+                  {store.capacity ? percent(diskUsage) : '–'}
                 </span>
               </div>
             </td>
