@@ -23,6 +23,7 @@ pub mod liveness;
 pub mod metrics;
 pub mod nemesis;
 pub mod netns_cluster;
+pub mod readiness;
 pub mod replica_check;
 mod tls_cluster;
 mod transport;

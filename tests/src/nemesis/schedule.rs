@@ -165,6 +165,11 @@ fn fault_kinds(rng: &mut StdRng) -> Vec<(Fault, u64)> {
         .map(|partition| (Fault::Partition(partition), 5_000))
         .into();
     kinds.extend([
+        // Long enough that readiness and health must report the outage.
+        (
+            Fault::Partition(Partition::IsolateSequencerWithRouter(random_index())),
+            11_000,
+        ),
         (Fault::Kill(Victim::Leader(random_index())), 3_000),
         (Fault::Kill(Victim::Leader(random_index())), 500),
         (Fault::Kill(Victim::Store(random_index())), 3_000),

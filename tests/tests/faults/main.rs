@@ -150,7 +150,8 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         (Fault::Kill(Victim::Sequencer), 1_000),
         (
             Fault::Partition(Partition::IsolateSequencerWithRouter(1)),
-            2_000,
+            // Long enough that the router must report that it is not ready.
+            9_000,
         ),
         (Fault::Pause(Victim::Leader(4)), 2_000),
         (Fault::Partition(Partition::IsolatePlacement), 4_000),

@@ -13,6 +13,7 @@ use holdfast_tests::history::{self, History, Outcome, Watch};
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::nemesis::{Nemesis, NemesisSummary, ScheduledFault, admin_ops};
 use holdfast_tests::netns_cluster::NetnsCluster;
+use holdfast_tests::readiness::ReadinessObserver;
 use holdfast_tests::workload::{ClockMode, Recording, Workload};
 use holdfast_tests::{liveness, replica_check};
 
@@ -94,6 +95,7 @@ impl Round<'_> {
         workload
             .wait_for_progress(100, Duration::from_secs(30))
             .await?;
+        let readiness = ReadinessObserver::start(cluster.router_urls(), &cluster.admins());
         let stop = Arc::new(AtomicBool::new(!self.admin_ops));
         let admin_ops_task =
             tokio::spawn(admin_ops::run(cluster.admins(), self.seed, stop.clone()));
@@ -104,6 +106,7 @@ impl Round<'_> {
         let writable = liveness::wait_writable(&cluster.router_urls()).await;
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
+        report.failures.extend(readiness.finish().await?);
         coordination.iter().for_each(Coordination::stop_clients);
         let mut stopped = workload.stop().await?;
         let compared = replica_check::verify_each_replica(&cluster.admin(), &mut stopped).await;

@@ -1,0 +1,186 @@
+//! Compares the routers' readiness and the cluster's health with what clients experience.
+//!
+//! Twice a second, an observer sends requests through each router and reads both reports. A report
+//! is wrong if it contradicts every request of the preceding seconds.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use holdfast_common::env::clock;
+use reqwest::Method;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::workload::{KEY_PREFIXES, probe_key};
+use crate::{Admin, Client};
+
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Timeout of a client's request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A report that takes longer is ignored, because it may describe a time after the requests.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Number of samples that span the 5 s within which readiness must change.
+const READINESS_SAMPLES: usize = 11;
+
+/// Number of samples that span 8 s. The placement driver suspects a process only after 5 s.
+const HEALTH_SAMPLES: usize = 17;
+
+/// The results of requests that started together. `None` means that there was no response, or one
+/// that proves nothing, such as backpressure.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Duration,
+    is_ready: Option<bool>,
+    is_health_ok: bool,
+    /// True if a read of the current revision succeeded. Every etcd request depends on that.
+    revision: Option<bool>,
+    /// For each key prefix, true if a write succeeded.
+    writes: [Option<bool>; KEY_PREFIXES.len()],
+}
+
+/// Samples every router until it is finished or dropped.
+pub struct ReadinessObserver {
+    stop: DropGuard,
+    routers: Vec<(String, JoinHandle<Vec<Sample>>)>,
+}
+
+impl ReadinessObserver {
+    /// Starts to observe the routers at these URLs, and the health that `admins` report.
+    pub fn start(routers: Vec<String>, admins: &[Admin]) -> Self {
+        let stop = CancellationToken::new();
+        let routers = routers.into_iter().map(|url| {
+            let samples = observe(Client::new(url.clone()), admins.to_vec(), stop.clone());
+            (url, tokio::spawn(samples))
+        });
+        Self {
+            routers: routers.collect(),
+            stop: stop.drop_guard(),
+        }
+    }
+
+    /// Stops, and describes the first wrong report about each router.
+    pub async fn finish(self) -> anyhow::Result<Vec<String>> {
+        drop(self.stop);
+        let mut violations = Vec::new();
+        for (url, samples) in self.routers {
+            let samples = samples.await?;
+            violations.extend(samples.iter().enumerate().find_map(|(index, sample)| {
+                let violation = check_last(&samples[..=index])?;
+                Some(format!(
+                    "readiness: {url} at {:.1?}: {violation}",
+                    sample.at
+                ))
+            }));
+        }
+        Ok(violations)
+    }
+}
+
+async fn observe(client: Client, admins: Vec<Admin>, stop: CancellationToken) -> Vec<Sample> {
+    let (started, mut samples) = (clock::now(), JoinSet::new());
+    for admin in admins.iter().cycle().take_while(|_| !stop.is_cancelled()) {
+        samples.spawn(sample(client.clone(), admin.clone(), started.elapsed()));
+        clock::sleep(SAMPLE_INTERVAL).await;
+    }
+    let mut samples = samples.join_all().await;
+    samples.sort_by_key(|sample| sample.at);
+    samples
+}
+
+async fn sample(client: Client, admin: Admin, at: Duration) -> Sample {
+    let request = |method, path: &str| {
+        let path = format!("{path}?timeout_ms={}", REQUEST_TIMEOUT.as_millis());
+        succeeds(&client, method, path, REQUEST_TIMEOUT + REPORT_TIMEOUT)
+    };
+    let writes =
+        KEY_PREFIXES.map(|prefix| request(Method::PUT, &format!("/v1/kv/{}", probe_key(prefix))));
+    let (is_ready, cluster, revision, writes) = tokio::join!(
+        succeeds(&client, Method::GET, "/readyz".to_owned(), REPORT_TIMEOUT),
+        clock::timeout(REPORT_TIMEOUT, admin.cluster()),
+        request(Method::GET, "/v1/revision"),
+        join_all(writes),
+    );
+    Sample {
+        at,
+        is_ready,
+        is_health_ok: matches!(cluster, Ok(Ok(cluster)) if cluster["health"] == "ok"),
+        revision,
+        writes: std::array::from_fn(|index| writes[index]),
+    }
+}
+
+async fn succeeds(
+    client: &Client,
+    method: Method,
+    path: String,
+    timeout: Duration,
+) -> Option<bool> {
+    let request = client.request(method, &path).timeout(timeout);
+    match client.send(request).await.ok()?.status {
+        ..300 => Some(true),
+        503 | 504 => Some(false),
+        _ => None,
+    }
+}
+
+/// Checks the reports in the last of `samples`.
+fn check_last(samples: &[Sample]) -> Option<&'static str> {
+    let last = samples.last()?;
+    let throughout = |count: usize, holds: &dyn Fn(&Sample) -> bool| {
+        samples.len() >= count && samples.iter().rev().take(count).all(holds)
+    };
+
+    // Failed writes alone do not contradict readiness, because other ranges may be available.
+    let has_failed = |sample: &Sample| sample.revision == Some(false);
+    if last.is_ready == Some(true) && throughout(READINESS_SAMPLES, &has_failed) {
+        return Some("the router is ready, but requests have failed for 5 s");
+    }
+
+    let has_served =
+        |sample: &Sample| sample.revision == Some(true) && sample.writes.contains(&Some(true));
+    if last.is_ready == Some(false) && throughout(READINESS_SAMPLES, &has_served) {
+        return Some("the router is not ready, but requests have succeeded for 5 s");
+    }
+
+    let is_unwritable =
+        |key: usize| throughout(HEALTH_SAMPLES, &|sample| sample.writes[key] == Some(false));
+    if last.is_health_ok && (0..KEY_PREFIXES.len()).any(is_unwritable) {
+        return Some("health is ok, but writes to a key have failed for 8 s");
+    }
+
+    let is_unready = |sample: &Sample| sample.is_ready == Some(false);
+    (last.is_health_ok && throughout(HEALTH_SAMPLES, &is_unready))
+        .then_some("health is ok, but the router has not been ready for 8 s")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_contradictions_are_violations() {
+        for (is_ready, is_health_ok, revision, writes, is_violation) in [
+            (true, true, true, true, false),
+            (false, false, false, false, false),
+            (true, false, true, false, false),
+            (true, false, false, false, true),
+            (false, false, true, true, true),
+            (true, true, true, false, true),
+            (false, true, false, true, true),
+        ] {
+            let sample = Sample {
+                at: Duration::ZERO,
+                is_ready: Some(is_ready),
+                is_health_ok,
+                revision: Some(revision),
+                writes: [Some(writes); KEY_PREFIXES.len()],
+            };
+            assert_eq!(check_last(&[sample; READINESS_SAMPLES - 1]), None);
+            let found = check_last(&[sample; HEALTH_SAMPLES]);
+            assert_eq!(found.is_some(), is_violation, "{sample:?}");
+        }
+    }
+}
