@@ -188,6 +188,8 @@ function initialState(count) {
     leaders: Math.floor(count / 9),
     operators: 0,
     last_heartbeat_age_ms: 200,
+    sequencer_replica: true,
+    sequencer_leader: false,
     drain: null,
   }));
   const cluster = {

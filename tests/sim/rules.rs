@@ -27,7 +27,9 @@ pub(crate) async fn run(
 ) -> anyhow::Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     while !stop.load(Ordering::Relaxed) {
-        let prefix = KEY_PREFIXES[rng.random_range(0..KEY_PREFIXES.len())];
+        // The empty prefix also moves the sequencer.
+        let prefix = KEY_PREFIXES.get(rng.random_range(0..2 * KEY_PREFIXES.len()));
+        let prefix = prefix.copied().unwrap_or_default();
         let labels = [format!("host=s{}", rng.random_range(1..=4))];
         // Fewer than three replicas would not survive a disk rollback.
         let (method, rule) = match rng.random_range(0..4) {

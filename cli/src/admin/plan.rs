@@ -89,7 +89,7 @@ fn print_plan(admin: &AdminArgs, plan: &Plan) -> CliResult {
         output::line(format!("and {omitted} more changes"))?;
     }
 
-    let header = ["STORE", "REPLICAS", "LEADERS", "SIZE"];
+    let header = ["STORE", "REPLICAS", "LEADERS", "SEQUENCER", "SIZE"];
     print::table(admin, &plan.stores, &header, store_row)?;
     output::line(format!(
         "{} moves, {} in total, about {} s at {}/s",
@@ -145,6 +145,7 @@ fn store_row(store: &PlannedStore) -> Vec<String> {
         store.id,
         change(|summary| summary.replicas.to_string()),
         change(|summary| summary.leaders.to_string()),
+        change(|summary| u8::from(summary.sequencer_replica).to_string()),
         change(|summary| output::bytes(summary.size_bytes))
     ]
 }

@@ -102,6 +102,7 @@ fn print(admin: &AdminArgs, stores: &[Store]) -> CliResult {
         "STATE",
         "RANGES",
         "LEADERS",
+        "SEQUENCER",
         "USED",
         "AVAILABLE",
         "LABELS",
@@ -112,12 +113,18 @@ fn print(admin: &AdminArgs, stores: &[Store]) -> CliResult {
 
 fn row(store: &Store) -> Vec<String> {
     let (capacity, labels) = (store.capacity.as_ref(), store.labels.iter());
+    let role = if store.sequencer_leader {
+        "leader"
+    } else {
+        "follower"
+    };
     cells![
         store.id,
         store.name,
         store.state,
         store.ranges,
         store.leaders,
+        optional(store.sequencer_replica.then_some(role)),
         optional(capacity.map(|capacity| output::bytes(capacity.used))),
         optional(capacity.map(|capacity| output::bytes(capacity.available))),
         Vec::from_iter(labels.map(|(name, value)| format!("{name}={value}"))).join(","),

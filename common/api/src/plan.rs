@@ -108,10 +108,12 @@ pub struct PlannedStore {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct StoreSummary {
-    /// Number of replicas.
+    /// Number of replicas of user ranges.
     pub replicas: usize,
     /// Number of leaders.
     pub leaders: usize,
+    /// True if the store has a replica of the system range.
+    pub sequencer_replica: bool,
     /// Approximate size of the replicas.
     pub size_bytes: u64,
 }

@@ -46,7 +46,8 @@ pub struct RuleStatus {
     pub replicas: usize,
     /// The allowed stores that are not leaving the cluster.
     pub stores: Vec<u64>,
-    /// Number of ranges, once they are split at the rules' bounds.
+    /// Number of ranges, once they are split at the rules' bounds. Includes the system range if it
+    /// follows this rule.
     pub ranges: usize,
     /// Number of those that need a split, a replica change or a leader transfer.
     pub pending_ranges: usize,

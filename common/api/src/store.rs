@@ -26,6 +26,10 @@ pub struct Store {
     pub ranges: usize,
     /// Number of those that are leaders.
     pub leaders: usize,
+    /// True if the store has a replica of the system range, which every write needs.
+    pub sequencer_replica: bool,
+    /// True if that replica is the leader.
+    pub sequencer_leader: bool,
     /// Number of running operators that move data to or from it.
     pub operators: usize,
     /// Time since its last heartbeat, or null until it reports to this placement leader.

@@ -88,6 +88,10 @@ export function stop(name: string, store?: Store): void {
         `${plural(store.ranges, 'range')} will be under-replicated ` +
         `while the store is stopped.`,
     });
+    if (store.sequencer_replica)
+      consequences.push({
+        text: 'The sequencer will lose a replica. All writes fail if it loses its quorum.',
+      });
     if (singleReplica > 0)
       consequences.push({
         text: `${plural(singleReplica, 'range')} with no other replica will be unavailable.`,

@@ -32,6 +32,8 @@ const store = (id: number, overrides: Partial<Store> = {}): Store => ({
   leaders: 0,
   operators: 0,
   last_heartbeat_age_ms: 100,
+  sequencer_replica: false,
+  sequencer_leader: false,
   drain: null,
   ...overrides,
 });

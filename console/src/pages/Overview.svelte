@@ -5,6 +5,7 @@
   import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
+  import StoreRanges from '../components/StoreRanges.svelte';
   import TimeRangePicker from '../components/TimeRangePicker.svelte';
   import KeySpaceBar from '../components/KeySpaceBar.svelte';
   import { timeAgo, bytes, count, percent, plural, rate, seconds, humanize } from '../lib/format';
@@ -228,7 +229,7 @@
           <tr>
             <td class="font-medium"><StoreName id={store.id} /></td>
             <td><StatusBadge state={store.state} /></td>
-            <td class="num">{count(store.ranges)}</td>
+            <td class="num"><StoreRanges {store} /></td>
             <td class="num">{count(store.leaders)}</td>
             <td>
               <div class="flex items-center gap-2">

@@ -4,6 +4,7 @@
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreDetail from '../components/StoreDetail.svelte';
   import StoreName from '../components/StoreName.svelte';
+  import StoreRanges from '../components/StoreRanges.svelte';
   import { runAction } from '../lib/feedback.svelte';
   import { addStore, decommission, drain, resume, start, stop } from '../lib/actions';
   import { bytes, count, duration, percent, plural } from '../lib/format';
@@ -91,7 +92,7 @@
                   .map(([k, v]) => `${k}=${v}`)
                   .join(' ') || '–'}
               </td>
-              <td class="num">{count(store.ranges)}</td>
+              <td class="num"><StoreRanges {store} /></td>
               <td>
                 <div class="flex items-center gap-2">
                   <span class="num min-w-7 shrink-0">{count(store.leaders)}</span>

@@ -136,6 +136,8 @@ pub(super) fn store(
     let report = view.reports.store(store.id);
     let replicas = report.iter().flat_map(|report| report.replicas.values());
     let user_replicas = replicas.filter(|replica| !view.state.map.is_system(replica.descriptor.id));
+    let system = view.state.map.system();
+    let system_leader = system.and_then(|range| view.leader(range.id));
 
     let is_leaving = [StoreIntent::Draining, StoreIntent::Decommissioning].contains(&store.intent);
     let remaining = is_leaving.then(|| plan_evacuation(store, store.intent, view));
@@ -154,6 +156,8 @@ pub(super) fn store(
         }),
         ranges: user_replicas.count(),
         leaders,
+        sequencer_replica: system.is_some_and(|range| range.replica_on(store.id).is_some()),
+        sequencer_leader: system_leader.is_some_and(|leader| leader.store == store.id),
         operators: view.move_count(store.id),
         last_heartbeat_age_ms: report.map(|_| view.heartbeat_age(store.id)),
         drain: remaining.map(|remaining| DrainProgress {

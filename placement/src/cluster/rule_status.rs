@@ -7,6 +7,7 @@ use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
+use super::sequencer;
 use super::view::{ClusterView, StoreHealth};
 use crate::fsm::rules::{Rule, Rules};
 use crate::fsm::state::{StoreIntent, StoreRecord};
@@ -62,6 +63,14 @@ pub(crate) fn evaluate<'a>(
             }
         }
     }
+
+    if let Some(range) = view.state.map.system()
+        && let Some(rule) = rules.for_sequencer(view.state.settings.replication_factor)
+        && let Some(status) = statuses.get_mut(rule.name.as_str())
+    {
+        status.ranges += 1;
+        status.check_range(range, false, view);
+    }
     statuses
 }
 
@@ -92,8 +101,9 @@ impl<'a> RuleStatus<'a> {
     }
 
     fn check_range(&mut self, range: &Descriptor, needs_split: bool, view: &ClusterView<'_>) {
-        let voters = range.staying_voters();
-        let voters: Vec<_> = voters
+        // An outgoing voter counts, because the range may still need it for a quorum.
+        let voters: Vec<_> = range
+            .voters()
             .filter_map(|voter| view.state.stores.get(&voter.store))
             .collect();
         let allowed = voters
@@ -101,12 +111,18 @@ impl<'a> RuleStatus<'a> {
             .filter(|store| self.rule.allows(store))
             .count();
 
+        // The sequencer may have optional voters.
+        let wanted = match range.span.is_system() {
+            true => sequencer::required_voters(self.replicas).max(allowed),
+            false => self.replicas,
+        };
+
         let is_misplaced = needs_split || allowed < voters.len();
         self.misplaced += usize::from(is_misplaced);
-        if is_misplaced || allowed != self.replicas {
+        if is_misplaced || allowed != wanted {
             self.pending += 1;
             if self.blocked.is_none() {
-                let reason = self.blocked_reason(range, allowed < self.replicas, view);
+                let reason = self.blocked_reason(range, allowed < wanted, view);
                 self.blocked = reason.map(|reason| (range.id, reason));
             }
             return;
@@ -196,6 +212,22 @@ impl<'a> RuleStatus<'a> {
         usable.sum::<usize>() >= self.replicas
     }
 
+    /// Returns true if the sequencer has no quorum without voters that this rule excludes and that
+    /// its own rule does not move.
+    fn needs_excluded_stores(&self, rules: &Rules, view: &ClusterView<'_>) -> bool {
+        let own = rules.for_sequencer(view.state.settings.replication_factor);
+        let stays_excluded =
+            |store| !self.rule.allows(store) && own.is_none_or(|rule| rule.allows(store));
+        view.state.map.system().is_some_and(|range| {
+            view.lacks_quorum(range.id, |voter| {
+                view.state
+                    .stores
+                    .get(&voter.store)
+                    .is_some_and(stays_excluded)
+            })
+        })
+    }
+
     /// Returns warnings about a blocked range and about effects of the rule that may be unintended.
     pub(crate) fn warnings(&self, rules: &Rules, view: &ClusterView<'_>) -> Vec<String> {
         let mut warnings = Vec::new();
@@ -229,6 +261,13 @@ impl<'a> RuleStatus<'a> {
                 "the rule overrides rule {} and allows stores that it excludes",
                 outer.name
             ));
+        }
+        if self.needs_excluded_stores(rules, view) {
+            warnings.push(
+                "writes still need stores that the rule excludes, because the sequencer is on \
+                 them: exclude them in a rule for all keys before you shut them down"
+                    .into(),
+            );
         }
         if self.without_preferred_voter > 0 {
             warnings.push(format!(

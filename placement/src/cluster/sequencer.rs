@@ -23,7 +23,11 @@ pub(super) fn required_voters(user_voters: usize) -> usize {
 /// Returns the best number of voters for the stores that can keep or receive a replica.
 pub(super) fn preferred_voters(range: &Descriptor, view: &ClusterView<'_>) -> usize {
     let is_usable = |store: &&StoreRecord| match range.replica_on(store.id) {
-        Some(replica) => !store.is_leaving() && !view.is_replica_lost(range.id, replica),
+        Some(replica) => {
+            !store.is_leaving()
+                && view.is_allowed(range, store.id)
+                && !view.is_replica_lost(range.id, replica)
+        }
         None => view.is_valid_target(store, range),
     };
     // A store without a zone label counts as a zone of its own.

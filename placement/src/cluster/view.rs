@@ -268,13 +268,17 @@ impl<'a> ClusterView<'a> {
 
     /// Returns the placement rule that applies to a range.
     pub fn rule(&self, range: &Descriptor) -> Option<&'a Rule> {
-        self.state.rules.for_span(&range.span)
+        let rules = &self.state.rules;
+        match range.span.is_system() {
+            true => rules.for_sequencer(self.state.settings.replication_factor),
+            false => rules.for_span(&range.span),
+        }
     }
 
     /// Returns true unless the range's placement rule excludes the store.
     pub fn is_allowed(&self, range: &Descriptor, store: StoreId) -> bool {
         let record = self.state.stores.get(&store);
-        record.is_none_or(|store| self.state.rules.allows(&range.span, store))
+        record.is_none_or(|store| self.rule(range).is_none_or(|rule| rule.allows(store)))
     }
 
     /// Returns the stores that can receive a new replica of `range`.
@@ -289,7 +293,7 @@ impl<'a> ClusterView<'a> {
             && self.store_health(store.id) == StoreHealth::Up
             && range.replica_on(store.id).is_none()
             && self.has_space_for(store.id, range.id)
-            && self.state.rules.allows(&range.span, store)
+            && self.rule(range).is_none_or(|rule| rule.allows(store))
     }
 
     /// Returns the approximate size of a range with its history, in bytes, or 0 if it is unknown.
@@ -328,10 +332,11 @@ impl<'a> ClusterView<'a> {
 
     /// Returns the number of live voters below which a range is under-replicated.
     pub fn required_voters(&self, range: &Descriptor) -> usize {
+        let user_voters = self.state.required_voters(self.rule(range));
         if range.span.is_system() {
-            sequencer::required_voters(self.state.replication_factor())
+            sequencer::required_voters(user_voters)
         } else {
-            self.state.required_voters(self.rule(range))
+            user_voters
         }
     }
 

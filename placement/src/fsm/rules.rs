@@ -3,7 +3,7 @@
 //!
 //! The rule with the longest matching prefix applies to a key. A range that has not been split at a
 //! rule's bounds yet follows the innermost rule that covers all of it, so a rule never affects keys
-//! outside its prefix. No rule applies to the system range.
+//! outside its prefix. The system range normally follows the rule for all keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -240,15 +240,22 @@ impl Rules {
         })
     }
 
-    /// Returns the rule that applies to a range with this span.
+    /// Returns the rule that applies to a user range with this span.
     pub(crate) fn for_span(&self, span: &Span) -> Option<&Rule> {
         self.matching(span.start())
             .find(|rule| rule.span.covers(span))
     }
 
-    /// Returns true if a range with this span may have a replica on `store`.
-    pub(crate) fn allows(&self, span: &Span, store: &StoreRecord) -> bool {
-        self.for_span(span).is_none_or(|rule| rule.allows(store))
+    /// Returns the rule that applies to the system range: the one for all keys. Without that rule,
+    /// no store is excluded for every key.
+    ///
+    /// Every write needs the sequencer, so it must not be the only part that cannot tolerate a
+    /// failure. If that rule has fewer than three replicas, one with more takes its place.
+    pub(crate) fn for_sequencer(&self, replication_factor: u8) -> Option<&Rule> {
+        self.matching(b"").next()?;
+        let missing =
+            |rule: &&Rule| 3_u8.saturating_sub(rule.replicas.unwrap_or(replication_factor));
+        self.iter().min_by_key(missing)
     }
 
     /// Returns the keys at which a range with this span must be split, in order.

@@ -37,9 +37,14 @@ impl Scheduler for EnforceRules {
         if view.state.rules.is_empty() {
             return Vec::new();
         }
+
+        // The system range comes first, because every write depends on it.
+        let system = view.state.map.system().filter(|range| view.is_idle(range));
+
         // A range without a leader cannot execute an operator.
-        let (unsplit, aligned): (Vec<_>, Vec<_>) = view
-            .idle_ranges()
+        let (unsplit, aligned): (Vec<_>, Vec<_>) = system
+            .into_iter()
+            .chain(view.idle_ranges())
             .filter(|range| view.range_health(range) != RangeHealth::NoLeader)
             .partition(|range| view.state.rules.has_bound_in(&range.span));
         let mut assigned = BTreeMap::new();

@@ -582,7 +582,20 @@ async fn system_range_is_listed_on_request_and_moves_but_never_splits() {
         let path = format!("/v1/ranges/3/{action}?wait=true");
         assert_eq!(placement.post(0, &path, body).await.1["state"], "done");
     }
+    for (store, expected) in [(1, false), (to, true)] {
+        let store = placement.get(0, &format!("/v1/stores/{store}")).await;
+        assert_eq!(store["sequencer_replica"], expected);
+        assert_eq!(store["sequencer_leader"], expected);
+    }
     let path = format!("/v1/stores/{to}/drain?wait=true");
     assert_eq!(placement.post(0, &path, json!({})).await.0, StatusCode::OK);
     assert_ne!(leader_of(&placement, 3).await, to);
+
+    let rule = json!({"prefix": "", "require": ["zone=none"]});
+    placement
+        .request(0, Method::PUT, "/v1/rules/all?force=true", Some(rule))
+        .await;
+    let back = json!({"from_store": to, "to_store": 1});
+    let (_, problem) = placement.post(0, "/v1/ranges/3/move", back).await;
+    assert!(problem.to_string().contains("rule all"), "{problem}");
 }

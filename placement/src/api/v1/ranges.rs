@@ -124,6 +124,7 @@ pub(crate) async fn move_replica(
 ) -> Result<Response, Problem> {
     let (from, to) = (StoreId(body.from_store), StoreId(body.to_store));
     check_not_down(&ctx, to)?;
+    check_sequencer_rule(&ctx, range, to)?;
     start_and_respond(&ctx, range, OperatorKind::MoveReplica { from, to }, wait).await
 }
 
@@ -181,6 +182,22 @@ fn check_not_down(ctx: &LeaderContext, store: StoreId) -> Result<(), Problem> {
             Err(Problem::conflict(format!("store {store} is down")))
         } else {
             Ok(())
+        }
+    })
+}
+
+/// Rejects a target store that the sequencer's rule excludes. The operator planner checks the rules
+/// of user ranges.
+fn check_sequencer_rule(ctx: &LeaderContext, range: RangeId, to: StoreId) -> Result<(), Problem> {
+    ctx.with_view(|view| {
+        let system = view.state.map.system();
+        let excluded = system.filter(|system| system.id == range && !view.is_allowed(system, to));
+        match excluded.and_then(|system| view.rule(system)) {
+            Some(rule) => Err(Problem::conflict(format!(
+                "rule {} does not allow the sequencer on store {to}",
+                rule.name
+            ))),
+            None => Ok(()),
         }
     })
 }

@@ -204,6 +204,9 @@ fn add_learner_steps(
             "store {to} is not active and accepts no new replicas"
         )));
     }
+
+    // The proposer checks the system range. Logs of 0.1.0 have operators that ignore its rule, and
+    // they must have the same effect when they are replayed.
     if let Some(rule) = state.rules.for_span(&range.span)
         && !rule.allows(store)
     {

@@ -53,6 +53,11 @@ pub(super) fn store_summaries(view: &ClusterView<'_>) -> BTreeMap<StoreId, Store
             summary.leaders += 1;
         }
     }
+    if let Some(range) = view.state.map.system() {
+        for (store, summary) in &mut summaries {
+            summary.sequencer_replica = range.replica_on(*store).is_some();
+        }
+    }
     summaries
 }
 

@@ -10,7 +10,7 @@ use crate::cluster::rule_status;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::rules::Rule;
 use crate::fsm::state::StoreIntent;
-use crate::operator::OperatorKind;
+use crate::operator::{OperatorKind, SYSTEM_RANGE};
 use crate::schedule::dry_run::{DryRun, Scenario};
 use crate::schedule::precheck::plan_evacuation;
 use crate::schedule::{EvacuateStores, Scheduler, scatter};
@@ -225,18 +225,84 @@ fn nothing_places_a_replica_on_an_excluded_store() {
     assert_eq!(stores_of(&cluster, "m"), [1, 2, 3, 4]);
 }
 
+fn two_sites() -> MockCluster {
+    let mut cluster = MockCluster::with_sequencer(&["old", "old", "old", "new", "new", "x"]);
+    cluster.converge();
+    cluster
+}
+
+fn sequencer_stores(cluster: &MockCluster) -> Vec<u64> {
+    let range = cluster.state.map.system().unwrap();
+    (1..=6)
+        .filter(|store| range.replica_on(StoreId(*store)).is_some())
+        .collect()
+}
+
 #[test]
-fn rules_do_not_apply_to_the_sequencer() {
-    let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
-    let before = cluster.state.map.system().cloned();
+fn sequencer_leaves_a_site_that_all_rules_exclude() {
+    let three = |prefix| json!({"prefix": prefix, "forbid": ["zone=old"]});
+    let one = |prefix| json!({"prefix": prefix, "replicas": 1, "require": ["zone=x"]});
+    let two = json!({"prefix": "", "replicas": 2, "require": ["zone=new"]});
+    for (specs, expected) in [
+        (vec![three("")], vec![4, 5, 6]),
+        (vec![three(""), one("m")], vec![4, 5, 6]),
+        (vec![one(""), three("m")], vec![4, 5, 6]),
+        (vec![two], vec![4, 5]),
+        (vec![one("")], vec![6]),
+    ] {
+        let mut cluster = two_sites();
+        let rules = ["all", "m"].into_iter().zip(specs);
+        let scenario = Scenario {
+            set_rules: rules
+                .clone()
+                .map(|(name, spec)| parse_rule(name, spec))
+                .collect(),
+            ..Scenario::default()
+        };
+        let plan = DryRun::new(&cluster.view(), 1 << 20)
+            .run(&scenario)
+            .unwrap();
+        let planned = plan.after.iter().filter(|(_, it)| it.sequencer_replica);
+        assert_eq!(Vec::from_iter(planned.map(|(store, _)| store.0)), expected);
+
+        rules.for_each(|(name, spec)| set(&mut cluster, name, spec));
+        cluster.converge();
+        assert_eq!(sequencer_stores(&cluster), expected);
+        assert_eq!(state(&cluster, "all"), "satisfied");
+    }
+}
+
+#[test]
+fn rule_is_not_satisfied_until_the_sequencer_has_moved() {
+    let mut cluster = two_sites();
+    cluster.stores.range_mut(SYSTEM_RANGE).leader = None;
+    cluster.converge();
     set(
         &mut cluster,
         "all",
-        json!({"prefix": "", "replicas": 1, "require": ["zone=c"]}),
+        json!({"prefix": "", "forbid": ["zone=old"]}),
     );
     cluster.converge();
-    assert_eq!(stores_of(&cluster, "m"), [3]);
-    assert_eq!(cluster.state.map.system(), before.as_ref());
+    assert_eq!(stores_of(&cluster, "m"), [4, 5, 6]);
+    assert_ne!(state(&cluster, "all"), "satisfied");
+    assert!(is_violated(&cluster));
+}
+
+#[test]
+fn prefix_rule_leaves_the_sequencer_and_warns() {
+    let mut cluster = two_sites();
+    let before = sequencer_stores(&cluster);
+    set(
+        &mut cluster,
+        "m",
+        json!({"prefix": "m", "require": ["zone=old"]}),
+    );
+    cluster.converge();
+    assert_eq!(sequencer_stores(&cluster), before);
+
+    let (rules, view) = (&cluster.state.rules, cluster.view());
+    let warnings = rule_status::evaluate(rules, &view)["m"].warnings(rules, &view);
+    assert!(warnings.concat().contains("sequencer"), "{warnings:?}");
 }
 
 #[test]
