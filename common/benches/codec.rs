@@ -28,6 +28,7 @@ fn write_request() -> WriteRequest {
         session: SessionId(42),
         sequence: 1_000_000,
         finished_below: 999_900,
+        known_revision: None,
         key: Key::new("k000000000000042").expect("a short key"),
         condition: Condition::None,
         mutation: Mutation::Put {

@@ -5,7 +5,7 @@
 //! call. The client has its own connections, so its requests do not queue behind data.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -98,6 +98,7 @@ impl SequencerClient {
             locator,
             leader: Mutex::default(),
             last_batch_failed: AtomicBool::new(false),
+            clock_ms: AtomicU64::new(0),
         });
         let (callers, queue) = mpsc::unbounded_channel();
         runtime.spawn(run_batches(transport.clone(), queue));
@@ -119,6 +120,12 @@ impl SequencerClient {
             // the caller holds.
             std::mem::forget(unsent);
         }
+    }
+
+    /// Returns [`RevisionBounds::clock_ms`] as of the last successful batch, or 0. In a callback of
+    /// [`allocate`](Self::allocate), this is the time of that allocation.
+    pub fn clock_ms(&self) -> u64 {
+        self.transport.clock_ms.load(Ordering::Relaxed)
     }
 
     /// Fails if the last batch failed and the next might not end before `deadline`. A write with a
@@ -318,7 +325,9 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
         transport
             .last_batch_failed
             .store(result.is_err(), Ordering::Relaxed);
-        if result.is_err() {
+        if let Ok(bounds) = &result {
+            transport.clock_ms.store(bounds.clock_ms, Ordering::Relaxed);
+        } else {
             metrics.batch_failures.increment(1);
             // Later callers fail too, so that none waits for two timeouts.
             batch.extend(std::iter::from_fn(|| queue.try_recv().ok()));
@@ -351,6 +360,7 @@ struct Transport {
     locator: Arc<dyn Locator>,
     leader: Mutex<KnownLeader>,
     last_batch_failed: AtomicBool,
+    clock_ms: AtomicU64,
 }
 
 /// The source of the last successful response.
@@ -490,6 +500,7 @@ mod tests {
             current: Revision(current),
             compact: Revision(1),
             retained: Revision(1),
+            clock_ms: 0,
         }
     }
 

@@ -125,7 +125,12 @@ impl MemoryRows {
         let outcomes = self.within(&keys::all_outcomes(RANGE)).into_iter();
         let outcomes =
             outcomes.filter_map(|(key, row)| Some((keys::decode_outcomes_index(&key)?, row)));
-        let sessions = SessionTable::rebuild(row.session_floors.iter().copied(), outcomes).ok()?;
+        let sessions = SessionTable::rebuild(
+            row.session_floors.iter().copied(),
+            row.evicted_revision,
+            outcomes,
+        )
+        .ok()?;
         let idempotency =
             IdempotencyTable::rebuild(self.within(&keys::idempotency_keys(&row.span))).ok()?;
         let locks = self

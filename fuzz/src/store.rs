@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use holdfast_common::types::ids::SessionId;
+use holdfast_common::types::revision::Revision;
 use holdfast_store::fsm::command::Command;
 use holdfast_store::fsm::idempotency::IdempotencyTable;
 use holdfast_store::fsm::range_row::RangeRow;
@@ -58,8 +59,9 @@ fn command(bytes: &Bytes) {
     if let Ok(command) = Command::decode(bytes) {
         let encoded = command.encode();
         assert_eq!(Command::decode(&encoded), Ok(command));
+        // A batch of writes from 0.1.0 has another kind, and gains a field.
         assert!(
-            encoded.len() <= bytes.len(),
+            encoded.len() <= bytes.len() || encoded[1] != bytes[1],
             "a command must have only one encoding"
         );
     }
@@ -89,9 +91,10 @@ fn outcomes(mut input: Input<'_>) {
         floor: input.number(),
         first_index: u64::from(input.byte()),
         last_used_ms: 0,
+        last_revision: Revision::ZERO,
     };
     let rows = [(5, input.section()), (6, input.section())];
-    let Ok(sessions) = SessionTable::rebuild([floor], rows) else {
+    let Ok(sessions) = SessionTable::rebuild([floor], Revision::ZERO, rows) else {
         return;
     };
     assert_eq!(sessions.validate(), Ok(()));
@@ -99,7 +102,10 @@ fn outcomes(mut input: Input<'_>) {
     let rows = sessions
         .live_entries()
         .filter_map(|index| Some((index, sessions.row(index)?)));
-    assert_eq!(SessionTable::rebuild(floors, rows), Ok(sessions.clone()));
+    assert_eq!(
+        SessionTable::rebuild(floors, Revision::ZERO, rows),
+        Ok(sessions.clone())
+    );
 }
 
 fn key(key: &Bytes) {

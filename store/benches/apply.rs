@@ -194,6 +194,7 @@ impl EntryGenerator {
             term: 1,
             bounds: 1,
             time_ms: self.index,
+            clock_ms: self.index,
         };
         let writes: Vec<Write> = keys
             .into_iter()
@@ -203,6 +204,7 @@ impl EntryGenerator {
                     session: SessionId(1),
                     sequence: self.sequence,
                     finished_below: self.sequence.saturating_sub(100),
+                    known_revision: None,
                     key: Key::new(key_name(key)).expect("valid key"),
                     condition: Condition::None,
                     mutation: Mutation::Put {

@@ -371,6 +371,7 @@ impl OpResult {
             | Error::DiskFull
             | Error::NotReady(_)
             | Error::SequenceRetired
+            | Error::SessionEvicted(_)
             | Error::Invalid(_)
             | Error::IdempotencyKeyReused
             | Error::CrossRange

@@ -250,8 +250,8 @@ impl SimCluster {
                         "http": address,
                         "placement": placement,
                         "name": name,
-                        // Retries are deduplicated only if the window exceeds the clock skew.
-                        "limits": {"idempotency_window_ms": 1_500_000},
+                        // Shorter than most clock skews, which must not end the window.
+                        "limits": {"idempotency_window_ms": 120_000},
                     });
                     let config =
                         serde_json::from_value(config).map_err(|error| error.to_string())?;

@@ -184,11 +184,13 @@ impl Schedules<'_> {
     }
 
     /// The router resends a write whose response was lost. It must not be applied again.
+    /// With small tables, the second router's write evicts its session first.
     async fn retry_applied_write(&mut self) {
         let router = SimCluster::router_ip(0);
         self.warm_up().await;
         self.world.network().partition(self.right.ip, router);
         self.put(&[RIGHT]).await;
+        self.recorder.clone().fork().put(&[&key(RIGHT)]).await;
         self.world.network().reset(self.right.ip, router);
         self.world.network().heal();
         self.release().await;

@@ -90,6 +90,9 @@ pub enum Error {
     Copied(PathBuf),
 }
 
+/// The first format in which `IDENTITY` has a checksum.
+const CHECKSUM_FORMAT: u32 = 4;
+
 /// The fields that a role adds to `IDENTITY`.
 pub trait RoleFields: Serialize + DeserializeOwned {
     /// The value of the field `role`. A file without that field is a store's.
@@ -99,8 +102,8 @@ pub trait RoleFields: Serialize + DeserializeOwned {
     /// that the previous format wrote.
     const FORMAT: u32;
 
-    /// An earlier format that differs only in having no checksum. [`Identity::claim`] converts it.
-    const FORMAT_WITHOUT_CHECKSUM: Option<u32> = None;
+    /// The oldest format that this build reads. [`Identity::claim`] raises it to `FORMAT`.
+    const MIN_FORMAT: u32;
 
     /// Returns all fields as input for the checksum. The text is part of the format.
     fn checksum_input(&self) -> String;
@@ -192,7 +195,7 @@ impl<T: RoleFields> Identity<T> {
 
         // Check the header first, because another format or role has other fields.
         let Header { format, role } = serde_json::from_slice(text).map_err(malformed)?;
-        if format != T::FORMAT && Some(format) != T::FORMAT_WITHOUT_CHECKSUM {
+        if !(T::MIN_FORMAT..=T::FORMAT).contains(&format) {
             return Err(Error::UnsupportedFormat {
                 path: path.into(),
                 found: format,
@@ -203,9 +206,9 @@ impl<T: RoleFields> Identity<T> {
             return Err(Error::WrongRole(path.into(), T::ROLE));
         }
 
-        // The earlier format must have no checksum, so damage to the version cannot skip the check.
+        // An earlier format must have no checksum, so damage to the version cannot skip the check.
         let identity: Self = serde_json::from_slice(text).map_err(malformed)?;
-        if identity.checksum != (format == T::FORMAT).then(|| identity.compute_checksum()) {
+        if identity.checksum != (format >= CHECKSUM_FORMAT).then(|| identity.compute_checksum()) {
             return Err(Error::Corrupt(path.into(), "checksum mismatch".into()));
         }
         Ok(identity)

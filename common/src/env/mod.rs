@@ -5,3 +5,13 @@ pub mod blocking;
 pub mod clock;
 pub mod data_dir;
 pub mod tcp;
+
+/// Returns the limit of a bounded table: `normal`, except in the simulation runs that use `small`
+/// to make the table overflow.
+pub fn table_limit(normal: usize, small: usize) -> usize {
+    #[cfg(feature = "simulation")]
+    let is_small = crate::testing::simulation::has_small_tables();
+    #[cfg(not(feature = "simulation"))]
+    let is_small = false;
+    if is_small { small } else { normal }
+}

@@ -269,7 +269,7 @@ pub struct IdempotencyKey {
     /// scoped to the write's key: the same bytes on another key identify a different write. The
     /// router prefixes it with its owner ([`crate::types::principal::PrincipalId::scope`]).
     pub bytes: Bytes,
-    /// Deduplication window in milliseconds, by the range leader's clock. At least 1.
+    /// Deduplication window in milliseconds, on the sequencer clock. At least 1.
     pub window_ms: u64,
     /// For an idempotency key of the form `prefix/number`, the client's promise not to resend any
     /// write with that prefix and a number below this value. The range may discard those entries,
@@ -315,6 +315,10 @@ pub struct WriteRequest {
     /// All writes of the session with a lower sequence number are finished. The range may discard
     /// their outcomes, and must reject late duplicates.
     pub finished_below: u64,
+    /// A revision that was allocated before the first attempt with this sequence number, so every
+    /// attempt gets a higher one. See [`Error::SessionEvicted`]. `None` for a write that is safe to
+    /// evaluate twice.
+    pub known_revision: Option<Revision>,
     /// The key.
     pub key: Key,
     /// The precondition.
@@ -502,4 +506,9 @@ pub enum Error {
     /// deletion and then the write again.
     #[error("the write was deferred to a later log entry")]
     Deferred(Vec<Key>),
+    /// The range has evicted a session that wrote after [`WriteRequest::known_revision`], so the
+    /// outcome of any other attempt is unknown. If none can have been applied, the sender may retry
+    /// with a new sequence number and this revision.
+    #[error("the range may have discarded the outcome of an earlier attempt")]
+    SessionEvicted(Revision),
 }

@@ -62,6 +62,9 @@ pub enum Op {
         nonce: u64,
         /// From 1 to [`crate::types::limits::MAX_LEASE_TTL_SECONDS`].
         ttl_seconds: u64,
+        /// A version from [`Error::StaleGrant`] that the sender had before it first sent this
+        /// request. With `None`, the request creates nothing and only obtains that version.
+        known_version: Option<u64>,
     },
     /// Restarts the TTL if the lease is open. Returns the lease.
     KeepAlive,
@@ -131,4 +134,8 @@ pub enum Error {
     /// The disk guard rejects grants and attachments.
     #[error("the store's disk is nearly full")]
     DiskFull,
+    /// An earlier copy of the grant may have created a lease that has been removed since. Carries
+    /// the current version of the leases, for a new grant.
+    #[error("the lease may already have been granted and removed")]
+    StaleGrant(u64),
 }

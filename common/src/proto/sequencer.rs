@@ -66,6 +66,9 @@ pub struct RevisionBounds {
     /// The oldest revision that stores keep for running watches. It equals `compact`, except for
     /// about a minute after [`Request::CompactNow`].
     pub retained: Revision,
+    /// The sequencer clock in milliseconds. It never runs faster than real time, but a restart or
+    /// an unsafe recovery can set it back.
+    pub clock_ms: u64,
 }
 
 impl RevisionBounds {

@@ -145,6 +145,7 @@ pub(super) fn write(sequence: u64, condition: Condition, mutation: Mutation) -> 
         session: SessionId(9),
         sequence,
         finished_below: 1,
+        known_revision: None,
         key: key("b"),
         condition,
         mutation,
@@ -166,6 +167,7 @@ pub(super) fn batch_header(bounds: u64) -> BatchHeader {
         term: 1,
         bounds,
         time_ms: NOW_MS,
+        clock_ms: NOW_MS,
     }
 }
 
@@ -225,7 +227,9 @@ pub(super) fn range_row() -> RangeRow {
             floor: 1,
             first_index: 600,
             last_used_ms: NOW_MS,
+            last_revision: NOW,
         }],
+        evicted_revision: Revision(7),
         merge: MergeState::Normal,
         txn_watermarks: Default::default(),
     }
@@ -253,6 +257,8 @@ fn outcomes() -> Bytes {
             session: SessionId(9),
             sequence,
             finished_below: 1,
+            known_revision: None,
+            revision: Revision::ZERO,
         };
         let outcome = WriteOutcome::Created(NOW);
         sessions.admit(name, 700, NOW_MS, &mut Vec::new());

@@ -103,7 +103,7 @@ struct MemberFields {
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
     const FORMAT: u32 = 4;
-    const FORMAT_WITHOUT_CHECKSUM: Option<u32> = Some(3);
+    const MIN_FORMAT: u32 = 3;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.

@@ -53,6 +53,7 @@ impl<'a> LeaseCall<'a> {
             Error::NotOwner => AttemptFailure::LeaseNotOwned(id),
             Error::TooManyLeases => AttemptFailure::TooManyLeases,
             Error::TooManyKeys => AttemptFailure::TooManyLeaseKeys(id),
+            Error::StaleGrant(version) => AttemptFailure::StaleGrant(version),
             Error::DiskFull => AttemptFailure::DiskFull,
             Error::Unavailable(reason) => {
                 tracing::debug!(reason, "lease request failed");

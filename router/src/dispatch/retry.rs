@@ -39,9 +39,6 @@ const MAX_BUSY_ATTEMPTS: u32 = 3;
 /// Attempt count from which an invalid response fails the request.
 const MAX_INVALID_RESPONSE_ATTEMPTS: u32 = 3;
 
-/// Attempt count from which a retired sequence number fails the write instead of being replaced.
-const MAX_RETIRED_SEQUENCE_ATTEMPTS: u32 = 8;
-
 /// Backoff after the first attempt. It doubles with each attempt, and the sender adds up to 100%
 /// jitter.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(4);
@@ -156,6 +153,9 @@ pub(crate) enum AttemptFailure {
     /// Another lease has the requested ID.
     #[error("lease {0} already exists: choose another ID")]
     LeaseExists(LeaseId),
+    /// An earlier copy of a grant may have been applied. Carries the current version of the leases.
+    #[error("the lease may have been granted and may have ended since: grant it again")]
+    StaleGrant(u64),
     /// A tenant used another principal's lease.
     #[error("lease {0} was granted to another credential")]
     LeaseNotOwned(LeaseId),
@@ -245,7 +245,7 @@ impl From<&kv::Error> for AttemptFailure {
             kv::Error::DiskFull => Self::DiskFull,
             kv::Error::NotReady(_) | kv::Error::Deferred(_) => Self::NotReady,
             kv::Error::OutcomeUnknown => Self::OutcomeUnknown,
-            kv::Error::SequenceRetired => Self::SequenceRetired,
+            kv::Error::SequenceRetired | kv::Error::SessionEvicted(_) => Self::SequenceRetired,
             kv::Error::Invalid(_) => Self::InvalidRequest,
             kv::Error::IdempotencyKeyReused => Self::IdempotencyKeyReused,
             kv::Error::CrossRange => Self::CrossRange,
@@ -428,6 +428,7 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         | F::LeaseNotFound(_)
         | F::LeaseEnded(_)
         | F::LeaseExists(_)
+        | F::StaleGrant(_)
         | F::LeaseNotOwned(_)
         | F::TooManyLeases
         | F::TooManyLeaseKeys(_)
@@ -456,7 +457,10 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
 
         // The range can no longer recognize an earlier attempt. If one may have been applied, a new
         // sequence number could apply the write twice.
-        F::SequenceRetired if may_be_applied || attempts >= MAX_RETIRED_SEQUENCE_ATTEMPTS => fail,
+        F::SequenceRetired if may_be_applied => fail,
+        F::SequenceRetired if attempts_since_backoff > MAX_IMMEDIATE_RETRIES => {
+            retry(delay, RetryAction::NewSequence)
+        }
         F::SequenceRetired => retry(Duration::ZERO, RetryAction::NewSequence),
 
         // Retries add to an overload, so the client gets the error early. An ambiguous write
@@ -665,7 +669,7 @@ mod tests {
                 [
                     retry(0, NewSequence),
                     retry(0, NewSequence),
-                    Fail(Unavailable),
+                    retry(128, NewSequence),
                 ],
             ),
             (

@@ -46,6 +46,7 @@ pub(crate) struct Snapshot {
 pub(super) struct KnownRevisions {
     allocated: AtomicU64,
     compact: AtomicU64,
+    lease_version: AtomicU64,
 }
 
 impl KnownRevisions {
@@ -62,11 +63,22 @@ impl KnownRevisions {
             current: Revision(self.allocated.load(Relaxed)),
             compact: Revision(self.compact.load(Relaxed)),
             retained: Revision::ZERO,
+            clock_ms: 0,
         }
     }
 }
 
 impl RequestSender {
+    /// Returns the highest revision that this router knows to be allocated.
+    pub(crate) fn known_revision(&self) -> Revision {
+        Revision(self.known_revisions.allocated.load(Relaxed))
+    }
+
+    /// Returns the version of the leases that this router's last rejected grant received.
+    pub(crate) fn known_lease_version(&self) -> &AtomicU64 {
+        &self.known_revisions.lease_version
+    }
+
     /// Returns the current and compact revisions as of some instant during this call.
     ///
     /// # Errors

@@ -429,8 +429,10 @@ impl RequestSender {
         }
 
         self.routing.on_rejection(destination, error);
-        if let kv::Error::Locked(holder) = error {
-            self.report_lock(holder);
+        match error {
+            kv::Error::Locked(holder) => self.report_lock(holder),
+            kv::Error::SessionEvicted(current) => self.known_revisions.observe_allocated(*current),
+            _ => {}
         }
         AttemptFailure::from(error)
     }

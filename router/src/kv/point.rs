@@ -14,7 +14,7 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
 use crate::dispatch::sender::{Operation, RequestSender};
-use crate::dispatch::sessions::{SequenceGuard, SessionPool};
+use crate::dispatch::sessions::SequenceGuard;
 use crate::routing::directory::{ReplicaSelector, RouteKey};
 use crate::routing::range_cache::CachedRoute;
 
@@ -125,9 +125,10 @@ impl Operation for GetOp {
 
 /// A write or deletion of one key.
 pub(crate) struct WriteOp<'a> {
-    sessions: &'a SessionPool,
-    /// Sequence number, assigned at the first attempt. Dropping the write marks it finished.
-    sequence_guard: Option<SequenceGuard<'a>>,
+    sender: &'a RequestSender,
+    /// Sequence number and known revision, assigned together at the first attempt. Dropping the
+    /// write marks it finished.
+    sequence_guard: Option<(SequenceGuard<'a>, Revision)>,
     key: Key,
     condition: Condition,
     mutation: Mutation,
@@ -144,7 +145,7 @@ impl<'a> WriteOp<'a> {
         mutation: Mutation,
     ) -> Self {
         Self {
-            sessions: sender.sessions(),
+            sender,
             sequence_guard: None,
             key,
             condition,
@@ -162,16 +163,20 @@ impl<'a> WriteOp<'a> {
     /// Builds the request for the range of `route`, assigning a sequence number if the write has
     /// none.
     fn write_request(&mut self, route: &CachedRoute) -> WriteRequest {
-        let sessions = self.sessions;
-        let id = self
-            .sequence_guard
-            .get_or_insert_with(|| sessions.begin(route.target().range))
-            .id();
+        let (guard, known_revision) = self.sequence_guard.get_or_insert_with(|| {
+            let guard = self.sender.sessions().begin(route.target().range);
+            (guard, self.sender.known_revision())
+        });
+        let id = guard.id();
+
+        // Any router may repeat the write of a locked key, so it does not depend on the session.
+        let is_repeatable = matches!(self.condition, Condition::Locked(..));
         WriteRequest {
             target: route.target(),
             session: id.session,
             sequence: id.sequence,
             finished_below: id.finished_below,
+            known_revision: (!is_repeatable).then_some(*known_revision),
             key: self.key.clone(),
             condition: self.condition.clone(),
             mutation: self.mutation.clone(),

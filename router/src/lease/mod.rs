@@ -9,6 +9,7 @@
 
 mod revocation;
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -36,21 +37,37 @@ pub(crate) async fn grant(
     ttl_seconds: u64,
     deadline: Instant,
 ) -> Result<Lease, RequestError> {
-    let nonce = clock::random_id();
-    let id = if id.is_some() {
-        id
-    } else {
-        LeaseId((nonce >> 1).max(1))
-    };
-    let call = LeaseCall::new(sender, Some(caller), id, deadline);
+    // If the client chose the ID, the first request only obtains the current version. A rejection
+    // of the second then means that a duplicate is possible, not that the cached version was old.
+    let cached_version = sender.known_lease_version();
+    let mut known_version = (!id.is_some()).then(|| cached_version.load(Relaxed));
     loop {
-        let granted = call.lease(Op::Grant { nonce, ttl_seconds }).await;
-        match granted.map_err(outcome_unknown_if_unavailable)? {
-            lease if lease.nonce == nonce => return Ok(lease),
-            lease if lease.state == LeaseState::Open => {
-                return Err(AttemptFailure::LeaseExists(id).into());
+        let nonce = clock::random_id();
+        let new_id = if id.is_some() {
+            id
+        } else {
+            LeaseId((nonce >> 1).max(1))
+        };
+        let call = LeaseCall::new(sender, Some(caller), new_id, deadline);
+        let op = Op::Grant {
+            nonce,
+            ttl_seconds,
+            known_version,
+        };
+        match call.lease(op).await {
+            Ok(lease) if lease.nonce == nonce => return Ok(lease),
+            Ok(lease) if lease.state == LeaseState::Open => {
+                return Err(AttemptFailure::LeaseExists(new_id).into());
             }
-            _ => clean_up_if_ended(sender, id, deadline).await?,
+            Ok(_) => clean_up_if_ended(sender, new_id, deadline).await?,
+            Err(error) => match error.failure {
+                // A grant under a new random ID cannot bring back a lease that has ended.
+                AttemptFailure::StaleGrant(version) if known_version.is_none() || !id.is_some() => {
+                    cached_version.store(version, Relaxed);
+                    known_version = Some(version);
+                }
+                _ => return Err(outcome_unknown_if_unavailable(error)),
+            },
         }
     }
 }

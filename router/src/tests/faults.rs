@@ -5,6 +5,7 @@ use holdfast_common::proto::kv;
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 
 use super::mock_cluster::{Fault, descriptor};
 use super::*;
@@ -371,6 +372,20 @@ async fn not_ready_range_is_retried() {
             .problem_code(),
         "unavailable"
     );
+}
+
+#[tokio::test]
+async fn session_eviction_fails_only_an_ambiguous_write() {
+    let (cluster, _router, mut client) = start().await;
+    let evicted = |revision| Fault::Reject(kv::Error::SessionEvicted(Revision(revision)));
+    let last_known = || cluster.state.lock().writes.last().unwrap().known_revision;
+    cluster.fail_next([1 << 40; 10].map(evicted));
+    assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
+    assert_eq!(last_known(), Some(Revision(1 << 40)));
+
+    cluster.fail_next([Fault::LoseResponse, evicted(1 << 41)]);
+    assert_eq!(client.put("/v1/kv/b", b"v").await.status, 504);
+    assert_eq!(cluster.state.lock().applied, 2);
 }
 
 #[tokio::test]

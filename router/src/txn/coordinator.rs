@@ -164,7 +164,7 @@ async fn resolve_ambiguous_commit(
     }
 
     // The range checks the commit's sequence number before it returns these errors. The idempotency
-    // key alone is not proof, because it expires early if a clock is wrong.
+    // key alone is not proof, because its window may be shorter than the request's timeout.
     let is_known_uncommitted = matches!(
         error.failure,
         AttemptFailure::TxnAborted { .. } | AttemptFailure::CrossRange

@@ -289,6 +289,7 @@ pub(super) fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep)
         session: SessionId::NONE,
         sequence: 0,
         finished_below: 0,
+        known_revision: None,
         key: key.clone(),
         condition: Condition::None,
         mutation: Mutation::Step(step),

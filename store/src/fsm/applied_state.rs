@@ -52,7 +52,7 @@ pub struct AppliedState {
     /// Transaction locks. A lock appears here before it is acknowledged, and stays until the write
     /// that releases it is readable.
     pub locks: LockTable,
-    /// Latest expiry of an idempotency key, in milliseconds since the Unix epoch, or `None` if
+    /// Latest expiry of an idempotency key, in milliseconds on the sequencer clock, or `None` if
     /// there are no keys.
     pub idempotency_expiry_ms: Option<u64>,
     /// For the system range, the sequencer's state and the time at which it was applied or loaded.

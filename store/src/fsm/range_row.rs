@@ -7,11 +7,12 @@
 //! Layout (little-endian integers, see `docs/internals/disk-format.md`):
 //!
 //! ```text
-//! version u8 = 3 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
+//! version u8 = 4 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64
 //! | bounds version u64 | start (u16 + bytes) | end (u16 + bytes)
 //! | membership's log id | configs u8 × (voters u16 × replica u64)
 //! | nodes u16 × (replica u64, store u64)
-//! | sessions u16 × (session u64, floor u64, since u64, used ms u64)
+//! | sessions u16 × (session u64, floor u64, since u64, used ms u64, last revision u64)
+//! | evicted revision u64
 //! | merge u8 (0 none, 1 frozen, 2 yielded), log index of the freeze u64
 //! | transaction watermark: floor u64, committed u64
 //! | only for the system range: the sequencer's state (postcard)
@@ -39,13 +40,15 @@ use super::transactions::{TxnTable, TxnWatermarks};
 use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
 use crate::storage::corruption::Corruption;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
+/// The version of 0.1.0, which lacks the sessions' revisions and the evicted revision.
+const OLD_VERSION: u8 = 3;
 const OBJECT: &str = "range row";
 
 /// Encoded size of a log ID.
 const LOG_ID_BYTES: usize = 17;
 /// Size of the fixed-length fields: everything except the span, the membership and the sessions.
-const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9 + 2 * 8;
+const FIXED_BYTES: usize = 1 + 8 + LOG_ID_BYTES + 4 * 8 + 2 * 2 + 9 + 3 * 8;
 
 /// Maximum number of configurations in a membership: the old and the new one of joint consensus.
 const MAX_CONFIGS: u8 = 2;
@@ -74,6 +77,8 @@ pub struct RangeRow {
     pub keys: u64,
     /// The sessions whose write outcomes are retained for deduplication.
     pub session_floors: Vec<SessionMeta>,
+    /// See [`SessionTable::evicted_revision`].
+    pub evicted_revision: Revision,
     /// State of the range's merge into its left neighbor.
     pub merge: MergeState,
     /// Watermarks for the cross-range transactions that can no longer commit here.
@@ -124,6 +129,7 @@ pub fn encode_with_membership(
         last_revision: state.last_revision,
         size_bytes: state.size_bytes,
         keys: state.keys,
+        evicted_revision: state.sessions.evicted_revision(),
         merge: state.merge,
         txn_watermarks: state.transactions.watermarks(),
         sequencer: state.sequencer.as_deref(),
@@ -142,6 +148,7 @@ struct RowFields<'a> {
     last_revision: Revision,
     size_bytes: u64,
     keys: u64,
+    evicted_revision: Revision,
     merge: MergeState,
     txn_watermarks: TxnWatermarks,
     sequencer: Option<&'a SequencerState>,
@@ -168,6 +175,7 @@ impl RowFields<'_> {
         put_bytes_u16(&mut row, end);
         row.put_slice(self.membership);
         sessions::put_session_metas(&mut row, session_floors);
+        row.put_u64_le(self.evicted_revision.0);
         put_merge(&mut row, self.merge);
         row.put_u64_le(self.txn_watermarks.abort_floor.0);
         row.put_u64_le(self.txn_watermarks.max_committed.0);
@@ -182,8 +190,9 @@ impl RowFields<'_> {
 impl RangeRow {
     /// Decodes a stored row.
     pub fn decode(row: Bytes) -> Result<Self, Corruption> {
+        let is_old = row.first() == Some(&OLD_VERSION);
         let mut reader = Reader::new(row, OBJECT);
-        reader.version(VERSION)?;
+        reader.version(if is_old { OLD_VERSION } else { VERSION })?;
 
         let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
         let (last_revision, size_bytes, keys) =
@@ -195,7 +204,8 @@ impl RangeRow {
 
         let span = reader.span()?;
         let membership = read_membership(&mut reader)?;
-        let session_floors = sessions::read_session_metas(&mut reader)?;
+        let session_floors = sessions::read_session_metas(&mut reader, is_old)?;
+        let evicted_revision = Revision(if is_old { 0 } else { reader.u64()? });
         let merge = read_merge(&mut reader)?;
         let txn_watermarks = TxnWatermarks {
             abort_floor: TxnTimestamp(reader.u64()?),
@@ -214,6 +224,7 @@ impl RangeRow {
             size_bytes,
             keys,
             session_floors,
+            evicted_revision,
             merge,
             txn_watermarks,
             sequencer,
@@ -232,6 +243,7 @@ impl RangeRow {
             last_revision: self.last_revision,
             size_bytes: self.size_bytes,
             keys: self.keys,
+            evicted_revision: self.evicted_revision,
             merge: self.merge,
             txn_watermarks: self.txn_watermarks,
             sequencer: self.sequencer.as_deref(),
@@ -449,7 +461,9 @@ mod tests {
                 floor: 2,
                 first_index: 3,
                 last_used_ms: 4,
+                last_revision: Revision(98),
             }],
+            evicted_revision: Revision(50),
             merge: MergeState::Normal,
             txn_watermarks: TxnWatermarks::default(),
             sequencer: None,
@@ -494,7 +508,7 @@ mod tests {
     #[test]
     fn row_round_trips_through_range_state() {
         let floors = row().session_floors;
-        let sessions = SessionTable::rebuild(floors, []).unwrap();
+        let sessions = SessionTable::rebuild(floors, row().evicted_revision, []).unwrap();
         let (tokens, transactions) = (IdempotencyTable::default(), TxnTable::default());
         let state = row().into_state(RangeId(5), StoreId(110), sessions, tokens, transactions);
         assert_eq!(state.validate(), Ok(()));
@@ -514,7 +528,7 @@ mod tests {
             );
         }
         assert!(RangeRow::decode([&encoded[..], &[0]].concat().into()).is_err());
-        for version in [VERSION - 1, VERSION + 1] {
+        for version in [OLD_VERSION - 1, VERSION + 1] {
             let other = [&[version], &encoded[1..]].concat();
             assert!(RangeRow::decode(other.into()).is_err());
         }
@@ -574,7 +588,7 @@ mod tests {
             .unwrap();
         max_sessions[offset..offset + 2]
             .copy_from_slice(&(sessions::MAX_SESSIONS as u16 + 1).to_le_bytes());
-        max_sessions.splice(offset + 2..offset + 2, [0; 32]);
+        max_sessions.splice(offset + 2..offset + 2, [1; 40]);
         assert!(RangeRow::decode(max_sessions.into()).is_err());
         // Insert a third configuration into the membership.
         let mut joint = row().encode().to_vec();

@@ -85,6 +85,7 @@ impl Counter {
             current: self.current,
             compact: state.compact,
             retained: state.retained,
+            clock_ms: self.clock_ms,
         }
     }
 

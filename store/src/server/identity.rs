@@ -78,7 +78,8 @@ pub(super) struct StoreFields {
 
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
-    const FORMAT: u32 = 4;
+    const FORMAT: u32 = 5;
+    const MIN_FORMAT: u32 = 4;
 
     fn checksum_input(&self) -> String {
         let (cluster, store) = (self.cluster.map(|id| id.0), self.store.map(|id| id.0));
@@ -328,7 +329,7 @@ mod tests {
 
     #[test]
     fn other_format_version_is_rejected_and_left_unchanged() {
-        for version in [StoreFields::FORMAT - 1, StoreFields::FORMAT + 1] {
+        for version in [StoreFields::MIN_FORMAT - 1, StoreFields::FORMAT + 1] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join(IDENTITY_FILE);
             let text = format!(r#"{{"format": {version}, "name": "store-1", "unknown_field": 1}}"#);

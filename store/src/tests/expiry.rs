@@ -126,6 +126,7 @@ async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
             term: leader.term(),
             bounds: 1,
             time_ms: 1,
+            clock_ms: 1,
         };
         leader
             .raft

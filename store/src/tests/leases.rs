@@ -27,16 +27,16 @@ async fn send(cluster: &Cluster, id: u64, op: Op) -> LeaseResult {
 
 /// Grants a lease with one key. Returns false if it expired before the key was attached.
 async fn grant(cluster: &Cluster, id: u64, ttl_seconds: u64) -> bool {
-    send(
-        cluster,
-        id,
-        Op::Grant {
-            nonce: NONCE,
-            ttl_seconds,
-        },
-    )
-    .await
-    .unwrap();
+    let op = |known_version| Op::Grant {
+        nonce: NONCE,
+        ttl_seconds,
+        known_version,
+    };
+    let mut result = send(cluster, id, op(None)).await;
+    while let Err(lease::Error::StaleGrant(version)) = result {
+        result = send(cluster, id, op(Some(version))).await;
+    }
+    result.unwrap();
     send(cluster, id, Op::Attach(vec![Key::new("k").unwrap()]))
         .await
         .is_ok()

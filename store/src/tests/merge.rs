@@ -291,6 +291,7 @@ async fn write_logged_after_freeze_is_not_applied() {
             term: replica.term(),
             bounds: replica.descriptor().unwrap().epoch.bounds,
             time_ms: 1,
+            clock_ms: 1,
         },
         [cluster
             .put(cluster.target(&key("z")).unwrap().1, "z", "late")

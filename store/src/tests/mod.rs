@@ -483,6 +483,7 @@ impl Cluster {
             session: SessionId(1),
             sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
             finished_below: 0,
+            known_revision: None,
             key: key(name),
             condition: Condition::None,
             mutation: Mutation::Put {

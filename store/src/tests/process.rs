@@ -282,6 +282,7 @@ impl RunningStore {
             session: SessionId(1),
             sequence,
             finished_below: 0,
+            known_revision: None,
             key: Key::new(name.to_owned()).unwrap(),
             condition: Condition::None,
             mutation: Mutation::Put {

@@ -170,8 +170,6 @@ impl MemberProcess {
             .arg(self.next_program())
             .args(&self.arguments)
             .env("FAILPOINTS", &self.failpoints)
-            // Retries are deduplicated only if the window exceeds the injected clock skew.
-            .env("HOLDFAST_ROUTER_LIMITS", "idempotency_window_ms=1500000")
             .env(
                 "HOLDFAST_STORE_DISK_RESERVE_BYTES",
                 DISK_RESERVE_BYTES.to_string(),

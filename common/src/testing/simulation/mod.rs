@@ -39,6 +39,8 @@ pub struct SimWorld {
     #[cfg(feature = "failpoints")]
     crash_injector: Mutex<crash_points::CrashInjector>,
     allocation_permits: Mutex<BTreeMap<IpAddr, usize>>,
+    /// See [`has_small_tables`].
+    small_tables: bool,
     /// Random number generator for everything that has none of its own.
     random: Mutex<StdRng>,
 }
@@ -60,6 +62,7 @@ impl SimWorld {
             #[cfg(feature = "failpoints")]
             crash_injector: Mutex::default(),
             allocation_permits: Mutex::default(),
+            small_tables: seed % 4 == 3,
             random: Mutex::new(StdRng::seed_from_u64(seed ^ 0x7261_6e64)),
         })
     }
@@ -137,6 +140,11 @@ pub async fn delay_allocation() {
         }
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
+}
+
+/// Returns true in every fourth seed, in which bounded tables are small enough to overflow.
+pub fn has_small_tables() -> bool {
+    current_world().is_some_and(|world| world.small_tables)
 }
 
 /// Returns true if a simulated machine is currently running.

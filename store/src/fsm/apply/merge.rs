@@ -110,9 +110,7 @@ pub(crate) fn commit_merge(
 
     // Outcome rows are keyed by range and log index, so the source's move into this entry's row.
     let mut released = Vec::new();
-    if state.sessions.merge(&source.sessions, index, &mut released) {
-        state.transactions.raise_floor_to_committed();
-    }
+    state.sessions.merge(&source.sessions, index, &mut released);
     for entry in released.into_iter().filter(|entry| *entry != index) {
         rows.delete(keys::outcomes(range, entry));
     }
@@ -216,6 +214,8 @@ mod tests {
             session: SessionId(session),
             sequence,
             finished_below: 0,
+            known_revision: None,
+            revision: Revision::ZERO,
         }
     }
 
@@ -370,6 +370,7 @@ mod tests {
             session: SessionId(1),
             sequence: 1,
             finished_below: 0,
+            known_revision: None,
             key: Key::new("n").unwrap(),
             condition: Condition::None,
             mutation: Mutation::Delete,
@@ -381,6 +382,7 @@ mod tests {
                 term: 1,
                 bounds: 8,
                 time_ms: 5,
+                clock_ms: 5,
             },
             writes: vec![late],
         };

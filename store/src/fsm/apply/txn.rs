@@ -143,6 +143,16 @@ impl<'a> ApplyContext<'a> {
         // Another router may have aborted the transaction and released its locks.
         if let Some(prepared) = prepared {
             state.transactions.check_not_aborted(prepared.txn)?;
+
+            // The session table stops a router's duplicates. A second decision would overwrite the
+            // first, so do not rely on the sender for that.
+            if state
+                .transactions
+                .decision(&write.key, prepared.txn)
+                .is_some()
+            {
+                return Err(kv::Error::OutcomeUnknown);
+            }
         }
         state.transactions.locks().check_txn(&write.condition, txn)
     }

@@ -52,13 +52,16 @@ pub(super) fn apply(
     let mut ctx = ApplyContext {
         index,
         now_ms: header.time_ms,
+        clock_ms: header.clock_ms,
         revision: header.first_revision,
         rows: RecordBuffer::new(writes.len(), changes),
         released: Vec::new(),
         metadata_rows: WriteBatch::default(),
         descriptor: state.descriptor.clone(),
     };
-    state.idempotency.expire(ctx.now_ms, &mut ctx.metadata_rows);
+    state
+        .idempotency
+        .expire(ctx.clock_ms, &mut ctx.metadata_rows);
 
     // A write's revision follows from its position, so one that changes nothing leaves a gap.
     let mut results = WriteResults::with_capacity(writes.len());
@@ -128,6 +131,8 @@ pub(super) struct ApplyContext<'a> {
     /// The timestamp of all writes in the entry. It decides TTL expiry; a replica's own clock never
     /// does.
     now_ms: u64,
+    /// See [`BatchHeader::clock_ms`].
+    clock_ms: u64,
     /// The revision of the write being applied.
     pub(super) revision: Revision,
     rows: RecordBuffer<'a>,
@@ -158,23 +163,22 @@ impl<'a> ApplyContext<'a> {
             session: write.session,
             sequence: write.sequence,
             finished_below: write.finished_below,
+            known_revision: write.known_revision,
+            revision: self.revision,
         };
-        if state.sessions.is_full_for(write.session) {
-            state.transactions.raise_floor_to_committed();
-        }
         match state
             .sessions
             .admit(write_id, self.index, self.now_ms, &mut self.released)
         {
             SessionAdmission::Duplicate(outcome) => return Ok(Ok(outcome)),
             SessionAdmission::Retired => return Ok(Err(kv::Error::SequenceRetired)),
+            SessionAdmission::Evicted => return Ok(Err(kv::Error::SessionEvicted(self.revision))),
             SessionAdmission::New => {}
         }
 
-        let result = match (decided_outcome(state, write), &write.idempotency_key) {
-            (Some(outcome), _) => Ok(outcome),
-            (None, None) => self.execute(state, write, reader)?,
-            (None, Some(idempotency_key)) => {
+        let result = match &write.idempotency_key {
+            None => self.execute(state, write, reader)?,
+            Some(idempotency_key) => {
                 self.apply_idempotent(state, write, idempotency_key, reader)?
             }
         };
@@ -202,7 +206,7 @@ impl<'a> ApplyContext<'a> {
             key,
             idempotency_key,
             fingerprint,
-            self.now_ms,
+            self.clock_ms,
             &mut self.metadata_rows,
         ) {
             // The request committed under another transaction ID, and this attempt holds locks.
@@ -230,7 +234,7 @@ impl<'a> ApplyContext<'a> {
                 key,
                 idempotency_key,
                 fingerprint,
-                self.now_ms,
+                self.clock_ms,
                 outcome,
                 &mut self.metadata_rows,
             );
@@ -458,16 +462,6 @@ pub(super) fn condition_holds(condition: &Condition, current: Option<&StoredReco
             relation.holds(operand, current.map(StoredRecord::to_record).as_ref())
         }
     }
-}
-
-/// Returns the outcome of a cross-range transaction that has committed here and is not finished
-/// yet. Its session may have been evicted.
-fn decided_outcome(state: &RangeState, write: &Write) -> Option<WriteOutcome> {
-    let Condition::Prepared(prepared) = &write.condition else {
-        return None;
-    };
-    let decision = state.transactions.decision(&write.key, prepared.txn)?;
-    Some(cached_commit(decision.conditions_met, decision.revision))
 }
 
 /// Returns the form of an outcome that is cached: without read results.

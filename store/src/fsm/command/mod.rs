@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! version u8 = 1 | kind u8 | body
-//! kind 1, writes: first revision u64 | term u64 | bounds u64 | time u64
+//! kind 10, writes: first revision u64 | term u64 | bounds u64 | time u64 | clock u64
 //!          | count u32 | count × write
 //!   write: session u64 | sequence u64 | finished below u64
 //!          | condition u8 | mutation u8 | key (u16 + bytes)
@@ -18,6 +18,8 @@
 //!            7: revision, create revision, version, expiry, lease (u64 each), value (u32 + bytes)
 //!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
 //!          | mutation flag 0x40 (requires 0x80): done below u64
+//!          | mutation flag 0x20: known revision u64
+//! kind 1, writes of 0.1.0: as kind 10, but the time is also the clock
 //! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
 //!          | count u16 | count × (store u64, replica u64)
 //! kind 3, freeze; 4, unfreeze; 5, yield: bounds u64
@@ -52,7 +54,7 @@ use crate::storage::corruption::Corruption;
 const VERSION: u8 = 1;
 
 // Command kinds.
-const KIND_WRITES: u8 = 1;
+const KIND_WRITES_WITHOUT_CLOCK: u8 = 1;
 const KIND_SPLIT: u8 = 2;
 const KIND_FREEZE: u8 = 3;
 const KIND_UNFREEZE: u8 = 4;
@@ -61,6 +63,7 @@ const KIND_COMMIT_MERGE: u8 = 6;
 const KIND_CONSISTENCY_CHECK: u8 = 7;
 const KIND_SEQUENCER: u8 = 8;
 const KIND_LEASES: u8 = 9;
+const KIND_WRITES: u8 = 10;
 
 // Mutation codes. They share their byte with the flags below.
 const MUTATION_PUT: u8 = 1;
@@ -72,13 +75,15 @@ const MUTATION_LEASED_PUT: u8 = 6;
 const MUTATION_INGEST: u8 = 7;
 
 /// Encoded size of a batch without its writes.
-const HEADER_BYTES: usize = 38;
+const HEADER_BYTES: usize = 46;
 /// Encoded size of a write's fixed fields.
 const WRITE_OVERHEAD_BYTES: usize = 28;
 /// Flag in the mutation byte: the write has an idempotency key.
 const FLAG_IDEMPOTENCY_KEY: u8 = 0x80;
 /// Flag in the mutation byte: the idempotency key carries the client's `done_below` watermark.
 const FLAG_DONE_BELOW: u8 = 0x40;
+/// Flag in the mutation byte: the write has a known revision.
+const FLAG_KNOWN_REVISION: u8 = 0x20;
 
 /// A command replicated through a range's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -132,9 +137,12 @@ pub struct BatchHeader {
     pub term: u64,
     /// The bounds version under which the batch was sealed. Apply rejects a mismatch.
     pub bounds: u64,
-    /// The leader's wall clock time, in milliseconds since the Unix epoch. TTLs and idempotency
-    /// windows use it, never a replica's own clock. It may be less than that of an earlier entry.
+    /// The leader's wall clock time, in milliseconds since the Unix epoch. TTLs use it, never a
+    /// replica's own clock. It may be less than that of an earlier entry.
     pub time_ms: u64,
+    /// The sequencer clock when the revisions were allocated, in milliseconds. Idempotency windows
+    /// use it, so that no wall clock can end them early.
+    pub clock_ms: u64,
 }
 
 /// The source range and preconditions of a merge, applied by the target (left) range.
@@ -162,6 +170,8 @@ pub struct Write {
     pub sequence: u64,
     /// All of the session's writes with a lower sequence number are finished.
     pub finished_below: u64,
+    /// See [`WriteRequest::known_revision`].
+    pub known_revision: Option<Revision>,
     /// The user key.
     pub key: Key,
     /// The precondition.
@@ -207,6 +217,7 @@ impl Write {
             session: SessionId::NONE,
             sequence: 0,
             finished_below: 0,
+            known_revision: None,
             key,
             condition: Condition::None,
             mutation: Mutation::Expire,
@@ -250,6 +261,7 @@ impl Write {
             + condition::encoded_len(&self.condition)
             + mutation
             + idempotency_len
+            + self.known_revision.map_or(0, |_| 8)
     }
 
     /// Returns a hash of the request, for detecting reuse of an idempotency key. A retry has the
@@ -274,6 +286,7 @@ impl Write {
             Some(idempotency_key) if idempotency_key.done_below == 0 => FLAG_IDEMPOTENCY_KEY,
             Some(_) => FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW,
         };
+        let flags = flags | self.known_revision.map_or(0, |_| FLAG_KNOWN_REVISION);
         self.put_request(buffer, &self.condition, flags);
         if let Some(idempotency_key) = &self.idempotency_key {
             put_bytes_u16(buffer, &idempotency_key.bytes);
@@ -281,6 +294,9 @@ impl Write {
             if idempotency_key.done_below > 0 {
                 buffer.put_u64_le(idempotency_key.done_below);
             }
+        }
+        if let Some(known) = self.known_revision {
+            buffer.put_u64_le(known.0);
         }
     }
 
@@ -337,7 +353,9 @@ impl Write {
         if has_done_below && !has_idempotency_key {
             return Err(reader.corruption("`done_below` without an idempotency key"));
         }
-        let mutation = match mutation & !(FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW) {
+        let has_known_revision = mutation & FLAG_KNOWN_REVISION != 0;
+        let flags = FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW | FLAG_KNOWN_REVISION;
+        let mutation = match mutation & !flags {
             code @ (MUTATION_PUT | MUTATION_LEASED_PUT) => Mutation::Put {
                 ttl_ms: reader.u64()?,
                 value: read_value(reader)?,
@@ -370,11 +388,15 @@ impl Write {
         } else {
             None
         };
+        let known_revision = has_known_revision
+            .then(|| reader.u64().map(Revision))
+            .transpose()?;
 
         Ok(Self {
             session,
             sequence,
             finished_below,
+            known_revision,
             key,
             condition,
             mutation,
@@ -390,6 +412,7 @@ impl From<WriteRequest> for Write {
             session,
             sequence,
             finished_below,
+            known_revision,
             key,
             condition,
             mutation,
@@ -398,6 +421,7 @@ impl From<WriteRequest> for Write {
             session,
             sequence,
             finished_below,
+            known_revision,
             key,
             condition,
             mutation,
@@ -417,7 +441,10 @@ impl From<IdempotentWriteRequest> for Write {
 
 /// Returns true if the header of an encoded command marks it as [`Command::Writes`].
 pub(crate) fn is_writes(encoded: &[u8]) -> bool {
-    encoded.starts_with(&[VERSION, KIND_WRITES])
+    matches!(
+        encoded,
+        [VERSION, KIND_WRITES | KIND_WRITES_WITHOUT_CLOCK, ..]
+    )
 }
 
 impl Command {
@@ -449,7 +476,7 @@ impl Command {
         reader.version(VERSION)?;
 
         let command = match reader.u8()? {
-            KIND_WRITES => read_writes(&mut reader)?,
+            kind @ (KIND_WRITES | KIND_WRITES_WITHOUT_CLOCK) => read_writes(&mut reader, kind)?,
             KIND_SPLIT => Self::Split(Split::read(&mut reader)?),
             KIND_FREEZE => Self::Freeze {
                 bounds: reader.u64()?,
@@ -492,6 +519,7 @@ pub fn encode_writes<'a>(
     buffer.put_u64_le(header.term);
     buffer.put_u64_le(header.bounds);
     buffer.put_u64_le(header.time_ms);
+    buffer.put_u64_le(header.clock_ms);
     buffer.put_u32_le(count);
     for write in writes {
         write.put(&mut buffer);
@@ -500,12 +528,19 @@ pub fn encode_writes<'a>(
     buffer.freeze()
 }
 
-fn read_writes(reader: &mut Reader) -> Result<Command, Corruption> {
+fn read_writes(reader: &mut Reader, kind: u8) -> Result<Command, Corruption> {
+    let first_revision = Revision(reader.u64()?);
+    let (term, bounds, time_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    let clock_ms = match kind {
+        KIND_WRITES => reader.u64()?,
+        _ => time_ms,
+    };
     let header = BatchHeader {
-        first_revision: Revision(reader.u64()?),
-        term: reader.u64()?,
-        bounds: reader.u64()?,
-        time_ms: reader.u64()?,
+        first_revision,
+        term,
+        bounds,
+        time_ms,
+        clock_ms,
     };
     let count = reader.u32()? as usize;
     if count > MAX_ENTRY_WRITES {

@@ -297,6 +297,7 @@ mod tests {
             session: SessionId::NONE,
             sequence: 0,
             finished_below: 0,
+            known_revision: None,
             key: key("k"),
             condition,
             mutation,
@@ -604,6 +605,7 @@ mod tests {
                 session: SessionId(session),
                 sequence: number,
                 finished_below: number,
+                known_revision: None,
                 idempotency_key: id_len.map(|length| IdempotencyKey {
                     bytes: zeroes(length),
                     window_ms: number,

@@ -18,19 +18,19 @@
 //! neither keys nor floors. A principal holds at most [`MAX_IDEMPOTENCY_KEYS`] keys and
 //! [`MAX_BYTES`] bytes per range, and all of them share twice that ([`fair_share::available`]).
 //!
-//! To make room, a write evicts keys of its own principal or of one that holds more, but never
-//! before [`MIN_RETENTION_MS`]; the write is rejected instead. A client with a high write rate
-//! numbers its keys and reports which are finished ([`numbered`]), so that only those in flight are
-//! kept.
+//! No key is evicted to make room before its window ends, because its retry would be applied again.
+//! The new write is rejected instead. A client with a high write rate numbers its keys and reports
+//! which are finished ([`numbered`]), so that only those in flight are kept.
 //!
-//! Keys that were recorded more than [`MIN_RETENTION_MS`] in the future are evicted first, so a
-//! clock that was ahead does not reduce the capacity after it is corrected.
+//! All times are on the sequencer clock, which never runs fast. If it is set back, the windows of
+//! the existing keys start again, so that these keys do not stay until the clock has caught up.
 
 mod numbered;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use holdfast_common::env::table_limit;
 use holdfast_common::proto::kv::{IdempotencyKey, WriteOutcome};
 use holdfast_common::security::fair_share;
 use holdfast_common::types::principal::PrincipalId;
@@ -46,10 +46,9 @@ use crate::storage::keys;
 pub const MAX_IDEMPOTENCY_KEYS: usize = 32_768;
 /// Approximate memory limit for a principal's idempotency keys in a range, in bytes.
 pub const MAX_BYTES: usize = 12 << 20;
-/// Minimum time that a key is kept even if the table is full, in milliseconds. A key with a shorter
-/// window is kept for its window.
-pub const MIN_RETENTION_MS: u64 = 120_000;
 
+/// Step back of the clock beyond which a key's window starts again, in milliseconds.
+const MAX_CLOCK_SETBACK_MS: u64 = 120_000;
 /// Approximate memory limit for all of a range's idempotency keys, in bytes.
 const MAX_TABLE_BYTES: usize = 2 * MAX_BYTES;
 /// Maximum number of expired keys that one entry evicts.
@@ -104,7 +103,7 @@ impl ScopedKey {
 #[derive(Clone, Debug, PartialEq)]
 struct IdempotencyRecord {
     fingerprint: u128,
-    /// Time at which the write was applied, in milliseconds by the leader's clock.
+    /// Time at which the write was applied, in milliseconds.
     applied_ms: u64,
     /// Time from which the key may be evicted, in milliseconds.
     expires_ms: u64,
@@ -134,14 +133,45 @@ impl PartialEq for IdempotencyTable {
 }
 
 impl IdempotencyTable {
-    /// Evicts keys that have expired at `now_ms`, up to a fixed number per call.
+    /// Evicts keys that have expired at `now_ms`, and restarts the windows of those from before a
+    /// setback of the clock. Handles up to a fixed number of keys per call.
     pub fn expire(&mut self, now_ms: u64, rows: &mut WriteBatch) {
         for _ in 0..MAX_EXPIRED_PER_ENTRY {
-            match self.first_to_expire() {
-                Some((expires_ms, key)) if *expires_ms <= now_ms => self.evict(&key.clone(), rows),
-                _ => return,
+            if !self.evict_expired(now_ms, rows) && !self.restart_window(now_ms, rows) {
+                return;
             }
         }
+    }
+
+    /// Evicts one expired key. Returns false if there is none.
+    fn evict_expired(&mut self, now_ms: u64, rows: &mut WriteBatch) -> bool {
+        match self.first_to_expire() {
+            Some((expires_ms, key)) if *expires_ms <= now_ms => {
+                self.evict(&key.clone(), rows);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Restarts the window of one key that was recorded in the future. Returns false if it finds
+    /// none.
+    fn restart_window(&mut self, now_ms: u64, rows: &mut WriteBatch) -> bool {
+        let found = self.owners.values().find_map(|owned| {
+            let (_, key) = owned.by_expiry.last()?;
+            let record = self.records.get(key)?;
+            let setback_ms = record.applied_ms.saturating_sub(now_ms);
+            (setback_ms > MAX_CLOCK_SETBACK_MS).then(|| (key.clone(), record.clone(), setback_ms))
+        });
+        let Some((key, mut record, setback_ms)) = found else {
+            return false;
+        };
+
+        record.applied_ms = now_ms;
+        record.expires_ms = record.expires_ms.saturating_sub(setback_ms);
+        rows.put(key.row_key(), encode(&record));
+        self.insert(key, record);
+        true
     }
 
     /// Returns the latest expiry time in milliseconds, or `None` if the table is empty.
@@ -160,8 +190,8 @@ impl IdempotencyTable {
             .min()
     }
 
-    /// Checks whether a write to `key` is a duplicate. For a new write, evicts old keys as needed
-    /// to make space.
+    /// Checks whether a write to `key` is a duplicate. For a new write, evicts expired keys as
+    /// needed to make space.
     pub fn admit(
         &mut self,
         key: &[u8],
@@ -186,7 +216,7 @@ impl IdempotencyTable {
         loop {
             let held = self.owners.get(&owner).map_or(0, |owned| owned.bytes);
             let room = fair_share::available(owner, MAX_TABLE_BYTES, self.bytes, held)
-                .min(MAX_BYTES.saturating_sub(held));
+                .min(table_limit(MAX_BYTES, 64 << 10).saturating_sub(held));
             // A client at its limit must still be able to release the keys that it has finished.
             let released = || {
                 self.finished_by(idempotency_key)
@@ -195,9 +225,8 @@ impl IdempotencyTable {
             if size <= room || size <= room + released().sum::<usize>() {
                 return IdempotencyAdmission::New;
             }
-            match self.eviction_candidate(owner, held, now_ms).cloned() {
-                Some(old) => self.evict(&old, rows),
-                None => return IdempotencyAdmission::Full,
+            if !self.evict_expired(now_ms, rows) {
+                return IdempotencyAdmission::Full;
             }
         }
     }
@@ -207,29 +236,6 @@ impl IdempotencyTable {
         self.clients
             .finished(&key.bytes, key.done_below)
             .take(MAX_FINISHED_PER_WRITE)
-    }
-
-    /// Returns a key that `writer`, which holds `held` bytes, may evict early. Prefers the largest
-    /// holder, so that a busy principal does not shorten the retention of the others.
-    fn eviction_candidate(
-        &self,
-        writer: PrincipalId,
-        held: usize,
-        now_ms: u64,
-    ) -> Option<&ScopedKey> {
-        let candidates = self.owners.iter().filter_map(|(owner, owned)| {
-            let (_, last) = owned.by_expiry.last()?;
-            if self.records.get(last)?.applied_ms.saturating_sub(now_ms) > MIN_RETENTION_MS {
-                return Some((usize::MAX, last));
-            }
-            let (expires_ms, first) = owned.by_expiry.first()?;
-            let may_evict = *expires_ms <= now_ms
-                || ((*owner == writer || owned.bytes > held)
-                    && now_ms.saturating_sub(self.records.get(first)?.applied_ms)
-                        >= MIN_RETENTION_MS);
-            may_evict.then_some((owned.bytes, first))
-        });
-        candidates.max().map(|(_, first)| first)
     }
 
     /// Caches the outcome of a write that [`Self::admit`] reported as new.
@@ -301,8 +307,8 @@ impl IdempotencyTable {
         right
     }
 
-    /// Merges in the table of a merge source. The result may exceed the limits; the excess is
-    /// evicted as new keys arrive.
+    /// Merges in the table of a merge source. The result may exceed the limits, in which case new
+    /// keys are rejected until it shrinks.
     pub fn merge(&mut self, other: Self) {
         for (scoped_key, record) in other.records {
             self.insert(scoped_key, record);

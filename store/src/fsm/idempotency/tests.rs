@@ -5,6 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+const WINDOW_MS: u64 = 600_000;
+
 /// An idempotency table and its on-disk rows, for checking recovery after each write.
 #[derive(Default)]
 struct Fixture {
@@ -133,39 +135,26 @@ fn idempotency_key_can_be_reused_after_its_window() {
 }
 
 #[test]
-fn keys_recorded_under_a_wrong_clock_do_not_reduce_the_capacity() {
-    let now_ms = 100 * MIN_RETENTION_MS;
-    for wrong_ms in [0, 2 * now_ms] {
-        let (mut table, mut rows) = (IdempotencyTable::default(), WriteBatch::default());
-        let mut fill = |ms: u64| {
-            let is_admitted = |id: &usize| {
-                let key = IdempotencyKey {
-                    bytes: format!("{ms:09}-{id:05}").into(),
-                    window_ms: 10 * MIN_RETENTION_MS,
-                    done_below: 0,
-                };
-                let user_key = &[b'k'; 4_000];
-                let is_new =
-                    table.admit(user_key, &key, 0, ms, &mut rows) == IdempotencyAdmission::New;
-                if is_new {
-                    table.record(user_key, &key, 0, ms, &WriteOutcome::WasAbsent, &mut rows);
-                }
-                is_new
-            };
-            (0..MAX_IDEMPOTENCY_KEYS).take_while(is_admitted).count()
-        };
-        assert_eq!(fill(wrong_ms), fill(now_ms));
+fn window_starts_again_after_the_clock_is_set_back() {
+    let (mut table, before_ms) = (Fixture::default(), 100 * MAX_CLOCK_SETBACK_MS);
+    table.write(before_ms, "k", "t", 50, 7);
+    for now_ms in [1_000, 1_049] {
+        assert_eq!(table.write(now_ms, "k", "t", 50, 7), duplicate(before_ms));
     }
+    assert_eq!(
+        table.write(1_050, "k", "t", 50, 7),
+        IdempotencyAdmission::New
+    );
 }
 
 #[test]
-fn full_table_evicts_old_keys_or_rejects_the_write() {
+fn full_table_rejects_new_keys_until_a_window_ends() {
     let mut table = IdempotencyTable::default();
     let mut rows = WriteBatch::default();
     let mut write = |now_ms: u64, id: usize| {
         let idempotency_key = IdempotencyKey {
             bytes: id.to_string().into(),
-            window_ms: 10 * MIN_RETENTION_MS,
+            window_ms: WINDOW_MS,
             done_below: 0,
         };
         let admission = table.admit(b"k", &idempotency_key, 0, now_ms, &mut rows);
@@ -189,20 +178,20 @@ fn full_table_evicts_old_keys_or_rejects_the_write() {
         );
     }
     assert_eq!(
-        write(2_000, MAX_IDEMPOTENCY_KEYS),
+        write(999 + WINDOW_MS, MAX_IDEMPOTENCY_KEYS),
         IdempotencyAdmission::Full
     );
     assert_eq!(
-        write(2_000, 0),
+        write(999 + WINDOW_MS, 0),
         IdempotencyAdmission::Duplicate(WriteOutcome::WasAbsent)
     );
     assert_eq!(
-        write(1_000 + MIN_RETENTION_MS, MAX_IDEMPOTENCY_KEYS),
+        write(1_000 + WINDOW_MS, MAX_IDEMPOTENCY_KEYS),
         IdempotencyAdmission::New,
         "the oldest key is evicted"
     );
     assert_eq!(
-        write(1_000 + MIN_RETENTION_MS, MAX_IDEMPOTENCY_KEYS + 1),
+        write(1_000 + WINDOW_MS, MAX_IDEMPOTENCY_KEYS + 1),
         IdempotencyAdmission::New
     );
 }
@@ -216,7 +205,7 @@ fn memory_usage_is_bounded() {
     for id in 0..5_000u32 {
         let idempotency_key = IdempotencyKey {
             bytes: id.to_string().into(),
-            window_ms: MIN_RETENTION_MS,
+            window_ms: WINDOW_MS,
             done_below: 0,
         };
         match table.admit(&key, &idempotency_key, 0, 1, &mut rows) {
@@ -247,7 +236,7 @@ fn write_as(
     let (key, mut rows) = ([b'k'; 4_096], WriteBatch::default());
     let id = IdempotencyKey {
         bytes: owner.scope(format!("client/{number:05}").as_bytes()),
-        window_ms: 10 * MIN_RETENTION_MS,
+        window_ms: WINDOW_MS,
         done_below,
     };
     let admission = table.admit(&key, &id, 0, now_ms, &mut rows);
@@ -272,10 +261,10 @@ fn tenants_cannot_block_or_evict_other_principals() {
     }
     assert_eq!(write_as(table, Tenant(50), (1, 1), 2), Full);
     assert_eq!(write_as(table, Admin(1), (1, 1), 2), New);
-    // A tenant at its limit can release its own keys, or evict them once they are old.
+    // A tenant at its limit can release its own keys.
     assert_eq!(write_as(table, Tenant(0), (9_000, 2), 2), New);
-    let later = 2 + MIN_RETENTION_MS;
-    assert_eq!(write_as(table, Tenant(0), (9_001, 2), later), New);
+    let later = WINDOW_MS;
+    assert_eq!(write_as(table, Tenant(0), (9_001, 2), later), Full);
     assert_eq!(write_as(table, Tenant(99), (1, 1), later), duplicate(1));
     assert!(table.bytes <= MAX_TABLE_BYTES);
     table.validate(&Span::everything()).unwrap();
@@ -366,7 +355,7 @@ fn numbered_keys_never_fill_the_table() {
     for number in 1..3 * MAX_IDEMPOTENCY_KEYS as u64 {
         let idempotency_key = IdempotencyKey {
             bytes: format!("client/{number}").into(),
-            window_ms: 10 * MIN_RETENTION_MS,
+            window_ms: WINDOW_MS,
             done_below: number.saturating_sub(50).max(1),
         };
         assert_eq!(

@@ -11,7 +11,7 @@ use crate::storage::corruption::Corruption;
 
 const ROW_VERSION: u8 = 1;
 const OUTCOME_BYTES: usize = 25;
-const SESSION_META_BYTES: usize = 32;
+const SESSION_META_BYTES: usize = 40;
 
 /// Encodes an entry's outcome row. `max_count` is an upper bound on the number of outcomes.
 pub(super) fn encode_row(
@@ -111,11 +111,15 @@ pub(crate) fn put_session_metas(
         buffer.put_u64_le(meta.floor);
         buffer.put_u64_le(meta.first_index);
         buffer.put_u64_le(meta.last_used_ms);
+        buffer.put_u64_le(meta.last_revision.0);
     }
 }
 
-/// Reads the session metadata from a range row.
-pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>, Corruption> {
+/// Reads the session metadata from a range row. An old row has no revisions.
+pub(crate) fn read_session_metas(
+    reader: &mut Reader,
+    is_old: bool,
+) -> Result<Vec<SessionMeta>, Corruption> {
     let count = reader.u16()? as usize;
     if count > MAX_SESSIONS {
         return Err(reader.corruption(format!(
@@ -133,6 +137,7 @@ pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>
             floor: reader.u64()?,
             first_index: reader.u64()?,
             last_used_ms: reader.u64()?,
+            last_revision: Revision(if is_old { 0 } else { reader.u64()? }),
         });
     }
     Ok(metas)

@@ -17,9 +17,9 @@
 //! floors are raised. Beyond [`MAX_SESSIONS`] sessions, all sessions idle for [`SESSION_IDLE_MS`]
 //! are evicted or, if there are none, the least recently used one.
 //!
-//! A duplicate that arrives after its session was evicted would be applied again. Router deadlines
-//! end a write about an hour before its session counts as idle. Cross-range commits are protected
-//! even after an eviction ([`crate::fsm::transactions::TxnWatermarks`]).
+//! The table keeps the highest revision at which any evicted session wrote, and a write carries a
+//! revision from before its first attempt. If the write's is lower, it may be a duplicate whose
+//! outcome is gone, and it is rejected ([`SessionAdmission::Evicted`]).
 
 mod format;
 mod outcome_index;
@@ -33,8 +33,10 @@ pub(crate) use format::{
     session_metas_len,
 };
 use format::{decode_row, encode_row};
+use holdfast_common::env::table_limit;
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::types::ids::SessionId;
+use holdfast_common::types::revision::Revision;
 use outcome_index::OutcomeIndex;
 
 use crate::storage::corruption::Corruption;
@@ -45,6 +47,14 @@ pub const MAX_OUTCOMES: usize = 16_384;
 pub const MAX_SESSIONS: usize = 256;
 /// Time without writes after which a session is evicted from a full table, in milliseconds.
 pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
+
+fn max_sessions() -> usize {
+    table_limit(MAX_SESSIONS, 1)
+}
+
+fn max_outcomes() -> usize {
+    table_limit(MAX_OUTCOMES, 4)
+}
 
 /// A range's sessions and their cached write outcomes.
 ///
@@ -62,6 +72,7 @@ pub const SESSION_IDLE_MS: u64 = 60 * 60 * 1000;
 pub struct SessionTable {
     sessions: BTreeMap<SessionId, Session>,
     entries: OutcomeIndex,
+    evicted_revision: Revision,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -72,6 +83,8 @@ struct Session {
     first_index: u64,
     /// Time of the last write, in milliseconds by the leader's clock.
     last_used_ms: u64,
+    /// See [`SessionMeta::last_revision`].
+    last_revision: Revision,
     /// Cached outcomes by sequence number.
     outcomes: BTreeMap<u64, CachedOutcome>,
 }
@@ -91,6 +104,8 @@ pub enum SessionAdmission {
     Duplicate(WriteOutcome),
     /// The write is below its session's floor and must not be applied.
     Retired,
+    /// The write may have been applied in a session that was evicted, and must not be applied now.
+    Evicted,
 }
 
 /// The part of a session that is stored in the range row.
@@ -104,21 +119,22 @@ pub struct SessionMeta {
     pub first_index: u64,
     /// Time of the last write, in milliseconds.
     pub last_used_ms: u64,
+    /// Revision of the last applied write that had a [`WriteId::known_revision`].
+    pub last_revision: Revision,
 }
 
 impl PartialEq for SessionTable {
-    /// Compares only the sessions; the index is derived from them.
+    /// Ignores the index, which is derived from the sessions.
     fn eq(&self, other: &Self) -> bool {
-        self.sessions == other.sessions
+        self.sessions == other.sessions && self.evicted_revision == other.evicted_revision
     }
 }
 
 impl SessionTable {
-    /// Returns true if admitting a write of `session` would evict other sessions.
-    pub fn is_full_for(&self, session: SessionId) -> bool {
-        session.is_some()
-            && self.sessions.len() >= MAX_SESSIONS
-            && !self.sessions.contains_key(&session)
+    /// Returns the highest [`SessionMeta::last_revision`] of any session that this range, or one
+    /// that owned its keys before, has evicted.
+    pub fn evicted_revision(&self) -> Revision {
+        self.evicted_revision
     }
 
     /// Checks whether a write in the entry at `index` is a duplicate, and advances its session's
@@ -139,7 +155,16 @@ impl SessionTable {
             return SessionAdmission::Retired; // No floor could ever exceed it.
         }
 
-        if self.is_full_for(write.session) {
+        // The presence of the session proves nothing: a later write or a merge may have added it
+        // again after its eviction.
+        let session = self.sessions.get(&write.session);
+        let is_cached = |session: &Session| session.outcomes.contains_key(&write.sequence);
+        let is_old = |known| known < self.evicted_revision;
+        if write.known_revision.is_some_and(is_old) && !session.is_some_and(is_cached) {
+            return SessionAdmission::Evicted;
+        }
+
+        if session.is_none() && self.sessions.len() >= max_sessions() {
             self.evict_for_new_session(now_ms, released);
         }
         let session = self
@@ -170,11 +195,14 @@ impl SessionTable {
         let Some(session) = self.sessions.get_mut(&write.session) else {
             return;
         };
+        if write.known_revision.is_some() {
+            session.last_revision = session.last_revision.max(write.revision);
+        }
         session
             .outcomes
             .insert(write.sequence, CachedOutcome { index, outcome });
         self.entries.add(index, write.session, write.sequence);
-        while self.entries.live() > MAX_OUTCOMES && self.evict_oldest_entry(index, released) {}
+        while self.entries.live() > max_outcomes() && self.evict_oldest_entry(index, released) {}
     }
 
     /// Encodes the outcome row of the entry at `index`, if it has live outcomes.
@@ -207,7 +235,11 @@ impl SessionTable {
                 entries.add(index, id, sequence);
             }
         }
-        Self { sessions, entries }
+        Self {
+            sessions,
+            entries,
+            evicted_revision: self.evicted_revision,
+        }
     }
 
     /// Returns the indexes of the entries with live outcomes. Each has an outcome row.
@@ -218,15 +250,16 @@ impl SessionTable {
     /// Merges in another range's table, attributing its outcomes to the entry at `index`. A write
     /// in both tables was inherited from a common parent and is kept once.
     ///
-    /// Appends the indexes of entries with no live outcomes left to `released`. Returns true if any
-    /// session was evicted.
-    pub fn merge(&mut self, other: &Self, index: u64, released: &mut Vec<u64>) -> bool {
+    /// Appends the indexes of entries with no live outcomes left to `released`.
+    pub fn merge(&mut self, other: &Self, index: u64, released: &mut Vec<u64>) {
+        self.evicted_revision = self.evicted_revision.max(other.evicted_revision);
         for (&id, source) in &other.sessions {
             let target = self
                 .sessions
                 .entry(id)
                 .or_insert_with(|| Session::new(index, 0));
             target.last_used_ms = target.last_used_ms.max(source.last_used_ms);
+            target.last_revision = target.last_revision.max(source.last_revision);
             target.advance_floor(source.floor, &mut self.entries, released);
             for (&sequence, cached) in &source.outcomes {
                 if sequence < target.floor || target.outcomes.contains_key(&sequence) {
@@ -240,11 +273,9 @@ impl SessionTable {
             }
         }
 
-        let over_limit = self.sessions.len() > MAX_SESSIONS;
         // A merge entry has no timestamp. With `u64::MAX`, the earliest last use is evicted first.
-        while self.sessions.len() > MAX_SESSIONS && self.evict_lru_session(u64::MAX, released) {}
-        while self.entries.live() > MAX_OUTCOMES && self.evict_oldest_entry(index, released) {}
-        over_limit
+        while self.sessions.len() > max_sessions() && self.evict_lru_session(u64::MAX, released) {}
+        while self.entries.live() > max_outcomes() && self.evict_oldest_entry(index, released) {}
     }
 
     /// Returns the session metadata for the range row, ordered by session ID.
@@ -254,18 +285,24 @@ impl SessionTable {
             floor: session.floor,
             first_index: session.first_index,
             last_used_ms: session.last_used_ms,
+            last_revision: session.last_revision,
         })
     }
 
     /// Rebuilds the table from the session metadata and the outcome rows, each with its log index.
     pub fn rebuild(
         metas: impl IntoIterator<Item = SessionMeta>,
+        evicted_revision: Revision,
         rows: impl IntoIterator<Item = (u64, Bytes)>,
     ) -> Result<Self, Corruption> {
-        let mut sessions = Self::default();
+        let mut sessions = Self {
+            evicted_revision,
+            ..Self::default()
+        };
         for meta in metas {
             let restored = Session {
                 floor: meta.floor,
+                last_revision: meta.last_revision,
                 ..Session::new(meta.first_index, meta.last_used_ms)
             };
             sessions.sessions.insert(meta.session, restored);
@@ -287,8 +324,8 @@ impl SessionTable {
             let cached = CachedOutcome { index, outcome };
             match session.outcomes.get(&sequence) {
                 None => {}
-                // An entry with very many sessions can evict this one and then apply the same write
-                // again. Its row then lists the write twice.
+                // An entry with very many sessions can evict this one and then evaluate a write
+                // without a known revision again. Its row then lists the write twice.
                 Some(existing) if *existing == cached => continue,
                 Some(_) => {
                     let reason = format!("session {id} has two outcomes for write {sequence}");
@@ -352,6 +389,7 @@ impl SessionTable {
 
     fn evict_session(&mut self, id: SessionId, released: &mut Vec<u64>) {
         if let Some(mut session) = self.sessions.remove(&id) {
+            self.evicted_revision = self.evicted_revision.max(session.last_revision);
             session.advance_floor(u64::MAX, &mut self.entries, released);
         }
     }
@@ -384,6 +422,7 @@ impl Session {
             floor: 0,
             first_index,
             last_used_ms,
+            last_revision: Revision::ZERO,
             outcomes: BTreeMap::new(),
         }
     }
@@ -408,7 +447,7 @@ impl Session {
     }
 }
 
-/// A write's identity, and the floor that its session sent with it.
+/// A write's identity, and what the table needs to recognize its duplicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteId {
     /// The session, or [`SessionId::NONE`] if the write is not deduplicated.
@@ -417,6 +456,10 @@ pub struct WriteId {
     pub sequence: u64,
     /// All of the session's writes with a lower sequence number are finished.
     pub finished_below: u64,
+    /// A revision below those of all attempts, or `None` if the write is safe to evaluate twice.
+    pub known_revision: Option<Revision>,
+    /// The revision of this attempt.
+    pub revision: Revision,
 }
 
 #[cfg(test)]

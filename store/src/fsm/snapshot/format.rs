@@ -346,6 +346,7 @@ mod tests {
             size_bytes: 1_000,
             keys: 10,
             session_floors: Vec::new(),
+            evicted_revision: Revision::ZERO,
             merge: MergeState::Normal,
             txn_watermarks: Default::default(),
             sequencer: None,

@@ -119,7 +119,11 @@ pub(crate) fn load_range_state(
             .ok_or_else(|| Corruption::new("outcome row", "malformed key"))?;
         outcomes.push((index, value));
     }
-    let sessions = SessionTable::rebuild(row.session_floors.iter().copied(), outcomes)?;
+    let sessions = SessionTable::rebuild(
+        row.session_floors.iter().copied(),
+        row.evicted_revision,
+        outcomes,
+    )?;
     let idempotency: Vec<_> = view
         .rows(&keys::idempotency_keys(&row.span))
         .collect::<Result<_, _>>()?;

@@ -4,9 +4,8 @@
 //! Each lock and decision has its own row, ordered by user key ([`keys::lock`],
 //! [`keys::decision`]), so splits and merges move no rows. The *abort floor* is one timestamp in
 //! the range row: no transaction that started at or before it can commit here. The range therefore
-//! needs no record of aborted transactions, nor of committed ones whose session was evicted
-//! ([`TxnWatermarks`]). All changes depend only on log entries, and the state rebuilt from the rows
-//! equals the one in memory.
+//! needs no record of aborted transactions. All changes depend only on log entries, and the state
+//! rebuilt from the rows equals the one in memory.
 //!
 //! A span lock is stored under its first key and lies within one range. A split cuts it in two.
 //!
@@ -24,6 +23,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_common::env::table_limit;
 use holdfast_common::proto::kv::{self, Action};
 use holdfast_common::proto::txn::{LockInfo, TxnId, TxnTimestamp};
 use holdfast_common::types::key::{Key, Span};
@@ -67,9 +67,8 @@ pub struct TxnTable {
 pub struct TxnWatermarks {
     /// Transactions that started at or before this timestamp can no longer commit.
     pub abort_floor: TxnTimestamp,
-    /// The highest start timestamp of any transaction that committed here. When a session is
-    /// evicted, the abort floor is raised to it, because nothing else distinguishes a late
-    /// duplicate of that session's commit from a new one.
+    /// The highest start timestamp of any transaction that committed here. Unsafe recovery raises
+    /// the abort floor to it.
     pub max_committed: TxnTimestamp,
 }
 
@@ -172,7 +171,7 @@ impl TxnTable {
         let fits = || {
             self.sizes.decision_disk + format::decision_len(remaining) <= MAX_DECISION_DISK_BYTES
                 && self.sizes.decision_memory + decision_memory_size(anchor)
-                    <= MAX_DECISION_MEMORY_BYTES
+                    <= table_limit(MAX_DECISION_MEMORY_BYTES, 4 * OVERHEAD_BYTES)
         };
         if !has_writes(remaining) || fits() {
             return Ok(());
@@ -267,12 +266,6 @@ impl TxnTable {
     /// Raises the abort floor so that `txn` can never commit here.
     pub fn abort(&mut self, txn: TxnId) {
         self.raise_floor(txn.started_at);
-    }
-
-    /// Raises the abort floor over all committed transactions. Called when a session is evicted,
-    /// after which a duplicate of its commits would look new.
-    pub fn raise_floor_to_committed(&mut self) {
-        self.raise_floor(self.watermarks.max_committed);
     }
 
     fn raise_floor(&mut self, floor: TxnTimestamp) {

@@ -200,6 +200,7 @@ fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
             session: SessionId::NONE,
             sequence: 0,
             finished_below: 0,
+            known_revision: None,
             key: key.clone(),
             condition,
             mutation,

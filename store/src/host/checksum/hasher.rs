@@ -168,6 +168,7 @@ mod tests {
             size_bytes: 5,
             keys: 5,
             session_floors: Vec::new(),
+            evicted_revision: Revision::ZERO,
             merge: MergeState::Normal,
             txn_watermarks: Default::default(),
             sequencer: None,

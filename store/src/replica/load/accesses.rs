@@ -84,6 +84,7 @@ mod tests {
             session: SessionId::NONE,
             sequence: 0,
             finished_below: 0,
+            known_revision: None,
             key: key.clone(),
             condition: Condition::None,
             mutation: Mutation::Txn(Box::new(Txn {

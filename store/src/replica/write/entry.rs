@@ -82,6 +82,7 @@ impl InFlightEntry {
             term: self.term,
             bounds: self.bounds,
             time_ms: clock::wall_ms(),
+            clock_ms: replica.ctx.sequencer.clock_ms(),
         };
         let writes = self.batch.iter().map(|(_, pending)| &pending.write);
         let entry = EncodedCommand(encode_writes(header, writes));

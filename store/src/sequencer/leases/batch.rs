@@ -105,6 +105,7 @@ impl Batch<'_> {
     fn execute(&mut self, request: &Request) -> Result<Lease, Error> {
         let id = request.id;
         self.expire_if_due(id);
+        self.check_stale_grant(request)?;
         let Some(mut row) = self.read(id) else {
             return self.grant(request);
         };
@@ -151,10 +152,34 @@ impl Batch<'_> {
         Ok(self.table.describe(id, &row))
     }
 
+    /// Rejects a grant if an earlier copy may have created a lease that no longer exists.
+    fn check_stale_grant(&self, request: &Request) -> Result<(), Error> {
+        let Op::Grant {
+            nonce,
+            known_version,
+            ..
+        } = request.op
+        else {
+            return Ok(());
+        };
+        let exists = self.read(request.id).is_some_and(|row| row.nonce == nonce);
+
+        // A version above the current one is from before an unsafe recovery.
+        let current = self.table.committed.version;
+        let is_new = |known| known <= current && !self.table.removals.may_include(nonce, known);
+        match exists || known_version.is_some_and(is_new) {
+            true => Ok(()),
+            false => Err(Error::StaleGrant(current)),
+        }
+    }
+
     /// Executes a request for an ID that is not in use.
     fn grant(&mut self, request: &Request) -> Result<Lease, Error> {
         let (nonce, ttl_seconds) = match request.op {
-            Op::Grant { nonce, ttl_seconds } | Op::Restore { nonce, ttl_seconds }
+            Op::Grant {
+                nonce, ttl_seconds, ..
+            }
+            | Op::Restore { nonce, ttl_seconds }
                 if request.id.is_some() =>
             {
                 (nonce, ttl_seconds)
@@ -236,6 +261,11 @@ impl Batch<'_> {
 
     fn write(&mut self, id: LeaseId, row: Option<LeaseRow>) {
         let old = self.read(id);
+        if let (Some(removed), None) = (old, row) {
+            self.table
+                .removals
+                .push(removed.nonce, self.counters.version);
+        }
         self.table.usage.replace(old.as_ref(), row.as_ref());
         self.command.leases.insert(id, row);
     }

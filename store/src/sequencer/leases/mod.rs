@@ -5,6 +5,7 @@
 //! requests are queued, and one task commits them in [batches](batch), one entry at a time.
 
 mod batch;
+mod removals;
 mod rows;
 mod table;
 mod usage;

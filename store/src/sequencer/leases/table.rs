@@ -14,6 +14,7 @@ use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::principal::PrincipalId;
 
+use super::removals::RecentRemovals;
 use super::usage::Usage;
 use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
 
@@ -85,6 +86,8 @@ type OfferOrder = (u32, Reverse<u64>, LeaseId);
 pub(super) struct LeaseTable {
     /// Includes the batch in flight.
     pub usage: Usage,
+    /// Also includes the batch in flight.
+    pub removals: RecentRemovals,
     pub committed: LeaseCounters,
     entries: BTreeMap<LeaseId, Entry>,
     open_by_tenant: BTreeSet<(PrincipalId, LeaseId)>,
@@ -101,6 +104,7 @@ impl LeaseTable {
     pub(super) fn new(committed: LeaseCounters) -> Self {
         Self {
             committed,
+            removals: RecentRemovals::after(committed.version),
             started_ms: committed.clock_ms,
             ..Self::default()
         }

@@ -68,7 +68,10 @@ impl Model {
         batch.results
     }
 
-    fn request(&self, id: u64, op: Op) -> Request {
+    fn request(&self, id: u64, mut op: Op) -> Request {
+        if let Op::Grant { known_version, .. } = &mut op {
+            *known_version = Some(self.table.committed.version);
+        }
         let (caller, id) = (Some(self.caller), LeaseId(id));
         Request { caller, id, op }
     }
@@ -109,11 +112,38 @@ fn grant(ttl_seconds: u64) -> Op {
     Op::Grant {
         nonce: NONCE,
         ttl_seconds,
+        known_version: None,
     }
 }
 
 fn keys(numbers: std::ops::Range<usize>) -> Vec<Key> {
     numbers.map(|n| Key::new(n.to_string()).unwrap()).collect()
+}
+
+#[test]
+fn late_grant_does_not_bring_back_a_removed_lease() {
+    let overflow = |model: &mut Model| {
+        let version = model.table.committed.version;
+        for nonce in 0..removals::MAX_REMOVALS as u64 {
+            model.table.removals.push(100 + nonce, version);
+        }
+    };
+    let events: [fn(&mut Model); 3] = [|_| {}, Model::elect, overflow];
+    for event in events {
+        let mut model = Model::with_lease(10);
+        let request = [model.request(2, grant(10))];
+        let granted = model.commit(&request);
+        event(&mut model);
+        assert_eq!(model.commit(&request), granted);
+
+        model.send(2, Op::Revoke(NONCE)).unwrap();
+        model.send(2, Op::Remove(NONCE)).unwrap();
+        event(&mut model);
+        let stale = Error::StaleGrant(model.table.committed.version);
+        assert_eq!(model.commit(&request), [Err(stale)]);
+        assert_eq!(model.send(2, Op::Get), Err(Error::NotFound));
+        assert_eq!(model.send(2, grant(10)), Ok(Open));
+    }
 }
 
 #[test]

@@ -163,9 +163,8 @@ impl ExpiryWorker {
     }
 
     fn expire_idempotency_keys(&mut self) {
-        let now_ms = clock::wall_ms();
         for replica in self.host.replicas().iter() {
-            if all_idempotency_keys_expired(replica, now_ms) && self.can_propose(replica) {
+            if all_idempotency_keys_expired(replica) && self.can_propose(replica) {
                 self.spawn(replica.range, drop_idempotency_keys(replica.clone()));
             }
         }
@@ -232,7 +231,9 @@ async fn delete_records(replica: Arc<Replica>, keys: Vec<Key>) -> Result<(), kv:
     Ok(())
 }
 
-fn all_idempotency_keys_expired(replica: &Replica, now_ms: u64) -> bool {
+fn all_idempotency_keys_expired(replica: &Replica) -> bool {
+    // On an idle store, the requests of history GC refresh this reading.
+    let now_ms = replica.ctx.sequencer.clock_ms();
     let expiry_ms = replica.shared.read().idempotency_expiry_ms;
     expiry_ms.is_some_and(|expiry_ms| expiry_ms <= now_ms)
 }
@@ -241,7 +242,7 @@ fn all_idempotency_keys_expired(replica: &Replica, now_ms: u64) -> bool {
 /// writes, so this proposes `Expire` for the range's first key. That write changes no record unless
 /// the record is overdue.
 async fn drop_idempotency_keys(replica: Arc<Replica>) -> Result<(), kv::Error> {
-    while all_idempotency_keys_expired(&replica, clock::wall_ms())
+    while all_idempotency_keys_expired(&replica)
         && let Some(range) = replica.descriptor()
         && let Ok(first) = Key::new(range.span.start().clone()).or_else(|_| Key::new("\0"))
     {

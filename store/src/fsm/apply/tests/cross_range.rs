@@ -55,6 +55,7 @@ enum Event {
 /// A router's state for an in-flight transaction.
 struct Attempt {
     id: TxnId,
+    known_revision: Revision,
     txn: Txn,
     /// Keys not yet locked, in ascending order. The first is the anchor.
     unlocked: Vec<Key>,
@@ -98,8 +99,6 @@ struct Simulation {
     last_revision: Revision,
     last_range: u64,
     last_session: u64,
-    /// True once any range has evicted the routers' session.
-    session_evicted: bool,
 }
 
 impl TestRange {
@@ -203,7 +202,10 @@ impl Attempt {
         });
         let anchor = self.txn.keys().min().expect("at least one key");
         let mutation = Mutation::Txn(Box::new(self.txn.clone()));
-        with_session(1, self.id.started_at.0, write(anchor, condition, mutation))
+        Write {
+            known_revision: Some(self.known_revision),
+            ..with_session(1, self.id.started_at.0, write(anchor, condition, mutation))
+        }
     }
 
     fn pending_finish(&self, conditions_met: bool, revision: Revision) -> Option<PendingFinish> {
@@ -239,7 +241,6 @@ impl Simulation {
             last_revision: Revision::ZERO,
             last_range: 5,
             last_session: 1,
-            session_evicted: false,
         };
         sim.split("d");
         sim.split("g");
@@ -265,12 +266,8 @@ impl Simulation {
             }
             Event::Deliver(index) if !self.sent.is_empty() => {
                 let write = self.sent[index % self.sent.len()].clone();
-                // Only the session deduplicates a single-range transaction, so a duplicate that
-                // outlives the session would be applied again.
-                if write.condition != Condition::None || !self.session_evicted {
-                    // The sender has crashed or already has a response.
-                    let _ = self.deliver(&write);
-                }
+                // The sender has crashed or already has a response.
+                let _ = self.deliver(&write);
             }
             Event::Finish(index) if !self.pending.is_empty() => {
                 self.finish(index % self.pending.len())
@@ -319,7 +316,6 @@ impl Simulation {
             )
         };
         let _ = self.propose((first..=self.last_session).map(write).collect());
-        self.session_evicted = true;
     }
 
     /// Removes expired records from the model. Locked records stay, since no reader can see them
@@ -351,6 +347,7 @@ impl Simulation {
                 router: 1,
             },
             txn,
+            known_revision: self.last_revision,
             unlocked: keys.into_iter().collect(),
             locked_from: None,
             conditions_met: true,
@@ -432,12 +429,13 @@ impl Simulation {
             }
             Err(kv::Error::Locked(_)) => {
                 if attempt.locked_from.is_none() {
-                    // Don't redeliver a rejected commit: a copy that was applied could pass for new
-                    // after its session is evicted.
+                    // After a split, the attempt would send a different commit under this number.
                     self.sent.pop();
                 }
                 Some(attempt)
             }
+            // A copy may have committed, so the router leaves its locks to lock resolution.
+            Err(kv::Error::SessionEvicted(_)) => None,
             Err(kv::Error::TxnAborted { .. }) => {
                 let mut rollback = attempt.pending_finish(true, Revision::ZERO);
                 for (_, action) in rollback

@@ -131,6 +131,7 @@ impl TestRange {
             term: 1,
             bounds: self.state.descriptor.epoch.bounds,
             time_ms,
+            clock_ms: time_ms,
         }
     }
 
@@ -171,6 +172,7 @@ fn sessionless(key: &str, condition: Condition, mutation: Mutation) -> Write {
         session: SessionId::NONE,
         sequence: 0,
         finished_below: 0,
+        known_revision: None,
         key,
         condition,
         mutation,
@@ -470,7 +472,8 @@ fn outcome_rows_are_written_and_deleted() {
     let rows = rows
         .iter()
         .filter_map(|(key, row)| Some((keys::decode_outcomes_index(key)?, row.clone())));
-    let rebuilt = SessionTable::rebuild(range.state.sessions.metas(), rows).unwrap();
+    let rebuilt =
+        SessionTable::rebuild(range.state.sessions.metas(), Revision::ZERO, rows).unwrap();
     assert_eq!(rebuilt, range.state.sessions);
 }
 
@@ -496,3 +499,24 @@ mod span_locks;
 mod splits;
 mod txn_steps;
 mod txns;
+
+#[test]
+fn wall_clock_does_not_end_an_idempotency_window() {
+    let mut range = TestRange::new(Span::everything());
+    let mut send = |time_ms, clock_ms| {
+        let mut write = put("a", "1");
+        write.idempotency_key = Some(kv::IdempotencyKey {
+            bytes: "id".into(),
+            window_ms: 100,
+            done_below: 0,
+        });
+        let header = BatchHeader {
+            clock_ms,
+            ..range.header(time_ms)
+        };
+        range.batch(header, vec![write])
+    };
+    let first = send(5, 1_000);
+    assert_eq!(send(9_000_000, 1_099), first);
+    assert_ne!(send(6, 1_100), first);
+}

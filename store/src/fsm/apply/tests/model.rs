@@ -101,6 +101,7 @@ fn any_write() -> impl Strategy<Value = Write> {
                 session: SessionId(session),
                 sequence,
                 finished_below: 0,
+                known_revision: None,
                 key,
                 condition,
                 mutation,
@@ -160,7 +161,8 @@ proptest! {
             let rows = rows
                 .iter()
                 .filter_map(|(key, row)| Some((keys::decode_outcomes_index(key)?, row.clone())));
-            two.state.sessions = SessionTable::rebuild(two.state.sessions.metas(), rows).unwrap();
+            let metas = two.state.sessions.metas();
+            two.state.sessions = SessionTable::rebuild(metas, Revision::ZERO, rows).unwrap();
             prop_assert_eq!(&one.state, &two.state);
             prop_assert_eq!(&*one.rows.0.borrow(), &*two.rows.0.borrow());
         }

@@ -236,17 +236,13 @@ fn commit_decision_is_kept_until_the_txn_finishes() {
         }))))
     );
 
-    // The commit is retried without its session, as after an eviction.
-    assert_eq!(range.write(8, commit(2)), first);
-    range.write(9, put("b", "2")).unwrap();
-    assert_eq!(range.write(9, commit(3)), first);
+    // Another session cannot commit the transaction again.
+    assert_eq!(range.write(8, commit(2)), Err(kv::Error::OutcomeUnknown));
     range
         .write(10, step("a", TxnStep::Forget(id(100))))
         .unwrap();
     range.write(10, delete("a")).unwrap();
-    for session in 1..=3 {
-        assert_eq!(range.write(11, commit(session)), first);
-    }
+    assert_eq!(range.write(11, commit(1)), first);
     assert_eq!(range.record("a"), None, "the commit was applied only once");
     assert_eq!(range.write(12, decide()), Ok(WriteOutcome::Decided(None)));
 }
@@ -256,9 +252,12 @@ fn commit_decision_is_kept_until_the_txn_finishes() {
 #[test]
 fn late_commit_is_not_reapplied_after_session_eviction() {
     let mut range = TestRange::new(Span::new("", "m").unwrap());
-    let commit = |session, started_at| {
+    let commit = |known, started_at| {
         let write = txn(&[], vec![set("a", "1"), set("x", "1")], vec![]);
-        with_session(session, 1, prepared(id(started_at), "x", true, write))
+        Write {
+            known_revision: Some(at(known, 0)),
+            ..with_session(1, started_at, prepared(id(started_at), "x", true, write))
+        }
     };
     committed(range.write(5, commit(1, 100)));
     range.write(6, step("a", TxnStep::Forget(id(100)))).unwrap();
@@ -266,33 +265,12 @@ fn late_commit_is_not_reapplied_after_session_eviction() {
     let others =
         (0..MAX_SESSIONS as u64).map(|other| with_session(1_000 + other, 1, put("b", "1")));
     range.writes(8, others.collect());
-    let floor = TxnTimestamp(100);
     assert_eq!(
         range.write(9, commit(1, 100)),
-        Err(kv::Error::TxnAborted { floor })
+        Err(kv::Error::SessionEvicted(at(9, 0)))
     );
     assert_eq!(range.record("a").expect("record exists").value, "2");
-    committed(range.write(10, commit(1, 101)));
-}
-
-/// The same hazard arises when a merge exceeds the session limit.
-#[test]
-fn session_eviction_in_a_merge_raises_the_abort_floor() {
-    let mut left = TestRange::new(Span::new("", "m").unwrap());
-    let write = txn(&[], vec![set("a", "1"), set("x", "1")], vec![]);
-    committed(left.write(5, with_session(1, 1, prepared(id(100), "x", true, write))));
-    let mut right = TestRange::new(Span::new("m", "").unwrap());
-    let others = |count: u64| -> Vec<Write> {
-        let write = |other| with_session(1_000 + other, 1, put("n", "1"));
-        (0..count).map(write).collect()
-    };
-    right.writes(6, others(MAX_SESSIONS as u64 - 1));
-    let mut within_limit = left.state.clone();
-    merge::commit_merge(&mut within_limit, 20, &right.state).expect("ranges are adjacent");
-    assert_eq!(within_limit.transactions.check_not_aborted(id(100)), Ok(()));
-    right.writes(7, others(MAX_SESSIONS as u64));
-    merge::commit_merge(&mut left.state, 20, &right.state).expect("ranges are adjacent");
-    assert!(left.state.transactions.check_not_aborted(id(100)).is_err());
+    committed(range.write(10, commit(9, 101)));
 }
 
 #[test]

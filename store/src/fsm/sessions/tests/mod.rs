@@ -1,5 +1,3 @@
-use holdfast_common::types::revision::Revision;
-
 use super::*;
 
 fn write_id(session: u64, sequence: u64, finished_below: u64) -> WriteId {
@@ -7,6 +5,8 @@ fn write_id(session: u64, sequence: u64, finished_below: u64) -> WriteId {
         session: SessionId(session),
         sequence,
         finished_below,
+        known_revision: None,
+        revision: Revision::ZERO,
     }
 }
 
@@ -52,7 +52,9 @@ impl Fixture {
 
     fn reloaded(&self) -> SessionTable {
         let floors: Vec<_> = self.sessions.metas().collect();
-        let reloaded = SessionTable::rebuild(floors, self.rows.clone()).unwrap();
+        let reloaded =
+            SessionTable::rebuild(floors, self.sessions.evicted_revision(), self.rows.clone())
+                .unwrap();
         reloaded.validate().unwrap();
         reloaded
     }
@@ -276,8 +278,12 @@ fn split_child_inherits_all_sessions() {
     let mut child = fixture.sessions.clone_for_split(5);
     child.validate().unwrap();
     let floors: Vec<_> = child.metas().collect();
-    let reloaded =
-        SessionTable::rebuild(floors, [(5, fixture.sessions.combined_row().unwrap())]).unwrap();
+    let reloaded = SessionTable::rebuild(
+        floors,
+        Revision::ZERO,
+        [(5, fixture.sessions.combined_row().unwrap())],
+    )
+    .unwrap();
     assert_eq!(reloaded, child);
     let mut released = Vec::new();
     assert_eq!(
@@ -446,11 +452,18 @@ fn two_outcomes_for_one_write_are_corruption() {
     let row = fixture.rows[&1].clone();
     let other = encode_row(1, [(SessionId(7), 1, created(1, 2))].into_iter());
     let merged = [row.clone(), other.slice(1..)].concat().into();
-    assert!(SessionTable::rebuild(floors.clone(), [(1, merged)]).is_err());
-    assert!(SessionTable::rebuild(floors.clone(), [(1, row.clone()), (2, row.clone())]).is_err());
+    assert!(SessionTable::rebuild(floors.clone(), Revision::ZERO, [(1, merged)]).is_err());
+    assert!(
+        SessionTable::rebuild(
+            floors.clone(),
+            Revision::ZERO,
+            [(1, row.clone()), (2, row.clone())]
+        )
+        .is_err()
+    );
     let mut bad_sequence = row.to_vec();
     bad_sequence[9..17].fill(0xff);
-    assert!(SessionTable::rebuild(floors, [(1, bad_sequence.into())]).is_err());
+    assert!(SessionTable::rebuild(floors, Revision::ZERO, [(1, bad_sequence.into())]).is_err());
 }
 
 #[test]
@@ -460,11 +473,60 @@ fn session_with_a_future_timestamp_is_not_idle() {
         floor: 0,
         first_index: 1,
         last_used_ms: u64::MAX,
+        last_revision: Revision::ZERO,
     });
-    let mut sessions = SessionTable::rebuild(floors, []).unwrap();
+    let mut sessions = SessionTable::rebuild(floors, Revision::ZERO, []).unwrap();
     let admitted = sessions.admit(write_id(1_000, 1, 0), 2, 5, &mut Vec::new());
     assert_eq!(admitted, SessionAdmission::New);
     assert_eq!(sessions.metas().len(), MAX_SESSIONS);
+}
+
+/// Returns an attempt at `revision` of a write that was first sent after revision `known`.
+fn attempt(session: u64, sequence: u64, known: u64, revision: u64) -> WriteId {
+    WriteId {
+        known_revision: Some(Revision(known)),
+        revision: Revision(revision),
+        ..write_id(session, sequence, 0)
+    }
+}
+
+#[test]
+fn retry_is_rejected_wherever_its_session_was_evicted() {
+    use SessionAdmission::{Duplicate, Evicted, New};
+
+    let others = Vec::from_iter((0..MAX_SESSIONS as u64).map(|n| attempt(100 + n, 1, 10, 20 + n)));
+    let written = |now_ms, writes: &[WriteId]| {
+        let mut fixture = Fixture::default();
+        fixture.apply_entry(1, now_ms, writes);
+        fixture
+    };
+    let original = || written(0, &[attempt(1, 1, 9, 10)]);
+    let overflowed = |now_ms| {
+        let mut fixture = original();
+        fixture.apply_entry(2, now_ms, &others);
+        fixture
+    };
+    let parent = overflowed(1).sessions;
+    let child = Fixture {
+        sessions: parent.clone_for_split(5),
+        rows: [(5, parent.combined_row().unwrap())].into(),
+    };
+
+    for mut fixture in [
+        overflowed(1),
+        overflowed(SESSION_IDLE_MS),
+        merge_tables(original(), &written(1, &others), 3),
+        merge_tables(written(1, &others), &original(), 3),
+        merge_tables(Fixture::default(), &overflowed(1), 3),
+        child,
+    ] {
+        // A new write adds the session again. Its own retry still gets its outcome.
+        let (retry, new) = (attempt(1, 1, 9, 900), attempt(1, 2, 10, 901));
+        assert_eq!(
+            fixture.apply_entry(6, 2, &[retry, new, retry, new]),
+            [Evicted, New, Evicted, Duplicate(created(6, 2))]
+        );
+    }
 }
 
 mod model;

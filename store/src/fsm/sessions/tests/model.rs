@@ -31,6 +31,7 @@ impl Model {
                 floor: 0,
                 first_index: index,
                 last_used_ms: now_ms,
+                last_revision: Revision::ZERO,
             };
             self.sessions.insert(write.session, floor);
         }
@@ -53,7 +54,7 @@ impl Model {
         writes.push(write_id);
     }
 
-    fn merge(&mut self, other: &Self, index: u64) -> bool {
+    fn merge(&mut self, other: &Self, index: u64) {
         for (id, source) in &other.sessions {
             let target = self.sessions.entry(*id).or_insert(SessionMeta {
                 floor: 0,
@@ -71,12 +72,10 @@ impl Model {
                 }
             }
         }
-        let over_limit = self.sessions.len() > MAX_SESSIONS;
         while self.sessions.len() > MAX_SESSIONS {
             self.evict_lru_session(u64::MAX);
         }
         self.evict_excess_outcomes(index);
-        over_limit
     }
 
     fn evict_for_new_session(&mut self, now_ms: u64) {
@@ -198,10 +197,9 @@ impl ModelChecker {
     fn merge(&mut self, other: &Self) {
         self.index += 1;
         let mut released = Vec::new();
-        let over_limit = self
-            .sessions
+        self.sessions
             .merge(&other.sessions, self.index, &mut released);
-        assert_eq!(over_limit, self.model.merge(&other.model, self.index));
+        self.model.merge(&other.model, self.index);
         self.compare(&released);
         self.sessions.validate().unwrap();
     }

@@ -185,6 +185,7 @@ fn write(sequence: u64, key: &str, mutation: Mutation) -> Write {
         session: SessionId(7),
         sequence,
         finished_below,
+        known_revision: None,
         key,
         condition: Condition::None,
         mutation,
@@ -199,6 +200,7 @@ fn header(index: u64, time_ms: u64) -> BatchHeader {
         term: 1,
         bounds: 1,
         time_ms,
+        clock_ms: time_ms,
     }
 }
 
