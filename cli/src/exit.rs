@@ -139,7 +139,7 @@ impl From<holdfast_backup::Error> for CliError {
             Error::InvalidInput(_) => ExitKind::Usage,
             Error::NoBackup | Error::NotFound(_) => ExitKind::NotFound,
             Error::PreconditionFailed(_) => ExitKind::PreconditionFailed,
-            Error::Unavailable(_) => ExitKind::Unavailable,
+            Error::Unavailable(_) | Error::TimelineChanged => ExitKind::Unavailable,
             Error::Corrupt(_) => ExitKind::Corrupt,
             Error::Interrupted | Error::Io(_) | Error::Other(_) => ExitKind::Other,
         };

@@ -54,6 +54,20 @@ pub struct Status {
     pub time_ms: u64,
 }
 
+/// The relation of the cluster's history to an earlier [mark](Client::mark).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Continuity {
+    /// The history includes everything that was read before the new mark and after the earlier one.
+    Uninterrupted,
+    /// The history includes the earlier mark. The sequencer's leader has changed, so a rollback may
+    /// have lost later writes.
+    Extends,
+    /// A rollback has lost the earlier mark.
+    RolledBack,
+    /// There is no earlier mark, or the cluster cannot check it.
+    Unknown,
+}
+
 /// A change to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
@@ -149,6 +163,30 @@ impl Client {
         let response =
             self.send_with_retries(Method::PUT, &path, HeaderMap::new(), Bytes::new(), false);
         response.await?.expect_no_content()
+    }
+
+    /// Adds a mark to the cluster's history. Returns the mark, and the relation of the history to a
+    /// `previous` one. This requires the admin role.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn mark(&self, previous: Option<&str>) -> Result<(String, Continuity), Error> {
+        let body = json!({"previous": previous}).to_string();
+        // A mark that the caller does not receive has no effect.
+        let response = match self.post_repeatable("/v1/marks", body.into()).await {
+            Err(Error::OutcomeUnknown(reason)) => return Err(Error::Unavailable(reason)),
+            response => response?,
+        };
+        let continuity = match response["continuity"].as_str() {
+            Some("uninterrupted") => Continuity::Uninterrupted,
+            Some("extends") => Continuity::Extends,
+            Some("rolled_back") => Continuity::RolledBack,
+            _ => Continuity::Unknown,
+        };
+        let mark = response["mark"]
+            .as_str()
+            .ok_or_else(|| encoding::missing("mark"))?;
+        Ok((mark.to_owned(), continuity))
     }
 
     /// Releases a hold, which need not exist.

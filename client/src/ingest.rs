@@ -24,8 +24,8 @@ impl Client {
     /// those of the records. Returns the number of keys that exist with another revision and were
     /// left unchanged.
     ///
-    /// Revisions must not exceed the compact revision. Watches miss the records, and snapshots are
-    /// not stable, so call [`discard_history`](Self::discard_history) before and after a load.
+    /// Revisions must not exceed the compact revision. The call fails with status 412 unless a
+    /// [restore](crate::admin::AdminClient::start_restore) is in progress.
     ///
     /// # Errors
     /// See [`Error`]. Some records may be stored despite an error, and the call is safe to repeat.

@@ -150,7 +150,7 @@ mod write;
 pub use self::client::{Client, ClientOptions, Record};
 pub use self::error::{Error, Problem};
 pub use self::export::{Export, ExportItem};
-pub use self::history::{Change, ChangeKind, ReadAt, Revisions, Status};
+pub use self::history::{Change, ChangeKind, Continuity, ReadAt, Revisions, Status};
 pub use self::ingest::IngestLease;
 pub use self::lease::Lease;
 pub use self::lock::Lock;

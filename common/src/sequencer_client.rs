@@ -74,8 +74,17 @@ pub struct SequencerClient {
     callers: mpsc::UnboundedSender<Caller>,
 }
 
+/// The result of [`SequencerClient::allocate`].
+#[derive(Clone, Copy, Debug)]
+pub struct Allocation {
+    /// The first of the revisions.
+    pub first: Revision,
+    /// True if a restore was in progress. Its end will compact these revisions.
+    pub is_restoring: bool,
+}
+
 enum Caller {
-    Allocate(u32, Box<dyn FnOnce(Result<Revision, Error>) + Send>),
+    Allocate(u32, Box<dyn FnOnce(Result<Allocation, Error>) + Send>),
     Current(oneshot::Sender<Result<RevisionBounds, Error>>),
 }
 
@@ -113,7 +122,7 @@ impl SequencerClient {
     pub fn allocate(
         &self,
         count: u32,
-        done: impl FnOnce(Result<Revision, Error>) + Send + 'static,
+        done: impl FnOnce(Result<Allocation, Error>) + Send + 'static,
     ) {
         if let Err(unsent) = self.callers.send(Caller::Allocate(count, Box::new(done))) {
             // The runtime is shutting down, so leak `done`: its destructor might take a lock that
@@ -215,6 +224,11 @@ impl SequencerClient {
         deadline: Instant,
     ) -> Result<RevisionBounds, Error> {
         let request = Request::DiscardHistory(revision);
+        self.transport.call(request, deadline).await
+    }
+
+    /// Sends any request, without batching.
+    pub async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
         self.transport.call(request, deadline).await
     }
 
@@ -341,7 +355,10 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
                 Caller::Allocate(count, done) => done(result.clone().map(|bounds| {
                     let first = Revision(bounds.current.0.saturating_sub(remaining)).next();
                     remaining -= u64::from(count);
-                    first
+                    Allocation {
+                        first,
+                        is_restoring: bounds.is_restoring,
+                    }
                 })),
             }
         }
@@ -500,7 +517,7 @@ mod tests {
             current: Revision(current),
             compact: Revision(1),
             retained: Revision(1),
-            clock_ms: 0,
+            ..RevisionBounds::default()
         }
     }
 
@@ -532,7 +549,9 @@ mod tests {
     fn allocate(client: &SequencerClient, count: u32) -> oneshot::Receiver<Option<u64>> {
         let (sender, first) = oneshot::channel();
         client.allocate(count, |first| {
-            sender.send(first.ok().map(|first| first.0)).unwrap()
+            sender
+                .send(first.ok().map(|allocation| allocation.first.0))
+                .unwrap()
         });
         first
     }

@@ -4,9 +4,15 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use holdfast_common::env::clock;
+use holdfast_common::proto::sequencer::Request;
+use holdfast_common::rpc::{self, ClusterIdCell, PeerInfo};
+use holdfast_common::sequencer_client::SequencerClient;
+use holdfast_common::types::ids::ClusterId;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
-use holdfast_tests::Client;
+use holdfast_common::types::role::Role;
 use holdfast_tests::workload::KEY_PREFIXES;
+use holdfast_tests::{Admin, Client};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -38,6 +44,36 @@ fn item(prefix: &str, batch: u64) -> Value {
     item
 }
 
+/// Allows ingest writes, and returns a mark for [`verify`]. `PUT /v1/restore` would also stop
+/// merges, and discard the history that the other clients check.
+pub(crate) async fn begin(admin: &Admin) -> anyhow::Result<Value> {
+    let (mut cluster, mut stores) = (Value::Null, Value::Null);
+    // A crash point can make a request fail.
+    for _ in 0..200 {
+        if let (Ok(summary), Ok(list)) = (admin.cluster().await, admin.get("/v1/stores").await) {
+            (cluster, stores) = (summary, list);
+            break;
+        }
+        sleep(Duration::from_millis(250)).await;
+    }
+    let id = ClusterId(cluster["id"].as_str().context("no cluster ID")?.parse()?);
+    let identity = PeerInfo::new(Role::Placement, 0, "restore");
+    let client = rpc::Client::new(Default::default(), ClusterIdCell::known(id), identity);
+    let sequencer = SequencerClient::new(client, move || {
+        let stores = stores["items"].as_array().into_iter().flatten();
+        stores
+            .filter_map(|store| Some(store["rpc"].as_str()?.into()))
+            .collect()
+    });
+
+    let deadline = clock::now() + Duration::from_secs(60);
+    let recent = sequencer.current(deadline).await?.current;
+    sequencer
+        .call(Request::BeginRestore(recent), deadline)
+        .await?;
+    Ok(send(Method::POST, "/v1/marks", Some(json!({}))).await?["mark"].take())
+}
+
 /// Sends each batch until it is acknowledged.
 pub(crate) async fn load() -> anyhow::Result<()> {
     for batch in 0..BATCHES {
@@ -51,8 +87,16 @@ pub(crate) async fn load() -> anyhow::Result<()> {
 }
 
 /// Checks that all records have their metadata, and that the lease lists all its keys. Then revokes
-/// the lease, because the run ends only when no lease is left.
-pub(crate) async fn verify() -> anyhow::Result<()> {
+/// the lease, because the run ends only when no lease is left. Also checks that no fault since
+/// `mark` looks like a rollback of the whole cluster.
+pub(crate) async fn verify(mark: Value) -> anyhow::Result<()> {
+    let marked = send(Method::POST, "/v1/marks", Some(json!({"previous": mark}))).await?;
+    let is_kept = matches!(
+        marked["continuity"].as_str(),
+        Some("uninterrupted" | "extends")
+    );
+    ensure!(is_kept, "the sequencer has lost mark {mark}: {marked}");
+
     for prefix in KEY_PREFIXES {
         let page = send(
             Method::GET,

@@ -169,6 +169,7 @@ impl Scenario {
         workload: &Workload,
         seed: u64,
     ) -> anyhow::Result<()> {
+        let mark = ingest::begin(&admins[0]).await?;
         let bank = Bank::open(SimCluster::router_urls(), BANK_CLIENTS, seed).await?;
         workload
             .wait_for_progress(50, Duration::from_secs(30))
@@ -203,7 +204,7 @@ impl Scenario {
         };
         let bank = bank.close().await;
         let ingested = match writable.is_ok() {
-            true => ingest_task.await?.and(ingest::verify().await),
+            true => ingest_task.await?.and(ingest::verify(mark).await),
             false => Ok(()),
         };
         let mut results = self.results.lock();

@@ -1,10 +1,13 @@
 //! `holdfast backup create`.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
 use clap::Args;
 use holdfast_backup::create::{self, Options};
 use holdfast_backup::format::{Manifest, Position};
+use holdfast_backup::scope::Scope;
 use holdfast_common::text::rfc3339::format_ms;
 use tokio_util::sync::CancellationToken;
 
@@ -18,6 +21,12 @@ pub(crate) struct CreateArgs {
     /// Backup location: `file:///PATH` or `s3://BUCKET/PREFIX`
     #[arg(value_name = "URL")]
     location: String,
+    /// Save only the keys with this prefix; can be repeated
+    #[arg(long, value_name = "PREFIX", alias = "prefix")]
+    include: Vec<OsString>,
+    /// Omit the keys with this prefix, such as those of a lost range; can be repeated
+    #[arg(long, value_name = "PREFIX")]
+    exclude: Vec<OsString>,
     /// Take a full backup even if the location already has one
     #[arg(long)]
     full: bool,
@@ -46,7 +55,15 @@ pub(crate) struct CreateArgs {
 }
 
 pub(super) async fn run(args: CreateArgs) -> CliResult {
+    let [include, exclude] = [args.include, args.exclude]
+        .map(|prefixes| Vec::from_iter(prefixes.into_iter().map(|it| it.into_vec().into())));
+    let scope = Scope::new(include, exclude)?;
+    if scope.is_partial() {
+        output::note(format!("the backup is partial: it has {scope}"));
+    }
+
     let options = Options {
+        scope,
         full: args.full,
         follow: args.follow,
         interval: args.interval,

@@ -46,6 +46,8 @@ pub(super) async fn run(args: InspectArgs, read_data: bool) -> CliResult {
     });
     let document = json!({
         "cluster": report.cluster,
+        "partial": report.scope.is_partial(),
+        "scope": report.scope.to_string(),
         "revision": newest.map(|end| end.revision.to_string()),
         "time": newest.map(|end| format_ms(end.time_ms)),
         "items": items.collect::<Vec<_>>(),
@@ -58,6 +60,9 @@ pub(super) async fn run(args: InspectArgs, read_data: bool) -> CliResult {
     })?;
     if let (OutputFormat::Table, Some(newest)) = (args.output, newest) {
         output::line(format!("cluster {}, up to {newest}", report.cluster))?;
+        if report.scope.is_partial() {
+            output::line(format!("the backup is partial: it has {}", report.scope))?;
+        }
     }
 
     if !report.problems.is_empty() {

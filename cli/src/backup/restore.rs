@@ -76,5 +76,8 @@ fn describe(summary: &RestoreSummary) -> String {
             text += &format!("; {count} {outcome}");
         }
     }
+    if summary.partial {
+        text += &format!("; the restore is partial: the backup has {}", summary.scope);
+    }
     text
 }

@@ -54,8 +54,7 @@ pub(crate) enum CertCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
-    /// Cluster ID; a cluster bootstrapped with this CA's certificates takes this ID [default:
-    /// random]
+    /// ID of the existing cluster that will use this CA [default: random, for a new cluster]
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
     cluster_id: Option<u64>,
     /// Output directory for ca.pem and ca-key.pem

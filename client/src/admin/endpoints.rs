@@ -303,7 +303,7 @@ impl AdminClient {
     }
 
     /// Records that the restore has finished.
-    pub async fn finish_restore(&self) -> Result<()> {
-        self.delete("/v1/restore").await.map(drop)
+    pub async fn finish_restore(&self) -> Result<RestoreStatus> {
+        encoding::json(&self.delete("/v1/restore").await?)
     }
 }

@@ -98,4 +98,7 @@ pub struct RestoreStatus {
     /// True if enabling authentication would lock out the client. Absent except for `GET`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub anonymous: Option<bool>,
+    /// The cluster's revision after the restore, in decimal. Absent except for `DELETE`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub current_revision: Option<String>,
 }

@@ -21,6 +21,9 @@ pub enum Error {
     /// The object store or a range is temporarily unavailable.
     #[error("{0}")]
     Unavailable(String),
+    /// The cluster cannot rule out a rollback while the backup was reading.
+    #[error("the sequencer's leader changed during the backup")]
+    TimelineChanged,
     /// A file is missing or damaged.
     #[error("{0}")]
     Corrupt(String),
@@ -49,7 +52,7 @@ impl Error {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Client(error) => error.is_transient(),
-            other => matches!(other, Self::Unavailable(_)),
+            other => matches!(other, Self::Unavailable(_) | Self::TimelineChanged),
         }
     }
 }

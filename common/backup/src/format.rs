@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::{Error, Result};
+use crate::scope::Scope;
 
 pub(crate) const LATEST: &str = "LATEST";
 pub(crate) const OLDEST: &str = "OLDEST";
@@ -30,7 +31,11 @@ pub const CHECKPOINT: &str = "CHECKPOINT";
 pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const DATA: &str = "data";
 
-const HEADER: &[u8] = b"HFBACKUP\x01";
+const HEADER: &[u8] = b"HFBACKUP\x02";
+const HEADER_V1: &[u8] = b"HFBACKUP\x01";
+
+/// The encoded defaults of the fields that version 2 appended to [`Latest`] and [`Manifest`].
+const DEFAULTS_AFTER_V1: [u8; 3] = [0; 3];
 
 /// Maximum size of a file, before and after compression.
 pub(crate) const MAX_FILE_BYTES: usize = 1 << 30;
@@ -68,6 +73,8 @@ pub struct Latest {
     pub sequence: u64,
     /// That manifest's revision, and the last time at which it was known to be current.
     pub position: Position,
+    /// The keys that the backups in the location cover.
+    pub scope: Scope,
 }
 
 /// The contents of a manifest's chunks.
@@ -75,7 +82,7 @@ pub struct Latest {
 pub enum Kind {
     /// All rows, in key order.
     Full,
-    /// Every change since the previous manifest, in revision order.
+    /// Every change since the previous manifest. Those of one key are in revision order.
     Incremental,
     /// The rows that differ from those at the previous manifest, in key order.
     Differential,
@@ -117,6 +124,11 @@ pub struct Manifest {
     pub chunks: Vec<Chunk>,
     /// The configuration and the leases.
     pub metadata: Metadata,
+    /// See [`Latest::scope`].
+    pub scope: Scope,
+    /// A [mark](holdfast_client::Client::mark) that the cluster committed after the entries were
+    /// read. An increment may follow only if the cluster still has it.
+    pub mark: Option<String>,
 }
 
 impl Manifest {
@@ -348,8 +360,9 @@ pub fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> Result<T> {
         .split_last_chunk()
         .filter(|(contents, checksum)| xxh3_64(contents) == u64::from_le_bytes(**checksum))
         .ok_or_else(|| damaged(name, "truncated or corrupt: checksum mismatch"))?;
-    let compressed = contents
-        .strip_prefix(HEADER)
+    let (compressed, defaults) = [(HEADER, &[][..]), (HEADER_V1, &DEFAULTS_AFTER_V1[..])]
+        .into_iter()
+        .find_map(|(header, defaults)| Some((contents.strip_prefix(header)?, defaults)))
         .ok_or_else(|| damaged(name, "unsupported format: use the version that wrote it"))?;
 
     // LZ4 compresses at most 255 to 1.
@@ -358,6 +371,10 @@ pub fn decode<T: DeserializeOwned>(name: &str, file: &[u8]) -> Result<T> {
         .ok()
         .filter(|(size, _)| *size <= limit)
         .and_then(|(size, block)| lz4_flex::decompress(block, size).ok())
-        .and_then(|body| postcard::from_bytes(&body).ok())
+        .and_then(|mut body| {
+            // Postcard ignores the defaults that a type does not need.
+            body.extend_from_slice(defaults);
+            postcard::from_bytes(&body).ok()
+        })
         .ok_or_else(|| damaged(name, "malformed contents"))
 }

@@ -6,6 +6,7 @@ use crate::catalog::Catalog;
 use crate::error::{Error, Result};
 use crate::format::{Kind, Manifest, OLDEST, Position, damaged, manifest_name};
 use crate::progress::{Observer, Progress};
+use crate::scope::Scope;
 use crate::storage::CONCURRENT_READS;
 
 /// Restorable revisions: those of one scan, or of consecutive increments.
@@ -29,6 +30,8 @@ pub struct Interval {
 pub struct Report {
     /// ID of the cluster, or empty if no manifest is intact.
     pub cluster: String,
+    /// The keys that the backups cover.
+    pub scope: Scope,
     /// The restorable revisions, oldest first.
     pub intervals: Vec<Interval>,
     /// A message for each missing or damaged file.
@@ -100,6 +103,7 @@ impl Report {
 
     fn add(&mut self, manifest: &Manifest) {
         self.cluster.clone_from(&manifest.cluster);
+        self.scope.clone_from(&manifest.scope);
         if !self.is_restorable {
             return;
         }

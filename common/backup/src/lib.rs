@@ -21,6 +21,7 @@ pub mod format;
 pub mod inspect;
 mod progress;
 pub mod prune;
+pub mod scope;
 pub mod storage;
 #[cfg(test)]
 #[cfg(feature = "cluster")]

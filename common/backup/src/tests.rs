@@ -22,6 +22,7 @@ use crate::format::{self, Entry, Kind, LATEST, Manifest, Metadata, Position, man
 use crate::inspect::Report;
 use crate::progress::{Observer, Progress};
 use crate::prune;
+use crate::scope::Scope;
 use crate::storage::Storage;
 use crate::writer::Writer;
 
@@ -132,7 +133,7 @@ async fn fill(store: impl ObjectStore) -> Result<Storage> {
 }
 
 async fn open(storage: &Storage) -> Result<Writer> {
-    Writer::open(storage.clone(), "cluster", false).await
+    Writer::open(storage.clone(), "cluster", &Scope::default(), false).await
 }
 
 async fn resolve(storage: &Storage, target: Target) -> Result<RestorePoint> {
@@ -336,7 +337,7 @@ async fn gap_blocks_increments_until_the_next_full_backup() -> Result {
     assert!(verify(&storage).await?.problems[0].contains("gap"));
     assert_eq!(failure(open(&storage).await), Some(Corrupt));
     append(
-        &mut Writer::open(storage.clone(), "cluster", true).await?,
+        &mut Writer::open(storage.clone(), "cluster", &Scope::default(), true).await?,
         Kind::Full,
         40,
     )
@@ -348,7 +349,7 @@ async fn gap_blocks_increments_until_the_next_full_backup() -> Result {
 #[tokio::test]
 async fn one_writer_of_one_cluster_commits_each_manifest() -> Result {
     let storage = fill(InMemory::new()).await?;
-    let foreign = Writer::open(storage.clone(), "other", true).await;
+    let foreign = Writer::open(storage.clone(), "other", &Scope::default(), true).await;
     assert_eq!(failure(foreign), Some(PreconditionFailed));
     let (mut first, mut second) = (open(&storage).await?, open(&storage).await?);
     append(&mut first, Kind::Incremental, 33).await?;

@@ -8,6 +8,7 @@ use crate::format::{
     self, Base, CHECKPOINT, Chunk, DataFile, Entry, Kind, LATEST, Latest, Manifest, Metadata,
     Position, manifest_name,
 };
+use crate::scope::Scope;
 use crate::storage::Storage;
 
 /// Size in bytes at which the writer flushes its buffered entries as a chunk.
@@ -29,10 +30,10 @@ pub struct Writer {
 impl Writer {
     /// Opens or initializes a location for `cluster`. Fails if the manifests since the last full
     /// backup are damaged, unless the caller is about to write a `full` one.
-    pub async fn open(storage: Storage, cluster: &str, full: bool) -> Result<Self> {
+    pub async fn open(storage: Storage, cluster: &str, scope: &Scope, full: bool) -> Result<Self> {
         let catalog = Catalog::load(storage.clone()).await?;
         let mut latest = match catalog.last {
-            0 => Self::initialize(&storage, cluster).await?,
+            0 => Self::initialize(&storage, cluster, scope).await?,
             _ => catalog.require_latest()?.clone(),
         };
         if latest.cluster != cluster {
@@ -40,6 +41,18 @@ impl Writer {
                 "the location belongs to cluster {}, not to cluster {cluster}: use another URL",
                 latest.cluster
             )));
+        }
+
+        // The first completed backup fixes the scope, so that pruning cannot replace a complete
+        // backup with a partial one.
+        if latest.scope != *scope && catalog.last > 0 {
+            return Err(Error::PreconditionFailed(format!(
+                "the location has {}: use the same --include and --exclude, or another URL",
+                latest.scope
+            )));
+        } else if latest.scope != *scope {
+            latest.scope = scope.clone();
+            storage.write(LATEST, &latest).await?;
         }
 
         // A writer that was killed may have added a manifest without updating LATEST.
@@ -67,7 +80,7 @@ impl Writer {
         })
     }
 
-    async fn initialize(storage: &Storage, cluster: &str) -> Result<Latest> {
+    async fn initialize(storage: &Storage, cluster: &str, scope: &Scope) -> Result<Latest> {
         if let Some(latest) = storage.read(LATEST).await? {
             return Ok(latest);
         }
@@ -77,6 +90,7 @@ impl Writer {
             created_ms: clock::wall_ms(),
             sequence: 0,
             position: Position::default(),
+            scope: scope.clone(),
         };
         storage.write_new(LATEST, &latest).await?;
         Ok(latest)
@@ -111,6 +125,8 @@ impl Writer {
             timeline: Vec::new(),
             chunks: Vec::new(),
             metadata,
+            scope: self.latest.scope.clone(),
+            mark: None,
         }
     }
 
@@ -171,6 +187,7 @@ impl Writer {
         let checkpoint = if_intact(self.storage.read::<Manifest>(CHECKPOINT).await)?.flatten();
         Ok(checkpoint.filter(|manifest| {
             (manifest.id, manifest.sequence) == (self.latest.id, self.next_sequence())
+                && manifest.scope == self.latest.scope
                 && (manifest.kind == Kind::Full || (!full && self.last.is_some()))
         }))
     }

@@ -10,6 +10,7 @@
 
 mod watch;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +57,17 @@ pub enum Error {
         /// The error from the last attempt.
         last_error: String,
     },
+}
+
+impl Error {
+    /// Returns true if the placement driver has no record of this process, because it has lost its
+    /// state or was bootstrapped again. Its earlier state may yet return.
+    pub fn is_state_lost(&self) -> bool {
+        match self {
+            Self::WrongCluster(error) => error.is_other_incarnation(),
+            other => matches!(other, Self::Rejected(PlacementError::StateLost(_))),
+        }
+    }
 }
 
 /// A client of the placement driver. Cheap to clone; clones share the leader hint and the member
@@ -138,7 +150,8 @@ impl PlacementClient {
     ///
     /// # Errors
     /// Returns [`Error::Rejected`] and [`Error::WrongCluster`] immediately, and
-    /// [`Error::DeadlineExceeded`] at the deadline.
+    /// [`Error::DeadlineExceeded`] at the deadline. Members of another incarnation are skipped,
+    /// unless all configured members belong to one.
     pub async fn call<Request, Response>(
         &self,
         method: u16,
@@ -150,6 +163,7 @@ impl PlacementClient {
         Response: DeserializeOwned,
     {
         let body = proto::encode(request);
+        let mut other_incarnations = BTreeSet::new();
         let mut pacer = RetryPacer::default();
         loop {
             // Each attempt has its own timeout, so that a member that hangs cannot use up the
@@ -168,6 +182,19 @@ impl PlacementClient {
                 Ok(Ok(Ok(response))) => return Ok(response),
                 Ok(Ok(Err(rejection))) => self.on_rejection(&target, rejection),
                 Ok(Err(malformed)) => self.on_failure(&target, format!("{target}: {malformed}")),
+                // A member that remains from an earlier incarnation must not stop this process.
+                Err(error) if error.is_other_incarnation() => {
+                    other_incarnations.insert(target.clone());
+                    match self
+                        .0
+                        .seeds
+                        .iter()
+                        .all(|seed| other_incarnations.contains(seed))
+                    {
+                        true => self.on_rpc_error(&target, error),
+                        false => self.on_failure(&target, format!("{target}: {error}")),
+                    }
+                }
                 Err(error) => self.on_rpc_error(&target, error),
             };
             pacer.wait(action, deadline).await?;

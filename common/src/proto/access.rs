@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// Subscribes to the access rules. The stream sends the full rules immediately and after each
-/// change. At least once a second it repeats them or sends [`AccessUpdate::Unchanged`].
+/// change. At least once a second it repeats them or sends a keepalive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WatchAccessRequest;
 
@@ -20,6 +20,9 @@ pub enum AccessUpdate {
     Rules(AccessRules),
     /// Keepalive: the rules have not changed.
     Unchanged,
+    /// Keepalive: the rules have not changed, and a majority of the stores knows of no newer ones.
+    /// They apply even if the router has seen a higher version, which a rollback has then lost.
+    Confirmed,
 }
 
 /// The cluster's authentication and authorization rules.

@@ -161,7 +161,7 @@ pub mod method {
     /// placement driver to a store.
     pub const STORE_COMPACT: u16 = 0x0440;
 
-    /// [`super::sequencer::Request`] → [`super::sequencer::Response`], from a router or a store.
+    /// [`super::sequencer::Request`] → [`super::sequencer::Response`].
     pub const SEQUENCER: u16 = 0x0501;
     /// Like [`SEQUENCER`], for requests that only a store may send.
     pub const SEQUENCER_ADVANCE: u16 = 0x0502;
@@ -179,7 +179,7 @@ pub mod method {
 /// | router | map, members, access rules, heartbeats, health, leave | reads, writes, probes |
 /// | admin tool | nothing | nothing |
 ///
-/// Routers and stores may also call the sequencer, but only stores may allocate revisions.
+/// All three roles may also call the sequencer, but only stores may allocate revisions.
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(
@@ -236,7 +236,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         (Role::Store, Role::Placement, 0x04) => !between_stores,
         (Role::Store, Role::Router, 0x01) => true,
         (Role::Store, Role::Store, 0x05) => true,
-        (Role::Store, Role::Router, 0x05) => method == method::SEQUENCER,
+        (Role::Store, Role::Router | Role::Placement, 0x05) => method == method::SEQUENCER,
         _ => false,
     }
 }

@@ -56,8 +56,18 @@ pub fn skip_revisions(base: Revision, count: u64) -> Revision {
     Revision((generation_of(base) + offset / half).saturating_mul(size) | (offset % half))
 }
 
+/// Identifies a command in the sequencer's log. Unlike a revision or a Raft log ID, it is not used
+/// again after a rollback of all disks. The default is in no log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mark {
+    /// A random ID of the leader's term.
+    pub timeline: u64,
+    /// Increases with every command, across timelines.
+    pub index: u64,
+}
+
 /// The readable revisions: `compact..=current`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevisionBounds {
     /// No higher revision is allocated yet, and all later allocations are higher.
     pub current: Revision,
@@ -69,6 +79,10 @@ pub struct RevisionBounds {
     /// The sequencer clock in milliseconds. It never runs faster than real time, but a restart or
     /// an unsafe recovery can set it back.
     pub clock_ms: u64,
+    /// The sequencer's last command.
+    pub mark: Mark,
+    /// True between [`Request::BeginRestore`] and [`Request::EndRestore`].
+    pub is_restoring: bool,
 }
 
 impl RevisionBounds {
@@ -125,6 +139,15 @@ pub enum Request {
     /// regardless of holds, possibly into a later generation. Has no effect if the retained
     /// revision is already higher.
     DiscardHistory(Revision),
+    /// Commits a command, so that `mark` in the response is newer than the request.
+    Mark,
+    /// Fails with [`Error::MarkLost`] or [`Error::MarkUnknown`] unless the log includes this mark.
+    CheckMark(Mark),
+    /// Allows ingest writes. The argument is a recent revision. The request fails once that is no
+    /// longer retained, so a delayed duplicate cannot undo [`Request::EndRestore`].
+    BeginRestore(Revision),
+    /// If ingest writes are allowed, disallows them and discards all history in one step.
+    EndRestore,
 }
 
 impl Request {
@@ -173,4 +196,10 @@ pub enum Error {
     /// The target of [`Request::AdvanceTo`] or [`Request::DiscardHistory`] exceeds this limit.
     #[error("the target revision is too high: this cluster can advance to at most {0}")]
     TargetTooHigh(Revision),
+    /// The log has lost the command of [`Request::CheckMark`].
+    #[error("the cluster was rolled back")]
+    MarkLost,
+    /// The mark of [`Request::CheckMark`] is too old, or from another generation.
+    #[error("the sequencer has no record of the mark's timeline")]
+    MarkUnknown,
 }

@@ -10,6 +10,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use super::frame::FrameError;
 use crate::types::ids::ClusterId;
 
+const OTHER_INCARNATION: &str = ": they are two incarnations, bootstrapped with the same \
+    certificates; see HoldfastPlacementStateLost in docs/operations/runbook.md";
+
 /// Maximum length of the message in an `Error` frame, in bytes.
 const MAX_MESSAGE_BYTES: usize = 1024;
 
@@ -25,7 +28,10 @@ pub enum Error {
         reason: Arc<str>,
     },
     /// The peer belongs to another cluster. Not delivered.
-    #[error("the peer belongs to cluster {theirs}, but this process belongs to cluster {ours}")]
+    #[error(
+        "the peer belongs to cluster {theirs}, but this process belongs to cluster {ours}{}",
+        if ours.shares_trust_domain(*theirs) { OTHER_INCARNATION } else { "" }
+    )]
     WrongCluster {
         /// This process's cluster.
         ours: ClusterId,
@@ -84,6 +90,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns true if the peer belongs to another bootstrap with this process's certificates.
+    pub fn is_other_incarnation(&self) -> bool {
+        matches!(self, Self::WrongCluster { ours, theirs } if ours.shares_trust_domain(*theirs))
+    }
+
     /// Returns true if the request definitely has not started and never will: either it never left
     /// this process, or the peer rejected it without executing it.
     pub fn certainly_not_delivered(&self) -> bool {

@@ -46,8 +46,10 @@ macro_rules! id {
 }
 
 id!(
-    /// Identifies a cluster. Generated at random by the placement member that bootstraps the
-    /// cluster, and included in every message and every data directory.
+    /// Identifies one bootstrap of a cluster, in every message, data directory and backup.
+    ///
+    /// The low 32 bits are the *trust domain*, which a cluster shares with its certificates. The
+    /// other bits are the *incarnation*, which is random even if the certificates were used before.
     ClusterId
 );
 id!(
@@ -83,6 +85,22 @@ id!(
     /// the lease has ended. The etcd API shows the same bits as a signed number.
     LeaseId
 );
+
+impl ClusterId {
+    const TRUST_DOMAIN_MASK: u64 = 0xffff_ffff;
+
+    /// Returns the ID in the same trust domain whose incarnation is the high half of `random`.
+    #[must_use]
+    pub fn with_incarnation(self, random: u64) -> Self {
+        let incarnation = (random & !Self::TRUST_DOMAIN_MASK).max(Self::TRUST_DOMAIN_MASK + 1);
+        Self(incarnation | (self.0 & Self::TRUST_DOMAIN_MASK))
+    }
+
+    /// Returns true if a certificate for one of the clusters is valid in the other.
+    pub fn shares_trust_domain(self, other: Self) -> bool {
+        (self.0 ^ other.0) & Self::TRUST_DOMAIN_MASK == 0
+    }
+}
 
 /// A fast hash for ID-keyed maps on the per-message path. Clients cannot choose IDs, so it need not
 /// resist collision attacks.

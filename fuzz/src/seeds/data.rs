@@ -307,7 +307,7 @@ fn sequencer_calls() -> Vec<Seed> {
                 current,
                 compact,
                 retained: compact,
-                clock_ms: 0,
+                ..RevisionBounds::default()
             }),
         ),
         response("-not-leader", Err(not_leader)),

@@ -110,7 +110,10 @@ impl ClusterHealth {
 }
 
 fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
-    let unknown = view.reports.unknown_stores.active(view.now);
+    // A new incarnation that has ranges of its own was bootstrapped on purpose.
+    let foreign = view.reports.foreign_stores.active(view.now);
+    let foreign = foreign.filter(|_| view.state.map.is_empty());
+    let unknown = view.reports.unknown_stores.active(view.now).chain(foreign);
     if let Some(stores) = join_truncated(unknown.map(|(id, name)| format!("store {id} ({name})"))) {
         return Some(format!(
             "the placement driver has lost its state and does not know {stores}: see \

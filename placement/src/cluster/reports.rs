@@ -53,6 +53,8 @@ pub struct StoreReports {
     slow_reported_at: BTreeMap<StoreId, Millis>,
     /// Stores that are missing from the replicated state.
     pub(crate) unknown_stores: UnknownStores,
+    /// Stores of another incarnation of the cluster that have tried to connect.
+    pub(crate) foreign_stores: UnknownStores,
 }
 
 /// The latest report of one store.

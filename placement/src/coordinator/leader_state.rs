@@ -180,6 +180,11 @@ impl LeaderState {
         }
     }
 
+    /// Records a store of another incarnation of the cluster.
+    pub fn record_foreign_store(&self, store: StoreId, name: &str, now: Millis) {
+        self.reports.lock().foreign_stores.record(store, name, now);
+    }
+
     /// Buffers a chunk of a registered store's heartbeat until the last chunk arrives.
     ///
     /// # Errors

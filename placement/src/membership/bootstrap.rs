@@ -138,7 +138,7 @@ pub struct Bootstrapper<'a> {
     /// Set as soon as the cluster is known.
     pub cluster: &'a ClusterIdCell,
     /// The cluster named in this member's certificate, if any. The member may bootstrap or belong
-    /// to only this cluster.
+    /// to only an incarnation of this cluster.
     pub cert_cluster: Option<ClusterId>,
 }
 
@@ -150,7 +150,7 @@ impl Bootstrapper<'_> {
     /// cluster, or if the certificate is for another cluster.
     pub fn prepare(&self, dir: &mut DataDir) -> Result<(), Error> {
         if let (Some((dir_cluster, _)), Some(cert_cluster)) = (dir.phase().ids(), self.cert_cluster)
-            && dir_cluster != cert_cluster
+            && !dir_cluster.shares_trust_domain(cert_cluster)
         {
             return Err(Error::WrongCluster(format!(
                 "the certificate is for cluster {cert_cluster}, but the data directory belongs to \
@@ -162,7 +162,7 @@ impl Bootstrapper<'_> {
             .adopt_cluster_id()?
             .filter(|_| self.config.bootstrap);
         if let (Some(adopted), Some(cert_cluster)) = (adopted, self.cert_cluster)
-            && adopted != cert_cluster
+            && !adopted.shares_trust_domain(cert_cluster)
         {
             return Err(Error::WrongCluster(format!(
                 "the certificate is for cluster {cert_cluster}, but --adopt names cluster {adopted}"
@@ -279,9 +279,10 @@ impl Bootstrapper<'_> {
             )))
         })?;
 
-        let cluster = adopted
-            .or(self.cert_cluster)
-            .unwrap_or_else(|| ClusterId(clock::random_id()));
+        // Certificates can outlive a cluster. A new incarnation keeps its remaining processes out.
+        let random = clock::random_id();
+        let trust_domain = self.cert_cluster.unwrap_or(ClusterId(random));
+        let cluster = adopted.unwrap_or(trust_domain.with_incarnation(random));
         let member = match adopted {
             Some(_) => MemberSlot::of(member).member_id(adoption::generation(clock::wall_ms())),
             None => member,

@@ -13,6 +13,7 @@ use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::rpc::StreamReply;
 
+use crate::cluster::view::ClusterView;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 
@@ -40,9 +41,14 @@ pub(crate) async fn stream_rules(
             return Some(error);
         }
 
-        let rules = shared.state().access.rules.clone();
+        let (rules, is_confirmed) = member.with_view(leader, |view| {
+            (view.state.access.rules.clone(), are_rules_confirmed(view))
+        });
         let item = if sent_version == Some(rules.version) {
-            AccessUpdate::Unchanged
+            match is_confirmed {
+                true => AccessUpdate::Confirmed,
+                false => AccessUpdate::Unchanged,
+            }
         } else {
             sent_version = Some(rules.version);
             AccessUpdate::Rules(rules)
@@ -57,4 +63,11 @@ pub(crate) async fn stream_rules(
             () = leader.ended() => return Some(member.group.not_leader()),
         }
     }
+}
+
+/// Returns true if the rules are the cluster's own. A store's report is accepted only after any
+/// newer rules that it retains were restored.
+fn are_rules_confirmed(view: &ClusterView<'_>) -> bool {
+    let awaits_credentials = view.state.is_adopted() && view.state.access.rules.version == 0;
+    !awaits_credentials && 2 * view.reports.stores().count() > view.state.live_stores().count()
 }

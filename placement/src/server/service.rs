@@ -252,6 +252,15 @@ impl Service for PlacementService {
             (_, None) => respond::<()>(reply, &Err(Error::NotBootstrapped)),
         }
     }
+
+    fn rejected_incarnation(&self, peer: &PeerInfo) {
+        if peer.role == Role::Store
+            && let Some(member) = self.member.get()
+            && let Ok(leader) = member.leader_state()
+        {
+            leader.record_foreign_store(peer.node_id.into(), &peer.name, member.now());
+        }
+    }
 }
 
 /// The contents of a watch stream.

@@ -13,12 +13,12 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::access::AccessUpdate;
+use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::CertIdentity;
 use http::{HeaderMap, Uri};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::quota::{QuotaExceeded, QuotaGuard, Quotas};
@@ -53,9 +53,9 @@ pub(crate) struct Authorizer {
     quotas: Quotas,
     /// Version of the rules in `table`.
     version: AtomicU64,
-    /// True if the placement driver last sent rules older than the cached ones. See
-    /// [`Authorizer::detect_state_loss`].
-    placement_lost_state: AtomicBool,
+    /// The last rules received, if they are older than the cached ones. See
+    /// [`Authorizer::screen`].
+    unconfirmed: Mutex<Option<AccessRules>>,
     /// Time of the last accepted update, in milliseconds since `started_at`.
     last_update_ms: AtomicU64,
     started_at: Instant,
@@ -76,7 +76,7 @@ impl Authorizer {
             loaded: watch::Sender::new(false),
             quotas: Quotas::default(),
             version: AtomicU64::new(0),
-            placement_lost_state: AtomicBool::new(false),
+            unconfirmed: Mutex::default(),
             last_update_ms: AtomicU64::new(0),
             started_at: clock::now(),
             stale_after,
@@ -105,9 +105,9 @@ impl Authorizer {
 
     /// Applies one update from the placement driver.
     pub(crate) fn apply_update(&self, update: AccessUpdate) {
-        if self.detect_state_loss(&update) {
+        let Some(update) = self.screen(update) else {
             return;
-        }
+        };
         let now = clock::now() - self.started_at;
         self.last_update_ms.store(
             u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
@@ -133,28 +133,32 @@ impl Authorizer {
         }
     }
 
-    /// Returns true if the placement driver has lost its state, which shows as a decrease of the
-    /// rules version. Its rules would admit every client or none and would lack past revocations,
-    /// so its updates are ignored as if it were unreachable.
-    fn detect_state_loss(&self, received: &AccessUpdate) -> bool {
-        let AccessUpdate::Rules(rules) = received else {
-            return self.placement_lost_state.load(Ordering::Relaxed);
-        };
-        let current_version = self.version.load(Ordering::Relaxed);
-        let lost_state = rules.version < current_version;
-        if lost_state {
-            let received = rules.version;
-            tracing::error!(
-                current_version,
-                received,
-                "access rules version went backwards: the placement driver has lost its state; \
-                 keeping the cached rules, see HoldfastPlacementStateLost in \
-                 docs/operations/runbook.md"
-            );
+    /// Returns the update to apply, if any. Rules with a lower version may come from a placement
+    /// driver that has lost its state, and would then admit every client or lack past revocations.
+    /// It counts as unreachable until the stores confirm that the whole cluster has these rules.
+    fn screen(&self, received: AccessUpdate) -> Option<AccessUpdate> {
+        let (mut unconfirmed, current_version) = (self.unconfirmed.lock(), self.version());
+        match received {
+            AccessUpdate::Rules(rules) if rules.version < current_version => {
+                tracing::error!(
+                    current_version,
+                    received = rules.version,
+                    "access rules version went backwards: the placement driver has lost its state; \
+                     keeping the cached rules, see HoldfastPlacementStateLost in \
+                     docs/operations/runbook.md"
+                );
+                *unconfirmed = Some(rules);
+                None
+            }
+            AccessUpdate::Rules(_) => {
+                *unconfirmed = None;
+                Some(received)
+            }
+            AccessUpdate::Unchanged => unconfirmed.is_none().then_some(received),
+            AccessUpdate::Confirmed => {
+                Some(unconfirmed.take().map_or(received, AccessUpdate::Rules))
+            }
         }
-        self.placement_lost_state
-            .store(lost_state, Ordering::Relaxed);
-        lost_state
     }
 
     /// Returns true once access rules have been received.
@@ -251,9 +255,7 @@ impl Authorizer {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{
-        AccessRules, Authenticator, Credential, Permission, RateLimits,
-    };
+    use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
     use holdfast_common::security::acl::hash_token;
 
     use super::*;

@@ -11,7 +11,9 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::method;
-use holdfast_common::proto::sequencer::{self, RevisionBounds};
+use holdfast_common::proto::sequencer::{
+    self, Mark, Request, RevisionBounds, generation_of, skip_revisions,
+};
 use holdfast_common::types::revision::Revision;
 
 use super::retry::AttemptFailure;
@@ -20,6 +22,9 @@ use crate::diagnostics::timeline::CallTimer;
 
 /// Maximum wait for the sequencer by a request that can proceed without its response.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Interval and timeout of the checks for a rollback of the whole cluster.
+const ROLLBACK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The point in the history that a client wants to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,8 +67,7 @@ impl KnownRevisions {
         RevisionBounds {
             current: Revision(self.allocated.load(Relaxed)),
             compact: Revision(self.compact.load(Relaxed)),
-            retained: Revision::ZERO,
-            clock_ms: 0,
+            ..RevisionBounds::default()
         }
     }
 }
@@ -100,6 +104,47 @@ impl RequestSender {
             .compact
             .fetch_max(bounds.compact.0, Relaxed);
         Ok(bounds)
+    }
+
+    /// Checks periodically that the cluster still has the history that this router has seen. Never
+    /// returns.
+    pub(crate) async fn detect_rollbacks(&self) {
+        let (mut seen, mut ticks) = (Mark::default(), clock::every(ROLLBACK_CHECK_INTERVAL));
+        loop {
+            ticks.tick().await;
+            if let Ok(bounds) = self.check_for_rollback(seen).await {
+                seen = bounds.mark;
+            }
+        }
+    }
+
+    /// Discards the cluster's history if it has lost the mark `seen` or a known revision. Watches
+    /// and caches, here and in clients, would otherwise keep changes that no longer exist.
+    async fn check_for_rollback(&self, seen: Mark) -> Result<RevisionBounds, sequencer::Error> {
+        let known = self.known_revisions.bounds().current;
+        let deadline = clock::now() + ROLLBACK_CHECK_INTERVAL;
+        // A sequencer of an earlier generation was not rolled back, but replaced.
+        let is_behind = |current| current < known && generation_of(current) == generation_of(known);
+        let bounds = match self
+            .sequencer
+            .call(Request::CheckMark(seen), deadline)
+            .await
+        {
+            Err(sequencer::Error::MarkLost) => None,
+            Err(sequencer::Error::MarkUnknown) => Some(self.sequencer.current(deadline).await?),
+            result => Some(result?),
+        };
+        if let Some(bounds) = bounds.filter(|bounds| !is_behind(bounds.current)) {
+            self.known_revisions.observe_allocated(bounds.current);
+            return Ok(bounds);
+        }
+
+        tracing::error!(%known, "the cluster was rolled back and has lost writes; discarding its \
+            history, so that watchers read their keys again");
+        self.known_lease_version().store(0, Relaxed);
+        self.sequencer
+            .discard_history(skip_revisions(known, 0), deadline)
+            .await
     }
 
     /// Returns the revision to read at for `point`.
@@ -156,7 +201,9 @@ impl From<sequencer::Error> for RequestError {
         match error {
             sequencer::Error::Compacted(compact) => Self::compacted(compact),
             sequencer::Error::Future(current) => Self::future_revision(current),
-            sequencer::Error::TargetTooHigh(_) => AttemptFailure::InvalidRequest.into(),
+            sequencer::Error::TargetTooHigh(_)
+            | sequencer::Error::MarkLost
+            | sequencer::Error::MarkUnknown => AttemptFailure::InvalidRequest.into(),
             sequencer::Error::TooManyHolds => AttemptFailure::TooManyHolds.into(),
             sequencer::Error::Unavailable(reason) => {
                 tracing::debug!(reason, "sequencer call failed");

@@ -65,6 +65,7 @@ pub(crate) async fn handle(
         Resource::Keys => Box::pin(v1::scan::handle(ctx)).await,
         Resource::Export => Box::pin(v1::export::handle(ctx)).await,
         Resource::Batch => Box::pin(v1::batch::handle(ctx)).await,
+        Resource::Marks => Box::pin(v1::marks::handle(ctx)).await,
         Resource::Ingest => Box::pin(v1::ingest::handle(ctx)).await,
         Resource::Txn => Box::pin(v1::txn::handle(ctx)).await,
         Resource::Leases(route) => Box::pin(v1::leases::handle(ctx, route)).await,

@@ -17,6 +17,7 @@ use super::compat::{KeyBody, KeyValueBody, LeaveBody, ValueBody};
 use super::v1::batch::BatchRequest;
 use super::v1::ingest::IngestRequest;
 use super::v1::leases::GrantRequest;
+use super::v1::marks::MarkRequest;
 use super::v1::revision::AdvanceRequest;
 use super::v1::sse;
 use super::v1::txn::TxnRequest;
@@ -440,6 +441,26 @@ fn put_hold() {}
 )]
 fn release_hold() {}
 
+/// A new mark in the cluster's history.
+#[derive(ToSchema)]
+struct Marked {
+    /// An opaque ID.
+    mark: String,
+    /// The relation to `previous`. `uninterrupted`: no rollback has happened since. `extends`: the
+    /// history includes it. Otherwise `rolled_back` or `unknown`.
+    continuity: String,
+}
+
+#[utoipa::path(
+    post,
+    path = "/v1/marks",
+    tag = "Operations",
+    summary = "Mark the history, and check for a rollback since an earlier mark (admin only)",
+    request_body = MarkRequest,
+    responses((status = 200, description = "The new mark", body = Marked)),
+)]
+fn create_mark() {}
+
 /// The result of an ingest.
 #[derive(ToSchema)]
 struct Ingested {
@@ -451,7 +472,7 @@ struct Ingested {
     post,
     path = "/v1/ingest",
     tag = "Operations",
-    summary = "Load records and leases from a backup, without history (admin only)",
+    summary = "Load records and leases during a restore, without history (admin only)",
     request_body = IngestRequest,
     responses((status = 200, description = "All keys and leases exist", body = Ingested)),
 )]
@@ -782,6 +803,7 @@ fn compat_leave() {}
         get_key, head_key, put_key, delete_key, explain, list, delete_many, export, watch, batch,
         txn, history, revision, live, health, ready, metrics, document,
         put_hold, release_hold,
+        create_mark,
         advance_revision, grant_lease, list_leases, get_lease, keep_lease_alive, revoke_lease,
         ingest, compat_get, compat_put, compat_delete_key, compat_all, compat_set,
         compat_read, compat_delete, compat_status, compat_join,
@@ -793,7 +815,7 @@ fn compat_leave() {}
 struct Document;
 
 /// Example request bodies by path. Each is valid as it stands.
-const EXAMPLES: [(&str, &str); 9] = [
+const EXAMPLES: [(&str, &str); 10] = [
     (
         "/v1/batch",
         r#"{"ops": [
@@ -820,6 +842,7 @@ const EXAMPLES: [(&str, &str); 9] = [
             {"key": "a", "value": "1", "revision": "1", "create_revision": "1", "version": 1}
         ]}"#,
     ),
+    ("/v1/marks", r#"{"previous": "5577006791947779410-42"}"#),
     ("/v1/leases", r#"{"ttl": 10}"#),
     ("/v1/revision", r#"{"advance_to": "1000000"}"#),
     ("/kv/{key}", r#"{"value": "hello"}"#),
@@ -959,11 +982,12 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::LeaseNotFound | ProblemCode::LeaseNotOwned => {
             can_attach || path.starts_with("/v1/leases/")
         }
+        ProblemCode::PreconditionFailed if path == "/v1/ingest" => true,
         ProblemCode::LeaseExists | ProblemCode::TooManyLeases => is_grant,
         ProblemCode::TooManyLeaseKeys => can_attach,
         ProblemCode::NotImplemented if is_grant => true,
         ProblemCode::InvalidKey | ProblemCode::KeyTooLong | ProblemCode::IdempotencyKeyReused
-            if path.starts_with("/v1/leases") || path == "/v1/revision" =>
+            if path.starts_with("/v1/leases") || matches!(path, "/v1/revision" | "/v1/marks") =>
         {
             false
         }

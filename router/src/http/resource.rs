@@ -21,6 +21,8 @@ pub(crate) enum Resource {
     Revision,
     /// A history hold.
     Hold,
+    /// Marks in the cluster's history.
+    Marks,
     /// The key collection: scan, count and range delete.
     Keys,
     /// Export of a consistent snapshot.
@@ -56,6 +58,7 @@ impl Resource {
             "/v1/export" => Self::Export,
             "/v1/revision" => Self::Revision,
             "/v1/batch" => Self::Batch,
+            "/v1/marks" => Self::Marks,
             "/v1/ingest" => Self::Ingest,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
@@ -86,7 +89,7 @@ impl Resource {
             Self::Hold => "PUT, DELETE",
             Self::Keys => "GET, HEAD, DELETE",
             Self::Export => "GET",
-            Self::Batch | Self::Ingest | Self::Txn => "POST",
+            Self::Batch | Self::Ingest | Self::Marks | Self::Txn => "POST",
             Self::Live
             | Self::Health
             | Self::Ready
@@ -127,6 +130,7 @@ impl Resource {
             Self::Leases(_) => RequestOp::Lease,
             Self::Compat(route) => route.op(method),
             Self::Revision
+            | Self::Marks
             | Self::Hold
             | Self::Live
             | Self::Health

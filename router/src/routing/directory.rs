@@ -122,6 +122,8 @@ pub(crate) struct RoutingTable {
 #[derive(Default)]
 struct RoutingState {
     ranges: RangeCache,
+    /// The last map stream whose initial map has arrived completely.
+    map_stream: u64,
     /// Route of the system range, which owns no key.
     sequencer: Option<RangeRoute>,
     stores: HashMap<StoreId, Arc<StoreConnections>, IdHash>,
@@ -310,9 +312,18 @@ impl RoutingTable {
         for StoreRoute { id, rpc_address } in event.stores {
             self.set_address(&mut state, id, &rpc_address);
         }
+
+        // A new placement leader's map replaces the cached routes. After a rollback of all disks,
+        // those have epochs that no descriptor would exceed. Stores correct a map that only lags.
+        let is_initial_map = event.version.stream != state.map_stream;
+        if event.version.number > 0 {
+            state.map_stream = event.version.stream;
+        }
         for route in event.ranges {
             if route.descriptor.span.is_system() {
                 state.sequencer = Some(route);
+            } else if is_initial_map {
+                state.ranges.overwrite(route.descriptor, route.leader);
             } else {
                 state.ranges.insert(route.descriptor, route.leader);
             }

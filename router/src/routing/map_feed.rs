@@ -1,16 +1,18 @@
 //! Streams the placement driver's range map into the routing table.
 //!
 //! A router starts with only the addresses of the placement members. It learns the cluster ID,
-//! which stores require, from the first member that responds, and then subscribes to the map. While
-//! the placement driver is unavailable, requests use cached routes and hints from stores.
+//! which stores require, from the placement leader, and then subscribes to the map. While the
+//! placement driver is unavailable, requests use cached routes and hints from stores.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::stream::{self, BoxStream, StreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::PlacementClient;
-use holdfast_common::proto::placement::{MapEvent, WatchMapRequest};
+use holdfast_common::proto::access::AccessUpdate;
+use holdfast_common::proto::placement::{Error, MapEvent, WatchMapRequest};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClusterIdCell, Lane};
 use holdfast_common::types::ids::ClusterId;
@@ -31,14 +33,17 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum backoff, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(800);
 
-/// Returns an endless stream of the cluster's range map: the full map, then incremental updates.
-/// Stores the cluster ID in `cluster` before the first event.
-pub(crate) fn events(
+/// Returns endless streams of the range map and the access rules. Stores the cluster ID in
+/// `cluster` before it opens either, so that both come from that cluster.
+pub(crate) fn subscribe(
     placement: PlacementClient,
     client: Client,
     members: Vec<String>,
     cluster: ClusterIdCell,
-) -> BoxStream<'static, MapEvent> {
+) -> (
+    BoxStream<'static, MapEvent>,
+    BoxStream<'static, AccessUpdate>,
+) {
     let discovery = async move {
         let id = discover_cluster_id(&client, &members).await;
         match cluster.set(id) {
@@ -50,9 +55,10 @@ pub(crate) fn events(
         }
         placement
     };
-    stream::once(discovery)
-        .flat_map(|placement| placement.watch_map())
-        .boxed()
+    let discovery = discovery.boxed().shared();
+    let map = stream::once(discovery.clone()).flat_map(|placement| placement.watch_map());
+    let access = stream::once(discovery).flat_map(|placement| placement.watch_access());
+    (map.boxed(), access.boxed())
 }
 
 /// Applies events to the routing table until the stream ends.
@@ -72,13 +78,20 @@ pub(crate) async fn apply_events(
     }
 }
 
-/// Queries the members one at a time until one returns its cluster ID.
+/// Queries the members one at a time until the leader returns its cluster ID.
 async fn discover_cluster_id(client: &Client, members: &[String]) -> ClusterId {
     let (mut backoff, mut next_warning) = (MIN_BACKOFF, clock::now() + FIRST_WARNING_DELAY);
     loop {
         let mut last_error = String::new();
         for member in members {
-            match fetch_cluster_id(client, member).await {
+            let mut result = fetch_cluster_id(client, member).await;
+            if let Err(Error::NotLeader {
+                leader: Some(leader),
+            }) = result
+            {
+                result = fetch_cluster_id(client, &leader).await;
+            }
+            match result {
                 Ok(cluster) => return cluster,
                 Err(reason) => last_error = format!("{member}: {reason}"),
             }
@@ -95,31 +108,36 @@ async fn discover_cluster_id(client: &Client, members: &[String]) -> ClusterId {
     }
 }
 
-/// Returns the cluster ID of one member. The ID comes from the connection handshake, so the
-/// response to the request is irrelevant.
-///
-/// # Errors
-/// A human-readable reason why the ID is unavailable.
-async fn fetch_cluster_id(client: &Client, member: &str) -> Result<ClusterId, String> {
-    let peer = client.peer(member, Lane::Fast);
-    let body = proto::encode(&WatchMapRequest::default());
-    let call = peer.stream(
-        method::PLACEMENT_WATCH_MAP,
-        body,
+/// Returns the cluster ID from the handshake with `member`, provided that it serves the range map.
+/// A member that does not lead may remain from an earlier incarnation.
+async fn fetch_cluster_id(client: &Client, member: &str) -> Result<ClusterId, Error> {
+    let (peer, deadline) = (
+        client.peer(member, Lane::Fast),
         clock::now() + MEMBER_TIMEOUT,
     );
-    let result = call.await.map(drop);
-    let Some(info) = peer.info() else {
-        return Err(result.map_or_else(
-            |error| error.to_string(),
-            |()| "connection closed".to_owned(),
-        ));
-    };
-    if !info.cluster_id.is_some() {
-        // The cluster may be bootstrapped before the next try, and only a new handshake would show
-        // that.
-        client.disconnect(member);
-        return Err("cluster is not bootstrapped".to_owned());
+    let body = proto::encode(&WatchMapRequest::default());
+    let opened = peer
+        .stream(method::PLACEMENT_WATCH_MAP, body, deadline)
+        .await;
+    let mut events = opened.map_err(unavailable)?;
+    let first = clock::timeout_at(deadline, events.next()).await;
+    let first = first
+        .ok()
+        .flatten()
+        .ok_or_else(|| unavailable("no response"))?;
+    proto::decode::<Result<MapEvent, Error>>(&first.map_err(unavailable)?)
+        .map_err(unavailable)??;
+
+    match peer.info() {
+        Some(info) if info.cluster_id.is_some() => Ok(info.cluster_id),
+        // The connection predates the bootstrap, and only a new handshake has the ID.
+        _ => {
+            client.disconnect(member);
+            Err(Error::NotBootstrapped)
+        }
     }
-    Ok(info.cluster_id)
+}
+
+fn unavailable(reason: impl ToString) -> Error {
+    Error::Unavailable(reason.to_string())
 }

@@ -174,6 +174,17 @@ impl RangeCache {
         changed
     }
 
+    /// Like [`insert`](Self::insert), but also replaces descriptors that seem to be newer.
+    pub fn overwrite(&mut self, descriptor: Descriptor, leader: Option<StoreId>) {
+        for old in self.overlapping(&descriptor.span) {
+            if old.span.overlaps(&descriptor.span) && *old.descriptor != descriptor {
+                self.routes.remove(&old.span.start()[..]);
+                self.keep_remnants(&old, &descriptor.span);
+            }
+        }
+        self.insert(descriptor, leader);
+    }
+
     /// Sets the leader of `range` on its routes that overlap `span`. Returns true if the cache
     /// changed.
     pub fn set_leader(&mut self, range: RangeId, span: &Span, leader: StoreId) -> bool {

@@ -85,8 +85,8 @@ pub struct Router {
     access: BoxStream<'static, AccessUpdate>,
     requires_auth: bool,
     names: AllowedHosts,
-    /// True if the router probes the data path and polls for ended leases. Tests that count
-    /// requests turn this off.
+    /// True if the router probes the data path and polls for ended leases and rollbacks. Tests that
+    /// count requests turn this off.
     pub(crate) sends_own_requests: bool,
 }
 
@@ -116,8 +116,8 @@ impl Router {
         // No connection is opened until these streams are polled.
         let members = config.placement.clone();
         let placement = PlacementClient::new(members.clone(), client.clone());
-        let events = map_feed::events(placement.clone(), client.clone(), members, cluster);
-        let access = placement.watch_access();
+        let (events, access) =
+            map_feed::subscribe(placement.clone(), client.clone(), members, cluster);
         Self::bind_with(
             config,
             threads,
@@ -234,9 +234,9 @@ impl Router {
         let access_task = tokio::spawn(authorizer.follow_updates(self.access));
         let map_task = tokio::spawn(map_feed::apply_events(self.events, self.routing));
         let lease_task = self.sends_own_requests.then(|| {
-            tokio::spawn(lease::clean_up_ended_leases(
-                background_sender.clone_handle(),
-            ))
+            let sender = background_sender.clone_handle();
+            let cleanup = lease::clean_up_ended_leases(sender.clone_handle());
+            tokio::spawn(async move { tokio::join!(biased; cleanup, sender.detect_rollbacks()) })
         });
         let probe_task = self.sends_own_requests.then(|| {
             let (sender, result) = (

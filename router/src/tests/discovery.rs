@@ -5,6 +5,7 @@ use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::Error as PlacementError;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ErrorCode, Reply, Request, Server, ServerConfig, Service};
+use holdfast_common::types::ids::ClusterId;
 use parking_lot::Mutex;
 
 use super::*;
@@ -12,14 +13,14 @@ use super::*;
 /// A mock placement member. Sends the range map or the access rules to a subscriber and keeps the
 /// stream open.
 struct MockPlacementMember {
-    map: MapEvent,
+    map: Result<MapEvent, PlacementError>,
     open: Mutex<Vec<rpc::StreamReply>>,
 }
 
 impl Service for MockPlacementMember {
     fn call(&self, request: Request, reply: Reply) {
         let event = match request.method {
-            method::PLACEMENT_WATCH_MAP => proto::encode(&Ok::<_, PlacementError>(&self.map)),
+            method::PLACEMENT_WATCH_MAP => proto::encode(&self.map),
             method::PLACEMENT_WATCH_ACCESS => proto::encode(&Ok::<_, PlacementError>(
                 AccessUpdate::Rules(AccessRules::default()),
             )),
@@ -33,30 +34,42 @@ impl Service for MockPlacementMember {
     }
 }
 
-#[tokio::test]
-async fn router_discovers_cluster_and_map_from_any_member() {
-    let cluster = MockCluster::start().await;
+/// Starts a member and returns its address.
+async fn start_member(
+    cluster: ClusterId,
+    map: Result<MapEvent, PlacementError>,
+    stop: &CancellationToken,
+) -> String {
     let mut config = ServerConfig::new(
         PeerInfo::new(Role::Placement, 1, "placement-1"),
-        ClusterIdCell::known(CLUSTER),
+        ClusterIdCell::known(cluster),
     );
     config.accept_unknown_cluster = true;
     let member = Arc::new(MockPlacementMember {
-        map: cluster.map(),
+        map,
         open: Mutex::default(),
     });
     let server = Server::bind("127.0.0.1:0", config, member)
         .await
         .expect("bind a port");
     let address = server.local_addr().expect("valid address").to_string();
-    let stop = CancellationToken::new();
-    let _shutdown_guard = stop.clone().drop_guard();
     tokio::spawn(server.serve(stop.clone()));
+    address
+}
+
+#[tokio::test]
+async fn router_discovers_cluster_and_map_from_the_leader() {
+    let (cluster, stop) = (MockCluster::start().await, CancellationToken::new());
+    let _shutdown_guard = stop.clone().drop_guard();
+    let redirect = |leader| Err(PlacementError::NotLeader { leader });
+    let leader = start_member(CLUSTER, Ok(cluster.map()), &stop).await;
+    let follower = start_member(CLUSTER, redirect(Some(leader)), &stop).await;
+    let other_incarnation = start_member(CLUSTER.with_incarnation(0), redirect(None), &stop).await;
 
     let unreachable = "127.0.0.1:1".to_owned();
     let config = Config {
         http: "127.0.0.1:0".parse().expect("valid address"),
-        placement: vec![unreachable, address],
+        placement: vec![unreachable, other_incarnation, follower],
         name: "router-1".to_owned(),
         advertise: Some("router:80".to_owned()),
         insecure: false,

@@ -34,7 +34,7 @@ impl MockState {
             current: Revision(self.last_revision),
             compact: sequencer.compact,
             retained: sequencer.compact,
-            clock_ms: 0,
+            ..RevisionBounds::default()
         };
         match request {
             _ if sequencer.is_down => return Err(Rejection::NotLeader(None)),

@@ -211,7 +211,10 @@ impl RangeRow {
             abort_floor: TxnTimestamp(reader.u64()?),
             max_committed: TxnTimestamp(reader.u64()?),
         };
-        let sequencer = span.is_system().then(|| reader.message()).transpose()?;
+        let sequencer = span
+            .is_system()
+            .then(|| reader.message_with(SequencerState::decode))
+            .transpose()?;
         reader.finish()?;
 
         Ok(Self {

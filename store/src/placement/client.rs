@@ -8,9 +8,7 @@ use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
 use holdfast_common::proto::method;
-use holdfast_common::proto::placement::{
-    Error as PlacementError, RegisterRequest, RegisterResponse, StoreStopping,
-};
+use holdfast_common::proto::placement::{RegisterRequest, RegisterResponse, StoreStopping};
 use holdfast_common::types::ids::{ClusterId, StoreId};
 use tokio_util::sync::CancellationToken;
 
@@ -44,7 +42,7 @@ pub(crate) async fn register(
                 tracing::warn!(last, "waiting for the placement driver")
             }
             // The placement driver's state may yet be restored. Keep serving in the meantime.
-            Err(Error::Rejected(error @ PlacementError::StateLost(_))) => {
+            Err(error) if error.is_state_lost() => {
                 METRICS.unknown_to_placement.increment(1);
                 tracing::error!(%error, "the placement driver does not recognize this store; \
                     continuing to serve");

@@ -1,6 +1,6 @@
 //! The in-memory state of the sequencer's leader during one term. Performs no I/O.
 
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::sequencer::{Error, RevisionBounds};
 use holdfast_common::types::revision::Revision;
 
@@ -35,6 +35,8 @@ const MAX_FUTURE_MS: u64 = 1_000;
 #[derive(Debug)]
 pub(super) struct Counter {
     pub term: u64,
+    /// A random ID of the term, whose number can repeat after a rollback.
+    pub timeline: u64,
     /// The sequencer clock as of the last call to [`refresh`](Self::refresh).
     pub clock_ms: u64,
     current: Revision,
@@ -58,6 +60,7 @@ impl Counter {
     ) -> Self {
         let mut counter = Self {
             term,
+            timeline: clock::random_id(),
             clock_ms: 0,
             current: state.ceiling,
             changed_ms: 0,
@@ -86,6 +89,8 @@ impl Counter {
             compact: state.compact,
             retained: state.retained,
             clock_ms: self.clock_ms,
+            mark: state.timelines.last(),
+            is_restoring: state.is_restoring,
         }
     }
 
@@ -191,8 +196,6 @@ impl Counter {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use holdfast_common::env::clock;
 
     use super::*;
     use crate::fsm::sequencer::SequencerCommand;

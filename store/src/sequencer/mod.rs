@@ -188,6 +188,13 @@ impl Sequencer {
             }
             Request::DiscardHistory(target) => SequencerOp::DiscardHistory(target),
             Request::InvalidateHistory => SequencerOp::InvalidateHistory,
+            Request::Mark => SequencerOp::Mark(leader.with_counter(|counter, _| counter.timeline)?),
+            Request::CheckMark(mark) => {
+                leader.with_counter(|_, state| state.timelines.check(mark))??;
+                return leader.bounds();
+            }
+            Request::BeginRestore(recent) => SequencerOp::BeginRestore(recent),
+            Request::EndRestore => SequencerOp::EndRestore,
         };
 
         let _permit = self.proposals.acquire().await;
@@ -285,9 +292,20 @@ impl Leader<'_> {
         self.with_counter(|counter, state| counter.bounds(state))
     }
 
+    /// Commits `op` in this term's timeline. In an earlier one, it could take the mark of a command
+    /// that a rollback has lost.
+    async fn commit(&self, op: SequencerOp) -> Result<(), Rejection> {
+        let (own, last) =
+            self.with_counter(|counter, state| (counter.timeline, state.timelines.last()))?;
+        if last.timeline != own {
+            self.propose(SequencerOp::Mark(own)).await?;
+        }
+        self.propose(op).await
+    }
+
     /// Proposes `op` in this term and waits until it is applied. Disk guards do not apply, because
     /// the deletes that free space need revisions.
-    async fn commit(&self, op: SequencerOp) -> Result<(), Rejection> {
+    async fn propose(&self, op: SequencerOp) -> Result<(), Rejection> {
         // Appends would keep the followers from electing a leader with a working disk.
         if self.replica.rejects_writes_for_log_stall() {
             return Err(unavailable("the leader's Raft log is stalled"));

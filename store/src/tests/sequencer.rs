@@ -1,5 +1,6 @@
 //! The sequencer on its Raft group: leader changes, restarts and unsafe recovery.
 
+use holdfast_common::proto::kv::Record;
 use holdfast_common::proto::recovery::{LogEnd, RecoverRequest};
 use holdfast_common::proto::sequencer::{self, Hold, Request, Response, initial_revision};
 use holdfast_common::types::key::Span;
@@ -262,5 +263,42 @@ async fn routers_cannot_allocate() {
         hold(&cluster, Revision(2)).await,
         Err(sequencer::Error::Future(Revision(1)))
     );
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn store_ingests_only_during_a_restore() {
+    let cluster = Cluster::with_first_range(1).await;
+    cluster.write("a", "1").await;
+    let call = |request| cluster.sequencer.call(request, clock::now() + TIMEOUT);
+    let ingest = async |name: &str| {
+        let (address, target) = cluster.target(&key(name)).unwrap();
+        let mut request = cluster.put(target, name, "");
+        request.condition = Condition::Absent;
+        request.mutation = Mutation::Ingest(Box::new(Record {
+            revision: Revision(1),
+            create_revision: Revision(1),
+            version: 1,
+            expires_ms: 0,
+            lease: Default::default(),
+            value: Default::default(),
+        }));
+        eventually("an outcome", || async {
+            match cluster.try_write(&address, &request).await {
+                Ok(WriteOutcome::Created(revision)) => Some(Some(revision)),
+                Err(Error::Invalid(_)) => Some(None),
+                _ => None,
+            }
+        })
+        .await
+    };
+
+    assert_eq!(ingest("before").await, None);
+    let begin = Request::BeginRestore(cluster.revision().await);
+    call(begin).await.unwrap();
+    let ingested = ingest("during").await.unwrap();
+    assert!(call(Request::EndRestore).await.unwrap().compact > ingested);
+    assert!(call(begin).await.is_err(), "a delayed duplicate");
+    assert_eq!(ingest("after").await, None);
     cluster.stop_all().await;
 }

@@ -126,7 +126,7 @@ mod tests {
                 current: Revision(500),
                 compact: Revision(400),
                 retained: Revision(100),
-                clock_ms: 0,
+                ..RevisionBounds::default()
             };
             assert_eq!(
                 early_compaction(bounds, history_mib << 20, available_mib << 20),

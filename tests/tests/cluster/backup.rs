@@ -1,4 +1,4 @@
-//! Tests `holdfast backup create` across compactions, and the endpoints that it uses.
+//! Tests `holdfast backup create` across compactions and rollbacks, and the endpoints that it uses.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,6 +12,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::disk_rollback::{roll_back_all, snapshot_all};
+use crate::history::next_changes;
 use crate::{PROGRAM, start_cluster};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,11 +106,9 @@ async fn backup_continues_across_compactions() -> Result<()> {
             .starts_with("incremental")
     );
 
-    let mut stopped = follow(cluster).await?;
+    let stopped = follow(cluster).await?;
     client.put("k/last", "4").await?;
-    let pid = stopped.id().and_then(|id| Pid::from_raw(id.cast_signed()));
-    kill_process(pid.context("the backup has exited")?, Signal::TERM)?;
-    ensure!(stopped.wait().await?.success());
+    stop(stopped).await?;
     ensure!(status(cluster).await?["continuous"] == false);
     restore_undoes_deletes(cluster, client).await?;
 
@@ -121,6 +121,115 @@ async fn backup_continues_across_compactions() -> Result<()> {
     );
     restore_undoes_deletes(cluster, client).await?;
     cluster.assert_no_errors()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_does_not_combine_two_histories() -> Result<()> {
+    let cluster = &start_cluster(ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = &Client::new(&cluster.member("router-1")?.http)?;
+    client.put("k/kept", "1").await?;
+    let roll_back = async |snapshots| {
+        // A surviving router would notice the rollback and discard the history.
+        cluster.kill("router-1")?;
+        roll_back_all(cluster, snapshots).await?;
+        cluster.start_member("router-1").await?;
+        let can_write = async || Ok(client.put("k/later", "1").await.is_ok());
+        cluster
+            .admin()
+            .wait_until("writes succeed", TIMEOUT, can_write)
+            .await
+    };
+
+    // The cluster keeps the last increment, but loses a change that the backup has received since.
+    let follower = follow(cluster).await?;
+    let snapshots = snapshot_all(cluster)?;
+    let mut watch = client.watch(Scan::all()).await?;
+    for key in ["k/lost", "k/lost-too"] {
+        client.put(key, "1").await?;
+        next_changes(&mut watch).await?;
+    }
+    roll_back(snapshots).await?;
+    stop(follower).await?;
+    restore_undoes_deletes(cluster, client).await?;
+
+    // The cluster loses an increment, and restarts first above and then below its revision.
+    for lost_revision in [1, 1 << 30] {
+        let snapshots = snapshot_all(cluster)?;
+        client.advance_revision(lost_revision).await?;
+        client.delete("k/kept").await?;
+        backup(cluster, "create", 0).await?;
+        roll_back(snapshots).await?;
+        let text = backup(cluster, "create", 0).await?;
+        restore_undoes_deletes(cluster, client).await?;
+        ensure!(text.contains("rolled back"), "{text}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
+    let options = ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    };
+    let cluster = &start_cluster(options).await?;
+    let (admin, client) = (cluster.admin(), &Client::new(cluster.client().url())?);
+    admin.disable_schedulers().await?;
+    admin
+        .configure(json!({"replication_factor": 1, "schedulers": {"repair": false}}))
+        .await?;
+    for key in ["a", "m", "n"] {
+        client.put(key, "1").await?;
+        admin.split(key).await?;
+    }
+    cluster.add_store("store-2").await?;
+    let lost = admin.range_of("m").await?.id;
+    let has_moved = async || Ok(admin.move_replica(lost, 1, 2).await.is_ok());
+    admin
+        .wait_until("the range has moved", TIMEOUT, has_moved)
+        .await?;
+    cluster.kill("store-2")?;
+
+    for kind in ["full", "differential", "incremental"] {
+        for prefix in ["b", "z"] {
+            client.put(format!("{prefix}/{kind}"), "1").await?;
+        }
+        ensure!(kind != "differential" || compact(cluster, client).await?);
+        let text = backup(cluster, "create --exclude m", 0).await?;
+        ensure!(text.starts_with(kind), "{text}");
+    }
+    backup(cluster, "create --include a", 4).await?;
+    ensure!(status(cluster).await?.is_null());
+
+    let target = &cluster.start_another(options)?;
+    std::fs::rename(cluster.dir().join("backup"), target.dir().join("backup"))?;
+    for args in ["ls", "verify", "restore"] {
+        let text = backup(target, args, 0).await?;
+        ensure!(
+            text.contains(r#"partial: it has all keys except those with prefix "m""#),
+            "{text}"
+        );
+    }
+    ensure!(
+        Client::new(target.client().url())?
+            .count(Scan::all())
+            .await?
+            .keys
+            == 8
+    );
+    Ok(())
+}
+
+/// Makes a continuous backup save its last increment.
+async fn stop(mut follower: tokio::process::Child) -> Result<()> {
+    let pid = follower.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+    kill_process(pid.context("the backup has exited")?, Signal::TERM)?;
+    ensure!(follower.wait().await?.success());
+    Ok(())
 }
 
 /// Starts a continuous backup whose next increment is its last.

@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_client::{Client, ClientOptions, TlsOptions, Token};
+use holdfast_client::{Client, ClientOptions, Scan, TlsOptions, Token};
 use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
 use holdfast_tests::{Admin, Cluster, ClusterOptions, TlsCluster};
+use reqwest::Method;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
+use crate::history::next_changes;
 use crate::{PROGRAM, start_cluster};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -25,6 +28,38 @@ async fn roll_back(cluster: &Cluster, name: &str, snapshot: DiskSnapshot) -> any
     cluster.kill(name)?;
     snapshot.restore()?;
     cluster.start_member(name).await
+}
+
+/// The members with a disk in a cluster with one store.
+const STATEFUL: [&str; 2] = ["placement-1", "store-1"];
+
+/// Takes snapshots of all disks at one instant, without a restart.
+pub(crate) fn snapshot_all(cluster: &Cluster) -> anyhow::Result<Vec<DiskSnapshot>> {
+    let signal_all = |signal| {
+        STATEFUL.iter().try_for_each(|name| {
+            let pid = cluster
+                .member(name)?
+                .pid
+                .and_then(|id| Pid::from_raw(id.cast_signed()));
+            anyhow::Ok(kill_process(pid.context("not running")?, signal)?)
+        })
+    };
+    signal_all(Signal::STOP)?;
+    let snapshots = STATEFUL.map(|name| DiskSnapshot::take(&cluster.dir().join(name)));
+    signal_all(Signal::CONT)?;
+    snapshots.into_iter().collect()
+}
+
+pub(crate) async fn roll_back_all(
+    cluster: &Cluster,
+    snapshots: Vec<DiskSnapshot>,
+) -> anyhow::Result<()> {
+    STATEFUL.iter().try_for_each(|name| cluster.kill(name))?;
+    snapshots.into_iter().try_for_each(DiskSnapshot::restore)?;
+    for name in STATEFUL {
+        cluster.start_member(name).await?;
+    }
+    Ok(())
 }
 
 async fn wait_until_healthy(admin: &Admin) -> anyhow::Result<()> {
@@ -203,5 +238,55 @@ async fn write_survives_while_its_only_other_copy_is_down() -> anyhow::Result<()
     cluster.start_member("store-1").await?;
     wait_until_healthy(&admin).await?;
     ensure!(client.get("a").await?.body == b"newer");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let (admin, http) = (cluster.admin(), cluster.client());
+    http.put("z", "kept").await?;
+    let snapshots = snapshot_all(&cluster)?;
+
+    // The router learns routes, revisions and access rules that the snapshots lack.
+    admin.split("m").await?;
+    let client = Client::new(http.url())?;
+    client.advance_revision(1 << 30).await?;
+    let lost = client.put("z", "lost").await?.revision;
+    admin
+        .post_json("/v1/tokens", &json!({"name": "root", "role": "admin"}))
+        .await?;
+    let revision_status = async || {
+        anyhow::Ok(
+            http.send(http.request(Method::GET, "/v1/revision"))
+                .await?
+                .status,
+        )
+    };
+    let is_closed = async || Ok(revision_status().await? == 401);
+    admin
+        .wait_until("the router has the token", MINUTE, is_closed)
+        .await?;
+    roll_back_all(&cluster, snapshots).await?;
+
+    let is_open = async || Ok(revision_status().await? == 200);
+    admin
+        .wait_until("the router has the old rules", MINUTE, is_open)
+        .await?;
+    let can_read = async || Ok(http.get("z").await?.body == b"kept");
+    admin
+        .wait_until("the router has the old routes", MINUTE, can_read)
+        .await?;
+    let is_compacted = async || Ok(client.revision().await?.compact > lost);
+    admin
+        .wait_until("the lost revisions are compacted", MINUTE, is_compacted)
+        .await?;
+    let mut watch = client.watch(Scan::all()).await?;
+    let written = client.put("z", "new").await?.revision;
+    ensure!(next_changes(&mut watch).await?[0].revision == written);
     Ok(())
 }

@@ -56,6 +56,7 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         .wait_until("the router accepts the token", MINUTE, can_write)
         .await?;
 
+    let old_id = admin.cluster().await?["id"].take();
     let (dir, backup_dir) = (cluster.data_dir(PLACEMENT), cluster.data_dir("aside"));
     let pid = cluster.member(PLACEMENT)?.pid.context("not running")?;
     let command_line = std::fs::read_to_string(format!("/proc/{pid}/cmdline"))?;
@@ -73,16 +74,13 @@ async fn empty_placement_driver_does_not_disrupt_the_cluster() -> anyhow::Result
         let Ok(status) = admin.cluster().await else {
             return Ok(false);
         };
+        ensure!(status["id"] != old_id, "the new cluster has the old ID");
         let reasons = status["reasons"].to_string();
         let logs = cluster.logs()?;
         let mut routers = logs.iter().filter(|(name, _)| name.starts_with("router"));
         Ok(
             (1..=3).all(|store| reasons.contains(&format!("(store-{store})")))
-                && routers.all(|(_, log)| {
-                    log.contains(
-                        "the placement driver has lost its state; keeping the cached rules",
-                    )
-                }),
+                && routers.all(|(_, log)| log.contains("two incarnations")),
         )
     };
     admin

@@ -161,6 +161,11 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     );
     ensure!(anonymous.get("/v1/restore").await?["status"] == 401);
     let operator = User(&target, summary["token"].as_str().context("no token")?);
+    let late = operator.connect().await?.ingest(&rows[2..3], &[]).await;
+    ensure!(
+        late.is_err_and(|error| error.is_precondition_failed()),
+        "ingest after the restore"
+    );
     let mut config = operator.get("/v1/backup/config").await?;
     config["tokens"].as_array_mut().context("no tokens")?.pop();
     ensure!(config == admin.get("/v1/backup/config").await?, "{config}");

@@ -3,6 +3,9 @@
 //! A backup keeps a history hold on the oldest revision that it still needs. After a transient
 //! error it starts again from the files in the location, exactly as a new process would after a
 //! crash.
+//!
+//! Revisions can repeat after a rollback of all disks. Every manifest therefore has a mark, and an
+//! increment follows it only if the cluster still has that mark. Otherwise a scan does.
 
 use std::cell::Cell;
 use std::pin::{Pin, pin};
@@ -10,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::Peekable;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future, stream};
 use holdfast_client::{ChangeKind, Scan, ScanItem, Watch, WatchResponse, WatchStream};
 use holdfast_common::proto::sequencer::MAX_HOLD_TTL_MS;
 use holdfast_common::types::key::Span;
@@ -25,6 +28,7 @@ use crate::catalog::{Catalog, Target, if_intact};
 use crate::error::{Error, Result};
 use crate::format::{CHECKPOINT, Entry, Kind, Manifest, Position};
 use crate::progress::Progress;
+use crate::scope::Scope;
 use crate::storage::Storage;
 use crate::writer::Writer;
 
@@ -36,8 +40,13 @@ const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Maximum number of sequencer leader changes that may discard reads before anything is saved.
+const MAX_TIMELINE_CHANGES: u32 = 32;
+
 /// The options of a backup.
 pub struct Options<'a> {
+    /// The keys to save. All backups in a location have the same scope.
+    pub scope: Scope,
     /// Take a full backup even if the location already has one.
     pub full: bool,
     /// Keep saving changes until `stop` is cancelled.
@@ -80,6 +89,7 @@ pub async fn run(
         source: Source::connect(cluster, options.resume_window).await?,
         needs_full: Cell::new(options.full),
         failing_since: Cell::new(None),
+        timeline_changes: Cell::new(0),
         cluster,
         options,
     };
@@ -105,6 +115,8 @@ struct Backup<'a> {
     needs_full: Cell<bool>,
     /// Time of the first failure since anything was saved.
     failing_since: Cell<Option<Instant>>,
+    /// Number of times that [`Error::TimelineChanged`] occurred since anything was saved.
+    timeline_changes: Cell<u32>,
 }
 
 impl Backup<'_> {
@@ -114,9 +126,21 @@ impl Backup<'_> {
             false => self.cluster.timeout,
         };
         loop {
-            let Err(error) = self.attempt().await else {
-                return Ok(());
+            let error = match self.attempt().await {
+                Ok(()) => return Ok(()),
+                // The cluster has lost a revision that it reported earlier.
+                Err(Error::Client(error)) if error.is_future_revision() => Error::TimelineChanged,
+                Err(error) => error,
             };
+
+            // The cluster is available, so neither the time limit nor a request to stop applies.
+            let changes = self.timeline_changes.get();
+            if matches!(error, Error::TimelineChanged) && changes < MAX_TIMELINE_CHANGES {
+                self.timeline_changes.set(changes + 1);
+                self.cluster
+                    .note(format!("{error}; reading the unsaved part again"));
+                continue;
+            }
 
             let since = self.failing_since.get().unwrap_or_else(Instant::now);
             self.failing_since.set(Some(since));
@@ -129,30 +153,22 @@ impl Backup<'_> {
         }
     }
 
+    fn record_progress(&self) {
+        self.failing_since.set(None);
+        self.timeline_changes.set(0);
+    }
+
     async fn attempt(&self) -> Result {
         // Fails before the manifests are read if the cluster is still unavailable.
         self.source.position().await?;
-        let storage = self.storage.clone();
-        let writer = &mut Writer::open(storage, &self.source.id, self.needs_full.get()).await?;
+        let (storage, scope) = (self.storage.clone(), &self.options.scope);
+        let writer =
+            &mut Writer::open(storage, &self.source.id, scope, self.needs_full.get()).await?;
         self.resume(writer).await?;
 
         loop {
-            let (kind, end) = match self.save_increments(writer).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(end)) => (Kind::Full, end),
-                Err(Error::Client(error)) if error.is_compacted() => {
-                    let end = self.source.position().await?;
-                    self.cluster.note(format!(
-                        "the history after revision {} is compacted, so revisions between it and \
-                         {} will not be restorable; scanning all keys",
-                        writer.latest.position.revision, end.revision
-                    ));
-                    match self.is_full_due(writer, end) {
-                        true => (Kind::Full, end),
-                        false => (Kind::Differential, end),
-                    }
-                }
-                Err(error) => return Err(error),
+            let Some((kind, end)) = self.save_until_scan(writer).await? else {
+                return Ok(());
             };
 
             // The scan reads one revision, which must not be compacted before it ends.
@@ -166,6 +182,51 @@ impl Backup<'_> {
             if !self.options.follow {
                 return Ok(());
             }
+        }
+    }
+
+    /// Saves increments for as long as possible. Returns the kind and the position of the scan that
+    /// must follow, or `None` if the backup is finished.
+    async fn save_until_scan(&self, writer: &mut Writer) -> Result<Option<(Kind, Position)>> {
+        let previous = writer.last.as_ref().and_then(|last| last.mark.as_deref());
+        let obstacle = match self.source.begin_reads(previous).await? {
+            Some(obstacle) => obstacle,
+            None => match self.save_increments(writer).await {
+                Err(Error::Client(error)) if error.is_compacted() => {
+                    self.source.confirm_reads().await?;
+                    "the history is compacted"
+                }
+                result => return Ok(result?.map(|end| (Kind::Full, end))),
+            },
+        };
+
+        // A revision must name one state in the location, even if the cluster would reuse it.
+        let (saved, mut end) = (
+            writer.latest.position.revision,
+            self.source.position().await?,
+        );
+        if end.revision <= saved {
+            self.cluster.client.advance_revision(saved).await?;
+            end = self.source.position().await?;
+        }
+
+        if writer.last.is_some() {
+            self.cluster.note(format!(
+                "{obstacle}, so revisions between {saved} and {} will not be restorable; scanning \
+                 all keys",
+                end.revision
+            ));
+        }
+        Ok(Some(match self.is_full_due(writer, end) {
+            true => (Kind::Full, end),
+            false => (Kind::Differential, end),
+        }))
+    }
+
+    /// Updates the cluster's backup age. A partial backup must not silence the alert on that age.
+    async fn report(&self, end: Position, is_continuous: bool) {
+        if !self.options.scope.is_partial() {
+            self.source.report(end, is_continuous).await;
         }
     }
 
@@ -192,21 +253,27 @@ impl Backup<'_> {
 
         let revision = manifest.end.revision;
         let name = format!("the {} backup at revision {revision}", manifest.kind.name());
-        let obstacle = match self.source.hold(manifest.id, revision).await {
-            Err(error) if error.is_compacted() => "that revision is compacted",
-            Err(error) => return Err(error.into()),
-            Ok(()) => match if_intact(self.storage.check(manifest.own_files()).await)? {
-                None => "one of its files is damaged",
-                Some(()) => {
-                    self.cluster
-                        .note(format!("resuming {name} after {} rows", manifest.rows()));
-                    return self.save_scan(writer, manifest).await;
-                }
-            },
+        let Some(obstacle) = self.prepare_resume(&manifest).await? else {
+            self.cluster
+                .note(format!("resuming {name} after {} rows", manifest.rows()));
+            return self.save_scan(writer, manifest).await;
         };
         self.cluster
             .note(format!("cannot resume {name}: {obstacle}; starting again"));
         self.storage.delete(CHECKPOINT).await
+    }
+
+    /// Holds the revision of an interrupted scan, or returns the reason why it cannot be finished.
+    async fn prepare_resume(&self, manifest: &Manifest) -> Result<Option<&'static str>> {
+        if let Some(obstacle) = self.source.begin_reads(manifest.mark.as_deref()).await? {
+            return Ok(Some(obstacle));
+        }
+        match self.source.hold(manifest.id, manifest.end.revision).await {
+            Err(error) if error.is_compacted() => return Ok(Some("that revision is compacted")),
+            result => result?,
+        }
+        let intact = if_intact(self.storage.check(manifest.own_files()).await)?;
+        Ok(intact.is_none().then_some("one of its files is damaged"))
     }
 
     /// Scans the keys after those that `manifest` already has, and commits it.
@@ -235,7 +302,7 @@ impl Backup<'_> {
         let end = manifest.end;
         self.commit(writer, manifest).await?;
         self.storage.delete(CHECKPOINT).await?;
-        self.source.report(end, self.options.follow).await;
+        self.report(end, self.options.follow).await;
         Ok(())
     }
 
@@ -249,18 +316,21 @@ impl Backup<'_> {
             .map(|chunk| chunk.max_key.clone())
             .unwrap_or_default();
 
+        let span = Span::new(after.clone(), Bytes::new()).map_err(anyhow::Error::from)?;
+        let parts = self.options.scope.spans().into_iter();
+        let parts = Vec::from_iter(parts.filter_map(|part| part.intersection(&span)));
+
         let mut saved = None;
         if manifest.kind == Kind::Differential {
-            let span = Span::new(after.clone(), Bytes::new()).map_err(anyhow::Error::from)?;
             let catalog = Catalog::load(self.storage.clone()).await?;
             saved = Some(State::read(&catalog.resolve(Target::Latest).await?, span).await?);
         }
         let pair = |item: ScanItem| (item.key, item.record);
         let old = stream::iter(&saved).flat_map(|state| state.rows());
-        let scan = Scan::all()
-            .bounds(Some(after.clone()), None)
-            .at(manifest.end.revision);
-        let new = self.cluster.client.scan(scan).map_err(Error::from);
+        let revision = manifest.end.revision;
+        let new = stream::iter(parts)
+            .flat_map(|part| self.cluster.client.scan(scan_of(&part).at(revision)))
+            .map_err(Error::from);
         let mut rows = pin!(join(old.map_ok(pair), new.map_ok(pair)));
 
         let mut progress = self.cluster.progress("scanning", self.options.rate_limit);
@@ -279,8 +349,9 @@ impl Backup<'_> {
             // A checkpoint lists all chunks, so a large backup writes one less often.
             if writer.chunks.len() > manifest.chunks.len() + manifest.chunks.len() / 64 {
                 manifest.chunks.clone_from(&writer.chunks);
+                manifest.mark = Some(self.source.confirm_reads().await?);
                 self.storage.write(CHECKPOINT, &*manifest).await?;
-                self.failing_since.set(None);
+                self.record_progress();
             }
         }
         Ok(())
@@ -293,10 +364,14 @@ impl Backup<'_> {
             return Ok(Some(self.source.position().await?));
         };
         self.source.hold(writer.latest.id, revision).await?;
-        let watch = Watch::from(Scan::all()).start_revision(revision.saturating_add(1));
+        let mut watches = Vec::new();
+        for span in self.options.scope.spans() {
+            let watch = Watch::from(scan_of(&span)).start_revision(revision.saturating_add(1));
+            let stream = self.cluster.client.watch(watch).await?.peekable();
+            watches.push(SpanWatch { stream, revision });
+        }
         let mut feed = ChangeFeed {
-            watch: self.cluster.client.watch(watch).await?.peekable(),
-            revision,
+            watches,
             idle_timeout: self.cluster.timeout + WATCH_PROGRESS_INTERVAL,
             progress: (!self.options.follow)
                 .then(|| self.cluster.progress("changes", self.options.rate_limit)),
@@ -311,7 +386,7 @@ impl Backup<'_> {
             self.save_through(writer, &mut feed, end).await?;
 
             let continues = self.options.follow && !is_stopping;
-            self.source.report(end, continues).await;
+            self.report(end, continues).await;
             if !self.options.stop.is_cancelled() && self.is_full_due(writer, end) {
                 return Ok(Some(end));
             }
@@ -342,8 +417,9 @@ impl Backup<'_> {
         let is_current =
             |last: &Manifest| last.end.revision == end.revision && last.metadata == metadata;
         if writer.last.as_ref().is_some_and(is_current) {
+            self.source.confirm_reads().await?;
             writer.confirm(end).await?;
-            self.failing_since.set(None);
+            self.record_progress();
             if !self.options.follow && !self.needs_full.get() {
                 (self.options.on_saved)(end, None)?;
             }
@@ -356,7 +432,7 @@ impl Backup<'_> {
         for sample in self.source.timeline(start, end).await? {
             feed.copy_through(writer, sample.revision).await?;
             let is_long = writer.chunks.len() >= CHUNKS_PER_INCREMENT;
-            if sample == end || (is_long && feed.revision == sample.revision) {
+            if sample == end || (is_long && feed.is_at(sample.revision)) {
                 let mut manifest = writer.manifest(kind, sample, metadata.clone());
                 manifest.timeline = std::mem::take(&mut timeline);
                 self.commit(writer, manifest).await?;
@@ -368,9 +444,10 @@ impl Backup<'_> {
         Ok(())
     }
 
-    async fn commit(&self, writer: &mut Writer, manifest: Manifest) -> Result {
+    async fn commit(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
+        manifest.mark = Some(self.source.confirm_reads().await?);
         let manifest = writer.commit(manifest).await?;
-        self.failing_since.set(None);
+        self.record_progress();
         if manifest.kind == Kind::Full {
             self.needs_full.set(false);
         }
@@ -378,25 +455,40 @@ impl Backup<'_> {
     }
 }
 
-/// A watch of all keys, which is copied to a writer in whole revisions.
+fn scan_of(span: &Span) -> Scan {
+    let bound = |key: &Bytes| (!key.is_empty()).then(|| key.clone());
+    Scan::all().bounds(bound(span.start()), bound(span.end()))
+}
+
+/// The watches of a scope, which are copied to a writer in whole revisions.
 struct ChangeFeed {
-    watch: Peekable<WatchStream>,
-    /// Exactly the changes up to this revision have been copied.
-    revision: u64,
+    /// One for each span, and so at least one.
+    watches: Vec<SpanWatch>,
     idle_timeout: Duration,
     progress: Option<Progress>,
 }
 
+struct SpanWatch {
+    stream: Peekable<WatchStream>,
+    /// Exactly the changes up to this revision have been copied.
+    revision: u64,
+}
+
 impl ChangeFeed {
+    fn is_at(&self, revision: u64) -> bool {
+        self.watches.iter().all(|watch| watch.revision == revision)
+    }
+
     async fn copy_through(&mut self, writer: &mut Writer, revision: u64) -> Result {
-        while self.revision < revision {
-            match timeout(self.idle_timeout, Pin::new(&mut self.watch).peek()).await {
-                Ok(Some(Ok(next))) if next.revision > revision => self.revision = revision,
+        while let Some(index) = self.watches.iter().position(|it| it.revision < revision) {
+            let watch = &mut self.watches[index];
+            match timeout(self.idle_timeout, Pin::new(&mut watch.stream).peek()).await {
+                Ok(Some(Ok(next))) if next.revision > revision => watch.revision = revision,
                 Ok(_) => {
-                    let next = self.watch.try_next().await?;
-                    self.copy(writer, next).await?;
+                    let next = watch.stream.try_next().await?;
+                    self.copy(writer, index, next).await?;
                 }
-                Err(_) => return Err(self.stalled()),
+                Err(_) => return Err(watch.stalled()),
             }
         }
         Ok(())
@@ -405,16 +497,25 @@ impl ChangeFeed {
     async fn copy_until(&mut self, writer: &mut Writer, end: impl Future) -> Result {
         let mut end = pin!(end);
         loop {
-            tokio::select! {
+            let responses = self.watches.iter_mut().map(|watch| watch.stream.try_next());
+            let (next, index) = tokio::select! {
                 biased;
                 _ = &mut end => return Ok(()),
-                next = self.watch.try_next() => self.copy(writer, next?).await?,
-            }
+                (next, index, _) = future::select_all(responses) => (next?, index),
+            };
+            self.copy(writer, index, next).await?;
         }
     }
 
-    async fn copy(&mut self, writer: &mut Writer, next: Option<WatchResponse>) -> Result {
-        let WatchResponse { revision, changes } = next.ok_or_else(|| self.stalled())?;
+    /// Copies the `next` response of the watch at `index`.
+    async fn copy(
+        &mut self,
+        writer: &mut Writer,
+        index: usize,
+        next: Option<WatchResponse>,
+    ) -> Result {
+        let watch = &mut self.watches[index];
+        let WatchResponse { revision, changes } = next.ok_or_else(|| watch.stalled())?;
         for change in changes {
             let entry = match change.kind {
                 ChangeKind::Put(record) => Entry::put(change.key, record),
@@ -425,14 +526,16 @@ impl ChangeFeed {
             }
             writer.push(entry).await?;
         }
-        self.revision = self.revision.max(revision);
+        watch.revision = watch.revision.max(revision);
         Ok(())
     }
+}
 
+impl SpanWatch {
     fn stalled(&self) -> Error {
         let message = format!(
             "cannot read the changes after revision {}: check `holdfast status` for unavailable \
-             ranges",
+             ranges, which a backup to another location can omit with --exclude",
             self.revision
         );
         Error::Unavailable(message)

@@ -1,13 +1,13 @@
 //! The cluster that is being backed up: its position, its metadata and the backup's history hold.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::TryStreamExt;
-use holdfast_client::Lease;
 use holdfast_client::admin::backup::BackupStatus;
+use holdfast_client::{Continuity, Lease};
 use holdfast_common::text::rfc3339::format_ms;
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
@@ -35,6 +35,8 @@ pub(super) struct Source<'a> {
     hold_ttl: Duration,
     /// The ID and the revision of the hold.
     held: Cell<Option<(u64, u64)>>,
+    /// A mark that precedes all reads whose results are not saved yet.
+    start_mark: RefCell<String>,
 }
 
 impl<'a> Source<'a> {
@@ -45,6 +47,7 @@ impl<'a> Source<'a> {
             id: cluster.id().await?,
             hold_ttl,
             held: Cell::new(None),
+            start_mark: RefCell::default(),
         })
     }
 
@@ -61,6 +64,32 @@ impl<'a> Source<'a> {
             revision: status.revision,
             time_ms: status.time_ms,
         })
+    }
+
+    /// Starts a series of reads. Returns the reason, if any, why they might not extend the data
+    /// that was saved with the `previous` mark.
+    pub(super) async fn begin_reads(&self, previous: Option<&str>) -> Result<Option<&'static str>> {
+        let (mark, continuity) = self.cluster.client.mark(previous).await?;
+        self.start_mark.replace(mark);
+        // The mark must not come from another cluster at the same address.
+        self.position().await?;
+        Ok(match continuity {
+            Continuity::Uninterrupted | Continuity::Extends => None,
+            Continuity::RolledBack => Some("the cluster was rolled back"),
+            Continuity::Unknown => Some("the cluster cannot rule out a rollback"),
+        })
+    }
+
+    /// Returns the mark to save with the results of the reads so far.
+    ///
+    /// Scans and watches reconnect unnoticed, and a rollback can keep the start mark but lose
+    /// writes that they have returned. Only an unchanged sequencer leader rules that out.
+    pub(super) async fn confirm_reads(&self) -> Result<String> {
+        let start = self.start_mark.borrow().clone();
+        match self.cluster.client.mark(Some(&start)).await? {
+            (mark, Continuity::Uninterrupted) => Ok(mark),
+            _ => Err(Error::TimelineChanged),
+        }
     }
 
     /// Returns the positions in the cluster's time index after `start`, followed by `end`.

@@ -125,7 +125,7 @@ async fn exchange_hellos<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
     (addr, identity): (SocketAddr, Option<&CertIdentity>),
 ) -> Result<(PeerInfo, OwnedSemaphorePermit), HandshakeError> {
     let hello = reader.next().await?;
-    let result = validate_hello(context, &hello, addr)
+    let result = validate_hello(context, &hello, addr, identity)
         .and_then(|peer| verify_certificate(peer, identity))
         .and_then(|peer| acquire_conn_slot(context, peer));
     let (kind, body) = match &result {
@@ -148,6 +148,7 @@ fn validate_hello(
     context: &ServerContext,
     hello: &Frame,
     addr: SocketAddr,
+    identity: Option<&CertIdentity>,
 ) -> Result<PeerInfo, HandshakeError> {
     if hello.header.kind != FrameKind::Hello {
         return Err(CloseReason::Unexpected("expected a Hello as the first frame").into());
@@ -160,6 +161,9 @@ fn validate_hello(
         }
     })?;
     check_cluster_id(ours, theirs, context.config.accept_unknown_cluster).map_err(|code| {
+        if ours.shares_trust_domain(theirs) && verify_certificate(peer.clone(), identity).is_ok() {
+            context.service.rejected_incarnation(&peer);
+        }
         HandshakeError::Rejected {
             code,
             message: format!(

@@ -61,6 +61,11 @@ pub trait Service: Send + Sync + 'static {
         let _ = conn;
     }
 
+    /// Called when the handshake rejects a peer from another incarnation of the cluster.
+    fn rejected_incarnation(&self, peer: &PeerInfo) {
+        let _ = peer;
+    }
+
     /// Called once when the connection closes. No more requests arrive on it, and responses to it
     /// are discarded.
     fn closed(&self, conn: ConnId) {

@@ -156,12 +156,12 @@ impl CertIdentity {
         uri.parse()
     }
 
-    /// Checks that this identity belongs to cluster `ours`.
+    /// Checks that this identity belongs to any incarnation of cluster `ours`.
     ///
     /// # Errors
     /// Returns [`Error::Cluster`] if it does not.
     pub fn check_cluster(&self, ours: ClusterId) -> Result<(), Error> {
-        if self.cluster == ours {
+        if self.cluster.shares_trust_domain(ours) {
             Ok(())
         } else {
             Err(Error::Cluster {

@@ -178,7 +178,7 @@ fn effective_identity(
         .and_then(|value| value.to_str().ok()?.parse::<CertIdentity>().ok());
     match (identity.kind, forwarded) {
         (IdentityKind::Node(Role::Placement), Some(forwarded))
-            if forwarded.cluster == identity.cluster =>
+            if forwarded.cluster.shares_trust_domain(identity.cluster) =>
         {
             Some(forwarded)
         }

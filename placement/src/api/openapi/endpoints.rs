@@ -353,12 +353,12 @@ pub(super) fn all() -> Vec<Endpoint> {
             .ok::<RestoreStatus>()
             .problems(READ_ERRORS),
         Endpoint::new("PUT /v1/restore")
-            .summary("Record the start of a restore")
+            .summary("Start a restore: discard all history, and allow /v1/ingest")
             .body::<Restore>(json!({"revision": "42", "source": "5f0c"}))
             .ok::<RestoreStatus>()
             .problems(MUTATION_ERRORS),
         Endpoint::new("DELETE /v1/restore")
-            .summary("Record the end of a restore")
+            .summary("End a restore: disallow /v1/ingest, and discard all history")
             .ok::<RestoreStatus>()
             .problems(READ_ERRORS),
         Endpoint::new("POST /v1/restore/tokens")

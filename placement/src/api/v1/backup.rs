@@ -1,9 +1,13 @@
 //! Handlers for the configuration that a backup saves, and for the status of backups and restores.
 
+use std::time::Duration;
+
 use axum::{Extension, Json};
 use holdfast_api::backup::{BackupConfig, BackupStatus, Restore, RestoreStatus, SavedRule};
 use holdfast_common::env::clock;
+use holdfast_common::proto::sequencer::{self, Request, skip_revisions};
 use holdfast_common::security::acl::Principal;
+use holdfast_common::sequencer_client::SequencerClient;
 
 use super::tokens;
 use crate::api::extract::{JsonBody, NoQuery, parse_number};
@@ -12,6 +16,9 @@ use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::fsm::state::{self, RestoreRecord};
+
+/// Time for which the start or the end of a restore waits for the sequencer.
+const SEQUENCER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `GET /v1/backup/config`
 pub(crate) async fn config(ctx: LeaderContext, _: NoQuery) -> Reply<BackupConfig> {
@@ -75,6 +82,7 @@ pub(crate) async fn show_restore(
     Json(RestoreStatus {
         restore: ctx.state().unfinished_restore.as_ref().map(render_restore),
         anonymous: Some(matches!(principal, Principal::Anonymous)),
+        current_revision: None,
     })
 }
 
@@ -89,21 +97,67 @@ pub(crate) async fn begin_restore(
     let restore = RestoreRecord { source, revision };
     let body = RestoreStatus {
         restore: Some(render_restore(&restore)),
-        anonymous: None,
+        ..RestoreStatus::default()
     };
 
-    match ctx.propose(&Command::BeginRestore(restore)).await? {
-        PlacementResult::Applied(true) => Ok(Json(body)),
-        _ => Err(Problem::conflict(
+    // The record is written first and removed last, so backups are rejected for as long as the
+    // stores accept ingest writes.
+    let PlacementResult::Applied(true) = ctx.propose(&Command::BeginRestore(restore)).await? else {
+        return Err(Problem::conflict(
             "another restore is unfinished: finish it, or use a new cluster",
-        )),
+        ));
+    };
+    allow_ingest(&sequencer_client(&ctx))
+        .await
+        .map_err(unfinished)?;
+    Ok(Json(body))
+}
+
+/// Discards the snapshots that ingest writes would change, and then allows those writes.
+async fn allow_ingest(sequencer: &SequencerClient) -> Result<(), sequencer::Error> {
+    let deadline = clock::now() + SEQUENCER_TIMEOUT;
+    let bounds = sequencer.current(deadline).await?;
+    if !bounds.is_restoring {
+        let target = skip_revisions(bounds.current, 0);
+        let recent = sequencer.discard_history(target, deadline).await?.current;
+        sequencer
+            .call(Request::BeginRestore(recent), deadline)
+            .await?;
     }
+    Ok(())
 }
 
 /// `DELETE /v1/restore`
 pub(crate) async fn end_restore(ctx: LeaderContext, _: NoQuery) -> Reply<RestoreStatus> {
+    let (sequencer, deadline) = (sequencer_client(&ctx), clock::now() + SEQUENCER_TIMEOUT);
+    let ended = sequencer.call(Request::EndRestore, deadline).await;
+    let current = ended.map_err(unfinished)?.current;
     ctx.propose(&Command::EndRestore).await?;
-    Ok(Json(RestoreStatus::default()))
+    Ok(Json(RestoreStatus {
+        current_revision: Some(current.to_string()),
+        ..RestoreStatus::default()
+    }))
+}
+
+/// Returns a client that starts its search at the stores of the system range.
+fn sequencer_client(ctx: &LeaderContext) -> SequencerClient {
+    let member = ctx.member.clone();
+    SequencerClient::new(member.client.clone(), move || {
+        let state = member.state();
+        let replicas = state
+            .map
+            .system()
+            .into_iter()
+            .flat_map(|range| &range.replicas);
+        let stores = replicas.filter_map(|replica| state.stores.get(&replica.store));
+        stores
+            .map(|store| store.rpc_address.as_str().into())
+            .collect()
+    })
+}
+
+fn unfinished(error: sequencer::Error) -> Problem {
+    Problem::outcome_unknown(format!("{error}; repeat the request"))
 }
 
 fn render_restore(restore: &RestoreRecord) -> Restore {

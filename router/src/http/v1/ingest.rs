@@ -1,8 +1,8 @@
 //! `POST /v1/ingest`: loads records and leases from a backup with their original metadata
 //! (`docs/operations/restore.md`). Only for admins.
 //!
-//! A request never replaces a record, so it is safe to repeat. Its records have no history, so the
-//! client must discard the cluster's history after the last request.
+//! A request never replaces a record, so it is safe to repeat. Its records have no history, so
+//! stores accept them only during a restore, whose end discards the cluster's history.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ use crate::http::codec::query::Query;
 use crate::kv::point::WriteOp;
 use crate::lease;
 use crate::metrics::OperationKind;
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
 use crate::transport::body::Body;
 use crate::txn::TxnSender;
@@ -192,23 +192,40 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
     let (request, _reservation): (IngestRequest, _) = operations::read_json_body(ctx).await?;
     let (sender, deadline) = (&ctx.service.sender, clock::now() + timeout);
-    let ingest = request.validate(sender.revision_bounds(deadline).await?.compact)?;
-    let conflicts = ingest
+    let bounds = sender.revision_bounds(deadline).await?;
+    if !bounds.is_restoring {
+        return Err(no_restore());
+    }
+
+    let result = request
+        .validate(bounds.compact)?
         .execute(sender, deadline)
-        .await
-        .map_err(|mut error| {
-            // Other writes of the request may have been applied. Codes that name a cause for the
-            // operator to fix, such as a full disk, are kept and documented as an exception.
-            if matches!(
-                error.code,
-                FailureCode::Unavailable | FailureCode::Overloaded
-            ) {
-                error.code = FailureCode::OutcomeUnknown;
-            }
-            error
-        })?;
+        .await;
+    // The stores reject the remaining writes if the restore ends during the request.
+    if result.is_err()
+        && let Ok(bounds) = sender.revision_bounds(deadline).await
+        && !bounds.is_restoring
+    {
+        return Err(no_restore());
+    }
+    let conflicts = result.map_err(|mut error| {
+        // Other writes of the request may have been applied. Codes that name a cause for the
+        // operator to fix, such as a full disk, are kept and documented as an exception.
+        if matches!(
+            error.code,
+            FailureCode::Unavailable | FailureCode::Overloaded
+        ) {
+            error.code = FailureCode::OutcomeUnknown;
+        }
+        error
+    })?;
     let json = format!("{{\"conflicts\":{conflicts}}}\n");
     kv::value_response(ctx, json.into(), "application/json")
+}
+
+fn no_restore() -> Problem {
+    let detail = "no restore is in progress: use `holdfast backup restore` or `holdfast kv import`";
+    Problem::new(ProblemCode::PreconditionFailed, detail)
 }
 
 #[cfg(test)]

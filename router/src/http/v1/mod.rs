@@ -11,6 +11,7 @@ pub(crate) mod kv;
 pub(crate) mod leased_put;
 pub(crate) mod leases;
 pub(crate) mod listing;
+pub(crate) mod marks;
 pub(crate) mod operations;
 pub(crate) mod revision;
 pub(crate) mod scan;

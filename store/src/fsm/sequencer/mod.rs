@@ -6,10 +6,12 @@
 //! ahead.
 
 mod time_index;
+mod timelines;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_common::proto;
 use holdfast_common::proto::sequencer::{
     DEFAULT_RETENTION_SECONDS, DISCARD_GAP, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS,
     generation_of, initial_revision,
@@ -23,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::time_index::Sample;
 use self::time_index::TimeIndex;
+use self::timelines::Timelines;
 
 /// Maximum number of holds, across all principals.
 const MAX_HOLDS: usize = 512;
@@ -66,6 +69,12 @@ pub enum SequencerOp {
     CompactNow(Revision),
     /// Like `InvalidateHistory`, and also moves above this revision. A duplicate has no effect.
     DiscardHistory(Revision),
+    /// Starts or continues the timeline with this ID.
+    Mark(u64),
+    /// Allows ingest writes, unless this revision is no longer retained.
+    BeginRestore(Revision),
+    /// If ingest writes are allowed, disallows them and discards all history.
+    EndRestore,
 }
 
 /// The sequencer's replicated state. It is part of the system range's row.
@@ -84,6 +93,9 @@ pub struct SequencerState {
     holds: BTreeMap<u64, ActiveHold>,
     /// The highest target of [`SequencerOp::CompactNow`].
     requested_compact: Revision,
+    pub(crate) timelines: Timelines,
+    /// True while ingest writes are allowed.
+    pub(crate) is_restoring: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,6 +117,8 @@ impl SequencerState {
             index: TimeIndex::default(),
             holds: BTreeMap::new(),
             requested_compact: Revision::ZERO,
+            timelines: Timelines::default(),
+            is_restoring: false,
         }
     }
 
@@ -112,6 +126,12 @@ impl SequencerState {
     pub(crate) fn initial(span: &Span, epoch: Epoch) -> Option<Arc<Self>> {
         span.is_system()
             .then(|| Arc::new(Self::new(epoch.generation())))
+    }
+
+    /// Decodes the state in a range row. Release 0.1 did not write the last two fields, whose
+    /// defaults are a zero byte each.
+    pub(crate) fn decode(encoded: &[u8]) -> Result<Arc<Self>, proto::DecodeError> {
+        proto::decode(encoded).or_else(|_| proto::decode(&[encoded, &[0, 0]].concat()))
     }
 
     /// Returns the number of holds.
@@ -129,6 +149,7 @@ impl SequencerState {
         });
 
         let result = self.apply_op(command.op);
+        self.timelines.advance();
 
         // Stores keep history for lagging watches after reads have lost access to it, so `retained`
         // can trail `compact`. Neither advances past a hold.
@@ -174,6 +195,16 @@ impl SequencerState {
                 self.reserve(Revision(self.ceiling.0.saturating_add(DISCARD_GAP)))?;
                 self.ceiling = self.ceiling.max(target);
                 self.apply_op(SequencerOp::InvalidateHistory)?;
+            }
+            SequencerOp::Mark(id) => self.timelines.enter(id, generation_of(self.ceiling)),
+            SequencerOp::BeginRestore(recent) if recent < self.retained => {
+                return Err(Error::Compacted(self.retained));
+            }
+            SequencerOp::BeginRestore(_) => self.is_restoring = true,
+            SequencerOp::EndRestore if !self.is_restoring => {}
+            SequencerOp::EndRestore => {
+                self.apply_op(SequencerOp::DiscardHistory(self.ceiling))?;
+                self.is_restoring = false;
             }
             SequencerOp::InvalidateHistory => {
                 // A watch that has reached the ceiling resumes one above it, and must fail too.

@@ -1,4 +1,3 @@
-use holdfast_common::proto;
 use holdfast_common::proto::sequencer::MAX_GENERATION;
 
 use super::*;

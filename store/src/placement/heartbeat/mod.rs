@@ -311,9 +311,7 @@ impl Heartbeater {
                 tracing::debug!(%error, "heartbeat to the placement driver failed")
             }
             CallError::Rejected(PlacementError::UnknownStore(_)) => self.handle_removal(),
-            CallError::Rejected(error @ PlacementError::StateLost(_)) => {
-                self.handle_unknown_store(error)
-            }
+            _ if error.is_state_lost() => self.handle_unknown_store(error),
             CallError::Rejected(_) | CallError::WrongCluster(_) => {
                 tracing::error!(%error, "the placement driver rejected a heartbeat")
             }
@@ -323,7 +321,7 @@ impl Heartbeater {
     /// Handles a placement driver that has lost its state. This store may hold the only copy of
     /// some data, so it keeps serving as it would during an outage. It keeps retrying, because the
     /// state may be restored.
-    fn handle_unknown_store(&mut self, reason: &PlacementError) {
+    fn handle_unknown_store(&mut self, reason: &CallError) {
         METRICS.unknown_to_placement.increment(1);
         if !std::mem::replace(&mut self.is_unknown_store, true) {
             tracing::error!(%reason, "the placement driver does not recognize this store; \

@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Error, WriteOutcome};
+use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
 use holdfast_common::proto::timing::{StoreTiming, micros};
-use holdfast_common::types::revision::Revision;
+use holdfast_common::sequencer_client::Allocation;
 use holdfast_raft::types::{ApplyResult, Callback, Command as EncodedCommand, TypeConfig};
 use openraft::errors::{ClientWriteError, ForwardReason};
 use openraft::raft::ClientWriteResult;
@@ -49,9 +49,21 @@ pub(super) struct InFlightEntry {
 }
 
 impl InFlightEntry {
-    /// Proposes the batch with the revisions from `first_revision` on.
-    pub(super) fn propose(mut self, first_revision: Revision) {
+    /// Proposes the batch with its allocated revisions.
+    pub(super) fn propose(mut self, allocation: Allocation) {
+        let first_revision = allocation.first;
         let (replica, id, now) = (self.replica.clone(), self.id, clock::now());
+
+        // An ingest changes earlier snapshots. That is safe only at a revision that the end of a
+        // restore will compact: every later snapshot then waits for this batch.
+        if !allocation.is_restoring {
+            let ingests = self.batch.extract_if(.., |(_, pending)| {
+                matches!(pending.write.mutation, Mutation::Ingest(_))
+            });
+            for (_, ingest) in ingests {
+                ingest.reject(&Error::Invalid("no restore is in progress".to_owned()));
+            }
+        }
 
         // The allocation may have outlasted a deadline. Until the append, a write can still be
         // rejected as not applied.

@@ -152,7 +152,7 @@ impl Replica {
         self.ctx
             .sequencer
             .allocate(count, move |allocated| match allocated {
-                Ok(first) => entry.propose(first),
+                Ok(allocation) => entry.propose(allocation),
                 Err(error) => entry.reject(&Error::NotReady(error.to_string())),
             });
     }

@@ -87,6 +87,10 @@ pub struct RestoreSummary {
     /// The number of keys with each outcome.
     #[serde(flatten)]
     pub keys: KeyCounts,
+    /// True if the backup omits some of the keys that the restore was to cover.
+    pub partial: bool,
+    /// A description of the keys that the backup covers.
+    pub scope: String,
     /// The cluster's revision after a whole restore.
     pub current_revision: Option<String>,
     /// The admin token that a whole restore created.

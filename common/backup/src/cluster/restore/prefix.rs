@@ -30,7 +30,12 @@ pub(super) async fn restore(
     let is_admin = has_admin_access(cluster).await?;
     let target = restore.target.unwrap_or(Target::Latest);
     let point = restore.catalog.resolve_verified(target).await?;
-    let state = State::read(&point, Span::prefix(prefix.to_vec())).await?;
+    let (span, scope) = (Span::prefix(prefix.to_vec()), &point.last.scope);
+    let partial = !scope.spans().iter().any(|saved| saved.covers(&span));
+    if scope.is_partial() {
+        cluster.note(format!("the backup is partial: it has {scope}"));
+    }
+    let state = State::read(&point, span).await?;
 
     // Look for conflicts in a separate pass, so that a rejected restore has written nothing.
     if !has_keys(client, Scan::prefix(prefix.to_vec())).await? {
@@ -58,6 +63,8 @@ pub(super) async fn restore(
     Ok(RestoreSummary {
         revision: point.revision.to_string(),
         keys,
+        partial,
+        scope: scope.to_string(),
         current_revision: None,
         token: None,
     })

@@ -24,11 +24,16 @@ use crate::cluster::state::State;
 use crate::error::{Error, Result};
 use crate::progress::Progress;
 
-/// Upper bound on the rate at which a cluster uses revisions, including those that elections skip.
-const REVISIONS_PER_MS: u64 = 10_000;
+/// Upper bound on a cluster's long-term average use of revisions, including those that elections
+/// skip. At this rate, a location reaches [`LUA_EXACT_LIMIT`] after six years.
+const REVISIONS_PER_MS: u64 = 500;
 
-/// Allowance for a clock that is behind that of the backup: one day.
-const CLOCK_MARGIN_MS: u64 = 86_400_000;
+/// Allowance for faster periods after the last backup, and for wrong clocks: 11 days at a million
+/// revisions per second.
+const REVISION_MARGIN: u64 = 1_000_000_000_000;
+
+/// Lua prints numbers with 14 significant digits, so it rounds revisions from this one on.
+const LUA_EXACT_LIMIT: u64 = 100_000_000_000_000;
 
 /// TTL in seconds for a lease whose own TTL is unknown, because it was granted and ended between
 /// two manifests.
@@ -50,6 +55,10 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
     let resumed = recorded.and_then(|record| record.revision.parse().ok().map(Target::Revision));
     let target = restore.target.or(resumed).unwrap_or(Target::Latest);
     let point = restore.catalog.resolve_verified(target).await?;
+    let scope = &point.last.scope;
+    if scope.is_partial() {
+        cluster.note(format!("warning: the backup is partial: it has {scope}"));
+    }
     let record = RestoreRecord {
         source: point.cluster.clone(),
         revision: point.revision.to_string(),
@@ -60,8 +69,8 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
 
     // Check the cluster again, because reading the backup can take hours.
     let status = cluster.admin.restore_status().await?;
-    let is_partial = has_keys(client, Scan::all()).await?;
-    check_target(status.restore.as_ref(), Some(&record), is_partial)?;
+    let is_resumed = has_keys(client, Scan::all()).await?;
+    check_target(status.restore.as_ref(), Some(&record), is_resumed)?;
     let action = status.restore.map_or("starting", |_| "resuming");
     let (revision, keys, size) = (
         point.revision,
@@ -87,16 +96,17 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
         }
 
         // Scattering ranges that have data would only cost time.
-        if !is_partial {
+        if !is_resumed {
             plan.splits.execute(cluster).await?;
         }
         let progress = cluster.progress("restoring", restore.rate_limit);
-        let load = async |rows| load_batch(client, rows, is_partial).await;
+        let load = async |rows| load_batch(client, rows, is_resumed).await;
         let keys = for_each_batch(state.rows(), progress, load).await?;
 
-        // Discard the history again, because snapshots and watches that began during the load lack
-        // keys.
-        let current = discard_history(client, &point).await?;
+        // The bound has grown during the load.
+        if discard_history(client, &point).await? >= LUA_EXACT_LIMIT {
+            cluster.note("warning: revisions now have over 14 digits, which Lua clients round");
+        }
         for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
             client.ingest(&[], leases).await?;
         }
@@ -106,11 +116,15 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
         if config.auth_required {
             token = require_auth(cluster, &mut admin, status.anonymous == Some(true)).await?;
         }
-        admin.finish_restore().await?;
+
+        // This ends the snapshots and watches that began during the load, which lack keys.
+        let finished = admin.finish_restore().await?;
         Ok(RestoreSummary {
             revision: revision.to_string(),
             keys,
-            current_revision: Some(current.to_string()),
+            partial: scope.is_partial(),
+            scope: scope.to_string(),
+            current_revision: finished.current_revision,
             token,
         })
     };
@@ -144,15 +158,20 @@ fn check_target(
 /// backup location. The bound grows with time faster than any cluster's revision.
 fn revision_bound(newest: u64, age_ms: u64) -> u64 {
     let count = age_ms
-        .saturating_add(CLOCK_MARGIN_MS)
-        .saturating_mul(REVISIONS_PER_MS);
+        .saturating_mul(REVISIONS_PER_MS)
+        .saturating_add(REVISION_MARGIN);
     skip_revisions(Revision(newest), count).0
 }
 
 /// Compacts beyond every revision that a client can have seen. Returns the current revision.
 async fn discard_history(client: &Client, point: &RestorePoint) -> Result<u64> {
-    let age_ms = clock::wall_ms().saturating_sub(point.created_ms);
-    let own = skip_revisions(Revision(client.revision().await?.current), 0);
+    // A clock that is behind would lower the bound, so use the latest of three.
+    let status = client.status().await?;
+    let now_ms = clock::wall_ms()
+        .max(status.time_ms)
+        .max(point.newest.time_ms);
+    let age_ms = now_ms.saturating_sub(point.created_ms);
+    let own = skip_revisions(Revision(status.revision), 0);
     let bound = revision_bound(point.newest.revision, age_ms).max(own.0);
     Ok(client.discard_history(bound).await?)
 }
@@ -206,11 +225,11 @@ fn unowned_lease(id: u64, ttl: u64) -> IngestLease {
     }
 }
 
-/// Ingests the unexpired `rows`. If `is_partial`, skips those that an earlier attempt has loaded.
+/// Ingests the unexpired `rows`. If `is_resumed`, skips those that an earlier attempt has loaded.
 async fn load_batch(
     client: &Client,
     mut rows: Vec<ScanItem>,
-    is_partial: bool,
+    is_resumed: bool,
 ) -> Result<KeyCounts> {
     let mut counts = KeyCounts::default();
     if rows.iter().any(|row| row.record.expires_ms.is_some()) {
@@ -221,7 +240,7 @@ async fn load_batch(
             .count() as u64;
     }
 
-    if is_partial {
+    if is_resumed {
         let total = rows.len();
         // A leased key is sent again, because its lease may not list it yet.
         let loaded = compare_with_cluster(client, &rows, Scan::keys_only, |saved, live| {
@@ -257,7 +276,7 @@ mod tests {
             let mut earlier = newest;
             for day in 0..10_000 {
                 let bound = revision_bound(newest, day * 86_400_000);
-                assert!(bound > earlier + 86_400 * 1_000_000);
+                assert!(bound >= earlier + 86_400 * 500_000);
                 assert!(bound <= discard_limit(Revision(bound)).0);
                 earlier = bound;
             }
@@ -266,6 +285,11 @@ mod tests {
             discard_limit(Revision(revision_bound(u64::MAX, u64::MAX))).0 >> 62,
             0
         );
+    }
+
+    #[test]
+    fn revisions_stay_exact_in_lua_for_six_years() {
+        assert!(revision_bound(1 << 40, 6 * 366 * 86_400_000) < LUA_EXACT_LIMIT);
     }
 
     #[test]

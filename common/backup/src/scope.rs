@@ -1,0 +1,126 @@
+//! The keys that a backup covers. Performs no I/O.
+
+use std::fmt;
+
+use bytes::Bytes;
+use holdfast_common::text::escape;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::MAX_KEY_BYTES;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, Result};
+
+/// Maximum number of prefixes. Each can add a watch to an incremental backup.
+const MAX_PREFIXES: usize = 256;
+
+/// The keys that have an included prefix and no excluded one. The default is all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scope {
+    /// Sorted. Empty includes all keys.
+    include: Vec<Bytes>,
+    /// Sorted.
+    exclude: Vec<Bytes>,
+}
+
+impl Scope {
+    /// Creates a scope. An empty `include` list includes all keys.
+    ///
+    /// # Errors
+    /// Fails if there are more than 256 prefixes, if one is not a valid key, or if no key remains.
+    pub fn new(mut include: Vec<Bytes>, mut exclude: Vec<Bytes>) -> Result<Self> {
+        let is_valid = |prefix: &Bytes| (1..=MAX_KEY_BYTES).contains(&prefix.len());
+        if include.len() + exclude.len() > MAX_PREFIXES
+            || !include.iter().chain(&exclude).all(is_valid)
+        {
+            return Err(Error::InvalidInput(format!(
+                "--include and --exclude take up to {MAX_PREFIXES} prefixes of 1 to \
+                 {MAX_KEY_BYTES} bytes"
+            )));
+        }
+
+        for prefixes in [&mut include, &mut exclude] {
+            prefixes.sort();
+            prefixes.dedup();
+        }
+        let scope = Self { include, exclude };
+        if scope.spans().is_empty() {
+            return Err(Error::InvalidInput(
+                "--exclude leaves no key to back up".into(),
+            ));
+        }
+        Ok(scope)
+    }
+
+    /// Returns true if the scope may omit keys.
+    pub fn is_partial(&self) -> bool {
+        *self != Self::default()
+    }
+
+    /// Returns the keys as ascending spans that neither overlap nor adjoin.
+    pub fn spans(&self) -> Vec<Span> {
+        let mut bounds = vec![Bytes::new()];
+        for prefix in self.include.iter().chain(&self.exclude) {
+            bounds.extend([prefix.clone(), Span::prefix(prefix.clone()).end().clone()]);
+        }
+        bounds.sort();
+        bounds.dedup();
+
+        // The scope begins or ends only at a bound. Keep the bounds at which it does.
+        bounds.dedup_by_key(|bound| self.contains(bound));
+        let ends = bounds.iter().skip(1).cloned().chain([Bytes::new()]);
+        let parts = bounds
+            .iter()
+            .zip(ends)
+            .filter(|(start, _)| self.contains(start));
+        parts
+            .filter_map(|(start, end)| Span::new(start.clone(), end).ok())
+            .collect()
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        let has_any = |prefixes: &[Bytes]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        (self.include.is_empty() || has_any(&self.include)) && !has_any(&self.exclude)
+    }
+}
+
+impl fmt::Display for Scope {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let quote = |prefix: &Bytes| format!("\"{}\"", escape::field(prefix));
+        let list = |prefixes: &[Bytes]| Vec::from_iter(prefixes.iter().map(quote)).join(" or ");
+        match self.include.is_empty() {
+            true => f.write_str("all keys")?,
+            false => write!(f, "only keys with prefix {}", list(&self.include))?,
+        }
+        if !self.exclude.is_empty() {
+            write!(f, " except those with prefix {}", list(&self.exclude))?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spans_have_exactly_the_selected_keys() {
+        let prefixes: [&[u8]; 5] = [b"a", b"ab", b"a\xff", b"b", b"\xff"];
+        let others: [&[u8]; 6] = [b"\0", b"aa", b"abc", b"ac", b"c", b"\xff\xff"];
+        let subset = |bits: u32| {
+            let selected = (0..5).filter(|index| (bits >> index) & 1 == 1);
+            Vec::from_iter(selected.map(|index| Bytes::from_static(prefixes[index])))
+        };
+        for bits in 0..1 << 10 {
+            let scope = Scope {
+                include: subset(bits),
+                exclude: subset(bits >> 5),
+            };
+            let spans = scope.spans();
+            assert!(spans.is_sorted_by(|left, right| left.end() < right.start()));
+            for key in prefixes.iter().chain(&others) {
+                let count = spans.iter().filter(|span| span.contains(key)).count();
+                assert_eq!(count, usize::from(scope.contains(key)), "{scope}: {key:?}");
+            }
+        }
+    }
+}
