@@ -5,7 +5,7 @@ use holdfast_common::proto::kv::{self, WriteOutcome};
 use holdfast_common::proto::placement::{self, StepError};
 use holdfast_common::proto::raft::{self, AppendRequest, RaftRejection};
 use holdfast_common::proto::{
-    self, access, compaction, feed, hibernation, history, merge, recovery, rollback, router,
+    self, access, compaction, feed, hibernation, history, merge, recovery, relay, rollback, router,
     sequencer,
 };
 use holdfast_raft::network::testing;
@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 55] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 58] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -132,6 +132,9 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 55] = [
     ),
     ("sequencer", round_trip::<sequencer::Request>),
     ("sequencer-response", round_trip::<sequencer::Response>),
+    ("relay-open", round_trip::<relay::Endpoint>),
+    ("relay-notice", round_trip::<relay::ConnectNotice>),
+    ("link-report", round_trip::<relay::LinkReport>),
 ];
 
 pub(crate) fn target(data: &[u8]) {

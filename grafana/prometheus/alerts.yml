@@ -45,6 +45,15 @@ groups:
           description: >-
             It sends no heartbeats, is not ready or cannot reach a store.
           runbook_url: docs/operations/runbook.md#holdfastrouterdown
+      - alert: HoldfastLinkBroken
+        expr: max by (job) (holdfast_placement_health_check_failing{check="link_broken"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A network link in {{ $labels.job }} is broken"
+          description: >-
+            Its traffic is relayed through another process. `holdfast status` names the link.
+          runbook_url: docs/operations/runbook.md#holdfastlinkbroken
       - alert: HoldfastReplicasLagging
         expr: max by (job) (holdfast_placement_health_check_failing{check="replicas_lagging"}) > 0
         for: 5m

@@ -107,6 +107,24 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastrouterdown
       - {alertname: HoldfastRouterDown, eval_time: 23m}
 
+  - name: HoldfastLinkBroken fires and clears
+    interval: 1m
+    input_series:
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="link_broken"}
+        values: '1x20 0x5'
+    alert_rule_test:
+      - alertname: HoldfastLinkBroken
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast}
+            exp_annotations:
+              summary: "A network link in holdfast is broken"
+              description: >-
+                Its traffic is relayed through another process. `holdfast status` names the link.
+              runbook_url: docs/operations/runbook.md#holdfastlinkbroken
+      - {alertname: HoldfastLinkBroken, eval_time: 23m}
+
   - name: HoldfastReplicasLagging fires and clears
     interval: 1m
     input_series:

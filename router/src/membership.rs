@@ -154,6 +154,7 @@ impl Membership {
             () = self.shutdown.cancelled() => {}
             never = heartbeats => match never {},
             never = self.update_gauges(sender) => match never {},
+            never = self.placement.report_broken_links(&self.address) => match never {},
             never = self.probe_stores(client, sender) => match never {},
         }
         // Deregister even if no heartbeat has succeeded, because the first may still be in flight.

@@ -11,6 +11,7 @@
 mod watch;
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use serde::de::DeserializeOwned;
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::proto::placement::Error as PlacementError;
+use crate::proto::relay::{LinkReport, REPORT_INTERVAL};
 use crate::proto::{self, method};
 use crate::rpc;
 use crate::rpc::{Client, Lane};
@@ -133,6 +135,7 @@ enum PlacementRetryAction {
 impl PlacementClient {
     /// Creates a client for the members at these RPC addresses.
     pub fn new(members: Vec<String>, client: Client) -> Self {
+        client.set_placement_members(&members);
         Self(Arc::new(PlacementClientInner {
             client,
             seeds: members.clone(),
@@ -201,6 +204,20 @@ impl PlacementClient {
         }
     }
 
+    /// Keeps reporting the broken links of this process, which is registered at `address`.
+    pub async fn report_broken_links(&self, address: &str) -> Infallible {
+        loop {
+            clock::sleep(REPORT_INTERVAL).await;
+            let (from, to) = (address.to_owned(), self.0.client.broken_links());
+            if !to.is_empty() {
+                let (report, deadline) = (LinkReport { from, to }, clock::now() + ATTEMPT_TIMEOUT);
+                let call = self.call::<_, ()>(method::PLACEMENT_REPORT_LINKS, &report, deadline);
+                // The next report replaces a lost one.
+                let _ = call.await;
+            }
+        }
+    }
+
     /// Refreshes the member list from `member`. Leaves the list unchanged on failure.
     async fn refresh_members(&self, member: &str) {
         let (request, deadline) = (proto::encode(&()), clock::now() + ATTEMPT_TIMEOUT);
@@ -221,6 +238,7 @@ impl PlacementClient {
             if *members != merged {
                 tracing::info!(members = ?merged, "discovered other placement members, updated the \
                     member list");
+                client.set_placement_members(&merged);
                 *members = merged;
             }
         }

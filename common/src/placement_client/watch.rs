@@ -1,5 +1,6 @@
 //! Watches the placement driver's range map and access rules.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +10,12 @@ use serde::de::DeserializeOwned;
 use super::{ATTEMPT_TIMEOUT, MAX_BACKOFF, PlacementClient, PlacementRetryAction, RetryPacer};
 use crate::env::clock::{self, Instant};
 use crate::proto::access::{AccessUpdate, WatchAccessRequest};
-use crate::proto::placement::{Error as PlacementError, MapEvent, MapVersion, WatchMapRequest};
+use crate::proto::placement::{
+    Error as PlacementError, MapEvent, MapVersion, StoreRoute, WatchMapRequest,
+};
 use crate::proto::{self, method};
 use crate::rpc::{self, Lane};
+use crate::types::ids::StoreId;
 
 /// Interval at which a map watcher refreshes the member list.
 const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,6 +31,7 @@ impl PlacementClient {
         let watcher = MapWatcher {
             watch: Watch::new(self, "the range map"),
             from: None,
+            stores: BTreeMap::new(),
             refresh_at: clock::now() + MEMBER_REFRESH_INTERVAL,
         };
         stream::unfold(watcher, |mut watcher| async move {
@@ -51,6 +56,8 @@ impl PlacementClient {
 struct MapWatcher {
     watch: Watch,
     from: Option<MapVersion>,
+    /// The stores that are neither lost nor removed.
+    stores: BTreeMap<StoreId, StoreRoute>,
     /// Time of the next member list refresh.
     refresh_at: Instant,
 }
@@ -78,11 +85,30 @@ impl MapWatcher {
             match watch.decode::<MapEvent>(item) {
                 Ok(event) => {
                     self.from = Some(event.version);
+                    self.update_relays(&event);
                     return event;
                 }
                 Err(action) => watch.back_off(action).await,
             }
         }
+    }
+
+    /// Passes the stores' addresses to the RPC client.
+    fn update_relays(&mut self, event: &MapEvent) {
+        if event.stores.is_empty() {
+            return;
+        }
+        if event.full {
+            self.stores.clear();
+        }
+        for store in &event.stores {
+            self.stores.insert(store.id, store.clone());
+        }
+        self.stores.retain(|_, store| store.name.is_some());
+
+        let stores = self.stores.values();
+        let stores = stores.map(|store| (&*store.rpc_address, store.name.as_deref()));
+        self.watch.client.0.client.set_stores(stores);
     }
 }
 

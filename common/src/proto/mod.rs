@@ -18,6 +18,7 @@ pub mod merge;
 pub mod placement;
 pub mod raft;
 pub mod recovery;
+pub mod relay;
 pub mod rollback;
 pub mod router;
 pub mod sequencer;
@@ -120,6 +121,8 @@ pub mod method {
     pub const PLACEMENT_IS_MEMBER: u16 = 0x0325;
     /// `()` → `Result<Vec<StoreSummary>, placement::Error>`, from a router.
     pub const PLACEMENT_STORES: u16 = 0x0326;
+    /// [`super::relay::LinkReport`] → `Result<(), placement::Error>`, from any role.
+    pub const PLACEMENT_REPORT_LINKS: u16 = 0x0330;
 
     /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
@@ -167,6 +170,12 @@ pub mod method {
     pub const SEQUENCER_ADVANCE: u16 = 0x0502;
     /// [`super::lease::Request`] → `Result<lease::Response, lease::Error>`, from a router.
     pub const LEASE: u16 = 0x0503;
+
+    /// The caller's advertised address (`String`) → a stream of [`super::relay::ConnectNotice`].
+    pub const RELAY_LISTEN: u16 = 0x0601;
+    /// [`super::relay::Endpoint`] → the caller's [`super::relay::Ticket`], once that server has
+    /// connected to the relay.
+    pub const RELAY_OPEN: u16 = 0x0602;
 }
 
 /// Returns true if a process whose certificate has the role `caller` may invoke `method` on
@@ -180,6 +189,7 @@ pub mod method {
 /// | admin tool | nothing | nothing |
 ///
 /// All three roles may also call the sequencer, but only stores may allocate revisions.
+/// Every process may use a relay and report its broken links.
 pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     use method::{PLACEMENT_JOIN, PLACEMENT_PROBE, PLACEMENT_RETIRE_MEMBER, PLACEMENT_WATCH_MAP};
     let between_stores = matches!(
@@ -210,6 +220,8 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
     // the sequencer.
     match (callee, caller, method >> 8) {
         (_, Role::Admin, _) => false,
+        _ if method == method::RELAY_LISTEN => caller != Role::Router,
+        _ if method == method::RELAY_OPEN || method == method::PLACEMENT_REPORT_LINKS => true,
         _ if from_routers => caller == Role::Router,
         _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
         (Role::Placement, Role::Placement, 0x02) => true,

@@ -554,6 +554,8 @@ pub struct RangeRoute {
 pub struct StoreRoute {
     /// The store.
     pub id: StoreId,
+    /// Its name, or `None` if it is lost or removed.
+    pub name: Option<String>,
     /// Its RPC address.
     pub rpc_address: String,
 }

@@ -34,6 +34,9 @@ const MIN_READ_BYTES: usize = 8 * 1024;
 /// A buffer that has grown beyond this size for a large body is freed instead of reused.
 const MAX_RETAINED_BUFFER_BYTES: usize = 2 * 1024 * 1024;
 
+/// Interval between calls of [`FrameHandler::on_slow_transfer`].
+const SLOW_TRANSFER_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Keepalive settings: when to ping an idle peer and when to disconnect it.
 #[derive(Clone, Copy, Debug)]
 pub struct KeepAlive {
@@ -63,6 +66,9 @@ pub(super) trait FrameHandler {
 
     /// Called after all frames from one socket read have been handled.
     fn on_read_complete(&self) {}
+
+    /// Called periodically while data keeps arriving and every read ends inside a frame.
+    fn on_slow_transfer(&self) {}
 }
 
 /// Futures that can close a connection independently of its input. Each is polled only when it has
@@ -114,7 +120,7 @@ impl Wire {
     /// violation.
     pub(super) fn handle_common_frame(&self, frame: &Frame) -> Result<(), CloseReason> {
         match frame.header.kind {
-            FrameKind::Ping => self.push(FrameKind::Pong, 0, Bytes::new()),
+            FrameKind::Ping => self.push(FrameKind::Pong, 0, frame.body.clone()),
             FrameKind::Pong => {}
             _ => {
                 return Err(CloseReason::Unexpected(
@@ -145,10 +151,22 @@ impl Wire {
         reader: &mut FrameReader<R>,
         handler: &impl FrameHandler,
     ) -> CloseReason {
+        let mut incomplete_since = None;
         loop {
             if let Err(reason) = self.dispatch_buffered(reader, handler) {
                 return reason;
             }
+
+            if reader.buffer.is_empty() {
+                incomplete_since = None;
+            } else {
+                let since = incomplete_since.get_or_insert_with(clock::now);
+                if since.elapsed() >= SLOW_TRANSFER_INTERVAL {
+                    *since = clock::now();
+                    handler.on_slow_transfer();
+                }
+            }
+
             if let Err(reason) = reader.fill().await {
                 return reason;
             }

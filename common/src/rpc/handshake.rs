@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::error::ErrorCode;
+use crate::proto::relay::Endpoint;
 use crate::types::ids::ClusterId;
 use crate::types::role::Role;
 
@@ -73,6 +74,12 @@ impl PeerInfo {
     pub fn with_lease(self, lease: Duration) -> Self {
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
         Self { lease_ms, ..self }
+    }
+
+    /// Returns this server's identity on a relay.
+    pub(super) fn endpoint(&self, address: String) -> Endpoint {
+        let store = (self.role != Role::Placement).then(|| self.name.clone());
+        Endpoint { store, address }
     }
 
     /// Encodes the body of this process's `Hello` or `Welcome`.

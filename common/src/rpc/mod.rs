@@ -9,6 +9,8 @@
 //!   write buffer.
 //! - [`client`] pools connections, tracks pending calls and enforces deadlines. [`server`] limits
 //!   each peer's in-flight requests and drains them on shutdown.
+//! - A client that cannot reach a server connects through another one (`client::relay`,
+//!   `server::relay`). Callers and services see an ordinary connection.
 //!
 //! # Guarantees
 //! 1. Calls made by one caller on one [`Lane`] reach the peer in order, for as long as the
@@ -29,6 +31,7 @@ pub mod frame;
 mod handshake;
 mod outbound;
 mod peer_leases;
+mod preamble;
 pub mod server;
 #[cfg(test)]
 mod tests;

@@ -56,6 +56,7 @@ const CHECKS: Record<string, [string, string]> = {
   not_settled: ['Waiting for store heartbeats', '/stores'],
   replicas_lagging: ['Replicas are not keeping up', '/ranges'],
   disk_full: ['A disk is full', '/stores'],
+  link_broken: ['A network link is broken', '/stores'],
   disk_slow: ['A disk is slow', '/stores'],
   router_not_up: ['A router needs attention', '/settings'],
   rule_violated: ['A placement rule is not met', '/rules'],

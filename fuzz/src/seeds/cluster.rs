@@ -272,6 +272,7 @@ fn placement_messages() -> Vec<Seed> {
         removed_ranges: vec![RangeId(4)],
         stores: vec![StoreRoute {
             id: StoreId(1),
+            name: None,
             rpc_address: "10.0.0.1:7420".to_owned(),
         }],
     };

@@ -52,6 +52,7 @@ const CHECKS: &[(&str, HealthStatus, Check)] = &[
     ("replicas_lagging", HealthStatus::Degraded, replicas_lagging),
     ("disk_full", HealthStatus::Degraded, disk_full),
     ("disk_slow", HealthStatus::Degraded, disk_slow),
+    ("link_broken", HealthStatus::Degraded, link_broken),
     ("store_not_up", HealthStatus::Degraded, store_not_up),
     ("router_not_up", HealthStatus::Degraded, router_not_up),
     (
@@ -250,6 +251,15 @@ fn disk_slow(view: &ClusterView<'_>) -> Option<String> {
         .filter(|store| view.is_slow(store.id));
     let stores = join_truncated(slow.map(store_label))?;
     Some(format!("slow Raft log disk on {stores}"))
+}
+
+fn link_broken(view: &ClusterView<'_>) -> Option<String> {
+    let links = view.reports.links.current(view.now);
+    let links = join_truncated(links.filter_map(|(client, server)| {
+        let (client, server) = (client.label(view.state)?, server.label(view.state)?);
+        Some(format!("{client} cannot reach {server}"))
+    }))?;
+    Some(format!("traffic is relayed around broken links: {links}"))
 }
 
 fn store_not_up(view: &ClusterView<'_>) -> Option<String> {

@@ -18,6 +18,7 @@ use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::load::Load;
 
 use super::lag::LagTracker;
+use super::links::BrokenLinks;
 use super::range_load::RangeLoads;
 use super::unknown_stores::UnknownStores;
 use super::view::Millis;
@@ -49,6 +50,8 @@ pub struct StoreReports {
     pub(crate) routers: BTreeMap<String, (Millis, RouterHeartbeat)>,
     /// Voters that are behind their leaders.
     pub(crate) lag: LagTracker,
+    /// Links that processes bypass through relays.
+    pub(crate) links: BrokenLinks,
     /// Stores with slow disks, and when each last reported that.
     slow_reported_at: BTreeMap<StoreId, Millis>,
     /// Stores that are missing from the replicated state.

@@ -8,6 +8,7 @@ use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
 use super::sequencer;
+use super::links::Process;
 use super::view::{ClusterView, StoreHealth};
 use crate::fsm::rules::{Rule, Rules};
 use crate::fsm::state::{StoreIntent, StoreRecord};
@@ -139,6 +140,7 @@ impl<'a> RuleStatus<'a> {
             rank(store) < leader_rank
                 && is_usable(store, view)
                 && !view.is_slow(store.id)
+                && !view.is_behind_relays(&Process::Store(store.id))
                 && !view.is_full(store.id)
         });
         self.pending +=

@@ -151,7 +151,7 @@ impl WatchHub {
         let stream = self.ring.lock().version.stream;
         MapEvent {
             version: MapVersion { stream, number: 0 },
-            full: false,
+            full: true,
             ranges: Vec::new(),
             removed_ranges: Vec::new(),
             stores: stores.collect(),
@@ -244,6 +244,7 @@ impl MapPage {
 fn store_route(store: &StoreRecord) -> StoreRoute {
     StoreRoute {
         id: store.id,
+        name: store.is_alive().then(|| store.name.clone()),
         rpc_address: store.rpc_address.clone(),
     }
 }

@@ -1,5 +1,5 @@
-//! The `evacuate` scheduler: moves leaders off draining stores, and replicas off decommissioning
-//! stores.
+//! The `evacuate` scheduler: moves leaders off stores that are draining or that most peers reach
+//! only through relays, and replicas off decommissioning stores.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,13 @@ use super::selector::{
     as_f64, can_remove_voter, leader_candidates, projected_leader_counts, propose_move, ranked,
 };
 use super::{Proposal, Scheduler, limit_proposals};
+use crate::cluster::links::Process;
 use crate::cluster::view::ClusterView;
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
 
-/// The `evacuate` scheduler. It acts only on explicit requests, so no setting disables it. Resume a
-/// store to stop its evacuation.
+/// The `evacuate` scheduler. It acts only on explicit requests and faults, so no setting disables
+/// it. Resume a store to stop its evacuation.
 #[derive(Clone, Copy, Debug)]
 pub struct EvacuateStores;
 
@@ -37,7 +38,9 @@ impl Scheduler for EvacuateStores {
                 .filter(move |store| store.intent == intent)
                 .collect::<Vec<_>>()
         };
-        let draining = with_intent(StoreIntent::Draining);
+        let mut draining = with_intent(StoreIntent::Active);
+        draining.retain(|store| view.is_behind_relays(&Process::Store(store.id)));
+        draining.extend(with_intent(StoreIntent::Draining));
         let decommissioning = with_intent(StoreIntent::Decommissioning);
         if draining.is_empty() && decommissioning.is_empty() {
             return Vec::new();
@@ -116,14 +119,23 @@ fn transfer_leader(
     view.leader(range.id)
         .filter(|leader| leader.store == store.id)?;
     let leaders = |store| as_f64(assignments.leaders.get(&store).copied().unwrap_or(0));
-    let candidates = leader_candidates(range, view).into_iter();
+
+    // A leader behind relays still serves requests, so it moves only to a store that does better.
+    let is_draining = store.intent == StoreIntent::Draining;
+    let candidates = leader_candidates(range, view).into_iter().filter(|voter| {
+        is_draining
+            || !(view.is_behind_relays(&Process::Store(voter.store)) || view.is_full(voter.store))
+    });
     let scores = ranked(candidates.map(|voter| (voter.store, leaders(voter.store))));
 
     let to = scores.first().map(|best| best.store);
     if let Some(to) = to {
         *assignments.leaders.entry(to).or_default() += 1;
     }
-    let reason = format!("store {} is being drained", store.id);
+    let reason = match is_draining {
+        true => format!("store {} is being drained", store.id),
+        false => format!("most stores cannot reach store {} directly", store.id),
+    };
     Some(Proposal {
         range: range.id,
         change: to.map(|to| OperatorKind::TransferLeader { to }),

@@ -6,6 +6,7 @@ use holdfast_common::types::ids::{ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::{Proposal, StoreScore};
+use crate::cluster::links::Process;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::OperatorKind;
@@ -135,17 +136,19 @@ pub(super) fn is_zone_skewed(
 }
 
 /// Returns the voters that could take over a range's leadership: those that are nearly caught up,
-/// on active stores that are up. A store with a slow disk qualifies only if the leader's disk is
-/// slow too.
+/// on active stores that are up. A store that has a slow disk or is behind relays qualifies only if
+/// the leader's store has the same problem.
 pub(super) fn leader_candidates(range: &Descriptor, view: &ClusterView<'_>) -> Vec<Replica> {
     let Some(leader) = view.leader(range.id) else {
         return Vec::new();
     };
+    let is_relayed = |store| view.is_behind_relays(&Process::Store(store));
     let is_eligible = |replica: &&Replica| {
         replica.role == Role::Voter
             && replica.id != leader.replica
             && is_schedulable(replica.store, view)
             && (!view.is_slow(replica.store) || view.is_slow(leader.store))
+            && (!is_relayed(replica.store) || is_relayed(leader.store))
             && view.is_caught_up(range.id, replica.id, MAX_TRANSFER_LAG)
     };
     range.replicas.iter().filter(is_eligible).copied().collect()

@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
 use holdfast_common::proto::placement::MemberStatus;
+use holdfast_common::proto::relay::REPORT_INTERVAL;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls;
 use holdfast_common::security::tls::Tls;
@@ -22,8 +23,10 @@ use holdfast_raft::types::{Node, Raft};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio_util::sync::CancellationToken;
 
+use super::links;
 use super::service::PlacementService;
 use crate::api::AdminState;
+use crate::cluster::links::Process;
 use crate::config::{Config, ConfigError, ConfiguredMembers};
 use crate::coordinator::event_loop;
 use crate::coordinator::member::Member;
@@ -46,6 +49,10 @@ use crate::{api, metrics};
 
 /// Time that a stopping leader waits for its leadership transfer to complete.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Minimum time between two leadership transfers by one member because of broken links. The other
+/// members may have the same problem.
+const MIN_RESIGNATION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Time allowed for in-flight requests at shutdown.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
@@ -169,6 +176,7 @@ async fn serve(
         shutdown_grace: SHUTDOWN_GRACE,
         tls: tls.clone(),
         is_method_allowed: |caller, method| is_permitted(Role::Placement, caller, method),
+        listen_on_relays: Some((client.clone(), config.rpc_address())),
         ..ServerConfig::new(identity, cluster.clone())
     };
 
@@ -336,7 +344,7 @@ impl MemberParts<'_> {
             let scraper =
                 crate::server::scraper::run(member.clone(), self.tls.clone(), stop_tasks.clone());
             let scraper = tokio::spawn(scraper);
-            let coordinator = tokio::spawn(event_loop::run(member, stop_tasks.clone()));
+            let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
 
             let nonce = dir.nonce();
             let exit = tokio::select! {
@@ -346,14 +354,14 @@ impl MemberParts<'_> {
                     Err(Error::RolledBack(rollback))
                 }
                 never = update_log_metrics(&log) => match never {},
+                never = links::report(&member, self.config.rpc_address()) => match never {},
+                never = resign_when_behind_relays(&member) => match never {},
                 never = group.probe_addresses(&self.client, cluster) => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
 
-            if exit.is_ok()
-                && let Some(member) = self.member.get()
-            {
-                transfer_leadership(member).await;
+            if exit.is_ok() {
+                transfer_leadership(&member).await;
             }
             stop_tasks.cancel();
             // A panic in either task has already been logged.
@@ -484,6 +492,21 @@ async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -
             changed = metrics.changed() => if changed.is_err() {
                 return group_error("Raft group stopped");
             },
+        }
+    }
+}
+
+/// Transfers leadership if most stores cannot reach this member directly. Its admin API is then
+/// probably unreachable too, and relays do not carry HTTP.
+async fn resign_when_behind_relays(member: &Member) -> Infallible {
+    let me = Process::Member(member.id);
+    loop {
+        clock::sleep(REPORT_INTERVAL).await;
+        if let Ok(leader) = member.leader_state()
+            && member.with_view(&leader, |view| view.is_behind_relays(&me))
+        {
+            transfer_leadership(member).await;
+            clock::sleep(MIN_RESIGNATION_INTERVAL).await;
         }
     }
 }

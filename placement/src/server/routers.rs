@@ -105,7 +105,7 @@ pub(super) fn stores(member: &Member) -> Result<Vec<StoreSummary>, Error> {
 }
 
 /// Substitutes the IP address of `source` if routers on different machines could share `address`.
-fn qualify(address: &str, source: Option<SocketAddr>) -> String {
+pub(super) fn qualify(address: &str, source: Option<SocketAddr>) -> String {
     let source = source.map(|source| source.ip().to_canonical());
     match (address.parse::<SocketAddr>(), source) {
         (Ok(listen), Some(source))

@@ -27,7 +27,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{access_watch, routers};
+use super::{access_watch, links, routers};
 use crate::cluster::view::StoreHealth;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
@@ -232,6 +232,12 @@ impl PlacementService {
                 tasks.spawn(reply, async move {
                     routers::leave(&member, leave, require_auth).await
                 });
+            }
+
+            // All roles.
+            method::PLACEMENT_REPORT_LINKS => {
+                let (report, reply) = decode_request(request, reply)?;
+                respond(reply, &links::record(&member, &report, &request.peer));
             }
             _ => reply.fail(ErrorCode::UnknownMethod, "unknown placement driver method"),
         }

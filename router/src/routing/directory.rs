@@ -309,7 +309,10 @@ impl RoutingTable {
     /// as after a split. Also, a large map arrives in chunks, and the last chunk may never arrive.
     pub(crate) fn apply_map_event(&self, event: MapEvent) {
         let mut state = self.state.write();
-        for StoreRoute { id, rpc_address } in event.stores {
+        for StoreRoute {
+            id, rpc_address, ..
+        } in event.stores
+        {
             self.set_address(&mut state, id, &rpc_address);
         }
 

@@ -145,6 +145,7 @@ impl MockCluster {
         };
         let store = |store: &MockStore| StoreRoute {
             id: store.id,
+            name: None,
             rpc_address: store.address.to_string(),
         };
         let system = MockRange {

@@ -58,7 +58,10 @@ impl StoreAddresses {
         stores: Vec<StoreRoute>,
     ) -> Result<(), log::Error> {
         let mut writes = Vec::new();
-        for StoreRoute { id, rpc_address } in stores {
+        for StoreRoute {
+            id, rpc_address, ..
+        } in stores
+        {
             if self.0.read().get(&id).map(|current| &**current) != Some(&*rpc_address) {
                 let key = [ADDRESS_PREFIX, &id.0.to_be_bytes()].concat().into();
                 writes.push(LocalWrite::Put(
@@ -91,6 +94,7 @@ mod tests {
     fn route(id: u64, address: &str) -> StoreRoute {
         StoreRoute {
             id: StoreId(id),
+            name: None,
             rpc_address: address.to_owned(),
         }
     }

@@ -88,6 +88,7 @@ pub(crate) async fn run(
         }
         result = heartbeats => result,
         () = watch_store_addresses(host, &placement) => Ok(()),
+        never = placement.report_broken_links(&registration.rpc_address) => match never {},
     }
 }
 

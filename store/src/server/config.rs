@@ -182,10 +182,15 @@ impl Config {
             name: self.name.clone(),
             identity,
             directory_id,
-            rpc_address: self.advertise.as_ref().unwrap_or(&self.rpc).clone(),
+            rpc_address: self.rpc_address(),
             http_address: self.advertise_http.as_ref().unwrap_or(&self.http).clone(),
             labels: self.labels.clone(),
         }
+    }
+
+    /// Returns the RPC address that other processes dial.
+    pub(crate) fn rpc_address(&self) -> String {
+        self.advertise.as_ref().unwrap_or(&self.rpc).clone()
     }
 
     /// Returns the TLS files, or `None` if TLS is not configured.

@@ -160,6 +160,7 @@ impl Store {
         // Check for a rollback before any replica runs. A replica that has lost votes or entries
         // must not take part in Raft.
         let addresses = Arc::new(StoreAddresses::load(&log)?);
+        client.set_stores(addresses.peers_of(store).iter().map(|peer| (&**peer, None)));
         let detector_config = DetectorConfig {
             node: store.0,
             member_address: None,
@@ -237,6 +238,7 @@ impl Store {
             shutdown_grace: config.shutdown_grace(),
             tls,
             is_method_allowed: |caller, method| is_permitted(Role::Store, caller, method),
+            listen_on_relays: Some((host.ctx.client.clone(), config.rpc_address())),
             ..ServerConfig::new(peer_info, cluster)
         };
         let server = Server::bind(&config.rpc, server, service)

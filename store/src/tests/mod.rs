@@ -583,6 +583,7 @@ fn deadline() -> Instant {
 fn route(id: StoreId, address: &str) -> StoreRoute {
     StoreRoute {
         id,
+        name: None,
         rpc_address: address.to_owned(),
     }
 }

@@ -2,14 +2,17 @@
 //! frames to pending calls and streams.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Poll, Waker};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::dial::{DialedConn, dial};
+use super::dial::DialedConn;
 use super::link::{ClosedConnInfo, PeerLink};
 use super::pending::{CallWaiter, NewCall, PendingCall, PendingCalls};
 use super::{ClientShared, Lane};
@@ -31,11 +34,13 @@ const CONTROL_FRAME_HEADROOM: usize = 1 << 20;
 pub(super) struct ClientConn {
     pub(super) wire: Wire,
     addr: Arc<str>,
-    lane: Lane,
+    pub(super) lane: Lane,
     pub(super) shared: Arc<ClientShared>,
     state: Mutex<ClientConnState>,
     /// Notifies the deadline timer that its wakeup time has moved earlier.
     timer_changed: Notify,
+    /// See [`Self::progress`].
+    progress: AtomicU64,
 }
 
 /// The connection's phase and its pending calls.
@@ -46,6 +51,8 @@ struct ClientConnState {
     /// Calls submitted before the connection was established, in order.
     unsent: VecDeque<UnsentCall>,
     unsent_bytes: usize,
+    /// The task in [`ClientConn::wait_for_call`].
+    idle_monitor: Option<Waker>,
 }
 
 /// The lifecycle phase of a client connection.
@@ -95,8 +102,10 @@ impl ClientConn {
                 pending: PendingCalls::default(),
                 unsent: VecDeque::new(),
                 unsent_bytes: 0,
+                idle_monitor: None,
             }),
             timer_changed: Notify::new(),
+            progress: AtomicU64::new(0),
         }
     }
 
@@ -135,6 +144,10 @@ impl ClientConn {
                         waiter,
                     }),
                 });
+            }
+
+            if let Some(monitor) = state.idle_monitor.take() {
+                monitor.wake();
             }
             (id, timer_changed)
         };
@@ -175,16 +188,45 @@ impl ClientConn {
         }
     }
 
+    /// Returns a counter that advances while the connection works in both directions.
+    pub(super) fn progress(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a call is waiting for its response. Only one task may wait.
+    pub(super) async fn wait_for_call(&self) {
+        poll_fn(|context| {
+            let mut state = self.state.lock();
+            if state.pending.awaits_response() {
+                return Poll::Ready(());
+            }
+            state.idle_monitor = Some(context.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
     /// Dials, then runs the connection until it closes.
     pub(super) async fn run(self: Arc<Self>, link: Arc<PeerLink>) {
+        self.run_until_closed(link.clone()).await;
+        link.use_standby();
+    }
+
+    async fn run_until_closed(self: Arc<Self>, link: Arc<PeerLink>) {
         let guard = CloseGuard { conn: self, link };
         let conn = &guard.conn;
         let mut close_signals = conn.close_signals();
         let dialed = tokio::select! {
             biased;
-            dialed = dial(&conn.addr, guard.link.resolver(), &conn.shared) => dialed,
+            dialed = guard.link.connect() => dialed,
             Some(reason) = close_signals.next() => return conn.close(reason),
         };
+
+        if let Ok(DialedConn { path, .. }) = &dialed
+            && conn.shared.direct.is_some()
+        {
+            close_signals.push(Box::pin(path.clone().monitor(conn, &guard.link)));
+        }
         let Some(mut reader) = conn.start_writer(dialed) else {
             return conn.close(CloseReason::Local);
         };
@@ -216,7 +258,7 @@ impl ClientConn {
     }
 
     /// Spawns the writer task and returns the reader, or records the error if dialing failed. This
-    /// runs once and is kept out of line; see [`dial`].
+    /// runs once and is kept out of line; see [`dial`](super::dial::dial).
     #[inline(never)]
     fn start_writer(
         self: &Arc<Self>,
@@ -226,6 +268,7 @@ impl ClientConn {
             reader,
             writer,
             peer,
+            path,
         } = match dialed {
             Ok(dialed) => dialed,
             Err(error) => {
@@ -242,6 +285,7 @@ impl ClientConn {
             lane = ?self.lane,
             role = ?peer.role,
             name = peer.name,
+            relay = path.relay.as_deref(),
             "connected"
         );
 
@@ -451,6 +495,12 @@ impl FrameHandler for ClientConn {
     fn handle_frame(&self, frame: Frame, _arrived: Instant) -> Result<(), CloseReason> {
         let Frame { header, body } = &frame;
         let id = header.request_id;
+
+        // The server sends these two unasked, even if nothing reaches it.
+        if !matches!(header.kind, FrameKind::Ping | FrameKind::StreamItem) {
+            self.progress.fetch_add(1, Ordering::Relaxed);
+        }
+
         match header.kind {
             FrameKind::Response => self.complete_call(id, |waiter| waiter.finish(Ok(frame.body))),
             FrameKind::Error => {
@@ -464,6 +514,11 @@ impl FrameHandler for ClientConn {
             _ => self.wire.handle_common_frame(&frame)?,
         }
         Ok(())
+    }
+
+    fn on_slow_transfer(&self) {
+        // The response to a ping is queued behind this data.
+        self.progress.fetch_add(1, Ordering::Relaxed);
     }
 }
 

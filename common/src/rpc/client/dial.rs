@@ -9,8 +9,10 @@ use futures::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
 
 use super::ClientShared;
+use super::path::Path;
 use super::resolver::Resolver;
 use crate::env::clock;
+use crate::env::tcp::TcpStream;
 use crate::rpc::conn::FrameReader;
 use crate::rpc::error::{Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
@@ -18,11 +20,41 @@ use crate::rpc::handshake::{PeerInfo, check_cluster_id};
 use crate::security::tls::socket::{Socket, SocketReader, SocketWriter};
 use crate::types::role::Role;
 
+/// Size of the ping that tests a path, in bytes. It exceeds a jumbo Ethernet frame.
+const LARGE_PING_BYTES: usize = 10_000;
+
 /// A connection that has completed the handshake.
+#[derive(Debug)]
 pub(super) struct DialedConn {
     pub(super) reader: FrameReader<SocketReader>,
     pub(super) writer: SocketWriter,
     pub(super) peer: PeerInfo,
+    pub(super) path: Path,
+}
+
+impl DialedConn {
+    /// Checks that the path carries full-sized packets in both directions. One with a wrong MTU
+    /// completes the handshake and stalls later.
+    pub(super) async fn check_large_packets(
+        mut self,
+        addr: &Arc<str>,
+        shared: &ClientShared,
+    ) -> Result<Self, Error> {
+        let header = FrameHeader::new(FrameKind::Ping, 0, shared.cluster.get());
+        let (body, mut ping) = (vec![0; LARGE_PING_BYTES].into(), BytesMut::new());
+        Frame { header, body }.encode_into(&mut ping);
+
+        let exchange = async {
+            self.writer.write_all(&ping).await.ok()?;
+            self.writer.flush().await.ok()?;
+            while self.reader.next().await.ok()?.body.len() < LARGE_PING_BYTES {}
+            Some(())
+        };
+        match clock::timeout(shared.config.connect_timeout, exchange).await {
+            Ok(Some(())) => Ok(self),
+            _ => Err(unreachable(addr, "large packets are lost: check the MTU")),
+        }
+    }
 }
 
 /// Connects to `addr` and performs the handshake within the connect timeout. Boxed and not inlined,
@@ -55,6 +87,15 @@ async fn connect(
         .connect(addr)
         .await
         .map_err(|error| unreachable(addr, error))?;
+    handshake(addr, socket, shared).await
+}
+
+/// Performs the TLS and RPC handshakes with the server at `addr`, to which `socket` leads.
+pub(super) async fn handshake(
+    addr: &Arc<str>,
+    socket: TcpStream,
+    shared: &ClientShared,
+) -> Result<DialedConn, Error> {
     let peer_addr = socket.peer_addr().ok();
     socket
         .set_nodelay(true)
@@ -64,6 +105,7 @@ async fn connect(
         .map_err(|error| unreachable(addr, warn_untrusted(addr, error)))?;
     let (reader, mut writer) = socket.split();
     let mut reader = FrameReader::new(reader);
+    let started = clock::now();
 
     let header = FrameHeader::new(FrameKind::Hello, 0, shared.cluster.get());
     let mut hello = BytesMut::new();
@@ -123,6 +165,10 @@ async fn connect(
         reader,
         writer,
         peer,
+        path: Path {
+            relay: None,
+            round_trip: started.elapsed(),
+        },
     })
 }
 

@@ -1,19 +1,26 @@
 //! The link to one peer: its current connection and its reconnect backoff.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::backoff::ReconnectBackoff;
 use super::conn::{ClientConn, SubmitError};
+use super::dial::{DialedConn, dial};
+use super::path::{ReturnBackoff, SEARCH_INTERVAL};
 use super::pending::NewCall;
 use super::resolver::Resolver;
-use super::{ClientShared, Lane};
+use super::{ClientShared, Lane, relay};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::rpc::error::{CloseReason, Error};
 use crate::rpc::frame::MAX_BODY_BYTES;
 use crate::rpc::handshake::PeerInfo;
+
+/// Time that a direct connection attempt runs alone before relays are tried as well (RFC 8305).
+const RELAY_DELAY: Duration = Duration::from_millis(250);
 
 /// The link to one address and lane. It outlives its connections, which are opened on demand by
 /// calls and never in advance.
@@ -24,6 +31,9 @@ pub(super) struct PeerLink {
     shared: Arc<ClientShared>,
     resolver: Resolver,
     state: Mutex<PeerLinkState>,
+    /// Notified when a standby connection is set.
+    standby_set: Notify,
+    pub(super) return_backoff: Mutex<ReturnBackoff>,
 }
 
 #[derive(Debug, Default)]
@@ -32,6 +42,10 @@ struct PeerLinkState {
     backoff: ReconnectBackoff,
     /// The last connection's error, returned to calls during the backoff.
     last_error: Option<Error>,
+    /// A connection over another path, which is about to become the current one.
+    standby: Option<Box<DialedConn>>,
+    /// True while a search for a relay is running.
+    is_searching: bool,
 }
 
 /// Details of a closed connection, used to decide on the backoff.
@@ -51,6 +65,8 @@ impl PeerLink {
             shared,
             resolver: Resolver::default(),
             state: Mutex::default(),
+            standby_set: Notify::new(),
+            return_backoff: Mutex::default(),
         }
     }
 
@@ -112,6 +128,67 @@ impl PeerLink {
         None
     }
 
+    /// Connects directly, or through a relay if that succeeds first.
+    ///
+    /// Fails as soon as the direct attempt does, so that callers do not wait for relays if the peer
+    /// is down. The search for a relay then continues for the benefit of later calls.
+    pub(super) async fn connect(self: &Arc<Self>) -> Result<DialedConn, Error> {
+        let standby = async {
+            loop {
+                if let Some(dialed) = self.state.lock().standby.take() {
+                    return *dialed;
+                }
+                let waited = clock::timeout(RELAY_DELAY, self.standby_set.notified()).await;
+                if waited.is_err() {
+                    self.search_for_relay();
+                }
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            dialed = standby => Ok(dialed),
+            result = dial(&self.addr, &self.resolver, &self.shared) => result,
+        };
+
+        if matches!(result, Err(Error::Unreachable { .. })) {
+            self.search_for_relay();
+        }
+        result
+    }
+
+    /// Starts a search in the background, unless one is running.
+    fn search_for_relay(self: &Arc<Self>) {
+        if !self.shared.topology.has_relay_for(&self.addr)
+            || std::mem::replace(&mut self.state.lock().is_searching, true)
+        {
+            return;
+        }
+        let link = self.clone();
+        tokio::spawn(async move {
+            let dialed = relay::dial(&link.addr, &link.shared).await;
+            if let Some(dialed) = dialed.filter(|_| link.peer_info().is_none()) {
+                link.set_standby(dialed);
+                link.use_standby();
+            }
+            clock::sleep(SEARCH_INTERVAL).await;
+            link.state.lock().is_searching = false;
+        });
+    }
+
+    /// Provides the result of the running or next [`connect`](Self::connect).
+    pub(super) fn set_standby(&self, dialed: DialedConn) {
+        self.state.lock().standby = Some(Box::new(dialed));
+        self.standby_set.notify_one();
+    }
+
+    /// Starts the standby connection, if any, so that it responds to the peer's pings.
+    pub(super) fn use_standby(self: &Arc<Self>) {
+        if self.state.lock().standby.is_some() {
+            // This fails only if the client is closed.
+            let _ = self.connection();
+        }
+    }
+
     /// Closes the current connection, if any.
     pub(super) fn disconnect(&self) {
         if let Some(conn) = self.state.lock().current.take() {
@@ -164,7 +241,7 @@ impl PeerLink {
         if self.shared.closed.is_cancelled() {
             return Err(Error::Closed);
         }
-        if !state.backoff.has_elapsed(clock::now()) {
+        if state.standby.is_none() && !state.backoff.has_elapsed(clock::now()) {
             let last = state.last_error.clone();
             return Err(last.unwrap_or_else(|| self.unreachable("waiting to reconnect")));
         }

@@ -4,7 +4,9 @@ mod backoff;
 mod conn;
 mod dial;
 mod link;
+mod path;
 mod pending;
+mod relay;
 mod resolver;
 mod stream;
 
@@ -22,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::link::PeerLink;
 use self::pending::{CallWaiter, NewCall, RpcResult};
+use self::relay::Topology;
 pub use self::stream::{OpenStream, ResponseStream};
 use super::conn::KeepAlive;
 use super::error::{CloseReason, Error};
@@ -79,7 +82,7 @@ impl Default for ClientConfig {
 }
 
 /// State shared by all connections of a client.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct ClientShared {
     config: ClientConfig,
     cluster: ClusterIdCell,
@@ -88,6 +91,9 @@ struct ClientShared {
     runtime: Handle,
     /// Cancelled when the client is closed.
     closed: CancellationToken,
+    topology: Arc<Topology>,
+    /// The client for calls to relays, which never uses a relay itself. `None` in that client.
+    direct: Option<Client>,
 }
 
 /// An RPC client. Clones share their connections. The connections stay open until
@@ -114,7 +120,9 @@ impl Client {
     /// Creates a client with no connections. Must be called within a tokio runtime, which will run
     /// the connection tasks. Calls can then be made from any thread.
     pub fn new(config: ClientConfig, cluster: ClusterIdCell, identity: PeerInfo) -> Self {
-        Self::from_shared(ClientShared {
+        Self::with_relays(ClientShared {
+            topology: Arc::default(),
+            direct: None,
             config,
             cluster,
             identity,
@@ -140,12 +148,9 @@ impl Client {
     pub fn on_runtime(&self, runtime: Handle) -> Self {
         let shared = &self.pool.shared;
         Self::from_shared(ClientShared {
-            config: shared.config.clone(),
-            cluster: shared.cluster.clone(),
-            identity: shared.identity.clone(),
-            leases: shared.leases.clone(),
             runtime,
             closed: shared.closed.child_token(),
+            ..ClientShared::clone(shared)
         })
     }
 
@@ -154,22 +159,31 @@ impl Client {
     /// the new one.
     pub fn with_node_id(&self, node_id: u64) -> Self {
         let shared = &self.pool.shared;
-        Self::from_shared(ClientShared {
-            config: shared.config.clone(),
-            cluster: shared.cluster.clone(),
+        Self::with_relays(ClientShared {
             identity: PeerInfo {
                 node_id,
                 ..shared.identity.clone()
             },
-            leases: shared.leases.clone(),
-            runtime: shared.runtime.clone(),
             closed: shared.closed.child_token(),
+            ..ClientShared::clone(shared)
         })
     }
 
     /// Returns the runtime that runs the connections.
     pub(crate) fn runtime(&self) -> &Handle {
         &self.pool.shared.runtime
+    }
+
+    /// Creates a client together with its client for calls to relays.
+    fn with_relays(shared: ClientShared) -> Self {
+        let direct = Some(Self::from_shared(ClientShared {
+            leases: PeerLeases::default(),
+            closed: shared.closed.child_token(),
+            topology: Arc::default(),
+            direct: None,
+            ..shared.clone()
+        }));
+        Self::from_shared(ClientShared { direct, ..shared })
     }
 
     fn from_shared(shared: ClientShared) -> Self {

@@ -109,6 +109,12 @@ impl PendingCalls {
         self.slots.len() - self.free.len()
     }
 
+    /// Returns true if a call is waiting for its response. Started streams do not count.
+    pub(super) fn awaits_response(&self) -> bool {
+        let mut calls = self.slots.iter().filter_map(|slot| slot.entry.as_ref());
+        self.len() > 0 && calls.any(|call| call.deadline.is_some())
+    }
+
     /// Returns the time at which to call [`expire`](Self::expire) next.
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         self.next_wakeup

@@ -19,14 +19,15 @@ use super::{ConnId, PendingConn, Request, ServerContext};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::env::tcp::TcpStream;
+use crate::proto::method;
 use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire};
 use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{PeerInfo, check_cluster_id};
+use crate::rpc::preamble;
 use crate::security::tls::identity::Error as IdentityError;
 use crate::security::tls::socket::{ListenerKind, Socket, SocketReader, SocketWriter};
 use crate::security::tls::{CertIdentity, socket};
-use crate::types::role::Role;
 
 /// Serves one accepted socket until either side closes it.
 pub(super) async fn run(
@@ -57,7 +58,8 @@ pub(super) async fn run(
         authenticated,
         permit: _permit,
     } = match handshake_result {
-        Ok(Ok(established)) => established,
+        Ok(Ok(Some(established))) => established,
+        Ok(Ok(None)) => return,
         Ok(Err(HandshakeError::Closed(CloseReason::ClosedByPeer | CloseReason::Io(_)))) => {
             return tracing::debug!(%addr, "connection closed before the handshake");
         }
@@ -80,29 +82,36 @@ struct EstablishedConn {
     permit: OwnedSemaphorePermit,
 }
 
-/// Performs the TLS and RPC handshakes. Boxed and not inlined, because a handshake needs far more
-/// stack than request handling, which would otherwise run below that large stack frame.
+/// Performs the TLS and RPC handshakes, or returns `None` if the socket is for the relay. Boxed and
+/// not inlined, because a handshake needs far more stack than request handling, which would
+/// otherwise run below that large stack frame.
 #[inline(never)]
 fn establish(
     context: &ServerContext,
-    socket: TcpStream,
+    mut socket: TcpStream,
     addr: SocketAddr,
-) -> BoxFuture<'_, Result<EstablishedConn, HandshakeError>> {
+) -> BoxFuture<'_, Result<Option<EstablishedConn>, HandshakeError>> {
     Box::pin(async move {
         socket.set_nodelay(true).map_err(CloseReason::from)?;
+        let preamble = preamble::read(&mut socket).await;
+        if let Some(ticket) = preamble.map_err(CloseReason::from)? {
+            context.relay.attach(&ticket, socket);
+            return Ok(None);
+        }
+
         let (socket, identity) =
             Socket::accept(socket, context.config.tls.as_ref(), ListenerKind::Rpc).await?;
         let (reader, mut writer) = socket.split();
         let mut reader = FrameReader::new(reader);
         let (peer, permit) =
             exchange_hellos(context, &mut reader, &mut writer, (addr, identity.as_ref())).await?;
-        Ok(EstablishedConn {
+        Ok(Some(EstablishedConn {
             reader,
             writer,
             peer: Arc::new(peer),
             authenticated: identity.is_some(),
             permit,
-        })
+        }))
     })
 }
 
@@ -192,17 +201,12 @@ fn verify_certificate(
     Ok(peer)
 }
 
-/// Acquires a connection slot for the peer's class. The classes are separate so that no number of
-/// routers can prevent stores from connecting to each other.
+/// Acquires a connection slot for the peer's class.
 fn acquire_conn_slot(
     context: &ServerContext,
     peer: PeerInfo,
 ) -> Result<(PeerInfo, OwnedSemaphorePermit), HandshakeError> {
-    let slots = match peer.role {
-        Role::Placement | Role::Store => &context.member_slots,
-        Role::Router | Role::Admin => &context.client_slots,
-    };
-    match slots.clone().try_acquire_owned() {
+    match context.slots(peer.role).try_acquire_owned() {
         Ok(permit) => Ok((peer, permit)),
         Err(_) => Err(HandshakeError::Rejected {
             code: ErrorCode::Overloaded,
@@ -353,7 +357,16 @@ impl ServerConn {
             deadline: (!timeout.is_zero()).then(|| arrived + timeout),
             body,
         };
-        self.context.service.call(request, reply);
+
+        let context = &self.context;
+        match request.method {
+            method::RELAY_LISTEN => context.relay.clone().listen(&request, reply),
+            method::RELAY_OPEN => {
+                let slots = context.slots(self.peer.role);
+                context.relay.clone().open(&request, reply, slots);
+            }
+            _ => context.service.call(request, reply),
+        }
     }
 
     fn on_credit(&self, request_id: u64, mut body: &[u8]) -> Result<(), CloseReason> {
@@ -475,6 +488,11 @@ impl FrameHandler for ServerSession {
 
     fn on_read_complete(&self) {
         self.0.context.service.flush(self.0.id);
+    }
+
+    fn on_slow_transfer(&self) {
+        // The client's ping is queued behind its own data, so respond before it arrives.
+        self.0.wire.push(FrameKind::Pong, 0, Bytes::new());
     }
 }
 

@@ -2,6 +2,7 @@
 //! requests.
 
 mod conn;
+mod relay;
 mod reply;
 
 use std::io;
@@ -10,11 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::relay::Relay;
 pub use self::reply::{Closed, Reply, StreamReply, TrySendError};
+use super::client::Client;
 use super::conn::KeepAlive;
 use super::conn_limiter::{ConnLimiter, ConnSlot};
 use super::handshake::{ClusterIdCell, PeerInfo};
@@ -114,6 +117,9 @@ pub struct ServerConfig {
     /// certificate: on a plaintext connection a peer can claim any role, so the check would be
     /// useless.
     pub is_method_allowed: fn(Role, u16) -> bool,
+    /// This process's client and advertised address. If set, the server also accepts connections
+    /// through every relay that the client knows.
+    pub listen_on_relays: Option<(Client, String)>,
 }
 
 impl ServerConfig {
@@ -138,6 +144,7 @@ impl ServerConfig {
             shutdown_grace: Duration::from_secs(5),
             tls: None,
             is_method_allowed: |_, _| true,
+            listen_on_relays: None,
         }
     }
 }
@@ -156,6 +163,18 @@ struct ServerContext {
     member_slots: Arc<Semaphore>,
     /// Connection slots for routers and admin tools.
     client_slots: Arc<Semaphore>,
+    relay: Arc<Relay>,
+}
+
+impl ServerContext {
+    /// Returns the connection slots for a peer's class. The classes are separate so that no number
+    /// of routers can prevent stores from connecting to each other.
+    fn slots(&self, role: Role) -> Arc<Semaphore> {
+        match role {
+            Role::Placement | Role::Store => self.member_slots.clone(),
+            Role::Router | Role::Admin => self.client_slots.clone(),
+        }
+    }
 }
 
 /// An accepted connection that has not completed the handshake.
@@ -185,6 +204,7 @@ impl Server {
             service,
             member_slots,
             client_slots,
+            relay: Arc::default(),
         };
         Ok(Self {
             listener,
@@ -209,6 +229,12 @@ impl Server {
         let stopping = shutdown.child_token();
         let _stop_when_dropped = stopping.clone().drop_guard();
 
+        let (sender, mut relayed) = mpsc::channel(1);
+        if let Some((client, address)) = self.context.config.listen_on_relays.clone() {
+            let listening = client.listen_on_relays(address, sender);
+            tokio::spawn(stopping.clone().run_until_cancelled_owned(listening));
+        }
+
         let connections = TaskTracker::new();
         let handshakes = ConnLimiter::new(self.context.config.max_pending_handshakes);
         let mut next_id = 0;
@@ -216,6 +242,7 @@ impl Server {
             let accepted = tokio::select! {
                 biased;
                 () = stopping.cancelled() => break,
+                Some(accepted) = relayed.recv() => Ok(accepted),
                 accepted = self.listener.accept() => accepted,
             };
             match accepted {

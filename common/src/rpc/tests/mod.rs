@@ -2,6 +2,7 @@
 
 mod calls;
 mod faults;
+mod relays;
 mod shutdown;
 mod streams;
 mod tls;

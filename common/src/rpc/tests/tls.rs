@@ -162,6 +162,33 @@ async fn peers_with_valid_certificates_connect() {
 }
 
 #[tokio::test]
+async fn relayed_caller_has_its_own_identity_and_rights() {
+    use super::relays::{CLOSED_PORT, call_until_delivered, relay_and_store};
+    use crate::proto::method::RAFT_VOTE;
+
+    let ca = TestCa::new();
+    let tls = ca.tls("holdfast://7/store/s1");
+    let registrant = caller(Role::Store, "s1", Some(tls.clone()));
+    let (relay, store) = relay_and_store(CLOSED_PORT, registrant, |config| {
+        config.identity = PeerInfo::new(Role::Store, 1, "s1");
+        config.tls = Some(tls.clone());
+        config.is_method_allowed =
+            |caller, method| method == ECHO || is_permitted(Role::Store, caller, method);
+    })
+    .await;
+    let client = caller(Role::Router, "r1", Some(ca.tls("holdfast://7/router/r1")));
+    client.set_stores([(&*relay.addr, None), (CLOSED_PORT, Some("s1"))]);
+
+    let peer = client.peer(CLOSED_PORT, Lane::Fast);
+    call_until_delivered(&peer, ECHO, number(1)).await;
+    assert_eq!(store.service.requests.lock()[0].peer.name, "r1");
+
+    // The relay is a store, and may call this method.
+    let vote = peer.call(RAFT_VOTE, number(2), far_deadline()).await;
+    assert!(matches!(vote, Err(Error::Remote { code, .. }) if code == ErrorCode::Forbidden));
+}
+
+#[tokio::test]
 async fn invalid_client_certificates_are_rejected() {
     let log = LogCapture::default();
     let writer = log.clone();

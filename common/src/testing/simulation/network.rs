@@ -52,6 +52,8 @@ pub struct SimNetwork {
     conditions: LinkConditions,
     /// One-way partitions, as `(from, to)` pairs.
     partitions: BTreeSet<(IpAddr, IpAddr)>,
+    /// Firewall rules, as `(client, server)` pairs.
+    blocked: BTreeSet<(IpAddr, IpAddr)>,
     /// Machines that are powered off. Packets sent to them are dropped silently.
     powered_off: BTreeSet<IpAddr>,
     listeners: BTreeMap<SocketAddr, Arc<Mutex<AcceptQueue>>>,
@@ -136,6 +138,7 @@ impl SimNetwork {
             random,
             conditions: LinkConditions::default(),
             partitions: BTreeSet::new(),
+            blocked: BTreeSet::new(),
             powered_off: BTreeSet::new(),
             listeners: BTreeMap::new(),
             pipes: BTreeMap::new(),
@@ -162,8 +165,15 @@ impl SimNetwork {
         self.partitions.insert((from, to));
     }
 
-    /// Removes all partitions.
+    /// Drops what `client` sends on the connections that it opens to `server`, as a firewall does.
+    /// Connections in the other direction keep working.
+    pub fn block_connections(&mut self, client: IpAddr, server: IpAddr) {
+        self.blocked.insert((client, server));
+    }
+
+    /// Removes all partitions and firewall rules.
     pub fn heal(&mut self) {
+        self.blocked.clear();
         self.partitions.clear();
     }
 
@@ -253,7 +263,9 @@ impl SimNetwork {
             }
 
             // As in TCP, a lost packet is retransmitted with backoff and delays all later ones.
+            let is_from_client = pipe.id < pipe.reverse_id;
             let lost = self.is_partitioned(pipe.from, pipe.to)
+                || (is_from_client && self.blocked.contains(&(pipe.from, pipe.to)))
                 || self.powered_off.contains(&pipe.to)
                 || (self.conditions.loss > 0.0 && self.random.random_bool(self.conditions.loss));
             if lost {
@@ -364,6 +376,7 @@ impl SimNetwork {
         let (from, to) = (dial.from.ip(), dial.to.ip());
         if self.is_partitioned(from, to)
             || self.is_partitioned(to, from)
+            || self.blocked.contains(&(from, to))
             || self.powered_off.contains(&to)
         {
             let delay = (1_000 << dial.attempts.min(3)).min(MAX_RETRANSMIT_MS);
@@ -473,6 +486,14 @@ impl Pipe {
                 None
             }
             capacity => Some(Ok(capacity)),
+        }
+    }
+
+    /// Like [`Self::read`], but copies the data to `buffer` and does not consume it.
+    pub(crate) fn peek(&mut self, buffer: &mut [u8], waker: &Waker) -> Option<io::Result<usize>> {
+        match self.arrived.front() {
+            Some(first) => Some(io::Read::read(&mut &first[..], buffer)),
+            None => Some(self.read(0, waker)?.map(|_| 0)),
         }
     }
 

@@ -220,6 +220,22 @@ impl TcpStream {
         }
     }
 
+    /// Waits for data and copies some of it to `buffer` without consuming it.
+    ///
+    /// # Errors
+    /// Fails if the connection was reset.
+    pub async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
+        let pipe = match self {
+            Self::Real(stream) => return stream.peek(buffer).await,
+            Self::Simulated(connection) => &connection.read_half.pipe,
+        };
+        std::future::poll_fn(|context| {
+            let peeked = pipe.lock().peek(buffer, context.waker());
+            peeked.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
     /// Writes as much as possible without waiting.
     ///
     /// # Errors

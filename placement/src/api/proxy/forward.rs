@@ -18,9 +18,12 @@ use crate::api::response::end_event_stream;
 use crate::api::state::AdminState;
 use crate::coordinator::member::Member;
 
-/// Marks a forwarded request. It is never forwarded again, so members that disagree about the
-/// leader cannot create a loop.
+/// Marks a request that was forwarded to the leader. It is never forwarded again, so members that
+/// disagree about the leader cannot create a loop.
 const FORWARDED_HEADER: &str = "x-holdfast-forwarded";
+
+/// Marks a request from a follower whose link to the leader is broken. Its next hop is the leader.
+const RELAYED_HEADER: &str = "x-holdfast-relayed";
 
 /// Time to keep waiting for a member that is no longer the leader. If it is still running, it fails
 /// the request by itself.
@@ -58,8 +61,11 @@ pub(crate) async fn to_leader(
     let body = to_bytes(body, MAX_BODY_BYTES)
         .await
         .map_err(|error| Problem::invalid(error.to_string()))?;
-    head.headers
-        .insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
+    let (address, mark) = match relay_to(leader, member) {
+        Some(relay) if !head.headers.contains_key(RELAYED_HEADER) => (relay, RELAYED_HEADER),
+        _ => (address, FORWARDED_HEADER),
+    };
+    head.headers.insert(mark, HeaderValue::from_static("1"));
     // The length is recomputed from the buffered body.
     head.headers.remove(header::CONTENT_LENGTH);
 
@@ -86,6 +92,19 @@ pub(crate) async fn to_leader(
 
     let shutdown = admin.shutdown.clone().cancelled_owned();
     Ok(end_event_stream(response, shutdown))
+}
+
+/// Returns the admin API address of another follower, if the link to `leader` is broken.
+fn relay_to(leader: MemberId, member: &Member) -> Option<String> {
+    let (broken, state) = (member.client.broken_links(), member.state());
+    if !broken.contains(&state.members.get(&leader)?.rpc_address) {
+        return None;
+    }
+    let others = state.members.iter().filter(|(id, _)| **id != member.id);
+    let reachable = others.filter(|(_, other)| !broken.contains(&other.rpc_address));
+    // The choice is random, so that a retry can avoid a member that is down.
+    let (_, relay) = reachable.min_by_key(|_| clock::random_id())?;
+    Some(relay.http_address.clone())
 }
 
 /// Returns the advertised admin API address of `member_id`, according to the state of `member`.
