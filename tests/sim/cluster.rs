@@ -103,10 +103,14 @@ impl SimCluster {
             .collect()
     }
 
-    /// Returns the IP address of the store with this name.
-    pub(crate) fn store_ip(name: &str) -> Option<IpAddr> {
-        let number: u8 = name.strip_prefix('s')?.parse().ok()?;
-        Some([127, 0, 0, 20 + number].into())
+    /// Returns the IP address of a store or placement member by name, or of a router by address.
+    pub(crate) fn ip_of(name: &str) -> Option<IpAddr> {
+        let (base, number) = match name.split_at_checked(1)? {
+            ("p", number) => (10, number),
+            ("s", number) => (20, number),
+            _ => return name.split_once(':')?.0.parse().ok(),
+        };
+        Some([127, 0, 0, base + number.parse::<u8>().ok()?].into())
     }
 
     /// Returns the IP address of the router at this index of [`Self::router_urls`].

@@ -84,7 +84,7 @@ pub(crate) async fn run(
     make_leader(admin, &ranges[1], right).await?;
     let names = admin.store_names().await?;
     let store = |id| {
-        let ip = SimCluster::store_ip(&names[&id]).context("unknown store")?;
+        let ip = SimCluster::ip_of(&names[&id]).context("unknown store")?;
         anyhow::Ok(Store { id, ip })
     };
     let mut schedules = Schedules {

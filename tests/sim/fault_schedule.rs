@@ -255,8 +255,9 @@ impl FaultSchedule {
                 "power loss on all stores",
                 self.all_stores_lose_power(cluster),
             ),
-            45..62 => ("partition", self.partition(cluster)),
-            62..72 => ("reset", self.reset_connections(cluster)),
+            45..60 => ("partition", self.partition(cluster)),
+            60..67 => ("broken link", self.break_link(cluster)),
+            67..72 => ("reset", self.reset_connections(cluster)),
             72..82 => ("degraded network", self.degrade_network(cluster)),
             82..91 => ("pause", self.pause(cluster)),
             _ => ("clock skew", self.skew_clock(cluster)),
@@ -356,6 +357,22 @@ impl FaultSchedule {
             ),
         };
         format!("{description} for {duration_ms} ms")
+    }
+
+    /// Breaks one link, or all connections to one machine, so that traffic moves to relays.
+    fn break_link(&mut self, cluster: &mut SimCluster) -> String {
+        let duration_ms = self.rng.random_range(300..6_000);
+        self.partition_until = cluster.now + duration_ms;
+        let (from, to) = (self.random_machine(cluster), self.random_machine(cluster));
+        let (from, to) = (&cluster.machines[from], &cluster.machines[to]);
+        let mut network = cluster.world.network();
+        if from.ip == to.ip || self.rng.random_bool(0.2) {
+            SimCluster::server_ips().for_each(|client| network.block_connections(client, to.ip));
+            return format!("connections to {} blocked for {duration_ms} ms", to.name);
+        }
+        network.partition(from.ip, to.ip);
+        let (from, to) = (&from.name, &to.name);
+        format!("packets from {from} to {to} dropped for {duration_ms} ms")
     }
 
     fn reset_connections(&mut self, cluster: &mut SimCluster) -> String {

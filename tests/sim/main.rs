@@ -10,6 +10,7 @@ mod directed;
 mod fault_schedule;
 mod ingest;
 mod invariants;
+mod links;
 mod machine;
 mod rollback;
 mod rules;

@@ -93,6 +93,12 @@ pub(crate) fn run_seed(
         );
         report("exit", cluster.unexpected_exits.clone());
     }
+    let mut link_delay = 0.0;
+    match &results.link_fault {
+        Some(Ok(delay)) => link_delay = delay.as_secs_f64(),
+        Some(Err(error)) => report("progress", vec![format!("{error:#}")]),
+        None => {}
+    }
     report("panic", panics.lock().clone());
 
     let history = serde_json::to_vec(&results.recording.history)?;
@@ -110,7 +116,8 @@ pub(crate) fn run_seed(
     let crashes = cluster.injected_crashes.iter().filter(is_requested).count();
     let stats = format!(
         "{:.1} s simulated, {} packets, {} faults {:?}, clients: {}, bank: {}, coordination: {}, \
-         admin operations {:?}, writable after {:.1} s, replicated after {:.1} s",
+         admin operations {:?}, writable after {:.1} s, replicated after {:.1} s, \
+         delayed {link_delay:.1} s by a broken link",
         cluster.now as f64 / 1_000.0,
         delivered,
         faults.len(),

@@ -21,8 +21,8 @@ use tokio::sync::watch;
 use crate::cluster::SimCluster;
 use crate::fault_schedule::FaultOptions;
 use crate::machine::ProcessFuture;
-use crate::rules;
 use crate::{directed, ingest};
+use crate::{links, rules};
 
 /// Number of read/write clients.
 const CLIENTS: usize = 8;
@@ -69,6 +69,8 @@ pub(crate) struct ClientResults {
     pub(crate) changes: AdminOpCounts,
     pub(crate) writable_after: Duration,
     pub(crate) replicated_after: Duration,
+    /// The longest delay of a request while a link was broken, or the failed check.
+    pub(crate) link_fault: Option<anyhow::Result<Duration>>,
     /// The final ranges, listed after all writes and operators have stopped.
     pub(crate) ranges: Vec<Range>,
     /// Store IDs and names.
@@ -159,6 +161,10 @@ impl Scenario {
         self.results.lock().coordination = coordination;
         recovered?;
         compared.context("failed to verify each replica")?;
+        if !self.options.directed && !self.options.wipe_store {
+            let result = links::run(&admins, &self.world, seed).await;
+            self.results.lock().link_fault = Some(result);
+        }
         self.record_final_state(admin).await
     }
 

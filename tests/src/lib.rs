@@ -19,6 +19,7 @@ pub mod coordination;
 mod dataset;
 pub mod disk_snapshot;
 pub mod history;
+pub mod link_faults;
 pub mod liveness;
 pub mod metrics;
 pub mod nemesis;

@@ -7,8 +7,8 @@ use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::range::Descriptor;
 
-use super::sequencer;
 use super::links::Process;
+use super::sequencer;
 use super::view::{ClusterView, StoreHealth};
 use crate::fsm::rules::{Rule, Rules};
 use crate::fsm::state::{StoreIntent, StoreRecord};

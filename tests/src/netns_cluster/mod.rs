@@ -17,6 +17,7 @@ use process::MemberProcess;
 pub use process::MemberRole;
 
 use crate::disk_snapshot::DiskSnapshot;
+use crate::link_faults::{LinkFault, Network};
 use crate::{Admin, Client};
 
 /// Size and configuration of a [`NetnsCluster`].
@@ -271,4 +272,30 @@ pub enum SyncFault {
     Delayed(u64),
     /// Each call fails with `EIO`.
     Fails,
+}
+
+impl Network for NetnsCluster {
+    fn inject(&mut self, fault: &LinkFault<String>) -> anyhow::Result<()> {
+        let find = |name: &str| {
+            let has_address = |member: &_| name.starts_with(&network::address(*member));
+            let router = self
+                .with_role(MemberRole::Router)
+                .into_iter()
+                .find(has_address);
+            let member = self.find_by_name(name).or(router);
+            member.ok_or_else(|| anyhow::anyhow!("unknown member {name}"))
+        };
+        match fault {
+            LinkFault::Cut(one, other) => {
+                let (one, other) = (find(one)?, find(other)?);
+                self.partition(&[(one, other), (other, one)].into())
+            }
+            LinkFault::OneWay(from, to) => self.partition(&[(find(from)?, find(to)?)].into()),
+            LinkFault::NoInbound(server) => self.network.block_inbound(find(server)?),
+        }
+    }
+
+    fn repair(&mut self) -> anyhow::Result<()> {
+        self.network.heal_all()
+    }
 }

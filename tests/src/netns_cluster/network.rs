@@ -82,6 +82,8 @@ pub(super) struct BridgeNetwork {
     /// Number of active partitions that cover each (source, destination) link.
     partitions: BTreeMap<(usize, usize), usize>,
     loss_percent: u8,
+    /// A member to which no other member can connect.
+    no_inbound: Option<usize>,
 }
 
 impl BridgeNetwork {
@@ -106,6 +108,7 @@ impl BridgeNetwork {
             members,
             partitions: BTreeMap::new(),
             loss_percent: 0,
+            no_inbound: None,
         })
     }
 
@@ -126,6 +129,17 @@ impl BridgeNetwork {
         self.apply_rules()
     }
 
+    pub(super) fn block_inbound(&mut self, member: usize) -> anyhow::Result<()> {
+        self.no_inbound = Some(member);
+        self.apply_rules()
+    }
+
+    pub(super) fn heal_all(&mut self) -> anyhow::Result<()> {
+        self.no_inbound = None;
+        self.partitions.clear();
+        self.apply_rules()
+    }
+
     pub(super) fn set_packet_loss(&mut self, percent: u8) -> anyhow::Result<()> {
         self.loss_percent = percent;
         self.apply_rules()
@@ -141,6 +155,9 @@ impl BridgeNetwork {
             );
             for (from, _) in self.partitions.keys().filter(|(_, to)| *to == member) {
                 writeln!(rules, "ip saddr {} drop", address(*from))?;
+            }
+            if self.no_inbound == Some(member) {
+                rules.push_str("ip saddr != 10.77.0.1 tcp dport 7400-7499 drop\n");
             }
             if self.loss_percent > 0 {
                 let percent = self.loss_percent;

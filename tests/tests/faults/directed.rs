@@ -48,6 +48,7 @@ pub(crate) async fn run(scenario: Scenario, args: &Args, seed: u64) -> anyhow::R
         number: 1,
         seed,
         faults: &faults,
+        link_faults: &[],
         admin_ops: scenario == Scenario::StaleRoutes,
         clocks: ClockMode::Synchronized,
         with_watchers: false,

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::Parser;
+use holdfast_tests::link_faults::{End, LinkFault};
 use holdfast_tests::nemesis::{Fault, Partition, ScheduledFault, Victim, schedule};
 use holdfast_tests::netns_cluster::{NetnsCluster, NetnsOptions, network};
 use holdfast_tests::workload::ClockMode;
@@ -94,6 +95,9 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     };
     let mut cluster = NetnsCluster::start(&args.program, &dir, options).await?;
     let (started, mut total, mut number) = (Instant::now(), FaultReport::default(), 0);
+    let link_faults = LinkFault::all();
+    let first = seed as usize % link_faults.len();
+    let mut link_faults = link_faults.chunks(2).cycle().skip(first);
     while started.elapsed() < Duration::from_secs(60 * args.minutes) {
         number += 1;
         let faults = schedule(
@@ -106,6 +110,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             number,
             seed: seed + number,
             faults: &faults,
+            link_faults: link_faults.next().unwrap_or_default(),
             admin_ops: true,
             clocks: ClockMode::Skewed,
             with_watchers: true,
@@ -181,6 +186,7 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         number: 1,
         seed,
         faults: &faults,
+        link_faults: &[LinkFault::NoInbound(End::Sequencer)],
         admin_ops: true,
         clocks: ClockMode::Synchronized,
         with_watchers: true,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use holdfast_tests::coordination::{Coordination, SPLIT_KEYS};
 use holdfast_tests::history::{self, History, Outcome, Watch};
+use holdfast_tests::link_faults::{LinkFault, LinkTest};
 use holdfast_tests::nemesis::admin_ops::AdminOpCounts;
 use holdfast_tests::nemesis::{Nemesis, NemesisSummary, ScheduledFault, admin_ops};
 use holdfast_tests::netns_cluster::NetnsCluster;
@@ -25,6 +26,8 @@ pub(crate) struct Round<'a> {
     pub(crate) number: u64,
     pub(crate) seed: u64,
     pub(crate) faults: &'a [ScheduledFault],
+    /// Injected one at a time once the cluster has recovered from `faults`.
+    pub(crate) link_faults: &'a [LinkFault],
     pub(crate) admin_ops: bool,
     /// Must be `Skewed` if this round or an earlier one skews any clock.
     pub(crate) clocks: ClockMode,
@@ -106,6 +109,9 @@ impl Round<'_> {
         let writable = liveness::wait_writable(&cluster.router_urls()).await;
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
+        if replicated.is_ok() {
+            self.break_links(cluster, report).await;
+        }
         report.failures.extend(readiness.finish().await?);
         coordination.iter().for_each(Coordination::stop_clients);
         let mut stopped = workload.stop().await?;
@@ -145,6 +151,21 @@ impl Round<'_> {
             "a store kept running after a failed fsync ({survived_failed_syncs} times)"
         );
         Ok(())
+    }
+
+    /// Checks that the cluster makes progress during each link fault.
+    async fn break_links(&self, cluster: &mut NetnsCluster, report: &mut FaultReport) {
+        let test = LinkTest {
+            admins: &cluster.admins(),
+            routers: &cluster.router_urls(),
+            lease_ttl: Duration::from_secs(4),
+        };
+        for fault in self.link_faults {
+            match test.run(*fault, cluster).await {
+                Ok(longest) => println!("{fault:?}: requests took at most {longest:.1?}"),
+                Err(error) => report.failures.push(format!("progress: {error:#}")),
+            }
+        }
     }
 
     fn check(
