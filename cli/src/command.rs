@@ -61,7 +61,8 @@ impl Cli {
 fn may_be_empty(command: &[&str], argument: &str) -> bool {
     matches!(
         (command, argument),
-        (["kv", "put"], "value")
+        (["backup", "create"], "exclude_span")
+            | (["kv", "put"], "value")
             | (
                 ["kv", "scan" | "count" | "watch" | "export" | "delete"],
                 "prefix" | "start" | "end"

@@ -1,18 +1,23 @@
 //! `holdfast backup create`.
 
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::os::unix::ffi::OsStringExt;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
+use holdfast_backup::Error;
 use holdfast_backup::create::{self, Options};
 use holdfast_backup::format::{Manifest, Position};
 use holdfast_backup::scope::Scope;
 use holdfast_common::text::rfc3339::format_ms;
+use holdfast_common::types::key::Span;
 use tokio_util::sync::CancellationToken;
 
 use super::{ClusterArgs, parse_duration, parse_rate};
 use crate::exit::CliResult;
+use crate::kv::rows::unescape;
 use crate::output::{self, OutputFormat};
 use crate::signals::StopSignals;
 
@@ -24,9 +29,13 @@ pub(crate) struct CreateArgs {
     /// Save only the keys with this prefix; can be repeated
     #[arg(long, value_name = "PREFIX", alias = "prefix")]
     include: Vec<OsString>,
-    /// Omit the keys with this prefix, such as those of a lost range; can be repeated
+    /// Omit the keys with this prefix; can be repeated
     #[arg(long, value_name = "PREFIX")]
     exclude: Vec<OsString>,
+    /// Omit the keys from START to before END, such as those of a lost range; can be repeated. An
+    /// empty bound is unlimited, and `\xHH` is a byte
+    #[arg(long, num_args = 2, value_names = ["START", "END"], allow_hyphen_values = true)]
+    exclude_span: Vec<String>,
     /// Take a full backup even if the location already has one
     #[arg(long)]
     full: bool,
@@ -57,7 +66,8 @@ pub(crate) struct CreateArgs {
 pub(super) async fn run(args: CreateArgs) -> CliResult {
     let [include, exclude] = [args.include, args.exclude]
         .map(|prefixes| Vec::from_iter(prefixes.into_iter().map(|it| it.into_vec().into())));
-    let scope = Scope::new(include, exclude)?;
+    let spans = args.exclude_span.as_chunks().0.iter().map(parse_span);
+    let scope = Scope::new(include, exclude, spans.collect::<Result<_, _>>()?)?;
     if scope.is_partial() {
         output::note(format!("the backup is partial: it has {scope}"));
     }
@@ -85,6 +95,16 @@ pub(super) async fn run(args: CreateArgs) -> CliResult {
         Ok(())
     };
     Ok(create::run(&args.cluster.connect()?, &args.location, &options, abort).await?)
+}
+
+fn parse_span([start, end]: &[String; 2]) -> Result<Span, Error> {
+    let invalid = |error: &dyn Display| Error::InvalidInput(format!("--exclude-span: {error}"));
+    let parse = |key: &str| {
+        unescape(key.as_bytes())
+            .map(Bytes::from)
+            .map_err(|error| invalid(&error))
+    };
+    Span::new(parse(start)?, parse(end)?).map_err(|error| invalid(&error))
 }
 
 fn print(format: OutputFormat, end: Position, manifest: Option<&Manifest>) -> CliResult {

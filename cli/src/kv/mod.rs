@@ -9,7 +9,7 @@ mod get;
 mod history;
 mod import;
 mod put;
-mod rows;
+pub(crate) mod rows;
 mod scan;
 mod selection;
 mod watch;

@@ -217,7 +217,8 @@ fn decode_field(
     }
 }
 
-fn unescape(text: &[u8]) -> Result<Vec<u8>, Error> {
+/// Decodes `\t`, `\n`, `\r`, `\\` and `\xHH`.
+pub(crate) fn unescape(text: &[u8]) -> Result<Vec<u8>, Error> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((&byte, after)) = rest.split_first() {

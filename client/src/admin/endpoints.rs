@@ -293,8 +293,11 @@ impl AdminClient {
     }
 
     /// Records that a restore has started.
-    pub async fn start_restore(&self, restore: &Restore) -> Result<RestoreStatus> {
-        self.call(Method::PUT, "/v1/restore", restore).await
+    ///
+    /// Without `force`, fails if the approximate key count of any range is above zero.
+    pub async fn start_restore(&self, restore: &Restore, force: bool) -> Result<RestoreStatus> {
+        self.call(Method::PUT, &format!("/v1/restore?force={force}"), restore)
+            .await
     }
 
     /// Adds a credential from a backup.

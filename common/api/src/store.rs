@@ -34,6 +34,9 @@ pub struct Store {
     pub operators: usize,
     /// Time since its last heartbeat, or null until it reports to this placement leader.
     pub last_heartbeat_age_ms: Option<u64>,
+    /// A random ID of its latest start. Absent until it reports to this placement leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub incarnation: Option<String>,
     /// The remaining work while it is draining or decommissioning.
     pub drain: Option<DrainProgress>,
 }

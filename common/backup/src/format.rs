@@ -3,6 +3,7 @@
 //! ```text
 //! LATEST                   Latest: names the newest manifest, so that its loss is detected
 //! OLDEST                   u64: the first manifest that was not pruned
+//! RESTORES                 u64: the number of whole restores that were started
 //! CHECKPOINT               Manifest: a scan that is not finished
 //! manifests/SEQUENCE       Manifest: numbered from 1, and written after its data files
 //! data/SEQUENCE-CHECKSUM   Vec<Entry> for a chunk, or Vec<String> of JSON for metadata
@@ -26,6 +27,8 @@ use crate::scope::Scope;
 
 pub(crate) const LATEST: &str = "LATEST";
 pub(crate) const OLDEST: &str = "OLDEST";
+/// Name of the file that counts the whole restores.
+pub const RESTORES: &str = "RESTORES";
 /// Name of the file that holds the manifest of an unfinished scan.
 pub const CHECKPOINT: &str = "CHECKPOINT";
 pub(crate) const MANIFESTS: &str = "manifests";
@@ -35,7 +38,7 @@ const HEADER: &[u8] = b"HFBACKUP\x02";
 const HEADER_V1: &[u8] = b"HFBACKUP\x01";
 
 /// The encoded defaults of the fields that version 2 appended to [`Latest`] and [`Manifest`].
-const DEFAULTS_AFTER_V1: [u8; 3] = [0; 3];
+const DEFAULTS_AFTER_V1: [u8; 4] = [0; 4];
 
 /// Maximum size of a file, before and after compression.
 pub(crate) const MAX_FILE_BYTES: usize = 1 << 30;
@@ -126,9 +129,18 @@ pub struct Manifest {
     pub metadata: Metadata,
     /// See [`Latest::scope`].
     pub scope: Scope,
+    /// The history that the entries belong to. Without it, no increment may follow.
+    pub origin: Option<Origin>,
+}
+
+/// The evidence with which a later backup rules out a rollback.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Origin {
     /// A [mark](holdfast_client::Client::mark) that the cluster committed after the entries were
-    /// read. An increment may follow only if the cluster still has it.
-    pub mark: Option<String>,
+    /// read.
+    pub mark: String,
+    /// The incarnations of some stores that were running then.
+    pub stores: Vec<String>,
 }
 
 impl Manifest {

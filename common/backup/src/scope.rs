@@ -10,30 +10,37 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
-/// Maximum number of prefixes. Each can add a watch to an incremental backup.
+/// Maximum number of prefixes and spans. Each can add a watch to an incremental backup.
 const MAX_PREFIXES: usize = 256;
 
-/// The keys that have an included prefix and no excluded one. The default is all keys.
+/// The keys that have an included prefix and are not excluded. The default is all keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope {
     /// Sorted. Empty includes all keys.
     include: Vec<Bytes>,
     /// Sorted.
     exclude: Vec<Bytes>,
+    /// Sorted.
+    exclude_spans: Vec<Span>,
 }
 
 impl Scope {
     /// Creates a scope. An empty `include` list includes all keys.
     ///
     /// # Errors
-    /// Fails if there are more than 256 prefixes, if one is not a valid key, or if no key remains.
-    pub fn new(mut include: Vec<Bytes>, mut exclude: Vec<Bytes>) -> Result<Self> {
+    /// Fails if there are more than 256 prefixes and spans, if a prefix is not a valid key, or if
+    /// no key remains.
+    pub fn new(
+        mut include: Vec<Bytes>,
+        mut exclude: Vec<Bytes>,
+        mut exclude_spans: Vec<Span>,
+    ) -> Result<Self> {
         let is_valid = |prefix: &Bytes| (1..=MAX_KEY_BYTES).contains(&prefix.len());
-        if include.len() + exclude.len() > MAX_PREFIXES
+        if include.len() + exclude.len() + exclude_spans.len() > MAX_PREFIXES
             || !include.iter().chain(&exclude).all(is_valid)
         {
             return Err(Error::InvalidInput(format!(
-                "--include and --exclude take up to {MAX_PREFIXES} prefixes of 1 to \
+                "a backup takes up to {MAX_PREFIXES} prefixes and spans, and a prefix has 1 to \
                  {MAX_KEY_BYTES} bytes"
             )));
         }
@@ -42,10 +49,16 @@ impl Scope {
             prefixes.sort();
             prefixes.dedup();
         }
-        let scope = Self { include, exclude };
+        exclude_spans.sort_by_key(|span| (span.start().clone(), span.end().clone()));
+        exclude_spans.dedup();
+        let scope = Self {
+            include,
+            exclude,
+            exclude_spans,
+        };
         if scope.spans().is_empty() {
             return Err(Error::InvalidInput(
-                "--exclude leaves no key to back up".into(),
+                "the exclusions leave no key to back up".into(),
             ));
         }
         Ok(scope)
@@ -61,6 +74,9 @@ impl Scope {
         let mut bounds = vec![Bytes::new()];
         for prefix in self.include.iter().chain(&self.exclude) {
             bounds.extend([prefix.clone(), Span::prefix(prefix.clone()).end().clone()]);
+        }
+        for span in &self.exclude_spans {
+            bounds.extend([span.start().clone(), span.end().clone()]);
         }
         bounds.sort();
         bounds.dedup();
@@ -79,7 +95,9 @@ impl Scope {
 
     fn contains(&self, key: &[u8]) -> bool {
         let has_any = |prefixes: &[Bytes]| prefixes.iter().any(|prefix| key.starts_with(prefix));
-        (self.include.is_empty() || has_any(&self.include)) && !has_any(&self.exclude)
+        (self.include.is_empty() || has_any(&self.include))
+            && !has_any(&self.exclude)
+            && !self.exclude_spans.iter().any(|span| span.contains(key))
     }
 }
 
@@ -93,6 +111,14 @@ impl fmt::Display for Scope {
         }
         if !self.exclude.is_empty() {
             write!(f, " except those with prefix {}", list(&self.exclude))?;
+        }
+        for span in &self.exclude_spans {
+            write!(
+                f,
+                ", without [{}, {})",
+                quote(span.start()),
+                quote(span.end())
+            )?;
         }
         Ok(())
     }
@@ -110,10 +136,13 @@ mod tests {
             let selected = (0..5).filter(|index| (bits >> index) & 1 == 1);
             Vec::from_iter(selected.map(|index| Bytes::from_static(prefixes[index])))
         };
-        for bits in 0..1 << 10 {
+        let excluded = [("", "aa"), ("aa", "abc"), ("ac", "")]
+            .map(|(start, end)| Span::new(Bytes::from(start), Bytes::from(end)).unwrap());
+        for bits in 0..1 << 12 {
             let scope = Scope {
                 include: subset(bits),
                 exclude: subset(bits >> 5),
+                exclude_spans: Vec::from_iter(excluded.get(bits as usize >> 10).cloned()),
             };
             let spans = scope.spans();
             assert!(spans.is_sorted_by(|left, right| left.end() < right.start()));

@@ -47,7 +47,7 @@ impl Writer {
         // backup with a partial one.
         if latest.scope != *scope && catalog.last > 0 {
             return Err(Error::PreconditionFailed(format!(
-                "the location has {}: use the same --include and --exclude, or another URL",
+                "the location has {}: use the same flags to select keys, or another URL",
                 latest.scope
             )));
         } else if latest.scope != *scope {
@@ -126,7 +126,7 @@ impl Writer {
             chunks: Vec::new(),
             metadata,
             scope: self.latest.scope.clone(),
-            mark: None,
+            origin: None,
         }
     }
 

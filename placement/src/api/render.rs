@@ -160,6 +160,7 @@ pub(super) fn store(
         sequencer_leader: system_leader.is_some_and(|leader| leader.store == store.id),
         operators: view.move_count(store.id),
         last_heartbeat_age_ms: report.map(|_| view.heartbeat_age(store.id)),
+        incarnation: report.map(|report| report.incarnation.to_string()),
         drain: remaining.map(|remaining| DrainProgress {
             leaders_left: remaining.leaders_left(),
             ranges_left: remaining.replicas_left(),

@@ -22,6 +22,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use super::quota::{QuotaExceeded, QuotaGuard, Quotas};
+use super::revocations::Revocations;
 use crate::metrics::METRICS;
 
 /// Reason for rejecting a request at admission.
@@ -56,6 +57,7 @@ pub(crate) struct Authorizer {
     /// The last rules received, if they are older than the cached ones. See
     /// [`Authorizer::screen`].
     unconfirmed: Mutex<Option<AccessRules>>,
+    revocations: Mutex<Revocations>,
     /// Time of the last accepted update, in milliseconds since `started_at`.
     last_update_ms: AtomicU64,
     started_at: Instant,
@@ -77,6 +79,7 @@ impl Authorizer {
             quotas: Quotas::default(),
             version: AtomicU64::new(0),
             unconfirmed: Mutex::default(),
+            revocations: Mutex::default(),
             last_update_ms: AtomicU64::new(0),
             started_at: clock::now(),
             stale_after,
@@ -113,7 +116,14 @@ impl Authorizer {
             u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
             Ordering::Relaxed,
         );
-        if let AccessUpdate::Rules(rules) = update {
+        if let AccessUpdate::Rules(mut rules) = update {
+            if self.revocations.lock().restrict(&mut rules) {
+                tracing::error!(
+                    "a rollback has restored revoked tokens or disabled authentication, which this \
+                     router ignores until it restarts: repeat those changes"
+                );
+            }
+
             let (version, credentials) = (rules.version, rules.credentials.len());
             let table = Arc::new(AccessTable::new(&rules, self.always_require_auth));
             tracing::info!(

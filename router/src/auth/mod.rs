@@ -3,3 +3,4 @@
 pub(crate) mod authorizer;
 pub(crate) mod conn_quota;
 pub(crate) mod quota;
+mod revocations;

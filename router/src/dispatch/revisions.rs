@@ -15,6 +15,7 @@ use holdfast_common::proto::sequencer::{
     self, Mark, Request, RevisionBounds, generation_of, skip_revisions,
 };
 use holdfast_common::types::revision::Revision;
+use tokio::sync::Notify;
 
 use super::retry::AttemptFailure;
 use super::sender::{RequestError, RequestSender};
@@ -52,6 +53,8 @@ pub(super) struct KnownRevisions {
     allocated: AtomicU64,
     compact: AtomicU64,
     lease_version: AtomicU64,
+    /// Starts the next check for a rollback at once.
+    pub(super) suspect_rollback: Notify,
 }
 
 impl KnownRevisions {
@@ -111,7 +114,11 @@ impl RequestSender {
     pub(crate) async fn detect_rollbacks(&self) {
         let (mut seen, mut ticks) = (Mark::default(), clock::every(ROLLBACK_CHECK_INTERVAL));
         loop {
-            ticks.tick().await;
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {}
+                () = self.known_revisions.suspect_rollback.notified() => {}
+            }
             if let Ok(bounds) = self.check_for_rollback(seen).await {
                 seen = bounds.mark;
             }

@@ -83,6 +83,13 @@ pub(crate) trait Operation {
         true
     }
 
+    /// Returns true if `response` has a revision that was allocated before the request was first
+    /// sent, although it needed a new one. The cluster was then rolled back.
+    fn reuses_revision(&self, response: &Self::Response) -> bool {
+        let _ = response;
+        false
+    }
+
     /// Returns a revision that `response` proves to be allocated.
     fn allocated_revision(response: &Self::Response) -> Option<Revision> {
         let _ = response;
@@ -296,6 +303,14 @@ impl RequestSender {
             };
 
             let failure = match result {
+                // A retry would only return the same revision.
+                Ok(response) if operation.reuses_revision(&response) => {
+                    self.known_revisions.suspect_rollback.notify_one();
+                    return Err(RequestError::new(
+                        FailureCode::OutcomeUnknown,
+                        AttemptFailure::InvalidResponse,
+                    ));
+                }
                 Ok(response) => {
                     if let (Ok(destination), ReplicaSelector::Leader) =
                         (&destination, operation.selector())

@@ -261,6 +261,14 @@ impl Operation for WriteOp<'_> {
         }
     }
 
+    fn reuses_revision(&self, outcome: &WriteOutcome) -> bool {
+        let may_be_older = self.idempotency_key.is_some()
+            || matches!(self.condition, Condition::Locked(..))
+            || matches!(self.mutation, Mutation::Ingest(_));
+        let revisions = Self::allocated_revision(outcome).zip(self.sequence_guard.as_ref());
+        !may_be_older && revisions.is_some_and(|(written, (_, known))| written <= *known)
+    }
+
     fn allocated_revision(outcome: &WriteOutcome) -> Option<Revision> {
         match outcome {
             WriteOutcome::Created(revision)

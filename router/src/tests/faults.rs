@@ -379,6 +379,7 @@ async fn session_eviction_fails_only_an_ambiguous_write() {
     let (cluster, _router, mut client) = start().await;
     let evicted = |revision| Fault::Reject(kv::Error::SessionEvicted(Revision(revision)));
     let last_known = || cluster.state.lock().writes.last().unwrap().known_revision;
+    cluster.state.lock().last_revision = 1 << 40;
     cluster.fail_next([1 << 40; 10].map(evicted));
     assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
     assert_eq!(last_known(), Some(Revision(1 << 40)));
@@ -386,6 +387,15 @@ async fn session_eviction_fails_only_an_ambiguous_write() {
     cluster.fail_next([Fault::LoseResponse, evicted(1 << 41)]);
     assert_eq!(client.put("/v1/kv/b", b"v").await.status, 504);
     assert_eq!(cluster.state.lock().applied, 2);
+}
+
+#[tokio::test]
+async fn reused_revision_is_not_acknowledged() {
+    let (cluster, _router, mut client) = start().await;
+    assert_eq!(client.put("/v1/kv/a", b"v").await.status, 201);
+    cluster.state.lock().last_revision -= 1;
+    assert_eq!(client.put("/v1/kv/b", b"v").await.status, 504);
+    assert_eq!(client.put("/v1/kv/c", b"v").await.status, 201);
 }
 
 #[tokio::test]

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use holdfast_common::env::{blocking, clock};
 use holdfast_common::proto::is_permitted;
+use holdfast_common::proto::sequencer::skip_revisions;
 use holdfast_common::rpc::{Client, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::sequencer_client::SequencerClient;
@@ -263,6 +264,13 @@ impl Store {
             .spawn(server.serve(started.stop_rpc.clone()));
         started.spawn(|_, stop| sequencer.run(stop));
         started.spawn_background_tasks();
+        // This does not depend on a detection, whose evidence an earlier start may have erased.
+        if config.accept_rollback {
+            started.spawn(|host, stop| async move {
+                stop.run_until_cancelled(discard_history(&host.ctx.sequencer))
+                    .await;
+            });
+        }
         Ok(started)
     }
 
@@ -359,6 +367,24 @@ impl Store {
                 ctx.fatal.raise(format!("{component}: {error}"));
             }
         });
+    }
+}
+
+/// Discards the cluster's history as soon as the sequencer is available, so that no watch or backup
+/// continues across the writes that this store has lost.
+async fn discard_history(sequencer: &SequencerClient) {
+    let interval = Duration::from_secs(5);
+    loop {
+        let deadline = clock::now() + interval;
+        let attempt = async {
+            let target = skip_revisions(sequencer.current(deadline).await?.current, 0);
+            sequencer.discard_history(target, deadline).await
+        };
+        match attempt.await {
+            Ok(_) => return tracing::warn!("discarded the history because accept_rollback is set"),
+            Err(error) => tracing::warn!(%error, "cannot discard the history yet"),
+        }
+        clock::sleep_until(deadline).await;
     }
 }
 

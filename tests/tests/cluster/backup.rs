@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use futures::TryStreamExt;
+use holdfast_backup::format::{Entry, Kind};
+use holdfast_backup::scope::Scope;
+use holdfast_backup::storage::Storage;
+use holdfast_backup::writer::Writer;
 use holdfast_client::{Client, Scan};
 use holdfast_tests::{Cluster, ClusterOptions};
 use reqwest::Method;
@@ -161,12 +165,41 @@ async fn backup_does_not_combine_two_histories() -> Result<()> {
         let snapshots = snapshot_all(cluster)?;
         client.advance_revision(lost_revision).await?;
         client.delete("k/kept").await?;
+        let lost = client.revision().await?.current;
         backup(cluster, "create", 0).await?;
         roll_back(snapshots).await?;
         let text = backup(cluster, "create", 0).await?;
         restore_undoes_deletes(cluster, client).await?;
         ensure!(text.contains("rolled back"), "{text}");
+        ensure!(client.revision().await?.compact > lost);
     }
+
+    // After a restart of all stores, the sequencer's mark does not prove that they have the data.
+    for kind in ["incremental", "differential"] {
+        backup(cluster, "create", 0).await?;
+        if kind == "differential" {
+            save_lost_delete(cluster, client).await?;
+        }
+        roll_back(snapshot_all(cluster)?).await?;
+        let text = backup(cluster, "create", 0).await?;
+        ensure!(text.starts_with(kind), "{text}");
+    }
+    restore_undoes_deletes(cluster, client).await
+}
+
+/// Saves a delete that the cluster lacks, as if a store had lost it but the sequencer had kept the
+/// later mark. Real snapshots have that effect only if they are taken within milliseconds.
+async fn save_lost_delete(cluster: &Cluster, client: &Client) -> Result<()> {
+    let storage = Storage::open(&cluster.dir().join("backup").to_string_lossy(), false)?;
+    let id = client.status().await?.cluster;
+    let mut writer = Writer::open(storage, &id, &Scope::default(), false).await?;
+    let last = writer.last.clone().context("no backup")?;
+    let mut manifest = writer.manifest(Kind::Incremental, last.end, last.metadata);
+    manifest.origin = last.origin;
+    writer
+        .push(Entry::delete("k/kept".into(), last.end.revision))
+        .await?;
+    writer.commit(manifest).await?;
     Ok(())
 }
 
@@ -199,27 +232,70 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
             client.put(format!("{prefix}/{kind}"), "1").await?;
         }
         ensure!(kind != "differential" || compact(cluster, client).await?);
-        let text = backup(cluster, "create --exclude m", 0).await?;
+        let text = backup(cluster, r"create --exclude m/ --exclude-span m \x6e", 0).await?;
         ensure!(text.starts_with(kind), "{text}");
     }
     backup(cluster, "create --include a", 4).await?;
     ensure!(status(cluster).await?.is_null());
+
+    let has_keys =
+        async || Ok(admin.get("/v1/ranges").await?["items"][1]["keys"].as_u64() > Some(0));
+    admin
+        .wait_until("the keys are reported", TIMEOUT, has_keys)
+        .await?;
+    let record = json!({"source": "x", "revision": "1"});
+    ensure!(
+        admin
+            .send_json(Method::PUT, "/v1/restore", &record)
+            .await?
+            .0
+            == 409
+    );
+
+    // The store returns, and no backup or watch may rely on the history that it might have lost.
+    let before = client.revision().await?.current;
+    let store = cluster.member("store-2")?;
+    let _store = Command::new(PROGRAM)
+        .args([
+            "store",
+            "--name=store-2",
+            "--http=127.0.0.1:0",
+            "--accept-rollback",
+        ])
+        .args(["--rpc", &store.rpc.context("no address")?])
+        .args(["--placement", &cluster.placement_rpc(), "--data-dir"])
+        .arg(store.data_dir.context("no directory")?)
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
+    let is_discarded = async || Ok(client.revision().await?.compact > before);
+    admin
+        .wait_until("the history is discarded", TIMEOUT, is_discarded)
+        .await?;
 
     let target = &cluster.start_another(options)?;
     std::fs::rename(cluster.dir().join("backup"), target.dir().join("backup"))?;
     for args in ["ls", "verify", "restore"] {
         let text = backup(target, args, 0).await?;
         ensure!(
-            text.contains(r#"partial: it has all keys except those with prefix "m""#),
+            text.contains(r#"partial: it has all keys except those with prefix "m/""#),
             "{text}"
         );
     }
+    let restored = Client::new(target.client().url())?;
+    ensure!(restored.count(Scan::all()).await?.keys == 8);
+
+    // A second restore starts above the revisions that 10,000 elections skip in the first.
+    let used = restored.revision().await?.current + 10_000_000_000;
+    let second = &cluster.start_another(options)?;
+    std::fs::rename(target.dir().join("backup"), second.dir().join("backup"))?;
+    backup(second, "restore", 0).await?;
     ensure!(
-        Client::new(target.client().url())?
-            .count(Scan::all())
+        Client::new(second.client().url())?
+            .revision()
             .await?
-            .keys
-            == 8
+            .compact
+            > used
     );
     Ok(())
 }

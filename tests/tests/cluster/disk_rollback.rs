@@ -257,9 +257,16 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
     let client = Client::new(http.url())?;
     client.advance_revision(1 << 30).await?;
     let lost = client.put("z", "lost").await?.revision;
-    admin
-        .post_json("/v1/tokens", &json!({"name": "root", "role": "admin"}))
-        .await?;
+    let create_admin = async || {
+        let root = json!({"name": "root", "role": "admin"});
+        let (_, created) = admin.post_json("/v1/tokens", &root).await?;
+        let options = ClientOptions {
+            token: Some(Token::new(created["token"].as_str().context("no token")?)?),
+            ..ClientOptions::default()
+        };
+        anyhow::Ok(Client::with_options(http.url(), options)?)
+    };
+    create_admin().await?;
     let revision_status = async || {
         anyhow::Ok(
             http.send(http.request(Method::GET, "/v1/revision"))
@@ -273,11 +280,12 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
         .await?;
     roll_back_all(&cluster, snapshots).await?;
 
-    let is_open = async || Ok(revision_status().await? == 200);
-    admin
-        .wait_until("the router has the old rules", MINUTE, is_open)
+    cluster
+        .await_metric("router-1", "holdfast_router_access_version 0")
         .await?;
-    let can_read = async || Ok(http.get("z").await?.body == b"kept");
+    ensure!(is_closed().await?, "the rollback disabled authentication");
+    let client = create_admin().await?;
+    let can_read = async || Ok(matches!(client.get("z").await, Ok(Some(it)) if it.value == "kept"));
     admin
         .wait_until("the router has the old routes", MINUTE, can_read)
         .await?;

@@ -5,7 +5,8 @@
 //! crash.
 //!
 //! Revisions can repeat after a rollback of all disks. Every manifest therefore has a mark, and an
-//! increment follows it only if the cluster still has that mark. Otherwise a scan does.
+//! increment follows it only if the cluster still has that mark. Otherwise a scan does. If all
+//! stores have restarted, the cluster must also still have the saved keys.
 
 use std::cell::Cell;
 use std::pin::{Pin, pin};
@@ -14,15 +15,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::Peekable;
 use futures::{StreamExt, TryStreamExt, future, stream};
+use holdfast_client::admin::range::RangeHealth;
 use holdfast_client::{ChangeKind, Scan, ScanItem, Watch, WatchResponse, WatchStream};
 use holdfast_common::proto::sequencer::MAX_HOLD_TTL_MS;
+use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::connection::Cluster;
 use super::join::join;
-use super::source::Source;
+use super::source::{Lineage, Source};
 use super::state::State;
 use crate::catalog::{Catalog, Target, if_intact};
 use crate::error::{Error, Result};
@@ -146,10 +149,46 @@ impl Backup<'_> {
             self.failing_since.set(Some(since));
             if !error.is_transient() || since.elapsed() >= limit || self.options.stop.is_cancelled()
             {
+                if error.is_transient() {
+                    self.note_unavailable_ranges().await;
+                }
                 return Err(error);
             }
             self.cluster.note(format!("warning: {error}; retrying"));
             sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Names the ranges that the backup cannot read, and the flag that omits each.
+    async fn note_unavailable_ranges(&self) {
+        let decode = |text: Option<String>, base64: Option<String>| {
+            holdfast_client::admin::key::decode(&text?, base64.as_deref())
+                .ok()
+                .map(Bytes::from)
+        };
+        let ranges = self
+            .cluster
+            .admin
+            .with_timeout(RETRY_DELAY)
+            .ranges(false)
+            .await;
+        let parts = self.options.scope.spans();
+        for range in ranges.into_iter().flatten() {
+            if range.state == RangeHealth::NoLeader
+                && let Some(start) = decode(range.span.start, range.span.start_base64)
+                && let Some(end) = decode(range.span.end, range.span.end_base64)
+                && let Ok(span) = Span::new(start, end)
+                && parts.iter().any(|part| part.intersection(&span).is_some())
+            {
+                // The operator may paste the bounds into a shell.
+                let [start, end] =
+                    [span.start(), span.end()].map(|key| escape::field(key).replace('\'', r"\x27"));
+                self.cluster.note(format!(
+                    "range {} is unavailable: a backup to another location can omit it with \
+                     --exclude-span '{start}' '{end}'",
+                    range.id
+                ));
+            }
         }
     }
 
@@ -188,10 +227,10 @@ impl Backup<'_> {
     /// Saves increments for as long as possible. Returns the kind and the position of the scan that
     /// must follow, or `None` if the backup is finished.
     async fn save_until_scan(&self, writer: &mut Writer) -> Result<Option<(Kind, Position)>> {
-        let previous = writer.last.as_ref().and_then(|last| last.mark.as_deref());
-        let obstacle = match self.source.begin_reads(previous).await? {
-            Some(obstacle) => obstacle,
-            None => match self.save_increments(writer).await {
+        let obstacle = match self.check_lineage(writer).await? {
+            Lineage::Broken(obstacle) => obstacle,
+            Lineage::Unverified => "the last backup cannot be compared with the cluster",
+            Lineage::Intact => match self.save_increments(writer).await {
                 Err(Error::Client(error)) if error.is_compacted() => {
                     self.source.confirm_reads().await?;
                     "the history is compacted"
@@ -221,6 +260,52 @@ impl Backup<'_> {
             true => (Kind::Full, end),
             false => (Kind::Differential, end),
         }))
+    }
+
+    /// Starts a series of reads, and compares the data if nothing else rules out a rollback.
+    async fn check_lineage(&self, writer: &Writer) -> Result<Lineage> {
+        let lineage = self.source.begin_reads(writer.last.as_ref()).await?;
+        let (Lineage::Unverified, Some(last)) = (lineage, &writer.last) else {
+            return Ok(lineage);
+        };
+        match self.has_saved_keys(last).await {
+            Ok(true) => Ok(Lineage::Intact),
+            Ok(false) => self.source.on_rollback(last).await,
+            Err(Error::Client(error)) if error.is_compacted() => Ok(lineage),
+            Err(Error::Corrupt(_)) => Ok(lineage),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns true if the cluster and the location have the same keys, with the same revisions, at
+    /// the end of the `last` manifest.
+    async fn has_saved_keys(&self, last: &Manifest) -> Result<bool> {
+        let revision = last.end.revision;
+        self.source.hold(last.id, revision).await?;
+        let saved = self.saved_state(Span::everything()).await?;
+        let live = stream::iter(self.options.scope.spans())
+            .flat_map(|part| {
+                self.cluster
+                    .client
+                    .scan(scan_of(&part).at(revision).keys_only())
+            })
+            .map_err(Error::from);
+        let pair = |item: ScanItem| (item.key, item.record.revision);
+        let mut rows = pin!(join(saved.rows().map_ok(pair), live.map_ok(pair)));
+
+        let mut progress = self.cluster.progress("comparing", self.options.rate_limit);
+        while let Some((key, saved, live)) = rows.try_next().await? {
+            if saved != live {
+                return Ok(false);
+            }
+            progress.advance(1, key.len() as u64).await;
+        }
+        Ok(true)
+    }
+
+    async fn saved_state(&self, span: Span) -> Result<State> {
+        let catalog = Catalog::load(self.storage.clone()).await?;
+        State::read(&catalog.resolve(Target::Latest).await?, span).await
     }
 
     /// Updates the cluster's backup age. A partial backup must not silence the alert on that age.
@@ -265,8 +350,10 @@ impl Backup<'_> {
 
     /// Holds the revision of an interrupted scan, or returns the reason why it cannot be finished.
     async fn prepare_resume(&self, manifest: &Manifest) -> Result<Option<&'static str>> {
-        if let Some(obstacle) = self.source.begin_reads(manifest.mark.as_deref()).await? {
-            return Ok(Some(obstacle));
+        match self.source.begin_reads(Some(manifest)).await? {
+            Lineage::Intact => {}
+            Lineage::Unverified => return Ok(Some("all stores may have restarted")),
+            Lineage::Broken(obstacle) => return Ok(Some(obstacle)),
         }
         match self.source.hold(manifest.id, manifest.end.revision).await {
             Err(error) if error.is_compacted() => return Ok(Some("that revision is compacted")),
@@ -322,8 +409,7 @@ impl Backup<'_> {
 
         let mut saved = None;
         if manifest.kind == Kind::Differential {
-            let catalog = Catalog::load(self.storage.clone()).await?;
-            saved = Some(State::read(&catalog.resolve(Target::Latest).await?, span).await?);
+            saved = Some(self.saved_state(span).await?);
         }
         let pair = |item: ScanItem| (item.key, item.record);
         let old = stream::iter(&saved).flat_map(|state| state.rows());
@@ -349,7 +435,7 @@ impl Backup<'_> {
             // A checkpoint lists all chunks, so a large backup writes one less often.
             if writer.chunks.len() > manifest.chunks.len() + manifest.chunks.len() / 64 {
                 manifest.chunks.clone_from(&writer.chunks);
-                manifest.mark = Some(self.source.confirm_reads().await?);
+                manifest.origin = Some(self.source.confirm_reads().await?);
                 self.storage.write(CHECKPOINT, &*manifest).await?;
                 self.record_progress();
             }
@@ -445,7 +531,7 @@ impl Backup<'_> {
     }
 
     async fn commit(&self, writer: &mut Writer, mut manifest: Manifest) -> Result {
-        manifest.mark = Some(self.source.confirm_reads().await?);
+        manifest.origin = Some(self.source.confirm_reads().await?);
         let manifest = writer.commit(manifest).await?;
         self.record_progress();
         if manifest.kind == Kind::Full {
@@ -535,7 +621,7 @@ impl SpanWatch {
     fn stalled(&self) -> Error {
         let message = format!(
             "cannot read the changes after revision {}: check `holdfast status` for unavailable \
-             ranges, which a backup to another location can omit with --exclude",
+             ranges, which a backup to another location can omit with --exclude-span",
             self.revision
         );
         Error::Unavailable(message)

@@ -8,13 +8,15 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use holdfast_client::admin::backup::BackupStatus;
 use holdfast_client::{Continuity, Lease};
+use holdfast_common::proto::sequencer::skip_revisions;
 use holdfast_common::text::rfc3339::format_ms;
+use holdfast_common::types::revision::Revision;
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::connection::Cluster;
 use crate::error::{Error, Result};
-use crate::format::{DataFile, Kind, Metadata, Position, SavedLease};
+use crate::format::{DataFile, Kind, Manifest, Metadata, Origin, Position, SavedLease};
 use crate::writer::Writer;
 
 /// Resolution of a manifest's timeline, in milliseconds. It adds to the inaccuracy of the cluster's
@@ -27,6 +29,23 @@ const LEASES_PER_FILE: u64 = 4_096;
 
 /// Timeout of a request that the backup can proceed without.
 const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of stores in an [`Origin`].
+const MAX_ORIGIN_STORES: usize = 32;
+
+/// Timeout for listing the stores. It delays each increment while the placement driver is down.
+const STORES_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The relation of the cluster's data to that of a manifest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lineage {
+    /// The cluster has all saved writes.
+    Intact,
+    /// The sequencer has lost nothing, but a store may have returned to an earlier snapshot.
+    Unverified,
+    /// No increment may follow, for this reason.
+    Broken(&'static str),
+}
 
 pub(super) struct Source<'a> {
     cluster: &'a Cluster,
@@ -66,28 +85,60 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// Starts a series of reads. Returns the reason, if any, why they might not extend the data
-    /// that was saved with the `previous` mark.
-    pub(super) async fn begin_reads(&self, previous: Option<&str>) -> Result<Option<&'static str>> {
-        let (mark, continuity) = self.cluster.client.mark(previous).await?;
+    /// Starts a series of reads, and returns their relation to the `previous` manifest.
+    pub(super) async fn begin_reads(&self, previous: Option<&Manifest>) -> Result<Lineage> {
+        let origin = previous.and_then(|previous| previous.origin.as_ref());
+        let saved_mark = origin.map(|origin| origin.mark.as_str());
+        let (mark, continuity) = self.cluster.client.mark(saved_mark).await?;
         self.start_mark.replace(mark);
         // The mark must not come from another cluster at the same address.
         self.position().await?;
-        Ok(match continuity {
-            Continuity::Uninterrupted | Continuity::Extends => None,
-            Continuity::RolledBack => Some("the cluster was rolled back"),
-            Continuity::Unknown => Some("the cluster cannot rule out a rollback"),
+
+        Ok(match (continuity, previous.zip(origin)) {
+            (Continuity::Uninterrupted, _) => Lineage::Intact,
+            // A store that kept running reveals the rollback of any other, which is then rebuilt or
+            // discards the history.
+            (Continuity::Extends, Some((_, origin))) => {
+                let running = self.store_incarnations().await;
+                match running.iter().any(|store| origin.stores.contains(store)) {
+                    true => Lineage::Intact,
+                    false => Lineage::Unverified,
+                }
+            }
+            (Continuity::RolledBack, Some((previous, _))) => self.on_rollback(previous).await?,
+            _ => Lineage::Broken("the cluster cannot rule out a rollback"),
         })
     }
 
-    /// Returns the mark to save with the results of the reads so far.
+    /// Discards the history of a cluster that has lost writes of `saved`. A watch could otherwise
+    /// resume, and its client would keep those writes.
+    pub(super) async fn on_rollback(&self, saved: &Manifest) -> Result<Lineage> {
+        let target = skip_revisions(Revision(saved.end.revision), 0);
+        self.cluster.client.discard_history(target.0).await?;
+        Ok(Lineage::Broken("the cluster was rolled back"))
+    }
+
+    /// Returns no incarnations if the placement driver is unavailable, which can only cost a scan.
+    async fn store_incarnations(&self) -> Vec<String> {
+        let stores = self
+            .cluster
+            .admin
+            .with_timeout(STORES_TIMEOUT)
+            .stores()
+            .await;
+        let incarnations = stores.into_iter().flatten().filter_map(|it| it.incarnation);
+        incarnations.take(MAX_ORIGIN_STORES).collect()
+    }
+
+    /// Returns the origin to save with the results of the reads so far.
     ///
     /// Scans and watches reconnect unnoticed, and a rollback can keep the start mark but lose
     /// writes that they have returned. Only an unchanged sequencer leader rules that out.
-    pub(super) async fn confirm_reads(&self) -> Result<String> {
+    pub(super) async fn confirm_reads(&self) -> Result<Origin> {
+        let stores = self.store_incarnations().await;
         let start = self.start_mark.borrow().clone();
         match self.cluster.client.mark(Some(&start)).await? {
-            (mark, Continuity::Uninterrupted) => Ok(mark),
+            (mark, Continuity::Uninterrupted) => Ok(Origin { mark, stores }),
             _ => Err(Error::TimelineChanged),
         }
     }

@@ -354,6 +354,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             .problems(READ_ERRORS),
         Endpoint::new("PUT /v1/restore")
             .summary("Start a restore: discard all history, and allow /v1/ingest")
+            .query::<bool>("force", "Start even if the ranges report keys")
             .body::<Restore>(json!({"revision": "42", "source": "5f0c"}))
             .ok::<RestoreStatus>()
             .problems(MUTATION_ERRORS),

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use axum::extract::RawQuery;
 use axum::{Extension, Json};
 use holdfast_api::backup::{BackupConfig, BackupStatus, Restore, RestoreStatus, SavedRule};
 use holdfast_common::env::clock;
+use holdfast_common::http::query::Query;
 use holdfast_common::proto::sequencer::{self, Request, skip_revisions};
 use holdfast_common::security::acl::Principal;
 use holdfast_common::sequencer_client::SequencerClient;
@@ -89,7 +91,7 @@ pub(crate) async fn show_restore(
 /// `PUT /v1/restore`
 pub(crate) async fn begin_restore(
     ctx: LeaderContext,
-    _: NoQuery,
+    RawQuery(raw_query): RawQuery,
     JsonBody(Restore { source, revision }): JsonBody<Restore>,
 ) -> Reply<RestoreStatus> {
     check_text("source", &source)?;
@@ -99,6 +101,22 @@ pub(crate) async fn begin_restore(
         restore: Some(render_restore(&restore)),
         ..RestoreStatus::default()
     };
+
+    // The counts are estimates as of the last heartbeats, so a caller can override them.
+    let force = Query::parse(raw_query.as_deref(), &["force"])?.flag("force")?;
+    let is_in_use = ctx.with_view(|view| {
+        let mut stats = view
+            .state
+            .map
+            .iter()
+            .filter_map(|range| view.reports.leader_stats(range.id));
+        view.state.unfinished_restore.is_none() && stats.any(|stats| stats.keys > 0)
+    });
+    if is_in_use && !force {
+        return Err(Problem::conflict(
+            "the cluster is not empty: restore into a new cluster, or force it",
+        ));
+    }
 
     // The record is written first and removed last, so backups are rejected for as long as the
     // stores accept ingest writes.
