@@ -101,6 +101,8 @@ pub(crate) struct StoreContext {
     /// Locks that keep records from expiring. The next router that probes this store takes them,
     /// because only routers can resolve abandoned transactions.
     pub locks_blocking_expiry: parking_lot::Mutex<Vec<LockInfo>>,
+    /// Time of the first write that a leader on this store has attempted since one last committed.
+    pub uncommitted_since: parking_lot::Mutex<Option<Instant>>,
     /// Permits for reads of history on blocking threads.
     pub history_reads: Arc<Semaphore>,
     /// Permits for key counts. A count also takes a `history_reads` permit, so this lower limit

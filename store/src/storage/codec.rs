@@ -97,16 +97,8 @@ impl Reader {
 
     /// Reads the rest of the input as the output of [`proto::encode`].
     pub(crate) fn message<T: DeserializeOwned>(&mut self) -> Result<T, Corruption> {
-        self.message_with(proto::decode)
-    }
-
-    /// Reads the rest of the input with `decode`.
-    pub(crate) fn message_with<T>(
-        &mut self,
-        decode: fn(&[u8]) -> Result<T, proto::DecodeError>,
-    ) -> Result<T, Corruption> {
         let rest = std::mem::take(&mut self.remaining);
-        decode(&rest).map_err(|error| self.corruption(error.to_string()))
+        proto::decode(&rest).map_err(|error| self.corruption(error.to_string()))
     }
 
     /// Caps `count` at the number of values of at least `min_size` bytes that fit in the remaining

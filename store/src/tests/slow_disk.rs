@@ -1,10 +1,12 @@
 //! Tests for stores with slow disks.
 
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Consistency, Error};
+use holdfast_common::proto::kv::{Consistency, Error, RangeProbe};
 use holdfast_common::proto::placement::{Step, StepError};
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::key::Span;
 
+use super::split::{RIGHT, split};
 use super::{Cluster, FIRST, TIMEOUT, Timers, eventually, key, replica};
 
 impl Cluster {
@@ -134,4 +136,34 @@ async fn transfer_is_rejected_while_target_catches_up_slowly() {
     assert!(leader.is_leader() && leader.term() == term);
     drop(stall);
     cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn probe_of_an_idle_range_fails_while_no_write_commits() {
+    let cluster = Cluster::with_first_range_and(3, Timers::without_elections()).await;
+    cluster.step_on_leader(FIRST, split(Some("m"))).await;
+    cluster.write("z", "1").await;
+    let leader = cluster.await_leader(RIGHT).await;
+    let idle = cluster.store(leader).host.replica(RIGHT).unwrap();
+    let probe = RangeProbe {
+        target: cluster.target(&key("z")).unwrap().1,
+        span: Span::single(&key("z")),
+    };
+    let passes = || async { idle.probe(&probe).await.ok() };
+    eventually("a passing probe", passes).await;
+
+    let stalls: Vec<_> = cluster
+        .others(leader)
+        .into_iter()
+        .map(|store| cluster.stall_disk(store))
+        .collect();
+    tokio::join!(cluster.write("a", "stuck"), async {
+        let expected = Err(Error::NotReady("writes do not commit".to_owned()));
+        eventually("a failing probe", || async {
+            (idle.probe(&probe).await == expected).then_some(())
+        })
+        .await;
+        drop(stalls);
+    });
+    eventually("a passing probe", passes).await;
 }

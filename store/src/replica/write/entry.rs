@@ -131,6 +131,7 @@ impl InFlightEntry {
     fn complete(mut self, result: ClientWriteResult<TypeConfig>, committed: Option<Instant>) {
         match result {
             Ok(response) => {
+                *self.replica.ctx.uncommitted_since.lock() = None;
                 let now = clock::now();
                 self.record_latency(committed, response.data.1, now);
                 self.respond(response.data.0, committed.unwrap_or(now), now);

@@ -136,6 +136,7 @@ impl Replica {
         // waits, which is why a snapshot never changes.
         let keys = batch.iter().flat_map(|(_, pending)| pending.write.keys());
         let now = clock::now();
+        self.ctx.uncommitted_since.lock().get_or_insert(now);
         let entry = InFlightEntry {
             replica: self.clone(),
             id: writes.sealed.seal(term, keys),
@@ -202,6 +203,7 @@ impl Replica {
             .proposals
             .remove(|pending| pending.is_expired(now));
         for pending in expired {
+            self.ctx.uncommitted_since.lock().get_or_insert(now);
             pending.reject(&deadline_error());
         }
     }
