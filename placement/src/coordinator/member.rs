@@ -1,6 +1,7 @@
 //! A running placement member: the state shared by its RPC service, admin API and coordinator.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,12 @@ use crate::fsm::state::ClusterState;
 use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap;
 use crate::membership::raft_group::{PlacementGroup, replica_id};
+
+/// Time without a leader after which the access rules are stale, as for a router by default.
+const ACCESS_STALE_AFTER: Duration = Duration::from_secs(900);
+
+/// Interval at which a member asks the leader to confirm it.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A member that has not acknowledged a Raft heartbeat for this long may be down.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -52,6 +59,8 @@ pub struct Member {
     /// Cancelled once this member's state is known not to be rolled back.
     state_verified: CancellationToken,
     started_at: Instant,
+    /// The last time at which a leader confirmed this member.
+    confirmed_at: RwLock<Option<Instant>>,
     leader_state: RwLock<Option<Arc<LeaderState>>>,
 }
 
@@ -74,6 +83,7 @@ impl Member {
             backup_key,
             state_verified: CancellationToken::new(),
             started_at: clock::now(),
+            confirmed_at: RwLock::default(),
             leader_state: RwLock::default(),
         }
     }
@@ -199,6 +209,24 @@ impl Member {
         proto::decode::<Result<bool, Error>>(&call.await.ok()?)
             .ok()?
             .ok()
+    }
+
+    /// Keeps recording the last contact with a leader.
+    pub(crate) async fn track_leader_contact(&self) -> Infallible {
+        loop {
+            if self.confirm_membership().await == Some(true) {
+                *self.confirmed_at.write() = Some(clock::now());
+            }
+            clock::sleep(CONFIRM_INTERVAL).await;
+        }
+    }
+
+    /// Returns true unless a leader has confirmed this process recently, or does so now. As on
+    /// a router, rules that admit anonymous clients do not expire.
+    pub(crate) async fn has_stale_access_rules(&self, is_anonymous: bool) -> bool {
+        let confirmed_at = *self.confirmed_at.read();
+        confirmed_at.is_none_or(|at| !is_anonymous && clock::now() - at > ACCESS_STALE_AFTER)
+            && self.confirm_membership().await != Some(true)
     }
 
     /// Probes another member and returns true if it responds now. Raft's metrics still show a

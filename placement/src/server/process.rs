@@ -353,6 +353,7 @@ impl MemberParts<'_> {
                 rollback = detector.run(|| resolver.peers_of(member_id)) => {
                     Err(Error::RolledBack(rollback))
                 }
+                never = member.track_leader_contact() => match never {},
                 never = update_log_metrics(&log) => match never {},
                 never = links::report(&member, self.config.rpc_address()) => match never {},
                 never = resign_when_behind_relays(&member) => match never {},

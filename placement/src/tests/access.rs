@@ -146,7 +146,18 @@ async fn first_token_enables_auth_everywhere_across_restarts() {
     for i in 0..3 {
         placement.kill(i).await;
     }
-    for i in 0..3 {
+
+    // A member that has not reached a leader cannot know the current rules.
+    placement.start(0);
+    wait_until("the rules to be reported as stale", async || {
+        let response = placement
+            .request(0, Method::GET, "/v1/readiness", None)
+            .await;
+        response.is_some_and(|(_, body)| body.to_string().contains("stale"))
+    })
+    .await;
+
+    for i in 1..3 {
         placement.start(i);
     }
     for i in 0..3 {

@@ -8,7 +8,7 @@ use axum::{Extension, Json};
 use futures::stream::{self, StreamExt};
 use holdfast_api::cluster::{ProcessReadiness, Readiness};
 use holdfast_common::env::clock;
-use holdfast_common::security::acl::AccessDenied;
+use holdfast_common::security::acl::{AccessDenied, Principal};
 use holdfast_common::security::tls::IdentityKind;
 use holdfast_common::types::role::Role;
 use serde_json::Value;
@@ -43,11 +43,21 @@ pub(crate) async fn show(
     State(admin): State<AdminState>,
     Extension(lock): Extension<CheckLock>,
     unverified: Option<Extension<UnverifiedToken>>,
+    principal: Option<Extension<Principal>>,
     _: NoQuery,
 ) -> Reply<Readiness> {
     // The middleware leaves an unknown token to the leader, but this request is not forwarded.
     if unverified.is_some() {
         return Err(Problem::denied(AccessDenied::Unknown));
+    }
+
+    // The credential may have been revoked since this member lost its leader. After a restart, the
+    // member has only the rules in its snapshot.
+    let is_anonymous = matches!(principal, Some(Extension(Principal::Anonymous)));
+    if admin.member()?.has_stale_access_rules(is_anonymous).await {
+        return Err(Problem::unavailable(
+            "this member's access rules are stale: ask another member, or each process's /ready",
+        ));
     }
 
     let _running = lock.0.lock().await;
