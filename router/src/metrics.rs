@@ -342,7 +342,8 @@ impl GrpcMethodMetrics {
 pub(crate) struct RequestMetricsGuard<'a> {
     metrics: &'a RouterMetrics,
     _in_flight: GaugeGuard<'a>,
-    started: Instant,
+    /// Start of the recorded latency, which excludes the wait for the request body.
+    pub started: Instant,
     /// Operation type; `Other` until it is known.
     pub op: RequestOp,
     /// Status to record. A gRPC call sets the HTTP equivalent of its code.
@@ -406,7 +407,17 @@ pub(crate) mod tests {
 
     /// Records counters by name and label values.
     #[derive(Default)]
-    pub(crate) struct CounterRecorder(Mutex<HashMap<String, Arc<AtomicU64>>>);
+    pub(crate) struct CounterRecorder(Mutex<HashMap<String, Arc<AtomicU64>>>, pub Arc<Latencies>);
+
+    /// The recorded request durations, in seconds.
+    #[derive(Default)]
+    pub(crate) struct Latencies(pub Mutex<Vec<f64>>);
+
+    impl metrics::HistogramFn for Latencies {
+        fn record(&self, value: f64) {
+            self.0.lock().push(value);
+        }
+    }
 
     impl CounterRecorder {
         fn requests(&self, op: &str, code: &str) -> u64 {
@@ -437,8 +448,11 @@ pub(crate) mod tests {
             Gauge::noop()
         }
 
-        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
-            Histogram::noop()
+        fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+            match key.name() {
+                "holdfast_router_request_duration_seconds" => Histogram::from_arc(self.1.clone()),
+                _ => Histogram::noop(),
+            }
         }
     }
 

@@ -23,6 +23,7 @@ use holdfast_common::types::revision::Revision;
 use holdfast_common::{proto, rpc};
 use serde::de::DeserializeOwned;
 
+use super::progress;
 use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext, RetryDecision};
 use super::revisions::KnownRevisions;
 use super::sessions::SessionPool;
@@ -320,6 +321,7 @@ impl RequestSender {
                     if let Some(revision) = O::allocated_revision(&response) {
                         self.known_revisions.observe_allocated(revision);
                     }
+                    progress::record();
                     return Ok(response);
                 }
                 Err(failure) => failure,

@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use http::StatusCode;
 
-/// A client that allows a working router less time than this causes its own timeout.
-const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+use crate::dispatch::progress::SLOW_CALL;
 
 /// Returns the status under which a request is counted. For the argument and the result, `None`
 /// means that the client stopped waiting.
 ///
-/// `allowed` is the time from the end of the request body to the client's deadline or cancellation.
+/// `allowed` is the time from the end of the request body to the client's deadline or cancellation,
+/// less the time in which the request made progress. If that is short, the client is the cause.
 /// `is_outage` returns true if the readiness probe fails.
 pub(super) fn counted_status(
     status: Option<StatusCode>,
@@ -24,7 +24,7 @@ pub(super) fn counted_status(
     match status {
         Some(StatusCode::NOT_IMPLEMENTED) => Some(StatusCode::BAD_REQUEST),
         None | Some(StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT) => {
-            (allowed >= MIN_TIMEOUT || is_outage())
+            (allowed >= SLOW_CALL || is_outage())
                 .then(|| status.unwrap_or(StatusCode::GATEWAY_TIMEOUT))
         }
         _ => status,

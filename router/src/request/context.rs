@@ -18,6 +18,7 @@ use super::{Requester, Service};
 use crate::auth::authorizer::AuthError;
 use crate::auth::quota::QuotaGuard;
 use crate::diagnostics::Recording;
+use crate::dispatch::progress;
 use crate::metrics::RequestMetricsGuard;
 use crate::problem::{Problem, ProblemCode};
 use crate::transport::body::{self, Body, BodyReadLimits, ReceivedBody, SMALL_BYTES};
@@ -197,7 +198,12 @@ impl<'a> RequestContext<'a> {
         self.received = None;
         let received = body::read(body, BodyReadLimits { bytes, ..limits }, &memory).await;
         let received = received.inspect_err(|_| self.body = RequestBody::Failed)?;
-        (self.body, self.received) = (RequestBody::Read, Some(clock::now()));
+
+        // The client determines how long its body takes to arrive.
+        let now = clock::now();
+        (self.body, self.received) = (RequestBody::Read, Some(now));
+        self.metrics_guard.started = now;
+        progress::restart(now);
 
         let (op, len) = (self.metrics_guard.op, received.bytes.len());
         self.service.metrics.request_bytes[op].increment(len as u64);
@@ -214,12 +220,13 @@ impl<'a> RequestContext<'a> {
                 .is_some_and(|bytes| bytes <= SMALL_BYTES as u64)
             && !self.head.headers.contains_key(EXPECT)
         {
-            let received = self.received.take();
+            let (received, started) = (self.received.take(), clock::now());
             let read = body::read(body, self.service.read_limits, &self.service.budget);
             if read.await.is_ok() {
                 self.body = RequestBody::Read;
             }
             self.received = received;
+            self.metrics_guard.started += clock::now() - started;
         }
     }
 

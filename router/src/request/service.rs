@@ -14,6 +14,7 @@ use super::page_size::ForegroundLoad;
 use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::config::Limits;
+use crate::dispatch::progress;
 use crate::kv::count::RemainingCountCache;
 use crate::membership::Membership;
 use crate::metrics::{RejectionReason, RenderMetrics, RouterMetrics};
@@ -140,6 +141,7 @@ impl Service {
         status: Option<StatusCode>,
         allowed: Duration,
     ) -> Option<StatusCode> {
+        let allowed = allowed.saturating_sub(progress::total());
         attribution::counted_status(status, allowed, || self.membership.is_probe_failing())
     }
 

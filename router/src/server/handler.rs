@@ -7,6 +7,7 @@ use http::Response;
 use http::request::Parts;
 
 use crate::diagnostics::{Recording, timeline};
+use crate::dispatch::progress;
 use crate::etcd;
 use crate::http::resource::Resource;
 use crate::problem::Problem;
@@ -26,7 +27,7 @@ pub(super) fn serve<'a>(
 ) -> impl Future<Output = Response<Body>> + use<'a> {
     let response_guard = conn_state.begin_request();
     let mut ctx = RequestContext::new(service, head, body, conn_state, started);
-    async move {
+    progress::scope(started, async move {
         let timeline = ctx.recording.as_ref().map(Recording::timeline);
         let result = timeline::scope(timeline, dispatch(&mut ctx, conn_state)).await;
         ctx.drain_small_body().await;
@@ -34,7 +35,7 @@ pub(super) fn serve<'a>(
         // flight until it is written.
         ctx.finish(result, conn_state)
             .map(|body| body.with_guard(response_guard))
-    }
+    })
 }
 
 async fn dispatch(

@@ -1,5 +1,7 @@
 //! Tests of how rejected requests are counted.
 
+use std::time::Duration;
+
 use super::*;
 use crate::metrics::tests::CounterRecorder;
 
@@ -60,4 +62,38 @@ async fn unavailable_range_is_a_server_error_unless_the_deadline_is_short() {
         assert_eq!(counters.get(&format!("requests_total batch {code}")), 1);
     }
     assert_eq!(counters.get("operations_total read failed"), 3);
+}
+
+#[tokio::test]
+async fn batch_that_progresses_until_its_deadline_is_no_server_error() {
+    let counters = CounterRecorder::default();
+    let _recorder = ::metrics::set_default_local_recorder(&counters);
+    let (cluster, _router, mut client) = start().await;
+
+    // Waits for the range map. The deadline then passes during the second call of the batch.
+    client.send("PUT", "/v1/kv/a", &[], b"1").await;
+    cluster.state.lock().serve_first = 1;
+    cluster.fail_next([mock_cluster::Fault::Ignore]);
+    let body = br#"{"ops":[{"delete":{"key":"a"}},{"delete":{"key":"a"}}]}"#;
+    client
+        .send("POST", "/v1/batch?timeout_ms=500", &[], body)
+        .await;
+    assert_eq!(counters.get("requests_total batch 499"), 1);
+}
+
+#[tokio::test]
+async fn latency_excludes_the_wait_for_the_body() {
+    let counters = CounterRecorder::default();
+    let _recorder = ::metrics::set_default_local_recorder(&counters);
+    let (_cluster, _router, mut client) = start().await;
+    client
+        .write(b"PUT /v1/kv/a HTTP/1.1\r\nhost: router\r\ncontent-length: 1\r\n\r\n")
+        .await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+
+    let sent = holdfast_common::env::clock::now();
+    client.write(b"1").await;
+    assert_eq!(client.read_response(false).await.status, 201);
+    let recorded = counters.1.0.lock().pop().unwrap();
+    assert!(recorded <= sent.elapsed().as_secs_f64());
 }

@@ -22,6 +22,7 @@ use http::Response;
 
 use super::listing::NDJSON;
 use super::revision;
+use crate::dispatch::progress;
 use crate::dispatch::retry;
 use crate::dispatch::sender::RequestError;
 use crate::http::codec::json;
@@ -131,21 +132,25 @@ impl BulkOp {
     pub(crate) async fn respond_streamed(mut self) -> Result<Response<Body>, Problem> {
         let first = match self.advance(clock::now() + self.timeout).await {
             Err(problem) if self.processed == 0 => return Err(problem),
-            result => result,
+            result => self.progress_lines(result),
         };
         let response = self.response(Body::Empty, NDJSON);
         let lines = stream::unfold((Some(self), Some(first)), |(op, first)| async move {
             let mut op = op?;
-            let result = match first {
-                Some(result) => result,
-                None => op.advance(clock::now() + op.timeout).await,
+            let (lines, is_last) = match first {
+                Some(first) => first,
+                None => progress::scope(clock::now(), op.next_lines()).await,
             };
-            let (lines, is_last) = op.progress_lines(result);
             op.requester.service.metrics.response_bytes[op.op_kind.request_op()]
                 .increment(lines.len() as u64);
             Some((lines, ((!is_last).then_some(op), None)))
         });
         Ok(response.map(|_| Body::stream(lines)))
+    }
+
+    async fn next_lines(&mut self) -> (Bytes, bool) {
+        let result = self.advance(clock::now() + self.timeout).await;
+        self.progress_lines(result)
     }
 
     /// Returns the output for a page and whether it ends the stream. Unreported progress is written
