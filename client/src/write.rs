@@ -12,6 +12,11 @@ use crate::transport::encoding::{append_query, key_path};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
+const IDEMPOTENCY_WINDOW: HeaderName = HeaderName::from_static("idempotency-window-ms");
+
+/// Window of a generated key. It just outlasts the retries, because no later write releases the
+/// last keys of a client.
+const GENERATED_KEY_WINDOW_MS: &str = "120000";
 
 /// Result of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +99,7 @@ impl Client {
             IdempotencyMode::Disabled => return (headers, None),
         };
         insert_header(&mut headers, IDEMPOTENCY_KEY, &guard.key);
+        insert_header(&mut headers, IDEMPOTENCY_WINDOW, GENERATED_KEY_WINDOW_MS);
         insert_header(
             &mut headers,
             IDEMPOTENCY_DONE,

@@ -12,6 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 const MAX_WRITE_BATCH_DELAY_MS: u64 = 25;
 
+/// The Rust client retries a write for 100 s, and requests this window.
+const MIN_IDEMPOTENCY_WINDOW_MS: u64 = 120_000;
+
 /// Router configuration.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -131,7 +134,7 @@ pub struct Limits {
     /// delayed only under load: while batching lowers their latency, and during short trials that
     /// measure whether it does. At most 25; 0 disables write batching.
     pub write_batch_max_delay_ms: u64,
-    /// Time, in milliseconds, for which ranges remember an `Idempotency-Key`.
+    /// Time, in milliseconds, for which ranges remember an `Idempotency-Key`. At least 120000.
     pub idempotency_window_ms: u64,
     /// Time, in milliseconds, without an update from the placement driver after which a router that
     /// requires credentials rejects all requests, because tokens may have been revoked in the
@@ -240,7 +243,6 @@ impl Config {
             ("body_idle_timeout_ms", limits.body_idle_timeout_ms),
             ("body_timeout_ms", limits.body_timeout_ms),
             ("attempt_timeout_ms", limits.attempt_timeout_ms),
-            ("idempotency_window_ms", limits.idempotency_window_ms),
         ];
         for (name, value) in must_be_positive {
             check_limit(name, value, value > 0, || "greater than 0".to_owned())?;
@@ -257,6 +259,14 @@ impl Config {
             in_flight,
             in_flight >= value,
             || format!("at least {value} (limits.max_value_bytes)"),
+        )?;
+
+        let window = limits.idempotency_window_ms;
+        check_limit(
+            "idempotency_window_ms",
+            window,
+            window >= MIN_IDEMPOTENCY_WINDOW_MS,
+            || format!("at least {MIN_IDEMPOTENCY_WINDOW_MS}, to outlast the clients' retries"),
         )?;
 
         let batch_delay = limits.write_batch_max_delay_ms;
@@ -357,5 +367,13 @@ mod tests {
             .limits
             .write_batch_max_delay_ms = 25));
         assert!(is_rejected(|config| config.limits.idle_timeout_ms = 60_000));
+    }
+
+    #[test]
+    fn idempotency_window_must_outlast_retries() {
+        let mut config = config();
+        config.limits.idempotency_window_ms = 100_000;
+        let error = config.validate().unwrap_err().to_string();
+        assert!(error.contains("at least 120000"), "{error}");
     }
 }

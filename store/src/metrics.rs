@@ -372,6 +372,7 @@ impl OpResult {
             | Error::NotReady(_)
             | Error::SequenceRetired
             | Error::SessionEvicted(_)
+            | Error::IdempotencyTableFull
             | Error::Invalid(_)
             | Error::IdempotencyKeyReused
             | Error::CrossRange

@@ -22,7 +22,7 @@ const MAX_ATTEMPT_TIME: Duration = Duration::from_secs(60);
 const MIN_FAILOVER_ATTEMPT_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum time to retry a write that may have been applied. A range retains an idempotency key for
-/// ten minutes by default. After that, it would apply the write again.
+/// at least two minutes. After that, it would apply the write again.
 const IDEMPOTENCY_WINDOW: Duration = Duration::from_secs(100);
 
 /// hyper's error for a response that is not HTTP. A TLS-only router rejects a plaintext request

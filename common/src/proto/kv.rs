@@ -511,4 +511,7 @@ pub enum Error {
     /// with a new sequence number and this revision.
     #[error("the range may have discarded the outcome of an earlier attempt")]
     SessionEvicted(Revision),
+    /// The principal's share of the range's idempotency table is full. Not applied.
+    #[error("the range has no room for another idempotency key")]
+    IdempotencyTableFull,
 }

@@ -101,6 +101,12 @@ pub(crate) enum AttemptFailure {
         /// Suggested delay before the next attempt, in milliseconds.
         retry_after_ms: u32,
     },
+    /// The principal's share of the idempotency table is full. Not applied.
+    #[error(
+        "the credential has reached its limit of idempotency keys in the range (at most 32,768): \
+         wait for keys to expire, or send Idempotency-Done or a shorter Idempotency-Window-Ms"
+    )]
+    IdempotencyTableFull,
     /// The disk guard rejects puts. Not applied.
     #[error("the range's disks are almost full")]
     DiskFull,
@@ -193,7 +199,9 @@ impl AttemptFailure {
             Self::NotLeader => RetryReason::NotLeader,
             Self::StaleEpoch => RetryReason::StaleEpoch,
             Self::Unreachable | Self::SendTimeout => RetryReason::Unreachable,
-            Self::Busy { .. } | Self::StoreQueueFull => RetryReason::Busy,
+            Self::Busy { .. } | Self::IdempotencyTableFull | Self::StoreQueueFull => {
+                RetryReason::Busy
+            }
             Self::ResponseTimeout | Self::ConnectionLost | Self::OutcomeUnknown => {
                 RetryReason::NoResponse
             }
@@ -242,6 +250,7 @@ impl From<&kv::Error> for AttemptFailure {
             kv::Error::Busy { retry_after_ms } => Self::Busy {
                 retry_after_ms: *retry_after_ms,
             },
+            kv::Error::IdempotencyTableFull => Self::IdempotencyTableFull,
             kv::Error::DiskFull => Self::DiskFull,
             kv::Error::NotReady(_) | kv::Error::Deferred(_) => Self::NotReady,
             kv::Error::OutcomeUnknown => Self::OutcomeUnknown,
@@ -474,7 +483,8 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
             delay.max(Duration::from_millis(retry_after_ms.into())),
             RetryAction::Reroute,
         ),
-        F::StoreQueueFull => retry(delay, RetryAction::Reroute),
+        F::IdempotencyTableFull if !may_be_applied => fail,
+        F::StoreQueueFull | F::IdempotencyTableFull => retry(delay, RetryAction::Reroute),
 
         // This rejection proves nothing about the earlier attempt. Only the outcome that the range
         // recorded for it does.
@@ -502,6 +512,7 @@ pub(super) fn rejection_code(failure: AttemptFailure) -> FailureCode {
         AttemptFailure::Busy { .. }
         | AttemptFailure::StoreQueueFull
         | AttemptFailure::TooManyHolds
+        | AttemptFailure::IdempotencyTableFull
         | AttemptFailure::RouterOverloaded => FailureCode::Overloaded,
         AttemptFailure::DiskFull => FailureCode::DiskFull,
         AttemptFailure::InvalidRequest | AttemptFailure::InvalidResponse => FailureCode::Internal,

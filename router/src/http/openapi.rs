@@ -330,6 +330,11 @@ fn head_key() {}
             description = "For an Idempotency-Key of the form PREFIX/NUMBER: the client will not \
                 retry any number below this one",
         ),
+        (
+            "Idempotency-Window-Ms" = Option<u64>,
+            Header,
+            description = "Retention of the Idempotency-Key, at most the configured window",
+        ),
     ),
     request_body(
         content = Vec<u8>,
@@ -354,6 +359,8 @@ fn put_key() {}
         key are applied at most once"),
     ("Idempotency-Done" = Option<u64>, Header, description = "For an Idempotency-Key of the form \
         PREFIX/NUMBER: the client will not retry any number below this one"),
+    ("Idempotency-Window-Ms" = Option<u64>, Header, description = "Retention of the \
+        Idempotency-Key, at most the configured window"),
 ), responses((status = 204, description = "The key was deleted or did not exist. If it was \
     deleted, holdfast-revision contains the revision of the delete")))]
 fn delete_key() {}
@@ -601,6 +608,11 @@ fn export() {}
             description = "For an Idempotency-Key of the form PREFIX/NUMBER: the client will not \
                 retry any number below this one",
         ),
+        (
+            "Idempotency-Window-Ms" = Option<u64>,
+            Header,
+            description = "Retention of the Idempotency-Key, at most the configured window",
+        ),
     ),
     request_body = BatchRequest,
     responses((status = 200, description = "The result of each operation", body = BatchResponse)),
@@ -623,6 +635,11 @@ fn batch() {}
             Header,
             description = "For an Idempotency-Key of the form PREFIX/NUMBER: the client will not \
                 retry any number below this one",
+        ),
+        (
+            "Idempotency-Window-Ms" = Option<u64>,
+            Header,
+            description = "Retention of the Idempotency-Key, at most the configured window",
         ),
     ),
     request_body = TxnRequest,

@@ -508,3 +508,12 @@ async fn router_serves_without_placement_driver() {
         Some(3)
     );
 }
+
+#[tokio::test]
+async fn full_idempotency_table_is_named_in_the_error() {
+    let (cluster, _router, mut client) = start().await;
+    cluster.fail_next([Fault::Reject(kv::Error::IdempotencyTableFull)]);
+    let response = client.send("PUT", "/v1/kv/a", &[], b"1").await;
+    assert_eq!(response.status, 429);
+    assert!(response.text().contains("limit of idempotency keys"));
+}

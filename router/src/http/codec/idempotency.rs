@@ -18,6 +18,9 @@ pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempote
 /// Header with the lowest key number that the client may still retry.
 pub(crate) const IDEMPOTENCY_DONE: HeaderName = HeaderName::from_static("idempotency-done");
 
+/// Header with the time for which the key must be retained, in milliseconds.
+const IDEMPOTENCY_WINDOW: HeaderName = HeaderName::from_static("idempotency-window-ms");
+
 /// Maximum length of a client's key in bytes. With the principal's prefix and the suffix that a
 /// batch appends, it still fits [`holdfast_common::types::limits::MAX_IDEMPOTENCY_KEY_BYTES`].
 pub(crate) const MAX_KEY_LEN: usize = 200;
@@ -47,9 +50,25 @@ pub(crate) fn parse(
     }
     Ok(Some(IdempotencyKey {
         bytes: Bytes::copy_from_slice(key),
-        window_ms,
+        window_ms: parse_window(headers, window_ms)?,
         done_below: done.map_or(Ok(0), |done| parse_done(done, key))?,
     }))
+}
+
+/// Returns the window that the client requests, or else the configured one. A window is never
+/// shortened, because the client's last retries would then be applied again.
+fn parse_window(headers: &HeaderMap, configured_ms: u64) -> Result<u64, Problem> {
+    let Some(window) = single_header(headers, &IDEMPOTENCY_WINDOW)? else {
+        return Ok(configured_ms);
+    };
+    parse_number(window)
+        .filter(|window| (1..=configured_ms).contains(window))
+        .ok_or_else(|| {
+            invalid(
+                &IDEMPOTENCY_WINDOW,
+                "expected a number from 1 to limits.idempotency_window_ms",
+            )
+        })
 }
 
 /// Parses `Idempotency-Done`, which must be between 1 and the number at the end of `key`.
@@ -157,6 +176,22 @@ mod tests {
             );
         }
         assert_eq!(parse_keys(&[b"a", b"a"]), Err(ProblemCode::InvalidHeader));
+    }
+
+    #[test]
+    fn requested_window_is_granted_or_rejected() {
+        for (requested, configured, expected) in [
+            (120_000, 600_000, Some(120_000)),
+            (120_001, 120_000, None),
+            (0, 5, None),
+        ] {
+            let headers = HeaderMap::from_iter([
+                (IDEMPOTENCY_KEY, HeaderValue::from_static("a")),
+                (IDEMPOTENCY_WINDOW, HeaderValue::from(requested)),
+            ]);
+            let key = parse(&headers, configured).ok().flatten();
+            assert_eq!(key.map(|key| key.window_ms), expected);
+        }
     }
 
     #[test]

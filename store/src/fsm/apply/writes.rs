@@ -24,9 +24,6 @@ use crate::storage::history::UndoKind;
 use crate::storage::keys;
 use crate::storage::record::Header;
 
-/// Retry delay returned when the range's idempotency table is full, in milliseconds.
-const IDEMPOTENCY_FULL_RETRY_MS: u32 = 1_000;
-
 /// Size of an entry's rows at which its remaining writes are deferred to a later entry. The entry's
 /// own size is no bound, because a small delete can copy a large value into the history.
 pub(super) const MAX_APPLY_BYTES: usize = 8 << 20;
@@ -221,9 +218,7 @@ impl<'a> ApplyContext<'a> {
                 return Ok(Err(kv::Error::IdempotencyKeyReused));
             }
             IdempotencyAdmission::Full => {
-                return Ok(Err(kv::Error::Busy {
-                    retry_after_ms: IDEMPOTENCY_FULL_RETRY_MS,
-                }));
+                return Ok(Err(kv::Error::IdempotencyTableFull));
             }
             IdempotencyAdmission::New => {}
         }
