@@ -59,9 +59,8 @@ fn command(bytes: &Bytes) {
     if let Ok(command) = Command::decode(bytes) {
         let encoded = command.encode();
         assert_eq!(Command::decode(&encoded), Ok(command));
-        // A batch of writes from 0.1.0 has another kind, and gains a field.
         assert!(
-            encoded.len() <= bytes.len() || encoded[1] != bytes[1],
+            encoded.len() <= bytes.len(),
             "a command must have only one encoding"
         );
     }

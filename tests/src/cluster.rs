@@ -96,46 +96,22 @@ impl Cluster {
     /// Starts a cluster with `program`, the `holdfast` binary under test. Returns once the cluster
     /// accepts writes.
     pub fn start(program: &str, options: ClusterOptions) -> anyhow::Result<Self> {
-        Self::launch(program.as_ref(), options, Some(lock_cluster()), None)
-    }
-
-    /// Like [`Cluster::start`], but first unpacks a tar archive into the cluster's directory.
-    pub fn start_from_archive(
-        program: &str,
-        options: ClusterOptions,
-        archive: &Path,
-    ) -> anyhow::Result<Self> {
-        Self::launch(
-            program.as_ref(),
-            options,
-            Some(lock_cluster()),
-            Some(archive),
-        )
+        Self::launch(program.as_ref(), options, Some(lock_cluster()))
     }
 
     /// Starts a second cluster for the same test.
     pub fn start_another(&self, options: ClusterOptions) -> anyhow::Result<Self> {
-        Self::launch(&self.program, options, None, None)
+        Self::launch(&self.program, options, None)
     }
 
     fn launch(
         program: &Path,
         options: ClusterOptions,
         guard: Option<MutexGuard<'static, ()>>,
-        archive: Option<&Path>,
     ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new()
             .prefix("holdfast-test-")
             .tempdir()?;
-        if let Some(archive) = archive {
-            let status = Command::new("tar")
-                .arg("-xf")
-                .arg(archive)
-                .arg("-C")
-                .arg(dir.path())
-                .status()?;
-            ensure!(status.success(), "failed to unpack {}", archive.display());
-        }
         let mut cluster = Self {
             options,
             program: program.into(),

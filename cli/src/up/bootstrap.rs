@@ -5,9 +5,11 @@
 //! start must bootstrap.
 
 use holdfast_placement::membership::identity::DataDir as PlacementDir;
+use holdfast_raft::identity;
 use holdfast_store::server::identity::DataDir as StoreDir;
 
 use super::plan::{MemberRole, MemberSpec};
+use crate::exit::{CliError, CliResult};
 
 /// Returns true if any of these members belongs to a cluster. None of them may be running. A
 /// directory whose identity cannot be read counts as belonging to one, so that a second cluster is
@@ -19,6 +21,21 @@ pub(super) fn is_bootstrapped(members: &[MemberSpec]) -> bool {
     let placements: Vec<String> = placements.map(|member| member.name.clone()).collect();
     let mut with_data = members.iter().filter(|member| has_data(member));
     with_data.any(|member| !has_no_identity(member, &placements))
+}
+
+/// Fails if a store's directory has the format of another release.
+pub(super) fn check_formats(members: &[MemberSpec]) -> CliResult<()> {
+    for member in members
+        .iter()
+        .filter(|member| member.role == MemberRole::Store)
+    {
+        if let Some(Err(error @ identity::Error::UnsupportedFormat { .. })) =
+            member.data_dir.as_deref().map(StoreDir::reopen)
+        {
+            return Err(CliError::usage(error));
+        }
+    }
+    Ok(())
 }
 
 /// Returns true if a stopped store has no store ID yet. It may still have a directory from an

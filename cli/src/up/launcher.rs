@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-use super::bootstrap::{is_bootstrapped, is_unregistered};
+use super::bootstrap::{check_formats, is_bootstrapped, is_unregistered};
 use super::cluster_file::{ClusterFile, MemberEntry};
 use super::control::{self, ControlAction, ControlError, ControlRequest};
 use super::member::MemberExit;
@@ -115,6 +115,7 @@ impl Launcher {
                 &previous.removed_stores,
             )
         };
+        check_formats(&plan_members(false))?;
         let is_new = !is_bootstrapped(&plan_members(false));
         let specs = plan_members(is_new);
         let auth = if args.tls {

@@ -11,7 +11,7 @@
 //! The file is JSON. Each role adds its own fields, which are `cluster` and `store` for a store:
 //!
 //! ```text
-//! {"format": 4, "name": "store-1", "directory": 385953425515523899,
+//! {"format": 5, "name": "store-1", "directory": 385953425515523899,
 //!  "cluster": 7206375728843053249, "store": 3,
 //!  "inode": 1311, "checksum": 10059146430277251170}
 //! ```
@@ -50,9 +50,9 @@ pub enum Error {
     NoIdentity(PathBuf),
     /// The directory has a format version that this build does not support.
     #[error(
-        "{path} has data format version {found}, but this build uses version {supported}: run \
-         the build that wrote the directory, export the data with `holdfast kv export`, and \
-         import it into a new cluster"
+        "{path} has data format version {found}, but this build uses version {supported}: start \
+         the build that wrote the directory, run `holdfast backup create`, and then run \
+         `holdfast backup restore` on a new cluster with empty directories"
     )]
     UnsupportedFormat {
         /// The `IDENTITY` file.
@@ -90,20 +90,14 @@ pub enum Error {
     Copied(PathBuf),
 }
 
-/// The first format in which `IDENTITY` has a checksum.
-const CHECKSUM_FORMAT: u32 = 4;
-
 /// The fields that a role adds to `IDENTITY`.
 pub trait RoleFields: Serialize + DeserializeOwned {
     /// The value of the field `role`. A file without that field is a store's.
     const ROLE: &str;
 
     /// The format version of the data directory. Raise it when this build would misread any file
-    /// that the previous format wrote.
+    /// that the previous format wrote, or would apply its log entries differently.
     const FORMAT: u32;
-
-    /// The oldest format that this build reads. [`Identity::claim`] raises it to `FORMAT`.
-    const MIN_FORMAT: u32;
 
     /// Returns all fields as input for the checksum. The text is part of the format.
     fn checksum_input(&self) -> String;
@@ -124,7 +118,7 @@ pub struct Identity<T> {
     /// Inode of the file itself. Not the last field, so the file stays valid without this line.
     inode: Option<u64>,
     /// Checksum of all other fields except `inode`, which an administrator may remove.
-    checksum: Option<u64>,
+    checksum: u64,
 }
 
 /// The fields that can be read in every format.
@@ -149,7 +143,7 @@ impl<T: RoleFields> Identity<T> {
                 directory: clock::random_id(),
                 fields,
                 inode: None,
-                checksum: None,
+                checksum: 0,
             },
             None => return Err(Error::NoIdentity(dir.to_owned())),
         };
@@ -166,10 +160,9 @@ impl<T: RoleFields> Identity<T> {
             Some(inode) if inode != fs::metadata(&path).map_err(io_error(&path))?.ino() => {
                 Err(Error::Copied(dir.to_owned()))
             }
-            Some(_) if identity.format == T::FORMAT => Ok(identity),
-            // The file is new, has the earlier format, or is a copy that an administrator has
-            // accepted as the original.
-            _ => identity.write(dir),
+            Some(_) => Ok(identity),
+            // The file is new, or is a copy that an administrator has accepted as the original.
+            None => identity.write(dir),
         }
     }
 
@@ -195,7 +188,7 @@ impl<T: RoleFields> Identity<T> {
 
         // Check the header first, because another format or role has other fields.
         let Header { format, role } = serde_json::from_slice(text).map_err(malformed)?;
-        if !(T::MIN_FORMAT..=T::FORMAT).contains(&format) {
+        if format != T::FORMAT {
             return Err(Error::UnsupportedFormat {
                 path: path.into(),
                 found: format,
@@ -206,9 +199,8 @@ impl<T: RoleFields> Identity<T> {
             return Err(Error::WrongRole(path.into(), T::ROLE));
         }
 
-        // An earlier format must have no checksum, so damage to the version cannot skip the check.
         let identity: Self = serde_json::from_slice(text).map_err(malformed)?;
-        if identity.checksum != (format >= CHECKSUM_FORMAT).then(|| identity.compute_checksum()) {
+        if identity.checksum != identity.compute_checksum() {
             return Err(Error::Corrupt(path.into(), "checksum mismatch".into()));
         }
         Ok(identity)
@@ -220,8 +212,7 @@ impl<T: RoleFields> Identity<T> {
     /// # Errors
     /// Fails on an I/O error.
     pub fn write(mut self, dir: &Path) -> Result<Self, Error> {
-        self.format = T::FORMAT;
-        self.checksum = Some(self.compute_checksum());
+        self.checksum = self.compute_checksum();
         data_dir::replace_file(dir, IDENTITY_FILE, |file| {
             self.inode = Some(file.metadata()?.ino());
             writeln!(file, "{}", serde_json::to_string_pretty(&self)?)

@@ -102,8 +102,7 @@ struct MemberFields {
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
-    const FORMAT: u32 = 4;
-    const MIN_FORMAT: u32 = 3;
+    const FORMAT: u32 = 5;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.
@@ -221,7 +220,6 @@ impl DataDir {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt;
 
     use holdfast_raft::identity::IDENTITY_FILE;
 
@@ -289,7 +287,7 @@ mod tests {
 
     #[test]
     fn a_directory_of_another_format_version_is_rejected() {
-        for version in [2, MemberFields::FORMAT + 1] {
+        for version in [MemberFields::FORMAT - 1, MemberFields::FORMAT + 1] {
             let dir = tempfile::tempdir().unwrap();
             let text = format!(r#"{{"format": {version}, "unknown_field": 1}}"#);
             fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
@@ -332,30 +330,6 @@ mod tests {
     }
 
     #[test]
-    fn identity_of_release_0_1_is_converted_once_unless_it_is_a_copy() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(IDENTITY_FILE);
-        fs::create_dir(dir.path().join(RAFT_DIR)).unwrap();
-        let inode = File::create(&path).unwrap().metadata().unwrap().ino();
-        let fields = r#""format": 3, "role": "placement", "name": "b", "directory": 5,
-            "members": ["a", "b", "c"], "phase": {"admitted": {"cluster": 7, "member": 2}}"#;
-        let write = |inode| fs::write(&path, format!(r#"{{{fields}, "inode": {inode}}}"#));
-
-        write(inode + 1).unwrap();
-        let error = claim(dir.path()).unwrap_err().to_string();
-        assert!(error.contains("is a copy"), "{error}");
-
-        write(inode).unwrap();
-        drop(claim(dir.path()).unwrap());
-        let converted = fs::read_to_string(&path).unwrap();
-        assert!(converted.contains("checksum"), "{converted}");
-
-        let reopened = claim(dir.path()).unwrap();
-        assert_eq!((reopened.nonce(), reopened.phase()), (5, ADMITTED));
-        assert_eq!(fs::read_to_string(&path).unwrap(), converted);
-    }
-
-    #[test]
     fn damaged_identity_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(IDENTITY_FILE);
@@ -378,14 +352,13 @@ mod tests {
         let without_checksum = format!("{}}}", written.rsplit_once(',').unwrap().0);
         for text in [
             written.replace("\"member\": 2", "\"member\": 3"),
-            written.replace("\"format\": 4", "\"format\": 3"),
             without_checksum,
         ] {
             let error = claim_with(text.as_bytes()).unwrap_err().to_string();
-            assert!(error.contains("is corrupt (checksum mismatch)"), "{error}");
+            assert!(error.contains("checksum"), "{error}");
         }
 
-        let store = claim_with(br#"{"format": 4, "name": "b"}"#).unwrap_err();
+        let store = claim_with(br#"{"format": 5, "name": "b"}"#).unwrap_err();
         assert!(store.to_string().contains("does not belong"), "{store}");
         claim_with(written.as_bytes()).unwrap();
     }

@@ -41,8 +41,6 @@ use crate::storage::codec::{Reader, put_bytes_u16, stored_bounds};
 use crate::storage::corruption::Corruption;
 
 const VERSION: u8 = 4;
-/// The version of 0.1.0, which lacks the sessions' revisions and the evicted revision.
-const OLD_VERSION: u8 = 3;
 const OBJECT: &str = "range row";
 
 /// Encoded size of a log ID.
@@ -190,9 +188,8 @@ impl RowFields<'_> {
 impl RangeRow {
     /// Decodes a stored row.
     pub fn decode(row: Bytes) -> Result<Self, Corruption> {
-        let is_old = row.first() == Some(&OLD_VERSION);
         let mut reader = Reader::new(row, OBJECT);
-        reader.version(if is_old { OLD_VERSION } else { VERSION })?;
+        reader.version(VERSION)?;
 
         let (replica, applied) = (ReplicaId(reader.u64()?), read_log_id(&mut reader)?);
         let (last_revision, size_bytes, keys) =
@@ -204,17 +201,14 @@ impl RangeRow {
 
         let span = reader.span()?;
         let membership = read_membership(&mut reader)?;
-        let session_floors = sessions::read_session_metas(&mut reader, is_old)?;
-        let evicted_revision = Revision(if is_old { 0 } else { reader.u64()? });
+        let session_floors = sessions::read_session_metas(&mut reader)?;
+        let evicted_revision = Revision(reader.u64()?);
         let merge = read_merge(&mut reader)?;
         let txn_watermarks = TxnWatermarks {
             abort_floor: TxnTimestamp(reader.u64()?),
             max_committed: TxnTimestamp(reader.u64()?),
         };
-        let sequencer = span
-            .is_system()
-            .then(|| reader.message_with(SequencerState::decode))
-            .transpose()?;
+        let sequencer = span.is_system().then(|| reader.message()).transpose()?;
         reader.finish()?;
 
         Ok(Self {
@@ -531,7 +525,7 @@ mod tests {
             );
         }
         assert!(RangeRow::decode([&encoded[..], &[0]].concat().into()).is_err());
-        for version in [OLD_VERSION - 1, VERSION + 1] {
+        for version in [VERSION - 1, VERSION + 1] {
             let other = [&[version], &encoded[1..]].concat();
             assert!(RangeRow::decode(other.into()).is_err());
         }

@@ -79,7 +79,6 @@ pub(super) struct StoreFields {
 impl RoleFields for StoreFields {
     const ROLE: &str = "store";
     const FORMAT: u32 = 5;
-    const MIN_FORMAT: u32 = 4;
 
     fn checksum_input(&self) -> String {
         let (cluster, store) = (self.cluster.map(|id| id.0), self.store.map(|id| id.0));
@@ -104,9 +103,14 @@ impl DataDir {
     pub fn acquire(path: &Path, name: &str) -> Result<Self, Error> {
         let lock = lock(path)?;
         if let Some(mut marker) = quarantine::read_marker(path).map_err(io_error(path))? {
+            // A rebuild must not move the data of another release.
+            let identity = Identity::<StoreFields>::read(path);
+            if let Err(error @ identity::Error::UnsupportedFormat { .. }) = identity {
+                return Err(error.into());
+            }
+
             // A marker that cannot be parsed has no IDs, which a rebuild needs.
-            if let (None, Ok(Some(identity))) = (marker.store, Identity::<StoreFields>::read(path))
-            {
+            if let (None, Ok(Some(identity))) = (marker.store, identity) {
                 marker.store = identity.fields.cluster.zip(identity.fields.store);
                 marker.directory = identity.directory;
             }
@@ -267,16 +271,6 @@ mod tests {
     }
 
     #[test]
-    fn identity_of_release_0_1_is_accepted() {
-        let dir = tempfile::tempdir().unwrap();
-        let text = r#"{"format": 4, "name": "store-1", "directory": 385953425515523899,
-            "cluster": 7206375728843053249, "store": 3, "checksum": 10059146430277251170}"#;
-        fs::write(dir.path().join(IDENTITY_FILE), text).unwrap();
-        let ids = DataDir::acquire(dir.path(), "store-1").unwrap().ids();
-        assert_eq!(ids, Some((ClusterId(7_206_375_728_843_053_249), STORE)));
-    }
-
-    #[test]
     fn locked_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let _first = DataDir::acquire(dir.path(), "store-1").unwrap();
@@ -329,7 +323,7 @@ mod tests {
 
     #[test]
     fn other_format_version_is_rejected_and_left_unchanged() {
-        for version in [StoreFields::MIN_FORMAT - 1, StoreFields::FORMAT + 1] {
+        for version in [StoreFields::FORMAT - 1, StoreFields::FORMAT + 1] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join(IDENTITY_FILE);
             let text = format!(r#"{{"format": {version}, "name": "store-1", "unknown_field": 1}}"#);

@@ -1,95 +1,84 @@
-//! Opens the data directories and backups that releases have written.
+//! Tests this build on the data directories and backups that releases have written.
 //!
-//! `just compat format_fixture` writes the archives in `tests/fixtures`. If a test here fails, the
-//! code must learn to read the old format. Never regenerate the archive of a release.
+//! `just compat format_fixture` writes the archives in `tests/fixtures`. Never regenerate the
+//! archive of a release.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::disk_snapshot::was_quarantined;
-use holdfast_tests::{Admin, Client, Cluster, ClusterOptions};
+use holdfast_tests::{Client, Cluster, ClusterOptions};
 use reqwest::Method;
 use serde_json::Value;
+use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::PROGRAM;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
-const MINUTE: Duration = Duration::from_secs(60);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn data_and_backup_of_0_1_0_are_readable() -> Result<()> {
-    check_fixture("0.1.0").await
+#[tokio::test]
+async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
+    let (dir, original) = (unpack("0.1.0").await?, unpack("0.1.0").await?);
+    let listen = "--http 127.0.0.1:0 --rpc 127.0.0.1:0";
+    let members = "--members placement-1=127.0.0.1:1 --advertise 127.0.0.1:1";
+    for args in [
+        "up --base-port 0 --data-dir .".to_owned(),
+        "store verify --data-dir store-1".to_owned(),
+        format!("store --name store-2 --data-dir store-2 --placement 127.0.0.1:1 {listen}"),
+        format!("placement --name placement-1 --data-dir placement-1 {members} {listen}"),
+    ] {
+        let mut command = Command::new(PROGRAM);
+        command
+            .args(args.split(' '))
+            .current_dir(&dir)
+            .kill_on_drop(true);
+        let output = tokio::time::timeout(Duration::from_secs(60), command.output()).await??;
+        let names_restore = String::from_utf8_lossy(&output.stderr).contains("backup restore");
+        ensure!(
+            !output.status.success() && names_restore,
+            "{args}: {output:?}"
+        );
+
+        let diff = Command::new("diff")
+            .args(["-r", "-x", "LOCK"])
+            .args([original.path(), dir.path()])
+            .output()
+            .await?;
+        ensure!(diff.status.success(), "{args}: {diff:?}");
+    }
+    Ok(())
 }
 
-async fn check_fixture(version: &str) -> Result<()> {
-    let archive = Path::new(FIXTURES).join(format!("{version}.tar.gz"));
-    let mut cluster = Cluster::start_from_archive(PROGRAM, ClusterOptions::default(), &archive)?;
-    let expected = std::fs::read(cluster.dir().join("expected.json"))?;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_0_1_0_is_restored() -> Result<()> {
+    let dir = unpack("0.1.0").await?;
+    let expected = std::fs::read(dir.path().join("expected.json"))?;
     let expected: Value = serde_json::from_slice(&expected)?;
-    let (admin, client) = (cluster.admin(), cluster.client());
 
-    // Leaders serve the reads, so each store takes a turn.
-    for (store, name) in admin.store_names().await? {
-        transfer_all_leaders(&admin, store).await?;
-        check_retries(&client, &expected["retries"]).await?;
-        check_responses(&cluster, &expected["backed_up"]).await?;
-        check_responses(&cluster, &expected["not_backed_up"]).await?;
-        // A rebuild from the other stores would hide unreadable data.
-        ensure!(!was_quarantined(&cluster.dir().join(&name)), "{name}");
-    }
-
-    let old = client.get("overwritten").await?.revision;
-    let written = client.put("overwritten", "new").await?;
-    ensure!(
-        written.status == 204 && written.revision > old,
-        "{written:?}"
-    );
-    cluster.assert_no_errors()?;
-    cluster.down()?;
-
-    let target = cluster.start_another(ClusterOptions::default())?;
+    let target = Cluster::start(PROGRAM, ClusterOptions::default())?;
     let output = Command::new(PROGRAM)
         .args(["backup", "restore"])
-        .arg(format!("file://{}/backup", cluster.dir().display()))
+        .arg(format!("file://{}/backup", dir.path().display()))
         .env("HOLDFAST_ROUTER", target.client().url())
         .env("HOLDFAST_PLACEMENT", target.member("placement-1")?.http)
         .output()
         .await?;
     ensure!(output.status.success(), "{output:?}");
-    check_responses(&target, &expected["backed_up"])
-        .await
-        .context("after the restore")
+    check_responses(&target, &expected["backed_up"]).await
 }
 
-async fn transfer_all_leaders(admin: &Admin, store: u64) -> Result<()> {
-    let leads_all = async || {
-        let mut ranges = admin.wait_settled(3, MINUTE).await?;
-        ranges.push(admin.system_range().await?);
-        ranges.retain(|range| range.leader_store != Some(store));
-        for range in &ranges {
-            // A transfer can fail during the elections after the start. The next poll retries it.
-            let _ = admin.transfer_leader(range.id, store).await;
-        }
-        Ok(ranges.is_empty())
-    };
-    admin
-        .wait_until("one store leads all ranges", MINUTE, leads_all)
-        .await
-}
-
-/// Repeats transactions with their idempotency keys, and expects the original revisions.
-async fn check_retries(client: &Client, retries: &Value) -> Result<()> {
-    for retry in retries.as_array().context("no retries")? {
-        let request = client
-            .request(Method::POST, "/v1/txn")
-            .header("idempotency-key", retry["key"].as_str().context("no key")?)
-            .json(&retry["request"]);
-        let actual: Value = serde_json::from_slice(&client.send(request).await?.body)?;
-        compare("/v1/txn", &retry["response"], &actual)?;
-    }
-    Ok(())
+async fn unpack(version: &str) -> Result<TempDir> {
+    let archive = Path::new(FIXTURES).join(format!("{version}.tar.gz"));
+    let dir = tempfile::tempdir()?;
+    let status = Command::new("tar")
+        .arg("-xf")
+        .arg(archive)
+        .current_dir(&dir)
+        .status()
+        .await?;
+    ensure!(status.success(), "failed to unpack {version}");
+    Ok(dir)
 }
 
 /// Repeats the GET requests in `responses`, which maps a role and a path to a response.

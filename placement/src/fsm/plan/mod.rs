@@ -205,8 +205,7 @@ fn add_learner_steps(
         )));
     }
 
-    // The proposer checks the system range. Logs of 0.1.0 have operators that ignore its rule, and
-    // they must have the same effect when they are replayed.
+    // The proposer checks the system range.
     if let Some(rule) = state.rules.for_span(&range.span)
         && !rule.allows(store)
     {

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! version u8 = 1 | kind u8 | body
-//! kind 10, writes: first revision u64 | term u64 | bounds u64 | time u64 | clock u64
+//! kind 1, writes: first revision u64 | term u64 | bounds u64 | time u64 | clock u64
 //!          | count u32 | count × write
 //!   write: session u64 | sequence u64 | finished below u64
 //!          | condition u8 | mutation u8 | key (u16 + bytes)
@@ -19,7 +19,6 @@
 //!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
 //!          | mutation flag 0x40 (requires 0x80): done below u64
 //!          | mutation flag 0x20: known revision u64
-//! kind 1, writes of 0.1.0: as kind 10, but the time is also the clock
 //! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
 //!          | count u16 | count × (store u64, replica u64)
 //! kind 3, freeze; 4, unfreeze; 5, yield: bounds u64
@@ -54,7 +53,7 @@ use crate::storage::corruption::Corruption;
 const VERSION: u8 = 1;
 
 // Command kinds.
-const KIND_WRITES_WITHOUT_CLOCK: u8 = 1;
+const KIND_WRITES: u8 = 1;
 const KIND_SPLIT: u8 = 2;
 const KIND_FREEZE: u8 = 3;
 const KIND_UNFREEZE: u8 = 4;
@@ -63,7 +62,6 @@ const KIND_COMMIT_MERGE: u8 = 6;
 const KIND_CONSISTENCY_CHECK: u8 = 7;
 const KIND_SEQUENCER: u8 = 8;
 const KIND_LEASES: u8 = 9;
-const KIND_WRITES: u8 = 10;
 
 // Mutation codes. They share their byte with the flags below.
 const MUTATION_PUT: u8 = 1;
@@ -441,10 +439,7 @@ impl From<IdempotentWriteRequest> for Write {
 
 /// Returns true if the header of an encoded command marks it as [`Command::Writes`].
 pub(crate) fn is_writes(encoded: &[u8]) -> bool {
-    matches!(
-        encoded,
-        [VERSION, KIND_WRITES | KIND_WRITES_WITHOUT_CLOCK, ..]
-    )
+    encoded.starts_with(&[VERSION, KIND_WRITES])
 }
 
 impl Command {
@@ -476,7 +471,7 @@ impl Command {
         reader.version(VERSION)?;
 
         let command = match reader.u8()? {
-            kind @ (KIND_WRITES | KIND_WRITES_WITHOUT_CLOCK) => read_writes(&mut reader, kind)?,
+            KIND_WRITES => read_writes(&mut reader)?,
             KIND_SPLIT => Self::Split(Split::read(&mut reader)?),
             KIND_FREEZE => Self::Freeze {
                 bounds: reader.u64()?,
@@ -528,19 +523,13 @@ pub fn encode_writes<'a>(
     buffer.freeze()
 }
 
-fn read_writes(reader: &mut Reader, kind: u8) -> Result<Command, Corruption> {
-    let first_revision = Revision(reader.u64()?);
-    let (term, bounds, time_ms) = (reader.u64()?, reader.u64()?, reader.u64()?);
-    let clock_ms = match kind {
-        KIND_WRITES => reader.u64()?,
-        _ => time_ms,
-    };
+fn read_writes(reader: &mut Reader) -> Result<Command, Corruption> {
     let header = BatchHeader {
-        first_revision,
-        term,
-        bounds,
-        time_ms,
-        clock_ms,
+        first_revision: Revision(reader.u64()?),
+        term: reader.u64()?,
+        bounds: reader.u64()?,
+        time_ms: reader.u64()?,
+        clock_ms: reader.u64()?,
     };
     let count = reader.u32()? as usize;
     if count > MAX_ENTRY_WRITES {

@@ -11,7 +11,6 @@ mod timelines;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use holdfast_common::proto;
 use holdfast_common::proto::sequencer::{
     DEFAULT_RETENTION_SECONDS, DISCARD_GAP, Error, Hold, MAX_HOLD_TTL_MS, MIN_RETENTION_SECONDS,
     generation_of, initial_revision,
@@ -126,12 +125,6 @@ impl SequencerState {
     pub(crate) fn initial(span: &Span, epoch: Epoch) -> Option<Arc<Self>> {
         span.is_system()
             .then(|| Arc::new(Self::new(epoch.generation())))
-    }
-
-    /// Decodes the state in a range row. Release 0.1 did not write the last two fields, whose
-    /// defaults are a zero byte each.
-    pub(crate) fn decode(encoded: &[u8]) -> Result<Arc<Self>, proto::DecodeError> {
-        proto::decode(encoded).or_else(|_| proto::decode(&[encoded, &[0, 0]].concat()))
     }
 
     /// Returns the number of holds.

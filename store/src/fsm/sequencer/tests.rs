@@ -83,7 +83,7 @@ fn lookups_account_for_downtime() {
 fn full_index_thins_old_samples() {
     let (mut index, end) = (TimeIndex::default(), 5_000);
     (1..=end).for_each(|second| index.push(sample(second, WALL_MS)));
-    assert!(proto::encoded_len(&index) < 16 * time_index::MAX_SAMPLES);
+    assert!(holdfast_common::proto::encoded_len(&index) < 16 * time_index::MAX_SAMPLES);
     for age in 0..end {
         let found = index.revision_before(end * 1_000, age * 1_000);
         assert!(end - age - found.0 <= age / 50, "{found} at age {age}");

@@ -115,11 +115,8 @@ pub(crate) fn put_session_metas(
     }
 }
 
-/// Reads the session metadata from a range row. An old row has no revisions.
-pub(crate) fn read_session_metas(
-    reader: &mut Reader,
-    is_old: bool,
-) -> Result<Vec<SessionMeta>, Corruption> {
+/// Reads the session metadata from a range row.
+pub(crate) fn read_session_metas(reader: &mut Reader) -> Result<Vec<SessionMeta>, Corruption> {
     let count = reader.u16()? as usize;
     if count > MAX_SESSIONS {
         return Err(reader.corruption(format!(
@@ -137,7 +134,7 @@ pub(crate) fn read_session_metas(
             floor: reader.u64()?,
             first_index: reader.u64()?,
             last_used_ms: reader.u64()?,
-            last_revision: Revision(if is_old { 0 } else { reader.u64()? }),
+            last_revision: Revision(reader.u64()?),
         });
     }
     Ok(metas)
