@@ -166,6 +166,7 @@ mod tests {
             let store = json!({
                 "id": 4, "state": state, "ranges": 1, "drain": drain,
                 "name": "", "labels": {}, "rpc": "", "http": "", "leaders": 0, "operators": 0,
+                "sequencer_replica": false, "sequencer_leader": false,
             });
             let store = serde_json::from_value(store).unwrap();
             remaining_work(&store, action).map_err(|error| error.kind())

@@ -200,6 +200,7 @@ mod tests {
                 "name": name,
                 "state": state,
                 "ranges": 0, "labels": {}, "rpc": "", "http": "", "leaders": 0, "operators": 0,
+                "sequencer_replica": false, "sequencer_leader": false,
             })
         };
         let items = [
