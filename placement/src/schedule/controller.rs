@@ -141,6 +141,8 @@ pub struct SchedulerPass {
     admitted: usize,
     claimed_ranges: HashSet<RangeId>,
     move_counts: BTreeMap<StoreId, usize>,
+    /// The scheduler that moves leaders to or from each store.
+    leaders_moved_by: BTreeMap<StoreId, String>,
 }
 
 impl SchedulerPass {
@@ -173,6 +175,22 @@ impl SchedulerPass {
                      store {store}"
                 ));
             }
+        }
+
+        // A scheduler does not see the other proposals of its pass. If two of them corrected the
+        // same imbalance, they would reverse it, and move the leaders back in the next pass.
+        if let OperatorKind::TransferLeader { to } = intent.kind
+            && let Some(leader) = view.leader(intent.range)
+        {
+            let ends = [leader.store, to];
+            let mut movers = ends.iter().filter_map(|end| self.leaders_moved_by.get(end));
+            if let Some(other) = movers.find(|mover| **mover != intent.source) {
+                return Err(format!(
+                    "{other} is moving leaders to or from the same store"
+                ));
+            }
+            let claims = ends.map(|end| (end, intent.source.clone()));
+            self.leaders_moved_by.extend(claims);
         }
 
         // Admitted operators are not in the state yet, so the pass counts them itself.
@@ -262,6 +280,22 @@ mod tests {
             admitted_count(&mut OperatorController::default(), &cluster),
             0
         );
+    }
+
+    #[test]
+    fn one_scheduler_per_pass_moves_the_leaders_of_a_store() {
+        let (cluster, mut pass) = (four_range_cluster(), SchedulerPass::default());
+        let proposals = [(b"a", "hot"), (b"h", "hot"), (b"u", "balance_leaders")];
+        let admitted = proposals.map(|(key, scheduler)| {
+            let intent = OperatorIntent {
+                range: cluster.state.map.find(key).unwrap().id,
+                kind: OperatorKind::TransferLeader { to: StoreId(2) },
+                source: scheduler.to_owned(),
+                reason: String::new(),
+            };
+            pass.admit(&intent, &cluster.view()).is_ok()
+        });
+        assert_eq!(admitted, [true, true, false]);
     }
 
     #[test]
