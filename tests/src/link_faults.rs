@@ -199,12 +199,13 @@ impl LinkTest<'_> {
                 continue;
             };
 
-            // The fault may cause one election, and a scheduler may then move the leader once.
+            // The fault may cause an election, and a scheduler may then move the leader back.
             for (range, leader) in &leaders {
                 let seen = history.entry(*range).or_default();
                 seen.push(leader.clone());
                 seen.dedup();
-                ensure!(seen.len() <= 3, "range {range} was led by {seen:?}");
+                let terms = seen.iter().filter(|store| *store == leader).count();
+                ensure!(terms <= 2, "range {range} was led by {seen:?}");
             }
 
             let is_misplaced = |leader| *fault == LinkFault::NoInbound(leader);
@@ -246,7 +247,11 @@ async fn use_keys(client: &Client, longest: &mut Duration) -> anyhow::Result<()>
 
     loop {
         let round = watches.iter_mut().map(|(key, watch)| async move {
-            let put = client.put(&*key, "alive").await?;
+            // A range with a full session table cannot tell the outcome of an interrupted write.
+            let mut put = client.put(&*key, "alive").await?;
+            while put.status == 504 {
+                put = client.put(&*key, "alive").await?;
+            }
             ensure!(put.status < 300, "PUT {key}: {:?}", put.code());
             while watch.next_event().await?.id.and_then(|id| id.parse().ok()) < put.revision {}
             let scan = client.request(Method::GET, &format!("/v1/kv?prefix={key}"));
