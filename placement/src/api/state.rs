@@ -8,7 +8,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_common::proto::access::AccessRules;
 use holdfast_common::proto::placement::Error;
-use holdfast_common::security::acl::AccessTable;
+use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::Tls;
 use parking_lot::Mutex;
@@ -101,6 +101,21 @@ impl AdminState {
                 *table = Some((rules.version, fresh.clone()));
                 fresh
             }
+        }
+    }
+
+    /// Fails if this member's rules are too old to authorize a request that the leader does not
+    /// check again. After a restart, the member has only the rules in its snapshot.
+    pub(super) async fn check_rules_are_fresh(
+        &self,
+        principal: Option<&Principal>,
+    ) -> Result<(), Problem> {
+        let is_anonymous = matches!(principal, Some(Principal::Anonymous));
+        match self.member()?.has_stale_access_rules(is_anonymous).await {
+            true => Err(Problem::unavailable(
+                "this member's access rules are stale: ask another member",
+            )),
+            false => Ok(()),
         }
     }
 }

@@ -156,6 +156,8 @@ async fn first_token_enables_auth_everywhere_across_restarts() {
         response.is_some_and(|(_, body)| body.to_string().contains("stale"))
     })
     .await;
+    let launcher = placement.get(0, "/api/control/nodes").await;
+    assert!(launcher.to_string().contains("stale"), "{launcher}");
 
     for i in 1..3 {
         placement.start(i);

@@ -67,6 +67,9 @@ pub(crate) async fn control(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
+    let principal = request.extensions().get();
+    admin.check_rules_are_fresh(principal).await?;
+
     let address = admin.config.control.as_deref().ok_or_else(|| {
         Problem::not_found("no launcher: this cluster was not started by `holdfast up`")
     })?;

@@ -50,15 +50,7 @@ pub(crate) async fn show(
     if unverified.is_some() {
         return Err(Problem::denied(AccessDenied::Unknown));
     }
-
-    // The credential may have been revoked since this member lost its leader. After a restart, the
-    // member has only the rules in its snapshot.
-    let is_anonymous = matches!(principal, Some(Extension(Principal::Anonymous)));
-    if admin.member()?.has_stale_access_rules(is_anonymous).await {
-        return Err(Problem::unavailable(
-            "this member's access rules are stale: ask another member, or each process's /ready",
-        ));
-    }
+    admin.check_rules_are_fresh(principal.as_deref()).await?;
 
     let _running = lock.0.lock().await;
     let known = known_processes(&admin.member()?.state());
