@@ -375,6 +375,12 @@ export interface components {
           id: string;
           role: 'placement';
         };
+    ProcessReadiness: {
+      name: string;
+      ready: boolean | null;
+      reason: string | null;
+      role: string;
+    };
     ProcessUsage: components['schemas']['Process'] & {
       cpu_cores: number;
       memory_bytes: number;
@@ -411,6 +417,9 @@ export interface components {
       reason: string | null;
       survivors: components['schemas']['Survivor'][];
       verdict: components['schemas']['RecoveryVerdict'];
+    };
+    Readiness: {
+      processes: components['schemas']['ProcessReadiness'][];
     };
     Recovery: {
       items: components['schemas']['RangeRecovery'][];
@@ -468,6 +477,7 @@ export interface components {
     };
     RestoreStatus: {
       anonymous?: boolean;
+      current_revision?: string;
       restore: null | components['schemas']['Restore'];
     };
     Role: 'read-only' | 'read-write' | 'admin';
@@ -708,6 +718,7 @@ export interface components {
       drain: null | components['schemas']['DrainProgress'];
       http: string;
       id: number;
+      incarnation?: string;
       labels: {
         [key: string]: string;
       };
@@ -717,6 +728,8 @@ export interface components {
       operators: number;
       ranges: number;
       rpc: string;
+      sequencer_leader: boolean;
+      sequencer_replica: boolean;
       state: components['schemas']['StoreState'];
     };
     StoreScore: {
@@ -734,6 +747,7 @@ export interface components {
     StoreSummary: {
       leaders: number;
       replicas: number;
+      sequencer_replica: boolean;
       size_bytes: number;
     };
     Survivor: {
@@ -839,11 +853,13 @@ export type Presplit = components['schemas']['Presplit'];
 export type Probe = components['schemas']['Probe'];
 export type Problem = components['schemas']['Problem'];
 export type Process = components['schemas']['Process'];
+export type ProcessReadiness = components['schemas']['ProcessReadiness'];
 export type ProcessUsage = components['schemas']['ProcessUsage'];
 export type Progress = components['schemas']['Progress'];
 export type Range = components['schemas']['Range'];
 export type RangeHealth = components['schemas']['RangeHealth'];
 export type RangeRecovery = components['schemas']['RangeRecovery'];
+export type Readiness = components['schemas']['Readiness'];
 export type Recovery = components['schemas']['Recovery'];
 export type RecoveryRequest = components['schemas']['RecoveryRequest'];
 export type RecoveryVerdict = components['schemas']['RecoveryVerdict'];
