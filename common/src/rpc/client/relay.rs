@@ -92,7 +92,7 @@ impl Topology {
         servers.iter().any(|server| **server != *target)
     }
 
-    /// Records that `target` responds through a relay but not directly. Returns true if that is new.
+    /// Records that `target` responds only through a relay. Returns true if that is new.
     pub(super) fn record_broken_link(&self, target: Arc<str>) -> bool {
         let mut links = self.broken_links.lock();
         let previous = links.insert(target, clock::now());
