@@ -122,12 +122,11 @@ async fn every_operation_is_routed() {
         let response = response.expect("send request");
         let status = response.status().as_u16();
 
-        // Without a cluster, every `/v1` route returns 503, and the proxy routes have no
-        // upstream.
+        // Without a cluster, every `/v1` route and proxy route returns 503.
         let expected = match path.as_str() {
             "/ready" => 503,
             path if path.starts_with("/v1/") || path.starts_with("/router/") => 503,
-            path if path.starts_with("/api/control/") => 404,
+            path if path.starts_with("/api/control/") => 503,
             _ => 200,
         };
         assert_eq!(status, expected, "{method} {path}");
