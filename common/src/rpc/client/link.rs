@@ -165,8 +165,8 @@ impl PeerLink {
         }
         let link = self.clone();
         tokio::spawn(async move {
-            let dialed = relay::dial(&link.addr, &link.shared).await;
-            if let Some(dialed) = dialed.filter(|_| link.peer_info().is_none()) {
+            let is_needed = || link.peer_info().is_none();
+            if let Some(dialed) = relay::dial(&link.addr, &link.shared, &is_needed).await {
                 link.set_standby(dialed);
                 link.use_standby();
             }

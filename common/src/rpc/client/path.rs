@@ -96,9 +96,9 @@ impl Path {
             conn.wire.push(FrameKind::Ping, 0, Bytes::new());
             clock::sleep(ping_timeout + self.round_trip.min(CHECK_INTERVAL)).await;
 
-            while conn.progress() == seen {
-                let dialed = relay::dial(link.addr(), &conn.shared).await;
-                if let Some(dialed) = dialed.filter(|_| conn.progress() == seen) {
+            let is_stalled = || conn.progress() == seen;
+            while is_stalled() {
+                if let Some(dialed) = relay::dial(link.addr(), &conn.shared, &is_stalled).await {
                     return dialed;
                 }
                 clock::sleep(SEARCH_INTERVAL).await;

@@ -184,7 +184,14 @@ async fn listen(
 }
 
 /// Connects to `target` through the first relay that works, or returns `None`.
-pub(super) async fn dial(target: &Arc<str>, shared: &ClientShared) -> Option<DialedConn> {
+///
+/// Gives up once `is_needed` returns false. An overloaded peer often responds late, and needless
+/// TLS handshakes would add to its load.
+pub(super) async fn dial(
+    target: &Arc<str>,
+    shared: &ClientShared,
+    is_needed: &(dyn Fn() -> bool + Sync),
+) -> Option<DialedConn> {
     let (ref endpoint, relays) = {
         let servers = shared.topology.servers.borrow();
         (servers.endpoint(target), servers.relays_for(target))
@@ -195,12 +202,13 @@ pub(super) async fn dial(target: &Arc<str>, shared: &ClientShared) -> Option<Dia
     for (relay, position) in relays.into_iter().zip(0..) {
         attempts.push(async move {
             clock::sleep(ATTEMPT_INTERVAL * position).await;
-            clock::timeout(CONNECT_TIMEOUT, dial_through(relay, endpoint, shared)).await
+            let attempt = dial_through(relay, endpoint, shared, is_needed);
+            clock::timeout(CONNECT_TIMEOUT, attempt).await
         });
     }
     loop {
         if let Ok(Some(dialed)) = attempts.next().await? {
-            return Some(dialed);
+            return is_needed().then_some(dialed);
         }
     }
 }
@@ -209,11 +217,16 @@ async fn dial_through(
     relay: Arc<str>,
     target: &Endpoint,
     shared: &ClientShared,
+    is_needed: &(dyn Fn() -> bool + Sync),
 ) -> Option<DialedConn> {
-    let (direct, request) = (shared.direct.as_ref()?, proto::encode(target));
+    let direct = shared.direct.as_ref().filter(|_| is_needed())?;
+    let request = proto::encode(target);
     let deadline = clock::now() + CONNECT_TIMEOUT;
     let call = direct.call(&relay, Lane::Fast, method::RELAY_OPEN, request, deadline);
     let ticket = proto::decode(&call.await.ok()?).ok()?;
+    if !is_needed() {
+        return None;
+    }
 
     let socket = attach(direct, &relay, &ticket).await?;
     let address = target.address.as_str().into();
