@@ -25,7 +25,7 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ("store", "common raft"),
     (
         "tests",
-        "cli client common grpc placement raft router store",
+        "backup cli client common grpc placement raft router store",
     ),
 ];
 
