@@ -5,9 +5,11 @@
   let { store }: { store: Store } = $props();
 </script>
 
-{count(store.ranges)}
-{#if store.sequencer_replica}
-  <span class="block text-sm text-fg-subtle" title="Every write needs a quorum of the sequencer">
-    + sequencer
-  </span>
-{/if}
+<span class="whitespace-nowrap">
+  {count(store.ranges)}
+  {#if store.sequencer_replica}
+    <abbr class="text-fg-subtle" title="A replica of the sequencer, which every write needs">
+      + seq
+    </abbr>
+  {/if}
+</span>
