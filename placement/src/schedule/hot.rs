@@ -22,6 +22,7 @@ use holdfast_common::types::range::Descriptor;
 use super::selector::{count_zone_peers, is_schedulable, leader_candidates, preference_rank};
 use super::store_load::{StoreLoads, projected_leader, range_load};
 use super::{Proposal, Scheduler};
+use crate::cluster::links::Process;
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
@@ -226,7 +227,10 @@ impl<'a> HotPlan<'a> {
         let solutions = healthy.flat_map(|(units, range)| {
             self.view.candidates(range).filter_map(move |store| {
                 let to = store.id;
+                // The move is useless if the leadership cannot follow, and `balance` would undo it.
                 if self.view.is_penalized(to)
+                    || self.view.is_slow(to)
+                    || self.view.is_behind_relays(&Process::Store(to))
                     || preference_rank(range, to, self.view)
                         > preference_rank(range, from, self.view)
                 {

@@ -6,6 +6,7 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::key::Key;
 
 use super::convergence::{build_cluster, leader_counts, replica_counts};
+use crate::cluster::links::Process;
 use crate::operator::{OperatorKind, ReplicaMove};
 use crate::schedule::store_load::current_store_loads;
 use crate::schedule::{BalanceHotRanges, OperatorController, Scheduler, SplitByLoad, hot};
@@ -75,6 +76,26 @@ fn assert_balanced(cluster: &MockCluster) {
 fn assert_converged(cluster: &mut MockCluster) {
     let started = run_schedulers(cluster, 100);
     assert!(started.is_empty(), "{started:?}");
+}
+
+#[test]
+fn store_behind_relays_loses_its_leaders_and_attracts_no_load() {
+    let mut cluster = build_cluster(&["a"; 4], 20, &[]);
+    run_schedulers(&mut cluster, 60);
+    cluster.stores.traffic.reads = skewed(20, 3_000.0, 0.0);
+    for client in 1..4 {
+        let [client, server] = [client, 4].map(|id| Process::Store(StoreId(id)));
+        cluster.reports.links.record(client, server, u64::MAX);
+    }
+
+    let started = run_schedulers(&mut cluster, 60);
+    assert!(!cluster.reports.leader_counts().contains_key(&StoreId(4)));
+    let is_move = |kind: &OperatorKind| matches!(kind, OperatorKind::MoveReplica { .. });
+    assert!(
+        !started.iter().any(|(.., kind)| is_move(kind)),
+        "{started:?}"
+    );
+    assert_converged(&mut cluster);
 }
 
 #[test]
