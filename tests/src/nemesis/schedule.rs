@@ -46,8 +46,8 @@ pub enum Partition {
     BetweenStores,
     /// Separates one router from the leader.
     RouterFromLeader(usize),
-    /// Separates the placement members from the routers, which must learn of range changes from the
-    /// stores alone.
+    /// Breaks the links between the placement members and the routers, which then use stores as
+    /// relays.
     PlacementFromRouters,
     /// Separates the placement members from the stores.
     PlacementFromStores,

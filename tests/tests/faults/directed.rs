@@ -18,7 +18,7 @@ pub(crate) enum Scenario {
     DeposedLeader,
     /// Routers retry writes that have been applied
     LostResponses,
-    /// Ranges split while the routers cannot reach the placement driver
+    /// Ranges split while the routers reach the placement driver only through relays
     StaleRoutes,
 }
 
