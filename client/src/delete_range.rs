@@ -1,12 +1,16 @@
 //! Range deletes with progress reporting.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use futures::{Stream, stream};
 use reqwest::Method;
-use serde_json::Value;
+use reqwest::header::{HeaderMap, HeaderValue};
+use serde_json::{Value, json};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::scan::Scan;
+use crate::transport::encoding;
 use crate::transport::lines::NdjsonStream;
 use crate::transport::retry::StreamBackoff;
 
@@ -55,6 +59,38 @@ impl Client {
             let next = next.map_err(|error| state.classify_error(error))?;
             Ok(next.map(|deleted| (deleted, state)))
         })
+    }
+
+    /// Deletes the keys from `first` through `last` at one revision, if `first` exists and has this
+    /// `revision`. Returns false if it does not, which can also be the effect of an attempt whose
+    /// response was lost. The condition keeps a delayed attempt from deleting later writes.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn delete_range_if(
+        &self,
+        first: &[u8],
+        last: &[u8],
+        revision: u64,
+    ) -> Result<bool, Error> {
+        // Only the etcd API has an atomic range delete.
+        let (key, end) = (
+            STANDARD.encode(first),
+            STANDARD.encode([last, &[0]].concat()),
+        );
+        let txn = json!({
+            "compare": [
+                {"key": key, "target": "VERSION", "result": "GREATER", "version": "0"},
+                {"key": key, "target": "MOD", "mod_revision": revision.to_string()},
+            ],
+            "success": [{"request_delete_range": {"key": key, "range_end": end}}],
+        });
+        let mut headers = HeaderMap::new();
+        headers.insert("grpc-timeout", HeaderValue::from_static("60S"));
+
+        let response = self.send(Method::POST, "/v3/kv/txn", headers, txn.to_string().into());
+        let response: Value = encoding::json(&response.await?.body).map_err(Error::for_write)?;
+        Ok(response["succeeded"] == true)
     }
 }
 

@@ -25,8 +25,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// backoff.
 const STABLE_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
-/// Maximum number of changes to buffer for one revision. A transaction has up to 100,000.
-const MAX_CHANGES: usize = 1 << 17;
+/// Maximum number of changes to buffer for one revision, which take about 1 GiB with short keys.
+const MAX_CHANGES: usize = if cfg!(test) { 1 << 12 } else { 1 << 22 };
+
+/// Number of changes in a fragment.
+const FRAGMENT_CHANGES: usize = 1_024;
 
 /// The keys and options of a watch. A [`Scan`] converts to a watch of its keys, without its
 /// direction, limit and snapshot.
@@ -36,6 +39,7 @@ pub struct Watch {
     keys: String,
     keys_only: bool,
     previous: bool,
+    fragments: bool,
     start_revision: Option<u64>,
 }
 
@@ -54,6 +58,7 @@ impl Watch {
             keys,
             keys_only: false,
             previous: false,
+            fragments: false,
             start_revision: None,
         }
     }
@@ -78,6 +83,15 @@ impl Watch {
         self
     }
 
+    /// Delivers a revision with more than 1,024 changes in several responses (see
+    /// [`WatchResponse::is_fragment`]). Otherwise the client buffers each revision, and fails above
+    /// 4,194,304 changes.
+    #[must_use]
+    pub fn with_fragments(mut self) -> Self {
+        self.fragments = true;
+        self
+    }
+
     /// Omits the values.
     #[must_use]
     pub fn keys_only(mut self) -> Self {
@@ -98,10 +112,13 @@ impl Watch {
 /// All changes to the watched keys at one revision, or a progress notification.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// The watch is complete up to this revision. Another watch can continue at the next one.
+    /// Unless this is a fragment, the watch is complete up to this revision, and another watch can
+    /// continue at the next one.
     pub revision: u64,
     /// The changes of one write or transaction. Empty in a progress notification.
     pub changes: Vec<Change>,
+    /// True if the next response continues this revision. Requires [`Watch::with_fragments`].
+    pub is_fragment: bool,
 }
 
 /// Stream returned by [`Client::watch`]. It ends after the first error.
@@ -153,6 +170,7 @@ impl Client {
             client: self.clone(),
             remaining: watch,
             conn: Some(conn),
+            last_fragment: None,
             backoff: StreamBackoff::new(self.options.timeout),
         };
         // A reconnect before the start revision is known would skip changes, so wait for it here.
@@ -172,6 +190,8 @@ struct WatchState {
     client: Client,
     remaining: Watch,
     conn: Option<WatchConnection>,
+    /// The revision of the last fragment that was delivered, and its index in that revision.
+    last_fragment: Option<(u64, u64)>,
     backoff: StreamBackoff,
 }
 
@@ -182,8 +202,20 @@ impl WatchState {
                 Some(conn) => conn,
                 None => WatchConnection::open(&self.client, &self.remaining.path()).await?,
             };
-            match conn.next_revision().await {
+            let index = conn.fragments;
+            match conn.next_response(self.remaining.fragments).await {
+                // A new connection repeats an incomplete revision, in the same order.
+                Ok(response) if Some((response.revision, index)) <= self.last_fragment => {
+                    self.conn = Some(conn);
+                }
+                Ok(response) if response.is_fragment => {
+                    self.last_fragment = Some((response.revision, index));
+                    self.backoff.reset();
+                    self.conn = Some(conn);
+                    return Ok(response);
+                }
                 Ok(response) => {
+                    self.last_fragment = None;
                     let next = Some(response.revision.saturating_add(1));
                     if next > self.remaining.start_revision {
                         self.remaining.start_revision = next;
@@ -207,6 +239,8 @@ impl WatchState {
 struct WatchConnection {
     body: BodyStream,
     parser: SseParser,
+    /// Number of fragments of the current revision that were read.
+    fragments: u64,
     opened_at: Instant,
     /// See [`STABLE_CONNECTION_AGE`].
     is_stable: bool,
@@ -223,14 +257,15 @@ impl WatchConnection {
         Ok(Self {
             body: opened.await?,
             parser: SseParser::default(),
+            fragments: 0,
             opened_at: Instant::now(),
             is_stable: false,
         })
     }
 
-    /// Reads up to the next event with an ID, which ends a revision. An error discards the changes
-    /// of an incomplete revision, and the next connection receives them again.
-    async fn next_revision(&mut self) -> Result<WatchResponse, Error> {
+    /// Reads up to the next event with an ID, which ends a revision, or to the end of a fragment.
+    /// An error discards the changes read so far, and the next connection receives them again.
+    async fn next_response(&mut self, may_fragment: bool) -> Result<WatchResponse, Error> {
         let mut changes = Vec::new();
         while changes.len() < MAX_CHANGES {
             let message = self.next_message().await?;
@@ -239,11 +274,24 @@ impl WatchConnection {
             }
             if let Some(id) = message.id {
                 let revision = id.parse().map_err(|_| encoding::missing("id"))?;
-                return Ok(WatchResponse { revision, changes });
+                self.fragments = 0;
+                return Ok(WatchResponse {
+                    revision,
+                    changes,
+                    is_fragment: false,
+                });
+            }
+            if may_fragment && changes.len() == FRAGMENT_CHANGES {
+                self.fragments += 1;
+                return Ok(WatchResponse {
+                    revision: changes[0].revision,
+                    changes,
+                    is_fragment: true,
+                });
             }
         }
         Err(Error::InvalidResponse(format!(
-            "a revision has more than {MAX_CHANGES} changes: watch fewer keys"
+            "a revision has more than {MAX_CHANGES} changes: use Watch::with_fragments"
         )))
     }
 
@@ -325,7 +373,14 @@ mod tests {
         ];
         for (revision, changes) in [(5, vec![]), (7, both), (9, vec![])] {
             let received = watch.try_next().await.expect("receive a response");
-            assert_eq!(received, Some(WatchResponse { revision, changes }));
+            assert_eq!(
+                received,
+                Some(WatchResponse {
+                    revision,
+                    changes,
+                    is_fragment: false
+                })
+            );
         }
         assert!(watch.try_next().await.is_err_and(|end| end.is_compacted()));
         assert!(matches!(watch.try_next().await, Ok(None)));
@@ -385,7 +440,32 @@ mod tests {
         let client = Client::new(&router.address).expect("create the client");
         let result = client.watch(Scan::all()).await.map(drop);
         let error = result.expect_err("the watch fails").to_string();
-        assert!(error.contains("more than 131072 changes"), "{error}");
+        assert!(error.contains("more than 4096 changes"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn fragments_deliver_an_oversized_revision_once_across_connections() {
+        let delete = |n| format!("event: delete\ndata: {{\"key\":\"{n}\",\"revision\":\"7\"}}\n");
+        let deletes = |count: usize| Vec::from_iter((0..count).map(delete)).join("\n");
+        let whole = progress(6) + &deletes(5_000) + "id: 7\n\n";
+        let replies = vec![
+            truncated_reply(200, "", &deletes(2_500)),
+            reply(200, "", &whole),
+        ];
+        let router = MockRouter::start(replies).await;
+        let client = Client::new(&router.address).expect("create the client");
+        let watch = Watch::from(Scan::all()).start_revision(3).with_fragments();
+        let watch = client.watch(watch).await.expect("start the watch");
+
+        let responses: Vec<_> = watch.take(5).try_collect().await.expect("receive");
+        let flags = responses.iter().map(|response| response.is_fragment);
+        assert_eq!(Vec::from_iter(flags), [true, true, true, true, false]);
+        let changes = responses.into_iter().flat_map(|response| response.changes);
+        assert!(
+            changes
+                .map(|it| it.key)
+                .eq((0..5_000).map(|n| n.to_string()))
+        );
     }
 
     #[test]

@@ -55,7 +55,8 @@ pub(crate) async fn run(args: WatchArgs) -> CliResult {
         watch = watch.with_previous();
     }
 
-    let mut responses = args.data.conn.client()?.watch(watch).await?;
+    let client = args.data.conn.client()?;
+    let mut responses = client.watch(watch.with_fragments()).await?;
     // Every write made after this point is delivered.
     output::note("watching; press Ctrl-C to stop");
 
@@ -96,6 +97,10 @@ fn to_json(response: &WatchResponse, keys_only: bool, prev: bool) -> Vec<Value> 
         }
         events.push(event);
     }
+    if response.is_fragment {
+        return events;
+    }
+
     let progress = || json!({"event": "progress", "revision": revision});
     let mut last = events.pop().unwrap_or_else(progress);
     last["resume_revision"] = response.revision.saturating_add(1).to_string().into();
@@ -147,7 +152,12 @@ mod tests {
         let response = |changes| WatchResponse {
             revision: 7,
             changes,
+            is_fragment: false,
         };
+        let mut fragment = response(vec![put.clone()]);
+        fragment.is_fragment = true;
+        assert_eq!(to_json(&fragment, true, true)[0]["resume_revision"], "7");
+
         let events = to_json(&response(vec![put, delete]), true, true);
         let expected = json!({
             "event": "put",

@@ -9,7 +9,7 @@ use holdfast_backup::format::{Entry, Kind};
 use holdfast_backup::scope::Scope;
 use holdfast_backup::storage::Storage;
 use holdfast_backup::writer::Writer;
-use holdfast_client::{Client, Scan};
+use holdfast_client::{Client, Operation, Scan};
 use holdfast_tests::{Cluster, ClusterOptions};
 use reqwest::Method;
 use rustix::process::{Pid, Signal, kill_process};
@@ -112,6 +112,15 @@ async fn backup_continues_across_compactions() -> Result<()> {
 
     let stopped = follow(cluster).await?;
     client.put("k/last", "4").await?;
+    // The last revision arrives in several fragments.
+    let puts = Vec::from_iter((0..1_024).map(|n| Operation::put(format!("k/many/{n}"), "")));
+    client.batch(&puts).await?;
+    let first = client.put("k/many/", "").await?.revision;
+    ensure!(
+        client
+            .delete_range_if(b"k/many/", b"k/many0", first)
+            .await?
+    );
     stop(stopped).await?;
     ensure!(status(cluster).await?["continuous"] == false);
     restore_undoes_deletes(cluster, client).await?;

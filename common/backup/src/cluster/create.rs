@@ -452,7 +452,9 @@ impl Backup<'_> {
         self.source.hold(writer.latest.id, revision).await?;
         let mut watches = Vec::new();
         for span in self.options.scope.spans() {
-            let watch = Watch::from(scan_of(&span)).start_revision(revision.saturating_add(1));
+            let watch = Watch::from(scan_of(&span))
+                .with_fragments()
+                .start_revision(revision.saturating_add(1));
             let stream = self.cluster.client.watch(watch).await?.peekable();
             watches.push(SpanWatch { stream, revision });
         }
@@ -593,27 +595,37 @@ impl ChangeFeed {
         }
     }
 
-    /// Copies the `next` response of the watch at `index`.
+    /// Copies the `next` response of the watch at `index`, and the rest of its revision.
     async fn copy(
         &mut self,
         writer: &mut Writer,
         index: usize,
-        next: Option<WatchResponse>,
+        mut next: Option<WatchResponse>,
     ) -> Result {
         let watch = &mut self.watches[index];
-        let WatchResponse { revision, changes } = next.ok_or_else(|| watch.stalled())?;
-        for change in changes {
-            let entry = match change.kind {
-                ChangeKind::Put(record) => Entry::put(change.key, record),
-                ChangeKind::Deleted | ChangeKind::Expired => Entry::delete(change.key, revision),
-            };
-            if let Some(progress) = &mut self.progress {
-                progress.advance(1, entry.size() as u64).await;
+        loop {
+            let response = next.ok_or_else(|| watch.stalled())?;
+            let revision = response.revision;
+            for change in response.changes {
+                let entry = match change.kind {
+                    ChangeKind::Put(record) => Entry::put(change.key, record),
+                    ChangeKind::Deleted | ChangeKind::Expired => {
+                        Entry::delete(change.key, revision)
+                    }
+                };
+                if let Some(progress) = &mut self.progress {
+                    progress.advance(1, entry.size() as u64).await;
+                }
+                writer.push(entry).await?;
             }
-            writer.push(entry).await?;
+
+            if !response.is_fragment {
+                watch.revision = watch.revision.max(revision);
+                return Ok(());
+            }
+            let rest = timeout(self.idle_timeout, watch.stream.try_next()).await;
+            next = rest.map_err(|_| watch.stalled())??;
         }
-        watch.revision = watch.revision.max(revision);
-        Ok(())
     }
 }
 
