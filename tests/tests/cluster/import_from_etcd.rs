@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use futures::TryStreamExt;
-use holdfast_client::{Client, Operation, Scan, ScanItem, Txn};
+use holdfast_client::{ChangeKind, Client, Operation, Scan, ScanItem, Txn};
 use holdfast_grpc::etcdserverpb::CompactionRequest;
 use holdfast_grpc::etcdserverpb::kv_client::KvClient;
 use holdfast_tests::ClusterOptions;
@@ -91,12 +91,34 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
                 .then(Operation::put("app/z", "1")),
         )
         .await?;
+    // Two revisions that exceed a transaction: a range delete, and the end of a lease that has
+    // another key between its own.
+    source.put("app/leased/5/kept", "1").await?;
+    for prefix in ["app/range/", "app/leased/"] {
+        for numbers in [0..550, 550..1_100] {
+            let puts = numbers.map(|n| Operation::put(format!("{prefix}{n}"), "1").lease(9));
+            source.batch(&Vec::from_iter(puts)).await?;
+        }
+    }
+    let first = source.get("app/range/0").await?.context("no key")?.revision;
+    for (revision, deletes) in [(first + 1, false), (first, true)] {
+        let deleted = source.delete_range_if(b"app/range/0", b"app/range/999", revision);
+        assert_eq!(deleted.await?, deletes);
+    }
     source.revoke_lease(9).await?;
     source.put("other", "new").await?;
+    let mut range = target.watch(Scan::prefix("app/range/")).await?;
     import.signal(Signal::INT)?;
     import.signal(Signal::CONT)?;
     import.expect_exit(0).await?;
     assert_copied(&source, &target).await?;
+    loop {
+        let changes = range.try_next().await?.context("the watch ended")?.changes;
+        if changes.iter().any(|it| it.kind == ChangeKind::Deleted) {
+            assert_eq!(changes.len(), 1_100, "the range delete is not atomic");
+            break;
+        }
+    }
     assert_eq!(target.get("app/a").await?, target.get("app/z").await?);
     assert_eq!(target.get("app/2").await?, unchanged);
     assert_eq!(target.get("other").await?.context("pruned")?.value, "old");

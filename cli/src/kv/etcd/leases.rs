@@ -14,7 +14,7 @@ use super::source::Source;
 use super::{PassError, PassResult};
 use crate::exit::{CliError, CliResult, ExitKind};
 
-const CONCURRENT_REQUESTS: usize = 32;
+const CONCURRENT_REQUESTS: usize = 64;
 
 /// TTL in seconds for a lease that ended at the source before the import read its keys.
 const ENDED_LEASE_TTL: u64 = 60;

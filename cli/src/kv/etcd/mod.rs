@@ -6,6 +6,7 @@
 //! target, another pass starts. It writes only the keys that differ.
 
 mod leases;
+mod queues;
 mod source;
 mod writes;
 
@@ -18,15 +19,16 @@ use clap::Args;
 use futures::{StreamExt, TryStreamExt};
 use holdfast_client::{Client, Scan, ScanItem};
 use holdfast_common::types::key::Span;
-use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_TXN_ITEMS};
+use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_grpc::mvccpb::Event;
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use self::leases::Leases;
+use self::queues::Queues;
 use self::source::{Page, Source};
-use self::writes::Write;
+use self::writes::{LeasedKey, Write};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 use crate::signals::StopSignals;
@@ -42,6 +44,9 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Time without events after which the import checks for a cutover.
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Maximum number of watch responses that are applied together.
+const RESPONSES_PER_STEP: usize = 1_024;
 
 /// Interval at which the leases are compared with the source's.
 const LEASE_INTERVAL: Duration = Duration::from_secs(2);
@@ -111,6 +116,7 @@ struct Import<'a> {
     source: &'a Source,
     target: &'a Client,
     leases: Leases<'a>,
+    queues: Queues,
     /// True if keys that the source does not have may be deleted.
     prune: bool,
     /// With `--follow`, cancelled to start the cutover.
@@ -139,6 +145,7 @@ pub(super) async fn run(
         source: &source,
         target: &target,
         leases: Leases::new(&source, &target, prefix.is_empty()),
+        queues: Queues::default(),
         prune: args.prune || is_empty,
         cutover: args.follow.then(|| cutover.clone()),
         advanced_to: 0,
@@ -272,30 +279,23 @@ impl Import<'_> {
 
             for (kv, created, is_current) in rows.into_values() {
                 if kv.lease != 0 {
-                    leased.push((kv.create_revision, Write::put(&kv), created, is_current));
+                    leased.push(LeasedKey {
+                        write: Write::put(&kv),
+                        source_created: kv.create_revision.unsigned_abs(),
+                        created,
+                        is_current,
+                    });
                 } else if !is_current {
                     batch.push(Write::put(&kv));
                 }
             }
             writes::send_batches(self.target, &batch).await?;
-            self.progress
-                .set_position(keys.unsigned_abs() - leased.len() as u64);
+            self.progress.set_position(keys.unsigned_abs());
         }
 
-        // Locks and elections order their keys by create revision, and use it as a fencing token.
-        // The import therefore creates leased keys one at a time, in the source's order.
-        leased.sort_by_key(|(source_created, ..)| *source_created);
-        let mut previous = 0;
-        for (source_created, write, created, is_current) in leased {
-            let is_in_order = created > previous.max(source_created.unsigned_abs());
-            if !is_in_order && created != 0 {
-                self.target.delete(&write.key).await?;
-            }
-            if !is_in_order || !is_current {
-                write.send(self.target).await?;
-            }
-            previous = if is_in_order { created } else { u64::MAX };
-            self.progress.inc(1);
+        self.queues = Queues::default();
+        for round in writes::plan_rounds(leased, &mut self.queues) {
+            writes::send_batches(self.target, &round).await?;
         }
 
         if extra_keys > 0 {
@@ -316,7 +316,7 @@ impl Import<'_> {
             .source
             .watch(applied.revision)
             .await?
-            .ready_chunks(MAX_TXN_ITEMS);
+            .ready_chunks(RESPONSES_PER_STEP);
         let (started, mut leases_due) = (Instant::now(), Instant::now());
         let (mut goal, mut last_put) = (None, None::<Position>);
         loop {
@@ -355,7 +355,7 @@ impl Import<'_> {
                     for response in responses {
                         events.extend(response?);
                     }
-                    self.apply(&events, &mut applied).await?;
+                    self.apply(events, &mut applied).await?;
                 }
                 (Ok(None), _) => {
                     self.note("the watch on etcd was interrupted; reconnecting".to_owned());
@@ -364,7 +364,7 @@ impl Import<'_> {
                         .source
                         .watch(applied.revision)
                         .await?
-                        .ready_chunks(MAX_TXN_ITEMS);
+                        .ready_chunks(RESPONSES_PER_STEP);
                 }
                 (Err(_), Some(goal)) if last_put.is_none() => {
                     last_put = Some(self.last_put(goal).await?)
@@ -375,14 +375,20 @@ impl Import<'_> {
     }
 
     /// Applies the events of whole revisions.
-    async fn apply(&mut self, events: &[Event], applied: &mut Position) -> PassResult {
-        for group in writes::group(events) {
+    async fn apply(&mut self, events: Vec<Event>, applied: &mut Position) -> PassResult {
+        let kvs = events.iter().filter_map(|event| event.kv.as_ref());
+        self.leases.copy(kvs.map(|kv| kv.lease)).await?;
+
+        let groups = writes::group(&events, &mut self.queues);
+        // One revision can have millions of events.
+        drop(events);
+        for group in groups {
             self.advance(group.revision).await?;
             let writes: Vec<_> = group.writes.into_values().collect();
-            self.leases
-                .copy(writes.iter().map(|write| write.lease))
-                .await?;
-            if !writes::send_atomically(self.target, &writes).await? {
+            // Without pruning, a range can have keys that the import must keep.
+            let is_applied = writes::send_atomically(self.target, &writes).await?
+                || (self.prune && writes::send_as_range_delete(self.target, &writes).await?);
+            if !is_applied {
                 self.note(format!(
                     "warning: etcd revision {} is too large to apply atomically",
                     group.revision

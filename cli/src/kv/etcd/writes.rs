@@ -1,28 +1,36 @@
 //! Groups the source's changes into transactions and batches, and sends them to the target.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_client::{Client, Error, Operation, OperationResult, Txn};
+use holdfast_client::{Client, Error, Operation, OperationResult, Scan, Txn};
 use holdfast_common::text::escape;
-use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_TXN_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_TXN_BYTES};
 use holdfast_grpc::mvccpb::event::EventType;
 use holdfast_grpc::mvccpb::{Event, KeyValue};
 
+use super::queues::{Queues, parent};
 use super::{PassError, PassResult};
 use crate::exit::CliError;
 
 /// Size up to which independent writes are combined into one request.
 const REQUEST_BYTES: usize = 1 << 20;
-const CONCURRENT_BATCHES: usize = 4;
+const CONCURRENT_BATCHES: usize = 8;
+
+/// Number of writes up to which revisions are combined into one transaction.
+const GROUP_WRITES: usize = 256;
+
+/// Number of writes above which a revision is not offered to the router as a transaction. Below it,
+/// the router's own limit decides.
+const MAX_ATOMIC_WRITES: usize = 16_384;
 
 /// A put or a delete.
 pub(super) struct Write {
-    pub(super) key: Bytes,
+    key: Bytes,
     value: Option<Bytes>,
     /// The lease of a put, or 0.
-    pub(super) lease: i64,
+    lease: i64,
 }
 
 impl Write {
@@ -57,7 +65,7 @@ impl Write {
     }
 
     /// Sends the write on its own. An error names the key.
-    pub(super) async fn send(&self, target: &Client) -> PassResult {
+    async fn send(&self, target: &Client) -> PassResult {
         let result = match (self.value.clone(), self.lease.cast_unsigned()) {
             (None, _) => target.delete(&self.key).await,
             (Some(value), 0) => target.put(&self.key, value).await.map(drop),
@@ -78,6 +86,51 @@ impl Write {
     }
 }
 
+/// A leased key of the source, and the state of its copy.
+pub(super) struct LeasedKey {
+    pub(super) write: Write,
+    /// The create revision at the source.
+    pub(super) source_created: u64,
+    /// The create revision on the target, or 0 if the key is absent.
+    pub(super) created: u64,
+    /// True if the target's value and lease are up to date.
+    pub(super) is_current: bool,
+}
+
+/// Returns the writes that copy `keys`, as rounds that must be sent one after another. The first
+/// round deletes the existing copies that are out of order, and each later one writes one rank.
+pub(super) fn plan_rounds(mut keys: Vec<LeasedKey>, queues: &mut Queues) -> Vec<Vec<Write>> {
+    keys.sort_by_key(|key| key.source_created);
+    let mut rounds = vec![Vec::new()];
+    // For each queue: the latest rank, and the highest create revision on the target below that
+    // rank and including it.
+    let mut seen = HashMap::<Bytes, (usize, u64, u64)>::new();
+    for leased in keys {
+        let key = &leased.write.key;
+        let rank = queues.add(key, leased.write.lease);
+        let (latest, floor, highest) = seen.entry(key.slice_ref(parent(key))).or_default();
+        if rank > *latest {
+            (*latest, *floor) = (rank, *highest);
+        }
+
+        // The create revision is also a fencing token, so it must exceed the source's.
+        let is_in_order = leased.created > leased.source_created.max(*floor);
+        *highest = if is_in_order {
+            leased.created.max(*highest)
+        } else {
+            u64::MAX
+        };
+        if !is_in_order && leased.created != 0 {
+            rounds[0].push(Write::delete(key.clone()));
+        }
+        if !is_in_order || !leased.is_current {
+            rounds.resize_with(rounds.len().max(rank + 1), Vec::new);
+            rounds[rank].push(leased.write);
+        }
+    }
+    rounds
+}
+
 /// The net effect of consecutive revisions of the source.
 #[derive(Default)]
 pub(super) struct Group {
@@ -87,27 +140,51 @@ pub(super) struct Group {
     /// Keys created minus keys deleted.
     pub(super) added_keys: i64,
     bytes: usize,
-    creates_leased_key: bool,
+    /// For each queue, the rank of the first key that the group creates in it.
+    ranks: HashMap<Bytes, usize>,
 }
 
 /// Combines whole revisions into transactions, because one request per revision could not keep up
-/// with concurrent writers. Leased keys that the source created at different revisions stay in
-/// different groups: equal create revisions would give a lock two holders.
-pub(super) fn group(events: &[Event]) -> Vec<Group> {
+/// with concurrent writers. A revision starts a new group if it creates a key that `queues` ranks
+/// after one in the current group.
+pub(super) fn group(events: &[Event], queues: &mut Queues) -> Vec<Group> {
     let changes: Vec<_> = events
         .iter()
         .filter_map(|event| Some((event.r#type(), event.kv.as_ref()?)))
         .collect();
+
+    // A key that these events also delete needs no order. A longer backlog of short-lived locks
+    // therefore takes fewer requests per key.
+    let mut surviving = HashMap::new();
+    for (kind, kv) in &changes {
+        if *kind == EventType::Delete {
+            surviving.remove(&kv.key);
+            queues.remove(&kv.key);
+        } else if kv.lease != 0 && kv.create_revision == kv.mod_revision {
+            surviving.insert(&kv.key, kv.create_revision);
+        }
+    }
 
     let (mut groups, mut group) = (Vec::new(), Group::default());
     for revision in changes.chunk_by(|(_, a), (_, b)| a.mod_revision == b.mod_revision) {
         let kvs = || revision.iter().map(|(_, kv)| kv);
         let created = || kvs().filter(|kv| kv.create_revision == kv.mod_revision);
         let bytes: usize = kvs().map(|kv| kv.key.len() + kv.value.len()).sum();
-        let creates_leased_key = created().any(|kv| kv.lease != 0);
-        let needs_new_group = group.writes.len() + revision.len() > MAX_TXN_ITEMS
+        let ranks: Vec<_> = created()
+            .filter(|kv| surviving.get(&kv.key) == Some(&kv.create_revision))
+            .map(|kv| {
+                (
+                    kv.key.slice_ref(parent(&kv.key)),
+                    queues.add(&kv.key, kv.lease),
+                )
+            })
+            .collect();
+        let must_follow = |(queue, rank): &(Bytes, usize)| {
+            group.ranks.get(queue).is_some_and(|first| first < rank)
+        };
+        let needs_new_group = group.writes.len() + revision.len() > GROUP_WRITES
             || group.bytes + bytes > REQUEST_BYTES
-            || (group.creates_leased_key && creates_leased_key)
+            || ranks.iter().any(must_follow)
             // A key that is deleted and created again needs a new create revision.
             || created().any(|kv| group.writes.contains_key(&kv.key));
         if needs_new_group {
@@ -115,7 +192,9 @@ pub(super) fn group(events: &[Event]) -> Vec<Group> {
         }
 
         group.bytes += bytes;
-        group.creates_leased_key |= creates_leased_key;
+        for (queue, rank) in ranks {
+            group.ranks.entry(queue).or_insert(rank);
+        }
         group.added_keys += created().count() as i64;
         for (kind, kv) in revision {
             let write = match kind {
@@ -138,7 +217,7 @@ pub(super) async fn send_atomically(target: &Client, writes: &[Write]) -> PassRe
     if let [write] = writes {
         return write.send(target).await.map(|()| true);
     }
-    if writes.len() > MAX_TXN_ITEMS
+    if writes.len() > MAX_ATOMIC_WRITES
         || writes.iter().map(Write::bytes).sum::<usize>() > MAX_TXN_BYTES
     {
         return Ok(false);
@@ -149,9 +228,27 @@ pub(super) async fn send_atomically(target: &Client, writes: &[Write]) -> PassRe
         .fold(Txn::new(), Txn::then);
     match target.txn(&txn).await {
         Ok(_) => Ok(true),
-        Err(Error::Rejected(problem)) if problem.status == 413 => Ok(false),
+        Err(Error::Rejected(problem)) if matches!(problem.status, 400 | 413) => Ok(false),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Sends deletes of existing keys, in key order, as one range delete. Returns false unless it is
+/// known to be applied, for example because other keys lie between them.
+pub(super) async fn send_as_range_delete(target: &Client, writes: &[Write]) -> PassResult<bool> {
+    let only_deletes = writes.iter().all(|write| write.value.is_none());
+    let ([first, .., last], true) = (writes, only_deletes) else {
+        return Ok(false);
+    };
+    let before_last = Scan::between(first.key.clone(), last.key.clone());
+    let is_contiguous = target.count(before_last).await?.keys == writes.len() as u64 - 1;
+    let Some(record) = target.get(&first.key).await?.filter(|_| is_contiguous) else {
+        return Ok(false);
+    };
+
+    // After an error, the caller deletes each key. That also makes a delayed attempt fail.
+    let deleted = target.delete_range_if(&first.key, &last.key, record.revision);
+    Ok(deleted.await.unwrap_or(false))
 }
 
 /// Sends writes to distinct keys, in any order.
@@ -216,7 +313,7 @@ mod tests {
     }
 
     fn summarize(events: &[Event]) -> Vec<(i64, usize, i64)> {
-        group(events)
+        group(events, &mut Queues::default())
             .iter()
             .map(|group| (group.revision, group.writes.len(), group.added_keys))
             .collect()
@@ -233,6 +330,45 @@ mod tests {
             event("a", 6, 6, 0),
         ];
         assert_eq!(summarize(&events), [(3, 2, 2), (5, 2, 0), (6, 1, 1)]);
+    }
+
+    #[test]
+    fn leased_keys_that_cannot_compete_share_a_group() {
+        let events = [
+            event("events/a", 1, 1, 7),
+            event("events/b", 2, 2, 7),
+            event("lock/8", 3, 3, 8),
+            event("lock/9", 4, 4, 9),
+            event("lock/8", 0, 5, 0),
+        ];
+        assert_eq!(summarize(&events), [(5, 4, 3)]);
+    }
+
+    #[test]
+    fn copy_writes_queues_together_and_repairs_their_order() {
+        // In the source's order, with the create revisions on the target.
+        let keys = [
+            ("a/1", 20),
+            ("a/2", 10),
+            ("a/3", 30),
+            ("b/4", 0),
+            ("b/5", 0),
+            ("c/6", 9),
+        ];
+        let keys = keys
+            .into_iter()
+            .zip(1..)
+            .map(|((key, created), n)| LeasedKey {
+                write: Write::put(&event(key, n, n, n).kv.expect("record")),
+                source_created: n.unsigned_abs(),
+                created,
+                is_current: created != 0,
+            });
+        let rounds = plan_rounds(keys.collect(), &mut Queues::default());
+        let names = rounds.iter().map(|round| {
+            Vec::from_iter(round.iter().map(|write| escape::field(&write.key))).join(" ")
+        });
+        assert_eq!(Vec::from_iter(names), ["a/2 a/3", "b/4", "a/2 b/5", "a/3"]);
     }
 
     #[test]
