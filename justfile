@@ -180,9 +180,9 @@ smoke: build-holdfast
     bash deploy/smoke.sh "{{holdfast}}"
     bash deploy/package.sh "{{holdfast}}" "{{target_dir}}/smoke"
 
-# Test the `compare` tool, including a one-second run against the release binary
+# Test the `compare` tool, including a short run of each row on the release binary
 bench-smoke: build-holdfast
-    HOLDFAST_BIN="{{holdfast}}" cargo test --workspace --features holdfast-bench/etcd \
+    HOLDFAST="{{holdfast}}" cargo test --workspace --features holdfast-bench/etcd \
         --bin compare --test compare --test etcd
 
 # Installs the programs under target/compat; needs APT, `micromamba` and Python's `venv` module.
@@ -232,10 +232,9 @@ deny:
 sbom:
     bash deploy/sbom.sh
 
-# Profile CPU by function and thread: `just profile [put|get] [CLIENTS=64] [RANGES=8] [THREADS]`
-profile *args:
-    cargo build --profile {{bench_profile}}
-    bash bench/profile.sh "{{bench_dir}}/holdfast" {{args}}
+# Profile one row of `compare` by function and thread: `just profile lock --ranges 8`
+profile row="put" *args: build-to-compare
+    bash bench/profile.sh "{{bench_dir}}/compare" {{row}} {{args}}
 
 # Run the microbenchmarks, or those that match a filter: `just micro apply`
 micro *args:
@@ -247,16 +246,15 @@ micro *args:
 # selects the same features for the shared libraries and does not compile them again.
 [private]
 build-to-compare:
-    cargo build --profile {{bench_profile}}
+    [ -n "${HOLDFAST:-}" ] || cargo build --profile {{bench_profile}}
     cargo build --profile {{bench_profile}} -p holdfast-cli -p holdfast-bench \
         --features holdfast-bench/etcd --bin compare
 
-# Compare GET and PUT throughput on 1,000 active ranges with that on 10 (the `baseline` column)
+# Compare PUT throughput on 1,000 active ranges with that on 10
 many-ranges rounds="7" *args: build-to-compare
-    "{{bench_dir}}/compare" --holdfast "{{bench_dir}}/holdfast" --ranges 1000 \
-        --baseline "{{bench_dir}}/holdfast" --baseline-base-port 0 --baseline-ranges 10 \
-        --cases get,put --clients 256 \
-        --precondition 20 --warm-up 1 --seconds 2 --rounds {{rounds}} {{args}}
+    "{{bench_dir}}/compare" --ranges 1000 --rows http-put --clients 256 \
+        --baseline "${HOLDFAST:-{{bench_dir}}/holdfast}" --baseline-ranges 10 \
+        --config '{"schedulers":{"split_by_load":false,"merge":false}}' --rounds {{rounds}} {{args}}
 
 # Benchmark Holdfast against etcd; see docs/benchmarks.md
 compare *args: build-to-compare

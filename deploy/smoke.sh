@@ -19,5 +19,11 @@ until "$holdfast" status; do
 done
 "$holdfast" range ls
 
+# These workloads fail if they lose a watch event or a lease.
+for workload in watch:25 fanout:3 leases:20; do
+    "$holdfast" bench "$workload" --etcd "$HOLDFAST_ROUTER" --no-load --clients 4 --rate 200 \
+        --warm-up 0 --seconds 2 >/dev/null
+done
+
 stop_clusters
 echo "smoke test passed"

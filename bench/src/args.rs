@@ -12,7 +12,7 @@ use crate::workload::{Consistency, Distribution, Workload, WorkloadKind};
 #[derive(Clone, Debug, clap::Args)]
 pub struct LoadArgs {
     /// put, get, mixed, scan or ycsb-a to ycsb-f; mixed:READ% sets the read percentage, scan:ITEMS
-    /// the scan length
+    /// the scan length; with --etcd, also watch:WATCHERS, fanout:WATCHERS and leases:LEASES
     #[arg(value_name = "WORKLOAD", default_value = "mixed")]
     pub kind: WorkloadKind,
     /// Number of concurrent clients, each with one request in flight
@@ -87,7 +87,7 @@ impl LoadArgs {
 ///
 /// # Errors
 /// Fails unless `text` is an integer of at least 1.
-pub fn parse_clients_per_connection(text: &str) -> Result<usize, String> {
+fn parse_clients_per_connection(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(clients) if clients > 0 => Ok(clients),
         _ => Err("must be an integer of at least 1".to_owned()),

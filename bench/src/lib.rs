@@ -37,14 +37,15 @@ mod streams;
 mod watch;
 mod workload;
 
-pub use args::{LoadArgs, parse_clients_per_connection};
+pub use args::LoadArgs;
 pub use error::{Error, Failure};
 pub use http::Credentials;
+pub use pacing::{OpenLoopSchedule, Pacer};
 pub use preload::load;
 pub use report::{Latency, LoadReport, OperationReport, RunReport};
 pub use runner::run;
 pub use session::Target;
-pub use session::etcd::{EtcdTarget, MemberStatus};
+pub use session::etcd::{EtcdSession, EtcdTarget, MemberStatus};
 pub use session::holdfast::HttpTarget;
 pub use session::library::LibraryTarget;
 pub use watch::{WatchReport, measure_watch};

@@ -36,6 +36,8 @@ LARGE_TESTS = [
     "backup_benchmark",
     "memory_benchmark",
     "network_benchmark",
+    "round_trip_benchmark",
+    "scale_benchmark",
 ]
 # These write to the repository, so they also run only when named.
 GENERATORS = ["format_fixture"]

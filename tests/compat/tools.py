@@ -1,6 +1,7 @@
 """Installs the third-party programs under target/compat. Nothing is installed system-wide."""
 
 import fcntl
+import functools
 import os
 import shutil
 import subprocess
@@ -41,7 +42,7 @@ def debian_mirror():
     sys.exit("APT has no Debian mirror; set DEBIAN_MIRROR and install debian-archive-keyring")
 
 
-def from_debian(prefix, packages):
+def from_debian(prefix, packages, suite=DEBIAN_SUITE):
     """Unpacks the packages, and the Go libraries that they depend on, with a private APT state."""
     with tempfile.TemporaryDirectory() as directory:
         state = Path(directory)
@@ -51,7 +52,7 @@ def from_debian(prefix, packages):
             # APT downloads as this user.
             shutil.chown(state, "_apt")
         (state / "sources.list").write_text(
-            f"deb [signed-by={DEBIAN_KEYRING}] {debian_mirror()} {DEBIAN_SUITE} main\n"
+            f"deb [signed-by={DEBIAN_KEYRING}] {debian_mirror()} {suite} main\n"
         )
         settings = {
             "Dir::State": state,
@@ -74,6 +75,8 @@ def from_debian(prefix, packages):
 
 TOOLS = {
     "etcd": (from_debian, ["etcd-server", "etcd-client"]),
+    # Debian 14 has etcd 3.5.30 or later, for `just compare`.
+    "etcd-latest": (functools.partial(from_debian, suite="forky"), ["etcd-server", "etcd-client"]),
     "go": (from_debian, ["golang-go", "golang-etcd-server-dev"]),
     "grpcurl": (from_conda_forge, ["grpcurl=1.9"]),
     "kubernetes": (from_conda_forge, ["kubernetes-server=1.34.3", "kubernetes-client=1.34.3"]),

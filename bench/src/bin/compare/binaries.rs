@@ -2,6 +2,7 @@
 
 use std::env;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, bail};
 
@@ -22,6 +23,12 @@ pub(crate) fn holdfast(explicit_path: Option<&Path>) -> anyhow::Result<PathBuf> 
                       --holdfast PATH",
         ),
     }
+}
+
+/// Returns the first line that `program --version` prints.
+pub(crate) fn version(program: &Path) -> anyhow::Result<String> {
+    let output = String::from_utf8(Command::new(program).arg("--version").output()?.stdout)?;
+    Ok(output.lines().next().unwrap_or_default().to_owned())
 }
 
 /// The Cargo profile that `program` was built with, inferred from Cargo's output directory.

@@ -8,17 +8,13 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use holdfast_bench::EtcdTarget;
 
-use crate::cpu::Processes;
 use crate::supervisor::Supervisor;
+use crate::usage::Servers;
 
 const MEMBERS: [&str; 3] = ["etcd-1", "etcd-2", "etcd-3"];
 
-/// Starts the members and returns the leader's client URL and the processes. Load goes to the
-/// leader, which saves etcd the hop from a follower.
-pub(crate) async fn start(
-    supervisor: &Supervisor,
-    program: &Path,
-) -> anyhow::Result<(String, Processes)> {
+/// Starts the members, without waiting for a leader.
+pub(crate) fn start(supervisor: &Supervisor, program: &Path) -> anyhow::Result<Servers> {
     let ports = find_free(2 * MEMBERS.len())?;
     let urls = Vec::from_iter(ports.iter().map(|port| format!("http://127.0.0.1:{port}")));
     let (clients, peers) = urls.split_at(MEMBERS.len());
@@ -26,7 +22,7 @@ pub(crate) async fn start(
     let initial_cluster =
         Vec::from_iter(members.clone().map(|(name, url)| format!("{name}={url}")));
 
-    let mut processes = Processes::default();
+    let mut pids = Vec::new();
     for ((name, peer), client) in members.zip(clients) {
         let mut command = Command::new(program);
         command
@@ -43,17 +39,18 @@ pub(crate) async fn start(
             .args(["--log-level", "error"])
             // The largest quota that etcd supports, so that no run triggers its NOSPACE alarm.
             .args(["--quota-backend-bytes", "8589934592"]);
-        let pid = supervisor.spawn(name, &mut command)?;
-        processes.0.insert(name.to_owned(), pid);
+        pids.push(supervisor.spawn(name, &mut command)?);
     }
 
-    let leader = supervisor.retry(|| agreed_leader(clients)).await?;
-    println!("etcd: {}, leader {leader}", program.display());
-    Ok((leader, processes))
+    Ok(Servers {
+        pids,
+        replica_urls: clients.to_vec(),
+        entries_metric: "etcd_server_proposals_committed_total",
+    })
 }
 
 /// Returns the URL of the member that all members report as their leader.
-async fn agreed_leader(urls: &[String]) -> anyhow::Result<String> {
+pub(crate) async fn agreed_leader(urls: &[String]) -> anyhow::Result<String> {
     let (mut leader_id, mut leader_url) = (None, None);
     for url in urls {
         let status = EtcdTarget::new(url)?.status().await?;

@@ -1,12 +1,9 @@
-//! A local Holdfast cluster started with `holdfast up`, pre-split into ranges whose leaders are
-//! spread over the stores.
+//! A local Holdfast cluster started with `holdfast up`.
 //!
 //! The baseline may be an older release. This module therefore reads only the JSON fields that it
 //! needs, and not the current types of the admin API.
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -16,8 +13,8 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::cpu::Processes;
 use crate::supervisor::{SETUP_TIMEOUT, Supervisor};
+use crate::usage::Servers;
 
 /// Maximum number of split keys per request.
 const SPLIT_BATCH_SIZE: usize = 250;
@@ -33,22 +30,12 @@ pub(crate) struct HoldfastCluster<'a> {
 #[derive(Deserialize)]
 struct Member {
     role: String,
-    name: String,
     http: String,
     pid: u32,
 }
 
 #[derive(Deserialize)]
 struct Range {
-    id: u64,
-    start: Option<String>,
-    leader_store: u64,
-    state: String,
-}
-
-#[derive(Deserialize)]
-struct Store {
-    id: u64,
     state: String,
 }
 
@@ -59,11 +46,10 @@ impl<'a> HoldfastCluster<'a> {
     pub(crate) async fn start(
         name: &str,
         supervisor: &'a Supervisor,
-        program: &Path,
+        mut command: Command,
         base_port: u16,
     ) -> anyhow::Result<Self> {
         let data_dir = supervisor.scratch().join(name);
-        let mut command = Command::new(program);
         command.args(["up", "--base-port", &base_port.to_string()]);
         command.arg("--data-dir").arg(&data_dir);
         supervisor.spawn(&format!("{name}-up"), &mut command)?;
@@ -92,64 +78,44 @@ impl<'a> HoldfastCluster<'a> {
             .http)
     }
 
-    pub(crate) fn into_processes(self) -> Processes {
-        let members = self.members.into_iter();
-        Processes(members.map(|member| (member.name, member.pid)).collect())
+    pub(crate) fn servers(&self) -> Servers {
+        let stores = self.members.iter().filter(|member| member.role == "store");
+        Servers {
+            pids: self.members.iter().map(|member| member.pid).collect(),
+            replica_urls: stores.map(|store| store.http.clone()).collect(),
+            entries_metric: "holdfast_wal_group_commit_entries_sum",
+        }
     }
 
-    /// Splits the key space evenly and spreads the leaders over the stores. Returns the leader
-    /// count of each store. Disables the schedulers that would change this layout: a single range
-    /// that all clients write to would be split after ten seconds.
-    pub(crate) async fn split_and_spread(
-        &self,
-        keys: u64,
-        range_count: u32,
-    ) -> anyhow::Result<BTreeMap<u64, usize>> {
-        let body = json!({"schedulers": {"split_by_load": false, "hot": false, "merge": false}});
-        self.send(Method::PATCH, "/v1/config", Some(body)).await?;
+    /// Applies `config` and splits the key space evenly. The schedulers place the leaders.
+    pub(crate) async fn prepare(&self, config: Option<Value>, ranges: u32) -> anyhow::Result<()> {
+        if config.is_some() {
+            self.send(Method::PATCH, "/v1/config", config).await?;
+        }
 
         // Wait for full replication first, because a split inherits the parent's replicas.
         self.healthy_ranges(1).await?;
-        let split_keys = KeySpace::new(keys).split_points(range_count);
+        let split_keys = KeySpace::new(1).split_points(ranges);
         for batch in split_keys.chunks(SPLIT_BATCH_SIZE) {
             let body = json!({"keys": Vec::from_iter(batch.iter().map(Key::as_str))});
             self.send(Method::POST, "/v1/ranges/split?wait=true", Some(body))
                 .await?;
         }
-
-        let mut stores: Vec<Store> = self.list("/v1/stores").await?;
-        stores.retain(|store| store.state == "up");
-        stores.sort_by_key(|store| store.id);
-        ensure!(!stores.is_empty(), "no store is up");
-        let ranges = self.healthy_ranges(range_count).await?;
-        for (range, store) in ranges.iter().zip(stores.iter().cycle()) {
-            if range.leader_store != store.id {
-                let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
-                let body = json!({"to_store": store.id});
-                self.send(Method::POST, &path, Some(body)).await?;
-            }
-        }
-
-        let mut leaders = BTreeMap::new();
-        for range in self.healthy_ranges(range_count).await? {
-            *leaders.entry(range.leader_store).or_default() += 1;
-        }
-        Ok(leaders)
+        self.healthy_ranges(ranges).await.map(drop)
     }
 
     /// Waits until there are at least `min_count` ranges, each with a leader and all replicas.
-    /// Returns them in key order.
-    async fn healthy_ranges(&self, min_count: u32) -> anyhow::Result<Vec<Range>> {
+    /// Returns their number.
+    pub(crate) async fn healthy_ranges(&self, min_count: u32) -> anyhow::Result<usize> {
         let check = async || {
-            let mut ranges: Vec<Range> = self.list("/v1/ranges?limit=1000").await?;
+            let ranges: Vec<Range> = self.list("/v1/ranges?limit=1000").await?;
             let healthy = ranges.iter().filter(|range| range.state == "ok").count();
             let needed = ranges.len().max(min_count as usize);
             ensure!(
                 healthy == needed,
                 "{healthy} of {needed} ranges are healthy"
             );
-            ranges.sort_by(|a, b| a.start.cmp(&b.start));
-            Ok(ranges)
+            Ok(healthy)
         };
         self.supervisor.retry(check).await
     }

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 use std::{fmt, fs};
 
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 /// Number of fsyncs to time.
 const FSYNC_PROBES: usize = 200;
@@ -16,7 +16,7 @@ const PROBE_BYTES: usize = 4096;
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 
 /// The machine and its disk.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct HostInfo {
     cpu_model: String,
     cores: usize,
@@ -32,20 +32,6 @@ pub(crate) struct HostInfo {
 }
 
 impl HostInfo {
-    /// Returns a fake machine description.
-    #[cfg(test)]
-    pub(crate) fn for_tests() -> Self {
-        Self {
-            cpu_model: "test CPU".to_owned(),
-            cores: 2,
-            memory_gib: 1.0,
-            kernel: "6.1".to_owned(),
-            sync_p50_us: 200,
-            sync_p99_us: 500,
-            in_memory: false,
-        }
-    }
-
     /// Describes this machine and the disk that holds `directory`.
     pub(crate) fn describe(directory: &Path) -> anyhow::Result<Self> {
         let mut latencies = measure_fsyncs(&directory.join("sync-probe"))?;

@@ -1,262 +1,133 @@
-//! `compare report`: renders one or more result files as the Markdown table and chart used in the
-//! documentation.
+//! Summarizes the rounds as a Markdown table and a geometric mean.
 
-use std::path::PathBuf;
+use serde::Serialize;
 
-use clap::Args;
-use comfy_table::Table;
-use comfy_table::presets::ASCII_MARKDOWN;
+use crate::rounds::Measurement;
+use crate::workloads::Workload;
 
-use crate::chart;
-use crate::results::ComparisonResults;
-use crate::rounds::System;
-use crate::summary::{CaseSummary, Summary, SystemSummary};
+/// The title, number of decimals and value of a column.
+type Column = (&'static str, usize, fn(&Measurement) -> f64);
 
-/// Print results as a Markdown table and optionally draw a chart
-#[derive(Args)]
-pub(crate) struct ReportArgs {
-    /// Result files written by `compare --json`, in display order
-    #[arg(required = true)]
-    results: Vec<PathBuf>,
-    /// Also write an SVG chart of relative throughput and p99 latency to this file
-    #[arg(long, value_name = "FILE")]
-    svg: Option<PathBuf>,
+const COLUMNS: [Column; 7] = [
+    ("Ops/s", 0, |it| it.operations_per_second),
+    ("p50 (ms)", 2, |it| it.p50_ms),
+    ("p99 (ms)", 1, |it| it.p99_ms),
+    ("Server CPU (µs)", 0, |it| it.server_cpu_us),
+    ("Client CPU (µs)", 0, |it| it.client_cpu_us),
+    ("Raft entries", 2, |it| it.raft_entries),
+    ("Disk bytes", 0, |it| it.disk_bytes),
+];
+
+/// The measurements of one row.
+#[derive(Serialize)]
+pub(crate) struct RowResult {
+    pub(crate) name: &'static str,
+    #[serde(skip)]
+    pub(crate) workload: Workload,
+    pub(crate) clients: usize,
+    /// The rounds of Holdfast, followed by those of the other system, if any.
+    pub(crate) systems: Vec<Vec<Measurement>>,
 }
 
-impl ReportArgs {
-    pub(crate) fn run(&self) -> anyhow::Result<()> {
-        let results = self
-            .results
+impl RowResult {
+    pub(crate) fn errors(&self) -> u64 {
+        let rounds = self.systems.iter().flatten();
+        rounds.flat_map(|round| round.errors.values()).sum()
+    }
+
+    /// Returns the spread of the rounds' ratios. Above 1, Holdfast is better. A row with an error,
+    /// or with a round that completed nothing, has no ratio.
+    fn ratio(&self) -> Option<[f64; 3]> {
+        let ([holdfast, other], 0) = (&self.systems[..], self.errors()) else {
+            return None;
+        };
+        let ratios = holdfast
             .iter()
-            .map(|file| ComparisonResults::read(file))
-            .collect::<anyhow::Result<Vec<_>>>()?;
-        for ComparisonResults {
-            date, build, host, ..
-        } in &results
-        {
-            println!("{date}, {build}: {host}");
-        }
-        println!("\n{}", table(&results));
-        if let Some(file) = &self.svg {
-            chart::draw(&results, file)?;
-        }
-        Ok(())
+            .zip(other)
+            .map(|(a, b)| match self.workload {
+                Workload::Watch => b.p50_ms / a.p50_ms,
+                _ => a.operations_per_second / b.operations_per_second,
+            });
+        ratios.clone().all(f64::is_normal).then(|| spread(ratios))
     }
 }
 
-/// Builds a table with one row per case that was measured on both systems.
-fn table(results: &[ComparisonResults]) -> Table {
-    let reference = results
-        .first()
-        .map_or(System::Etcd, |results| results.summary.reference)
-        .name();
-    let mut table = Table::new();
-    table.load_preset(ASCII_MARKDOWN).set_header([
-        "case",
-        "Holdfast ops/s (min–max)",
-        "p50 / p99 ms",
-        &format!("{reference} ops/s (min–max)"),
-        "p50 / p99 ms",
-        "ratio",
-        "p99",
-        &format!("servers + client, µs/op ({reference})"),
-    ]);
-
-    for (results, case, holdfast, reference) in cases(results) {
-        table.add_row([
-            label(results, case),
-            throughput_cell(holdfast),
-            latency_cell(holdfast),
-            throughput_cell(reference),
-            latency_cell(reference),
-            format!(
-                "**{:.2}**",
-                holdfast.operations_per_second / reference.operations_per_second
-            ),
-            format!("{:.2} ×", holdfast.p99_us / reference.p99_us),
-            format!("{} ({})", cpu_cell(holdfast), cpu_cell(reference)),
-        ]);
+/// Renders the medians. A cell has one value for each system.
+pub(crate) fn render(rows: &[RowResult]) -> String {
+    let titles = COLUMNS.map(|(title, ..)| title).join(" | ");
+    let mut text = format!("| Row | Clients | Ratio (min–max) | {titles} |\n");
+    text += &format!("{}|\n", "|---".repeat(3 + COLUMNS.len()));
+    for row in rows {
+        let ratio = match (row.ratio(), row.errors()) {
+            (Some([min, median, max]), _) => format!("{median:.2} ({min:.2}–{max:.2})"),
+            (None, 0) => "–".to_owned(),
+            (None, errors) => format!("{errors} errors"),
+        };
+        let cells = COLUMNS.map(|(_, decimals, value)| {
+            let medians = row.systems.iter().map(|it| spread(it.iter().map(value))[1]);
+            Vec::from_iter(medians.map(|median| format!("{median:.decimals$}"))).join(" / ")
+        });
+        let (name, clients, cells) = (row.name, row.clients, cells.join(" | "));
+        text += &format!("| {name} | {clients} | {ratio} | {cells} |\n");
     }
-    table
-}
 
-/// Returns each case with the results of Holdfast and of the reference system. Skips cases measured
-/// on only one system.
-pub(crate) fn cases(
-    results: &[ComparisonResults],
-) -> impl Iterator<
-    Item = (
-        &ComparisonResults,
-        &CaseSummary,
-        &SystemSummary,
-        &SystemSummary,
-    ),
-> {
-    results.iter().flat_map(|results| {
-        let Summary { cases, reference } = &results.summary;
-        cases.iter().filter_map(move |case| {
-            let result = |system| case.systems.get(system);
-            Some((
-                results,
-                case,
-                result(&System::Holdfast)?,
-                result(reference)?,
-            ))
-        })
-    })
-}
-
-/// Formats a case label such as `put, 64 clients, 8 ranges`. If the baseline had a different range
-/// count, it comes second: `1000 and 10 ranges`. A non-default value size and an open-loop rate are
-/// included: `put of 64 KiB at 500/s, …`.
-pub(crate) fn label(results: &ComparisonResults, case: &CaseSummary) -> String {
-    let plural = |count: usize| if count == 1 { "" } else { "s" };
-    let ranges = match results.baseline_ranges {
-        Some(baseline_ranges) => format!("{} and {baseline_ranges} ranges", results.ranges),
-        None => format!(
-            "{} range{}",
-            results.ranges,
-            plural(results.ranges as usize)
-        ),
-    };
-    let (workload, clients) = (&case.workload, case.clients);
-    let values = results
-        .value_bytes
-        .map(|bytes| format!(" of {}", format_bytes(bytes)));
-    let rate = results
-        .rate
-        .map(|rate| format!(" at {}/s", format_thousands(rate)));
-    let qualifiers: String = values.into_iter().chain(rate).collect();
-    format!(
-        "{workload}{qualifiers}, {clients} client{}, {ranges}",
-        plural(clients)
-    )
-}
-
-/// Formats a size in the largest unit that divides it exactly, such as `64 KiB`.
-fn format_bytes(bytes: usize) -> String {
-    let units = [(1 << 20, "MiB"), (1 << 10, "KiB")];
-    let largest_unit = units
-        .into_iter()
-        .find(|(unit, _)| bytes >= *unit && bytes.is_multiple_of(*unit));
-    let (unit, name) = largest_unit.unwrap_or((1, "bytes"));
-    format!("{} {name}", bytes / unit)
-}
-
-/// Formats the throughput. It counts only successful operations, so any others are noted next to
-/// it.
-fn throughput_cell(result: &SystemSummary) -> String {
-    let [median, min, max] = [
-        result.operations_per_second,
-        result.operations_per_second_min,
-        result.operations_per_second_max,
-    ]
-    .map(format_thousands);
-    match result.errors {
-        0 => format!("{median} ({min}–{max})"),
-        errors => format!(
-            "{median} ({min}–{max}), {} failed or unsent",
-            format_thousands(errors as f64)
-        ),
+    // The mean covers only the rows in which both systems get the same requests.
+    let scored = rows.iter().filter(|row| row.workload != Workload::HttpPut);
+    let count = scored.clone().count();
+    let sum: Option<f64> = scored.map(|row| Some(row.ratio()?[1].ln())).sum();
+    if let (Some(sum), 1..) = (sum, count) {
+        let mean = (sum / count as f64).exp();
+        text += &format!("\nGeometric mean of {count} rows: {mean:.2}\n");
     }
+    text
 }
 
-/// Formats a number with thousands separators, such as `12,345`.
-fn format_thousands(rate: f64) -> String {
-    let digits = format!("{rate:.0}");
-    let groups = digits.as_bytes().rchunks(3).rev();
-    groups
-        .map(String::from_utf8_lossy)
-        .collect::<Vec<_>>()
-        .join(",")
-}
-
-fn latency_cell(result: &SystemSummary) -> String {
-    format!(
-        "{:.2} / {:.1}",
-        result.p50_us / 1000.0,
-        result.p99_us / 1000.0
-    )
-}
-
-fn cpu_cell(result: &SystemSummary) -> String {
-    format!(
-        "{:.0} + {:.0}",
-        result.all_servers_cpu_us, result.client_cpu_us
-    )
+/// Returns the minimum, median and maximum of one or more values.
+fn spread(values: impl Iterator<Item = f64>) -> [f64; 3] {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    let last = values.len() - 1;
+    let median = values[last / 2].midpoint(values[last.div_ceil(2)]);
+    [values[0], median, values[last]]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::HostInfo;
-    use crate::summary::tests::run;
 
-    #[test]
-    fn thousands_are_separated() {
-        for (rate, expected) in [
-            (0.4, "0"),
-            (999.0, "999"),
-            (1_000.0, "1,000"),
-            (1_234_567.0, "1,234,567"),
-        ] {
-            assert_eq!(format_thousands(rate), expected);
+    fn row(workload: Workload, systems: [&[f64]; 2]) -> RowResult {
+        let round = |value: &f64| Measurement {
+            operations_per_second: *value,
+            p50_ms: *value,
+            ..Measurement::default()
+        };
+        let systems = systems.map(|rounds| rounds.iter().map(round).collect());
+        RowResult {
+            name: "row",
+            workload,
+            clients: 1,
+            systems: systems.into(),
         }
     }
 
     #[test]
-    fn sizes_are_formatted_exactly() {
-        let formatted = [0, 1_000, 1_024, 1_536, 3 << 20].map(format_bytes);
-        assert_eq!(
-            formatted,
-            ["0 bytes", "1000 bytes", "1 KiB", "1536 bytes", "3 MiB"]
-        );
+    fn mean_scores_watches_by_latency_and_omits_http() {
+        let text = render(&[
+            row(Workload::Put, [&[30.0, 20.0], &[10.0, 20.0]]),
+            row(Workload::Watch, [&[1.0], &[8.0]]),
+            row(Workload::HttpPut, [&[100.0], &[1.0]]),
+        ]);
+        assert!(text.contains("| 2.00 (1.00–3.00) | 25 / 15 |"), "{text}");
+        assert!(text.ends_with("mean of 2 rows: 4.00\n"), "{text}");
     }
 
     #[test]
-    fn written_results_render_as_table_and_chart() {
-        let dir = tempfile::tempdir().expect("create temp dir");
-        let (file, svg) = (
-            dir.path().join("results.json"),
-            dir.path().join("results.svg"),
-        );
-        let runs = vec![
-            run(System::Holdfast, 1, "put", 300.0),
-            run(System::Etcd, 1, "put", 100.0),
-            run(System::Holdfast, 1, "get", 300.0),
-        ];
-        let written = ComparisonResults {
-            date: "2026-12-20".to_owned(),
-            build: "0fef4f8".to_owned(),
-            host: HostInfo::for_tests(),
-            ranges: 1,
-            baseline_ranges: None,
-            value_bytes: Some(64 << 10),
-            rate: Some(1_500.0),
-            summary: Summary::from_runs(&runs),
-            runs,
-        };
-        written.write(&file).expect("write results");
-
-        let results = [ComparisonResults::read(&file).expect("read results")];
-        let table = table(&results).to_string();
-        assert!(
-            table.contains(
-                "| put of 64 KiB at 1,500/s, 64 clients, 1 range | 300 (300–300), 2 \
-                failed or unsent"
-            ) && table.contains("**3.00**"),
-            "{table}"
-        );
-        assert!(
-            !table.contains("get"),
-            "case measured on only one system must be omitted: {table}"
-        );
-
-        chart::draw(&results, &svg).expect("draw chart");
-        let chart_svg = std::fs::read_to_string(&svg).expect("read chart");
-        assert!(
-            chart_svg.contains("1,500/s, 64 clients, 1 range") && chart_svg.contains("3.00"),
-            "{chart_svg}"
-        );
+    fn a_failed_or_empty_round_prevents_a_score() {
+        let mut failed = row(Workload::Put, [&[9.0], &[1.0]]);
+        failed.systems[0][0].errors.insert("lost".into(), 3);
+        for broken in [failed, row(Workload::Watch, [&[0.0], &[1.0]])] {
+            let text = render(&[broken, row(Workload::Put, [&[1.0], &[1.0]])]);
+            assert!(!text.contains("mean"), "{text}");
+        }
     }
 }

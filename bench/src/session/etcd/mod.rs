@@ -48,7 +48,7 @@ pub struct MemberStatus {
 
 /// One client, with its handle to a shared connection.
 #[derive(Debug)]
-pub(crate) struct EtcdSession {
+pub struct EtcdSession {
     handle: ConnectionHandle,
     serializable: bool,
 }
@@ -68,6 +68,11 @@ impl EtcdTarget {
             clients_per_connection: clients.max(1),
             ..self
         }
+    }
+
+    /// Connects a session for each of `clients`.
+    pub async fn sessions(&self, clients: usize) -> Result<Vec<EtcdSession>, Error> {
+        connect(self, clients, Consistency::Linearizable).await
     }
 
     /// Queries the member's ID and its current leader.
@@ -127,6 +132,25 @@ pub(crate) async fn connect(
 }
 
 impl EtcdSession {
+    /// Calls the unary method at `path` (`/package.Service/Method`).
+    pub async fn unary<R: Message + Default>(
+        &mut self,
+        path: &'static str,
+        request: &impl Message,
+    ) -> Result<R, Failure> {
+        decode(self.call(path, request).await?)
+    }
+
+    /// Writes a key through Holdfast's HTTP API, on the same connection.
+    pub async fn put_over_http(&mut self, key: Key, value: &[u8]) -> Result<(), Failure> {
+        let (method, path) = (::http::Method::PUT, ["/v1/kv/", key.as_str()]);
+        let send = |sender: http::Http2Sender| sender.request(&method, &path, Some(value));
+        match self.handle.request(send).await? {
+            201 | 204 => Ok(()),
+            status => Err(Failure::Status(status)),
+        }
+    }
+
     pub(crate) async fn put(&mut self, key: Key, value: &[u8]) -> Result<OpOutcome, Failure> {
         let request = PutRequest {
             key: Bytes::copy_from_slice(key.as_bytes()),

@@ -1,0 +1,169 @@
+//! The etcd requests that the workloads send, and their keys and values.
+
+use anyhow::{Context, Result};
+use bytes::Bytes;
+use holdfast_bench::{EtcdSession, KeySpace};
+use holdfast_common::types::key::Span;
+use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use holdfast_grpc::etcdserverpb::request_op::Request;
+use holdfast_grpc::etcdserverpb::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, LeaseGrantRequest, LeaseGrantResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+};
+use holdfast_grpc::mvccpb::KeyValue;
+use holdfast_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use rand::RngCore;
+use rand::rngs::SmallRng;
+
+/// Number of prefixes over which every group of keys is spread.
+pub(crate) const PREFIXES: usize = 16;
+
+/// Long enough that no lease expires during a comparison.
+const LEASE_TTL_SECONDS: i64 = 86_400;
+
+/// Returns the prefix of key number `index` of a group. Consecutive keys are far apart, so that
+/// even a few of them span the ranges of a split cluster.
+pub(crate) fn prefix(group: &str, index: usize) -> String {
+    let part = KeySpace::new(PREFIXES as u64).key((index * 5 % PREFIXES) as u64);
+    [part.as_str(), "/", group, "/"].concat()
+}
+
+/// Returns key number `index` of a group.
+pub(crate) fn key(group: &str, index: usize) -> Bytes {
+    format!("{}{index:09}", prefix(group, index)).into()
+}
+
+/// Returns a value whose first half is random.
+pub(crate) fn value(rng: &mut SmallRng, bytes: usize) -> Vec<u8> {
+    let mut value = vec![b'v'; bytes];
+    rng.fill_bytes(&mut value[..bytes / 2]);
+    value
+}
+
+pub(crate) fn put(key: Bytes, value: impl Into<Bytes>, lease: i64) -> PutRequest {
+    PutRequest {
+        key,
+        value: value.into(),
+        lease,
+        ..PutRequest::default()
+    }
+}
+
+/// Returns a request for all keys with `prefix`.
+pub(crate) fn list(prefix: String) -> RangeRequest {
+    let span = Span::prefix(prefix.into_bytes());
+    RangeRequest {
+        key: span.start().clone(),
+        range_end: span.end().clone(),
+        ..RangeRequest::default()
+    }
+}
+
+/// One client of the etcd API.
+pub(crate) struct Api(pub(crate) EtcdSession);
+
+impl Api {
+    pub(crate) async fn range(&mut self, request: &RangeRequest) -> Result<RangeResponse> {
+        Ok(self.0.unary("/etcdserverpb.KV/Range", request).await?)
+    }
+
+    /// Reads a key that must exist.
+    pub(crate) async fn get(&mut self, key: Bytes, serializable: bool) -> Result<KeyValue> {
+        let request = RangeRequest {
+            key,
+            serializable,
+            ..RangeRequest::default()
+        };
+        let found = self.range(&request).await?.kvs.pop();
+        found
+            .filter(|kv| kv.key == request.key)
+            .context("a key is missing")
+    }
+
+    /// Reads all keys of a group.
+    pub(crate) async fn group(&mut self, group: &str, keys_only: bool) -> Result<Vec<KeyValue>> {
+        let mut kvs = Vec::new();
+        for index in 0..PREFIXES {
+            let request = RangeRequest {
+                keys_only,
+                ..list(prefix(group, index))
+            };
+            kvs.extend(self.range(&request).await?.kvs);
+        }
+        Ok(kvs)
+    }
+
+    /// Returns the revision of the write.
+    pub(crate) async fn put(&mut self, request: &PutRequest) -> Result<i64> {
+        let response: PutResponse = self.0.unary("/etcdserverpb.KV/Put", request).await?;
+        revision(response.header)
+    }
+
+    /// Writes atomically if the first keys have the `expected` mod revisions (0 for an absent key).
+    /// Returns the revision of the writes, or `None` if a comparison fails.
+    pub(crate) async fn put_if(
+        &mut self,
+        expected: &[i64],
+        puts: Vec<PutRequest>,
+    ) -> Result<Option<i64>> {
+        let compare = puts.iter().zip(expected).map(|(put, revision)| Compare {
+            key: put.key.clone(),
+            target: CompareTarget::Mod.into(),
+            target_union: Some(TargetUnion::ModRevision(*revision)),
+            ..Compare::default()
+        });
+        let operation = |put| RequestOp {
+            request: Some(Request::RequestPut(put)),
+        };
+        let request = TxnRequest {
+            compare: compare.collect(),
+            success: puts.into_iter().map(operation).collect(),
+            failure: Vec::new(),
+        };
+        let response: TxnResponse = self.0.unary("/etcdserverpb.KV/Txn", &request).await?;
+        Ok(response.succeeded.then_some(revision(response.header)?))
+    }
+
+    /// Returns the number of deleted keys.
+    pub(crate) async fn delete_prefix(&mut self, prefix: String) -> Result<i64> {
+        let RangeRequest { key, range_end, .. } = list(prefix);
+        let request = DeleteRangeRequest {
+            key,
+            range_end,
+            prev_kv: false,
+        };
+        let path = "/etcdserverpb.KV/DeleteRange";
+        let response: DeleteRangeResponse = self.0.unary(path, &request).await?;
+        Ok(response.deleted)
+    }
+
+    pub(crate) async fn grant(&mut self) -> Result<i64> {
+        let request = LeaseGrantRequest {
+            ttl: LEASE_TTL_SECONDS,
+            id: 0,
+        };
+        let path = "/etcdserverpb.Lease/LeaseGrant";
+        let LeaseGrantResponse { id, .. } = self.0.unary(path, &request).await?;
+        (id != 0).then_some(id).context("a lease has no ID")
+    }
+
+    pub(crate) async fn revoke(&mut self, id: i64) -> Result<()> {
+        let path = "/etcdserverpb.Lease/LeaseRevoke";
+        let _: LeaseRevokeResponse = self.0.unary(path, &LeaseRevokeRequest { id }).await?;
+        Ok(())
+    }
+
+    /// Acquires a lock and releases it. Returns the revisions of both steps.
+    pub(crate) async fn lock_and_unlock(&mut self, name: Bytes, lease: i64) -> Result<(i64, i64)> {
+        let request = LockRequest { name, lease };
+        let LockResponse { header, key } = self.0.unary("/v3lockpb.Lock/Lock", &request).await?;
+        let request = UnlockRequest { key };
+        let unlocked: UnlockResponse = self.0.unary("/v3lockpb.Lock/Unlock", &request).await?;
+        Ok((revision(header)?, revision(unlocked.header)?))
+    }
+}
+
+fn revision(header: Option<ResponseHeader>) -> Result<i64> {
+    Ok(header.context("a response has no header")?.revision)
+}
