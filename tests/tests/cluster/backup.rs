@@ -100,6 +100,15 @@ async fn backup_continues_across_compactions() -> Result<()> {
     backup(cluster, "create", 4).await?;
     killed.kill().await?;
     client.put("k/new", "3").await?;
+    // The last revision arrives in several fragments.
+    let puts = Vec::from_iter((0..1_024).map(|n| Operation::put(format!("k/many/{n}"), "")));
+    client.batch(&puts).await?;
+    let first = client.put("k/many/", "").await?.revision;
+    ensure!(
+        client
+            .delete_range_if(b"k/many/", b"k/many0", first)
+            .await?
+    );
     ensure!(
         !compact(cluster, client).await?,
         "the hold ended with the process"
@@ -112,15 +121,6 @@ async fn backup_continues_across_compactions() -> Result<()> {
 
     let stopped = follow(cluster).await?;
     client.put("k/last", "4").await?;
-    // The last revision arrives in several fragments.
-    let puts = Vec::from_iter((0..1_024).map(|n| Operation::put(format!("k/many/{n}"), "")));
-    client.batch(&puts).await?;
-    let first = client.put("k/many/", "").await?.revision;
-    ensure!(
-        client
-            .delete_range_if(b"k/many/", b"k/many0", first)
-            .await?
-    );
     stop(stopped).await?;
     ensure!(status(cluster).await?["continuous"] == false);
     restore_undoes_deletes(cluster, client).await?;
