@@ -188,6 +188,8 @@ pub struct StoreHeartbeat {
     pub full: bool,
     /// Disk space.
     pub capacity: Capacity,
+    /// Recent use of the CPU and the disk.
+    pub utilization: Utilization,
     /// Replicas that are new or changed, and leaders whose stats have changed.
     pub replicas: Vec<ReplicaReport>,
     /// Replicas that have been removed from the store.
@@ -215,6 +217,33 @@ pub struct Capacity {
     pub used: u64,
     /// Free space. At 0 the store rejects puts and snapshots.
     pub available: u64,
+}
+
+/// A store's use of its resources, averaged over a few seconds. Percentages are 0 to 100.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Utilization {
+    /// CPU time of the process relative to its allowance, or the busy time of its worker threads if
+    /// that is higher.
+    pub cpu_percent: u8,
+    /// Share of the time in which writes were queued for the disk or limited by flow control.
+    pub disk_percent: u8,
+    /// Use of the store's CPU pool by all processes. The pool is the cgroup with the lowest quota,
+    /// or else the CPUs that the store may run on.
+    pub pool_percent: u8,
+    /// Equal for stores that share a CPU pool, or `None` if unknown.
+    pub pool: Option<u64>,
+}
+
+impl Utilization {
+    /// Returns the utilization that the store itself causes, in percent.
+    pub fn own(&self) -> f64 {
+        f64::from(self.cpu_percent.max(self.disk_percent))
+    }
+
+    /// Returns the utilization of the busiest resource, including other processes, in percent.
+    pub fn total(&self) -> f64 {
+        self.own().max(f64::from(self.pool_percent))
+    }
 }
 
 /// The state of one replica, as reported by its store.
@@ -250,6 +279,8 @@ pub struct LeaderStats {
     pub read_bytes_per_second: f64,
     /// Recent key and value bytes written per second.
     pub written_bytes_per_second: f64,
+    /// Recent share of the time spent applying writes, 0 to 100. A range applies them serially.
+    pub apply_percent: u8,
     /// True if the replica has led the range, with its current bounds, long enough for the rates to
     /// be meaningful.
     pub is_measured: bool,

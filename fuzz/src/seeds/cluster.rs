@@ -198,6 +198,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
         }],
         read_bytes_per_second: 1e6,
         written_bytes_per_second: 1e3,
+        apply_percent: 0,
         is_measured: true,
         hot: Some(Box::new(hot)),
     };
@@ -218,6 +219,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
             leader_stats: Some(leader_stats),
         }],
         removed_replicas: vec![ReplicaId(9)],
+        utilization: Default::default(),
         seen: Default::default(),
     }
 }

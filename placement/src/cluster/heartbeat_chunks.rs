@@ -94,6 +94,7 @@ mod tests {
             capacity: Capacity::default(),
             replicas: vec![report],
             removed_replicas: Vec::new(),
+            utilization: Default::default(),
             seen: Default::default(),
         }
     }

@@ -146,6 +146,7 @@ mod tests {
                 peers: Vec::new(),
                 read_bytes_per_second: 0.0,
                 written_bytes_per_second: 0.0,
+                apply_percent: 0,
                 is_measured,
                 hot: None,
             }),

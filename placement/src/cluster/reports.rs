@@ -492,6 +492,7 @@ mod tests {
             peers: Vec::new(),
             read_bytes_per_second: 0.0,
             written_bytes_per_second: 0.0,
+            apply_percent: 0,
             is_measured: true,
             hot: None,
         };
@@ -518,6 +519,7 @@ mod tests {
             capacity: Capacity::default(),
             replicas,
             removed_replicas: Vec::new(),
+            utilization: Default::default(),
             seen: Default::default(),
         }
     }

@@ -47,6 +47,7 @@ async fn send_empty_heartbeat(
         capacity: Capacity::default(),
         replicas: Vec::new(),
         removed_replicas: Vec::new(),
+        utilization: Default::default(),
         seen: Default::default(),
     };
     let response = send(
@@ -124,6 +125,7 @@ async fn full_heartbeat_can_be_chunked() {
             })
             .collect(),
         removed_replicas: Vec::new(),
+        utilization: Default::default(),
         seen: Default::default(),
     };
     let sender = (Role::Store, "store-1");
@@ -198,6 +200,7 @@ async fn report_replicas(
         capacity: Capacity::default(),
         replicas,
         removed_replicas: Vec::new(),
+        utilization: Default::default(),
         seen: Default::default(),
     };
     let name = format!("store-{store}");

@@ -42,6 +42,7 @@ async fn send_heartbeat(
         capacity: Capacity::default(),
         replicas: Vec::new(),
         removed_replicas: Vec::new(),
+        utilization: Default::default(),
         seen: Default::default(),
     };
     call_as_store(placement, number, method::PLACEMENT_HEARTBEAT, &heartbeat).await

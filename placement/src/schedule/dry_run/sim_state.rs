@@ -261,6 +261,7 @@ impl SimState {
             capacity: self.capacities.get(&store).copied().unwrap_or_default(),
             replicas,
             removed_replicas: removed,
+            utilization: Default::default(),
             seen: Default::default(),
         };
         self.reports.apply_heartbeat(&heartbeat, self.now);

@@ -75,6 +75,7 @@ impl MockStores {
             capacity: self.capacity(store),
             replicas,
             removed_replicas: Vec::new(),
+            utilization: Default::default(),
             seen: Default::default(),
         }
     }
@@ -109,6 +110,7 @@ impl MockStores {
             peers: self.peers(mock_range, replica),
             read_bytes_per_second: 0.0,
             written_bytes_per_second: 0.0,
+            apply_percent: 0,
             is_measured: self.traffic.is_measured(range),
             hot: self.traffic.hot_spot(mock_range),
         });

@@ -115,6 +115,7 @@ impl DeltaEncoder {
                 replicas,
                 removed_replicas: std::mem::take(&mut removed),
                 // Set when the message is sent.
+                utilization: Default::default(),
                 seen: SeenState::default(),
             };
 

@@ -165,6 +165,7 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
         peers: peers(replica),
         read_bytes_per_second: load.read_bytes,
         written_bytes_per_second: load.written_bytes,
+        apply_percent: 0,
         is_measured: load_state.rates.is_measured(),
         hot: load_state.hot_spot(replica, &view),
     });

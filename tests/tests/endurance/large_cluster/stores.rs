@@ -170,6 +170,7 @@ fn idle_stats(followers: &[Replica]) -> LeaderStats {
         peers: peers.collect(),
         read_bytes_per_second: 0.0,
         written_bytes_per_second: 0.0,
+        apply_percent: 0,
         is_measured: true,
         hot: None,
     }
@@ -210,6 +211,7 @@ async fn send_heartbeats(
             },
             replicas: reports[..count].to_vec(),
             removed_replicas: Vec::new(),
+            utilization: Default::default(),
             seen: SeenState::default(),
         };
         let sent_at = clock::now();
