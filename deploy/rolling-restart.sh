@@ -9,7 +9,7 @@ usage: rolling-restart.sh --restart COMMAND [OPTION]...
 
 Restarts placement members (the leader last), then stores, then routers, one at a time. Each store
 is drained first. The next store is restarted only after every range is fully replicated and
-leaders have moved back to the previous one.
+leaders are balanced again.
 
   --restart COMMAND     bash command that restarts one process. Its environment has ROLE (placement,
                         store or router), NAME, HTTP (host:port) and HOST. It should return once it
@@ -180,11 +180,12 @@ restart_placement() {
 }
 
 # Succeeds if the store has about the mean number of leaders, or as many as before its restart.
+# Leader counts are not balanced while no store has more than 64.
 leaders_rebalanced() {
     admin store ls | jq -e --argjson id "$1" --argjson before "$2" '
         map(select(.state == "up")) | (map(.leaders) | add / length) as $mean
-        | .[] | select(.id == $id)
-        | .leaders >= ([$before, ($mean * 0.95 | floor) - 1] | min)' >/dev/null
+        | (map(.leaders) | max) as $max | .[] | select(.id == $id)
+        | $max <= 64 or .leaders >= ([$before, ($mean * 0.95 | floor) - 1] | min)' >/dev/null
 }
 
 # Succeeds if each replica on the store is a leader or has nearly caught up, so that it is safe to

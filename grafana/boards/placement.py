@@ -89,7 +89,7 @@ BALANCE = [
     ),
     chart(
         "Leaders",
-        "Number of range leaders on each store.",
+        "Number of range leaders on each store. They gather on one store until it is busy.",
         "none",
         [("store {{store}}", 'max by (store) (holdfast_placement_store_score{#,kind="leaders"})')],
     ),
@@ -98,6 +98,21 @@ BALANCE = [
         "Load of each store, in work units per second.",
         "none",
         [("store {{store}}", 'max by (store) (holdfast_placement_store_score{#,kind="load"})')],
+    ),
+    chart(
+        "Utilization",
+        "Utilization of each store's busiest resource. Load spreads from 80% if another store has "
+        "clearly more headroom.",
+        "percentunit",
+        [("store {{store}}", "max by (store) (holdfast_placement_store_utilization_ratio{#})")],
+        width=12,
+    ),
+    chart(
+        "Spreading",
+        "1 while load is spread over the stores, and 0 while leaders gather with the sequencer.",
+        "none",
+        [("spreading", "max(holdfast_placement_spreading{#})")],
+        width=12,
     ),
     chart(
         "Hot ranges: reads",

@@ -75,6 +75,16 @@ declare_metrics! {
         /// the leader.
         store_score: Gauge[store: "store ID", kind: ScoreKind] = "holdfast_placement_store_score",
 
+        /// Utilization of a store, from 0 to 1. `cpu`: its CPU allowance or worker threads; `disk`:
+        /// time with writes queued for the disk; `pool`: its CPUs or cgroup quota, including other
+        /// processes. Reported by the leader.
+        store_utilization: Gauge[store: "store ID", resource: Resource] =
+            "holdfast_placement_store_utilization_ratio",
+
+        /// 1 while load is spread because a store is or was recently busy, and 0 while leaders
+        /// gather on the sequencer's store. Reported by the leader.
+        spreading: Gauge = "holdfast_placement_spreading",
+
         /// Operations per second of the hottest ranges, by rank. Use the admin API to identify the
         /// ranges. Reported by the leader.
         hot_ranges: Gauge[rank: Rank, direction: Direction] =
@@ -87,6 +97,7 @@ declare_labels! {
     pub(crate) enum FinalState { Done, Failed, Cancelled, TimedOut }
     pub(crate) enum WorkKind { Heartbeat, Schedule, Stats }
     pub(crate) enum ScoreKind { Replicas, Leaders, Load }
+    pub(crate) enum Resource { Cpu, Disk, Pool }
     pub(crate) enum Direction { Read, Write }
 }
 

@@ -36,6 +36,8 @@ pub(crate) struct SimCluster {
     restarts: Vec<(u64, usize)>,
     /// The stores' `hibernate_max_active_replicas` setting.
     max_active_replicas: usize,
+    /// The stores' `modeled_capacity` setting.
+    modeled_capacity: u64,
 }
 
 impl SimCluster {
@@ -69,6 +71,9 @@ impl SimCluster {
             unexpected_exits: Vec::new(),
             injected_crashes: Vec::new(),
             restarts: Vec::new(),
+            // Real CPU readings would not be deterministic. The workload saturates a store of the
+            // lower capacity, so those seeds spread leaders and the others gather them.
+            modeled_capacity: if seed % 7 < 3 { 200 } else { 1_000_000 },
             // The simulation never has hundreds of replicas, so every third seed lowers the limit
             // to exercise overload mode.
             max_active_replicas: if seed % 3 == 2 {
@@ -239,6 +244,7 @@ impl SimCluster {
                     disk_reserve_bytes: 0,
                     // Fixed rather than detected, so that a seed behaves the same on every host.
                     memory_bytes: 1 << 30,
+                    modeled_capacity: self.modeled_capacity,
                     ..holdfast_store::Config::default()
                 };
                 process_future(holdfast_store::run(

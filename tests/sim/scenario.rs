@@ -119,6 +119,10 @@ impl Scenario {
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
+        // The default is longer than the time between two faults.
+        admin
+            .configure(json!({"split_load_after_ms": 1_000}))
+            .await?;
         if self.options.collects_history {
             admin
                 .configure(json!({"history_retention_seconds": 10}))

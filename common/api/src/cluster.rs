@@ -47,6 +47,9 @@ pub struct Cluster {
     /// True once the placement leader has the stores' reports and the sequencer's replicas are not
     /// changing.
     pub settled: bool,
+    /// True while load is spread because a store is or was recently busy. Otherwise the leaders of
+    /// written ranges gather on the store that leads the sequencer.
+    pub spreading: bool,
 }
 
 /// A failed health check.

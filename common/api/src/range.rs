@@ -34,6 +34,8 @@ pub struct Range {
     pub written_bytes_per_second: f64,
     /// The weighted sum of the four rates, which the schedulers balance.
     pub load: f64,
+    /// Share of the time that its leader spends applying writes, from 0 to 100.
+    pub apply_percent: u8,
     /// The key that receives at least half of the requests, if any.
     pub hot_key: Option<HotKey>,
     /// The split that would halve the load of a busy range.

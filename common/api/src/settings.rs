@@ -15,13 +15,12 @@ pub struct Settings {
     /// Number of voting replicas per range, 1 to 7. An even number tolerates no more failures than
     /// the odd number below it.
     pub replication_factor: u8,
-    /// Size above which a range is split. At least 1 MiB.
+    /// Size above which a range is split. At least 1 MiB. A range is also split above 1,048,576
+    /// keys, or proportionally more if this exceeds 512 MiB.
     pub split_bytes: u64,
     /// Size below which a range is merged with a neighbor, provided that the result is below half
     /// of `split_bytes`. 0 disables merging.
     pub merge_bytes: u64,
-    /// Maximum combined request rate, per second, at which two ranges are merged.
-    pub merge_ops_per_second: u64,
     /// Minimum time for which the bounds of both ranges must be unchanged before they are merged.
     pub merge_after_ms: u64,
     /// Interval between store heartbeats, 100 ms to 60 s.
@@ -36,11 +35,7 @@ pub struct Settings {
     pub max_operators: u32,
     /// Maximum number of running operators that move data to or from one store.
     pub max_operators_per_store: u32,
-    /// Operations per second above which a range is split. At least 10.
-    pub split_operations_per_second: u64,
-    /// Bytes read and written per second above which a range is split. At least 64 KiB.
-    pub split_bytes_per_second: u64,
-    /// Time for which a range must exceed a load threshold before it is split.
+    /// Time for which a store or range must be busy before ranges are split and leaders are spread.
     pub split_load_after_ms: u64,
     /// Per-store rate limit for sending data of moving replicas, in bytes per second: 64 KiB to 1
     /// TiB.
@@ -67,11 +62,12 @@ pub struct Schedulers {
     pub merge: bool,
     /// Balances replicas across stores.
     pub balance: bool,
-    /// Balances leaders across stores.
+    /// Gathers the leaders of written ranges on the sequencer's store, follows `leader_preference`,
+    /// and balances large numbers of leaders.
     pub balance_leaders: bool,
-    /// Splits ranges under high load.
+    /// Splits ranges if that relieves a busy store or range.
     pub split_by_load: bool,
-    /// Balances load across stores by moving hot ranges.
+    /// Moves load from busy stores to stores with more headroom.
     pub hot: bool,
 }
 
@@ -92,9 +88,8 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             replication_factor: 3,
-            split_bytes: 96 << 20,
-            merge_bytes: 16 << 20,
-            merge_ops_per_second: 2,
+            split_bytes: 512 << 20,
+            merge_bytes: 128 << 20,
             merge_after_ms: 600_000,
             heartbeat_interval_ms: 1_000,
             store_suspect_after_ms: 5_000,
@@ -102,8 +97,6 @@ impl Default for Settings {
             store_replace_after_ms: 600_000,
             max_operators: 64,
             max_operators_per_store: 8,
-            split_operations_per_second: 32_000,
-            split_bytes_per_second: 64 << 20,
             split_load_after_ms: 10_000,
             move_bytes_per_second: 64 << 20,
             history_retention_seconds: 600,

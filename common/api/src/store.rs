@@ -22,6 +22,8 @@ pub struct Store {
     pub http: String,
     /// Its disk space, or null until it reports to this placement leader.
     pub capacity: Option<Capacity>,
+    /// Its resource use, or null until it reports to this placement leader.
+    pub utilization: Option<Utilization>,
     /// Number of replicas of user ranges.
     pub ranges: usize,
     /// Number of those that are leaders.
@@ -39,6 +41,18 @@ pub struct Store {
     pub incarnation: Option<String>,
     /// The remaining work while it is draining or decommissioning.
     pub drain: Option<DrainProgress>,
+}
+
+/// A store's resource use in the last few seconds, from 0 to 100. The highest value counts.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Utilization {
+    /// Use of its CPU allowance or of its worker threads, whichever is higher.
+    pub cpu_percent: u8,
+    /// Share of the time in which writes were queued for the disk.
+    pub disk_percent: u8,
+    /// Use of its CPUs or cgroup quota by all processes.
+    pub pool_percent: u8,
 }
 
 /// The disk space of a store, in bytes.

@@ -172,7 +172,7 @@ export function addStore(): void {
   feedback.confirm({
     title: 'Add store',
     consequences: [
-      { text: 'Starts a store on this machine. Replicas and leaders are rebalanced onto it.' },
+      { text: 'Starts a store on this machine. Replicas are rebalanced onto it.' },
     ],
     inputs: [
       {

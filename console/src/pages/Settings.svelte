@@ -17,10 +17,7 @@
     split_bytes: 'Size above which a range is split.',
     merge_bytes: 'Size below which a range is merged with its neighbor.',
     merge_after_ms: 'Time since the last split or merge before two ranges can be merged.',
-    merge_ops_per_second: 'Maximum combined request rate at which two ranges are merged.',
-    split_operations_per_second: 'Request rate above which a range is split.',
-    split_bytes_per_second: 'Read and write throughput above which a range is split.',
-    split_load_after_ms: 'Time that a range must exceed a load threshold before it is split.',
+    split_load_after_ms: 'Time that a store or range must be busy before its load is spread.',
     move_bytes_per_second: 'Per-store rate limit for sending the data of moving replicas.',
     history_retention_seconds: 'Time for which past revisions can be read and watched.',
     leader_preference: 'Comma-separated store labels for leaders, most preferred first.',
@@ -37,9 +34,9 @@
     split: 'Splits ranges that exceed the split size.',
     merge: 'Merges small ranges with their neighbors.',
     balance: 'Balances replicas across stores.',
-    balance_leaders: 'Balances leaders across stores.',
+    balance_leaders: 'Gathers leaders with the sequencer, and balances large numbers of leaders.',
     split_by_load: 'Splits ranges under high load.',
-    hot: 'Balances load across stores by moving hot ranges.',
+    hot: 'Moves load from busy stores to stores with more headroom.',
   };
 
   const LABELS: Record<string, string> = {

@@ -6,7 +6,7 @@ use holdfast_api::operator::{
     StoreScore,
 };
 use holdfast_api::range::{Epoch, HotKey, LoadSplit, Range, Replica, ReplicaRole};
-use holdfast_api::store::{Capacity, DrainProgress, Store};
+use holdfast_api::store::{Capacity, DrainProgress, Store, Utilization};
 use holdfast_api::{auth, key, operator as api};
 use holdfast_common::proto::access::Permission;
 use holdfast_common::proto::recovery::LogEnd;
@@ -53,6 +53,7 @@ pub(super) fn range(range: &Descriptor, view: &ClusterView<'_>) -> Range {
         read_bytes_per_second: load.read_bytes,
         written_bytes_per_second: load.written_bytes,
         load: load.units(),
+        apply_percent: stats.map_or(0, |stats| stats.apply_percent),
         hot_key: hot.and_then(|hot| hot.key.as_ref()).map(|hot| HotKey {
             key: key::Key::new(hot.key.as_bytes()),
             percent: hot.percent,
@@ -153,6 +154,11 @@ pub(super) fn store(
             total: report.capacity.total,
             used: report.capacity.used,
             available: report.capacity.available,
+        }),
+        utilization: report.map(|report| Utilization {
+            cpu_percent: report.utilization.cpu_percent,
+            disk_percent: report.utilization.disk_percent,
+            pool_percent: report.utilization.pool_percent,
         }),
         ranges: user_replicas.count(),
         leaders,

@@ -4,6 +4,7 @@ pub(crate) mod health;
 pub(crate) mod heartbeat_chunks;
 pub(crate) mod lag;
 pub(crate) mod links;
+pub(crate) mod load_history;
 pub(crate) mod range_load;
 pub mod reports;
 pub(crate) mod routers;

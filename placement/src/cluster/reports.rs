@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, HashMap};
 use holdfast_common::proto::consistency_check::{CheckReport, DivergenceReport};
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
-    Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat, StoreStopping,
+    Capacity, LeaderStats, PeerProgress, ReplicaReport, StoreHeartbeat, StoreStopping, Utilization,
 };
 use holdfast_common::proto::router::RouterHeartbeat;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
@@ -19,6 +19,7 @@ use holdfast_common::types::load::Load;
 
 use super::lag::LagTracker;
 use super::links::BrokenLinks;
+use super::load_history::LoadHistory;
 use super::range_load::RangeLoads;
 use super::unknown_stores::UnknownStores;
 use super::view::Millis;
@@ -50,6 +51,8 @@ pub struct StoreReports {
     pub(crate) routers: BTreeMap<String, (Millis, RouterHeartbeat)>,
     /// Voters that are behind their leaders.
     pub(crate) lag: LagTracker,
+    /// The recent past of utilization, writes and leaders.
+    pub(crate) history: LoadHistory,
     /// Links that processes bypass through relays.
     pub(crate) links: BrokenLinks,
     /// Stores with slow disks, and when each last reported that.
@@ -73,6 +76,8 @@ pub struct StoreReport {
     pub last_heartbeat: Millis,
     /// Disk space.
     pub capacity: Capacity,
+    /// Recent use of the CPU and the disk.
+    pub utilization: Utilization,
     /// The latest report of each replica.
     pub replicas: BTreeMap<ReplicaId, ReplicaReport>,
 }
@@ -135,6 +140,7 @@ impl StoreReports {
                 complete: false,
                 last_heartbeat: now,
                 capacity: Capacity::default(),
+                utilization: Utilization::default(),
                 replicas: BTreeMap::new(),
             });
 
@@ -143,6 +149,7 @@ impl StoreReports {
         store.complete = heartbeat.full || (store.complete && expected == Some(heartbeat.sequence));
         (store.sequence, store.last_heartbeat, store.capacity) =
             (heartbeat.sequence, now, heartbeat.capacity);
+        store.utilization = heartbeat.utilization;
         effects.needs_full = !store.complete;
         for removed in &heartbeat.removed_replicas {
             store.replicas.remove(removed);
@@ -306,6 +313,13 @@ impl StoreReports {
     /// Returns the latest report of a store.
     pub fn store(&self, store: StoreId) -> Option<&StoreReport> {
         self.stores.get(&store)
+    }
+
+    /// Returns the utilization of a store, or zero if it has not reported.
+    pub fn utilization(&self, store: StoreId) -> Utilization {
+        self.store(store)
+            .map(|report| report.utilization)
+            .unwrap_or_default()
     }
 
     /// Returns the latest report of every store.

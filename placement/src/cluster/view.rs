@@ -14,6 +14,7 @@ use holdfast_common::proto::placement::PeerProgress;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica};
 
+use super::links::Process;
 use super::reports::{RangeLeader, StoreReports};
 use super::sequencer;
 use crate::fsm::rules::Rule;
@@ -328,6 +329,28 @@ impl<'a> ClusterView<'a> {
         let reported_at = self.reports.slow_reported_at(store);
         reported_at
             .is_some_and(|reported_at| self.now.saturating_sub(reported_at) < SLOW_DISK_TTL_MS)
+    }
+
+    /// Returns true if a store may receive leaders for load reasons: it is active and up, its disk
+    /// is neither slow nor full, and it is not behind relays.
+    pub(crate) fn can_take_load(&self, store: StoreId) -> bool {
+        let record = self.state.stores.get(&store);
+        record.is_some_and(|record| record.intent == StoreIntent::Active)
+            && self.store_health(store) == StoreHealth::Up
+            && !self.is_slow(store)
+            && !self.is_full(store)
+            && !self.is_behind_relays(&Process::Store(store))
+    }
+
+    /// Returns the store that leads the sequencer.
+    pub(crate) fn sequencer_store(&self) -> Option<StoreId> {
+        Some(self.leader(self.state.map.system()?.id)?.store)
+    }
+
+    /// Returns true if a store has the same zone label as the store that leads the sequencer.
+    pub(crate) fn is_in_sequencer_zone(&self, store: StoreId) -> bool {
+        let zone = |store| self.state.stores.get(&store)?.zone();
+        zone(store).is_some() && zone(store) == self.sequencer_store().and_then(zone)
     }
 
     /// Returns the number of live voters below which a range is under-replicated.

@@ -29,6 +29,7 @@ use super::pacing::ScanPacer;
 use super::reconcile::ConfChangeInFlight;
 use super::{reconcile, replica_checker};
 use crate::cluster::lag::LagTracker;
+use crate::cluster::load_history::LoadHistory;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::execution::step::next_command;
 use crate::execution::{self, OperatorProgress, check_progress};
@@ -206,6 +207,10 @@ async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) 
         .run(|| member.with_view(leader, LagTracker::observe))
         .await;
     leader.reports().lag = lag;
+    let observe_load = |view: &ClusterView<'_>| LoadHistory::observe(view, clock::wall_ms());
+    let history = scans.run(|| member.with_view(leader, observe_load)).await;
+    leader.reports().history = history;
+
     scans.run(|| observe::health(&member.health(leader))).await;
     scans
         .run(|| member.with_view(leader, observe::cluster))

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use crate::cluster::health::{self, ClusterHealth};
 use crate::cluster::view::{ClusterView, store_state};
 use crate::fsm::state::BackupStatus;
-use crate::metrics::{Direction, FinalState, METRICS, Rank, ScoreKind, VoterCount};
+use crate::metrics::{Direction, FinalState, METRICS, Rank, Resource, ScoreKind, VoterCount};
 use crate::operator::{Operator, OperatorStatus};
 use crate::schedule::store_load::current_store_loads;
 
@@ -38,6 +38,7 @@ pub(crate) fn reset_leader_gauges() {
         &METRICS.backup_age,
         &METRICS.backup_continuous,
         &METRICS.sequencer_leader,
+        &METRICS.spreading,
     ];
     single
         .into_iter()
@@ -66,6 +67,9 @@ pub(super) fn health(health: &ClusterHealth) {
 pub(super) fn cluster(view: &ClusterView<'_>) {
     set_stores(view);
     set_backup(view.state.backup);
+    METRICS
+        .spreading
+        .set(u8::from(view.reports.history.is_spreading()));
 
     // A new leader knows no range leaders until stores report, which says nothing about range
     // health.
@@ -121,6 +125,12 @@ fn set_stores(view: &ClusterView<'_>) {
         scores[ScoreKind::Replicas].set(view.replica_count(id) as f64);
         scores[ScoreKind::Leaders].set(leaders.get(&id).copied().unwrap_or(0) as f64);
         scores[ScoreKind::Load].set(loads.get(&id).copied().unwrap_or(0.0));
+
+        let used = view.reports.utilization(id);
+        let gauges = METRICS.store_utilization.with(id.to_string());
+        gauges[Resource::Cpu].set(f64::from(used.cpu_percent) / 100.0);
+        gauges[Resource::Disk].set(f64::from(used.disk_percent) / 100.0);
+        gauges[Resource::Pool].set(f64::from(used.pool_percent) / 100.0);
     }
     reset_absent_stores(present);
 }
@@ -135,6 +145,8 @@ fn reset_absent_stores(present: BTreeSet<StoreId>) {
         METRICS.heartbeat_age.with(absent.to_string()).set(f64::NAN);
         let scores = METRICS.store_score.with(absent.to_string());
         scores.iter().for_each(|score| score.set(f64::NAN));
+        let gauges = METRICS.store_utilization.with(absent.to_string());
+        gauges.iter().for_each(|gauge| gauge.set(f64::NAN));
     }
     *exported = present;
 }

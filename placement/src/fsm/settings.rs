@@ -135,16 +135,6 @@ fn validate(settings: &Settings) -> Result<(), SettingsError> {
     )?;
 
     check(
-        (10..=1_000_000_000).contains(&settings.split_operations_per_second),
-        "split_operations_per_second",
-        "10 to 1,000,000,000",
-    )?;
-    check(
-        (64 << 10..=1 << 40).contains(&settings.split_bytes_per_second),
-        "split_bytes_per_second",
-        "64 KiB to 1 TiB",
-    )?;
-    check(
         settings.split_load_after_ms <= 3_600_000,
         "split_load_after_ms",
         "at most an hour",

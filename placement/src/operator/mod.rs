@@ -48,6 +48,14 @@ pub const SYSTEM_RANGE: RangeId = RangeId(3);
 /// Number of finished operators retained.
 pub const MAX_HISTORY: usize = 500;
 
+/// The values of [`OperatorIntent::source`] that later decisions depend on.
+pub(crate) mod source {
+    pub(crate) const ADMIN: &str = "admin";
+    pub(crate) const PRESPLIT: &str = "presplit";
+    pub(crate) const GATHER: &str = "gather_leaders";
+    pub(crate) const HOT: &str = "hot";
+}
+
 /// A planned change to a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Operator {

@@ -15,7 +15,7 @@
 //! small constant, so that empty ranges are spread too. A move is made only if the source remains
 //! at least as heavy as the target, and if the two differ by more than 5% of the mean. Every move
 //! thus narrows the gap, the next pass cannot undo it, and a balanced cluster stays unchanged. The
-//! leader replica of a hot range is not moved; the `hot` scheduler places load.
+//! leader replica of a hot range is not moved while the `hot` scheduler spreads load.
 //!
 //! No move leaves its target nearly full. Moves for disk space never go to a fuller store. Moves
 //! for bytes never go to a fuller store that is already at a third of its capacity. See
@@ -40,8 +40,11 @@ use crate::operator::OperatorKind;
 #[derive(Clone, Copy, Debug)]
 pub struct BalanceReplicas;
 
-/// The base weight of every range is `split_bytes` divided by this.
+/// The base weight of every range is `split_bytes` divided by this, up to [`MAX_BASE_WEIGHT`].
 const BASE_WEIGHT_DIVISOR: u64 = 16;
+
+/// Maximum base weight, in bytes. With more, the number of small ranges would outweigh their sizes.
+const MAX_BASE_WEIGHT: u64 = 6 << 20;
 
 /// Maximum number of moves proposed per pass.
 const MAX_MOVES_PER_PASS: usize = 16;
@@ -429,7 +432,7 @@ fn range_weight(range: &Descriptor, view: &ClusterView<'_>) -> u64 {
     // History is left out: it follows the write rate, and would move replicas back and forth.
     let stats = view.reports.leader_stats(range.id);
     stats.map_or(0, |stats| stats.size_bytes)
-        + view.state.settings.split_bytes / BASE_WEIGHT_DIVISOR
+        + MAX_BASE_WEIGHT.min(view.state.settings.split_bytes / BASE_WEIGHT_DIVISOR)
 }
 
 /// Returns a ratio for display, where the loss of precision does not matter.

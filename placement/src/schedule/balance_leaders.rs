@@ -1,5 +1,8 @@
-//! The `balance_leaders` scheduler: balances leader counts across stores, since a leader does most
-//! of a range's work.
+//! The `balance_leaders` scheduler: follows `leader_preference`, and balances large leader counts,
+//! which bounds the elections after a store fails.
+//!
+//! A store keeps up to [`MAX_GATHERED`] leaders whatever the others have. Leaders that are gathered
+//! or were transferred by an administrator stay too.
 //!
 //! If `leader_preference` ranks stores by label, leadership moves to a voter on a more preferred
 //! store. Counts are then balanced among equally preferred stores.
@@ -19,8 +22,10 @@ use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
+use super::gather_leaders::{MAX_GATHERED, gathered_leaders};
 use super::selector::{
-    as_f64, leader_candidates, preference_rank, projected_leader_counts, ranked, schedulable_stores,
+    PinnedLeaders, as_f64, leader_candidates, preference_rank, projected_leader_counts, ranked,
+    schedulable_stores,
 };
 use super::store_load::{StoreLoads, range_load};
 use super::{Proposal, Scheduler};
@@ -80,6 +85,8 @@ impl Scheduler for BalanceLeaders {
             }
         }
 
+        chosen.extend(PinnedLeaders::new(view).transferred);
+        chosen.extend(gathered_leaders(view).into_values().flatten());
         led_ranges
             .values_mut()
             .for_each(|ranges| ranges.sort_unstable_by_key(|range| range.id));
@@ -147,6 +154,9 @@ fn best_transfer(
         .collect();
     order.sort_unstable_by_key(|(count, store)| (std::cmp::Reverse(*count), *store));
     let min_count = order.last()?.0;
+    if view.state.map.system().is_some() {
+        order.retain(|(count, _)| *count > MAX_GATHERED);
+    }
 
     // With thousands of ranges, the pass rate limits the transfer rate, and slower passes run less
     // often. So avoid evaluating ranges needlessly.
@@ -163,7 +173,7 @@ fn best_transfer(
                     .into_iter()
                     .map(|candidate| candidate.store)
                     .filter(|store| {
-                        store_loads.can_accept_leader(*store, units) && !view.is_full(*store)
+                        store_loads.can_accept_leader(*store, units, view) && !view.is_full(*store)
                     })
                     .filter(|store| {
                         preference_rank(range, *store, view) <= preference_rank(range, from, view)

@@ -324,7 +324,7 @@ mod tests {
         cluster.state.settings.schedulers.repair = false;
         cluster.state.settings.max_operators = 1;
         let [large, other] = [b"h", b"u"].map(|key| cluster.state.map.find(key).unwrap().id);
-        cluster.stores.range_mut(large).size_bytes = 200 << 20;
+        cluster.stores.range_mut(large).size_bytes = 2 << 30;
         cluster.heartbeats();
         let mut controller = OperatorController::default();
         assert_eq!(admitted_count(&mut controller, &cluster), 1);
@@ -363,8 +363,8 @@ mod tests {
             .skip(1)
             .take(2)
             .collect();
-        cluster.stores.range_mut(large[0]).size_bytes = 100 << 20;
-        cluster.stores.range_mut(large[1]).size_bytes = 200 << 20;
+        cluster.stores.range_mut(large[0]).size_bytes = 1 << 30;
+        cluster.stores.range_mut(large[1]).size_bytes = 2 << 30;
         cluster.heartbeats();
         let reviewed = OperatorController::default().run_schedulers(&cluster.view());
         let ranges: Vec<_> = reviewed
@@ -419,7 +419,7 @@ mod tests {
         }
         let ranges: Vec<_> = cluster.stores.ranges.keys().copied().collect();
         for range in &ranges {
-            cluster.stores.range_mut(*range).size_bytes = 100 << 20;
+            cluster.stores.range_mut(*range).size_bytes = 1 << 30;
         }
         cluster.heartbeats();
         let mut controller = OperatorController::default();

@@ -1,13 +1,18 @@
 //! The `hot` scheduler: moves load off overloaded stores (like PD's hot region scheduler).
 //!
+//! It acts only while the cluster is spreading (`cluster::load_history`), and moves data only to a
+//! less utilized store. Targets in the sequencer's zone come first.
+//!
 //! It prefers leader transfers, which move load without moving data. If none of the store's ranges
-//! has a voter on a lightly loaded store, it moves a follower replica to such a store, and a later
-//! pass transfers the leadership.
+//! has a voter on a lightly loaded store, it moves a replica and the leadership to such a store.
 //!
 //! After a change, the source must still have clearly more load than the target had before, so that
 //! the gap narrows by more than the measurement noise. The target must be below the mean. Each
 //! change therefore lowers the sum of the squared loads by a minimum amount, which guarantees
 //! convergence.
+//!
+//! A store can be saturated without leading more than its share, for example if it has fewer CPUs.
+//! It then sheds one leader at a time, and waits until the effect has been measured.
 //!
 //! An imbalance that no change can improve is only reported. The usual cause is a single hot key,
 //! or a range with too much load to place anywhere, which `split_by_load` splits if it has a
@@ -19,19 +24,27 @@ use holdfast_api::settings::Settings;
 use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
-use super::selector::{count_zone_peers, is_schedulable, leader_candidates, preference_rank};
+use super::selector::{
+    PinnedLeaders, count_zone_peers, leader_candidates, measured_stores, preference_rank,
+};
 use super::store_load::{StoreLoads, projected_leader, range_load};
 use super::{Proposal, Scheduler};
-use crate::cluster::links::Process;
+use crate::cluster::load_history::{BUSY_PERCENT, QUIET_PERCENT};
 use crate::cluster::view::ClusterView;
-use crate::operator::OperatorKind;
+use crate::operator::{OperatorKind, ReplicaMove, source};
 
 /// The `hot` scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct BalanceHotRanges;
 
-/// The scheduler's name.
-pub(super) const NAME: &str = "hot";
+/// A store sheds load only from this utilization, in percent.
+const MIN_SOURCE_PERCENT: f64 = 60.0;
+
+/// Minimum difference between the utilization of a source and a target, in percent.
+const MARGIN_PERCENT: f64 = 10.0;
+
+/// The same for a split, which makes writes more expensive until the ranges merge again.
+const SPLIT_MARGIN_PERCENT: f64 = 20.0;
 
 /// Maximum number of changes per pass, and of stores reported as impossible to relieve.
 const MAX_CHANGES_PER_PASS: usize = 4;
@@ -48,7 +61,7 @@ const MARGIN_RATIO: f64 = 0.1;
 
 impl Scheduler for BalanceHotRanges {
     fn name(&self) -> &'static str {
-        NAME
+        source::HOT
     }
 
     fn is_enabled(&self, settings: &Settings) -> bool {
@@ -56,6 +69,10 @@ impl Scheduler for BalanceHotRanges {
     }
 
     fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        if !view.reports.history.is_spreading() {
+            return Vec::new();
+        }
+
         let mut plan = HotPlan::new(view);
         let (mut proposals, mut blocked) = (Vec::new(), Vec::new());
         let mut stuck = BTreeSet::new();
@@ -70,6 +87,9 @@ impl Scheduler for BalanceHotRanges {
                 }
             }
         }
+        if proposals.is_empty() {
+            proposals.extend(plan.relieve_saturated_store());
+        }
         blocked.truncate(MAX_CHANGES_PER_PASS);
         proposals.append(&mut blocked);
         proposals
@@ -81,24 +101,25 @@ pub(super) fn stuck_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
     // Ignore the calling scheduler's backoff, because this scheduler can still move those ranges.
     let view = &view.with_backoff(HashSet::new());
     let plan = HotPlan::new(view);
-    let overloaded = plan.store_loads.overloaded().into_iter();
-    // If `leader_preference` or a rule selects a single store, that store gets all the load, and
-    // smaller ranges would not help.
+    let overloaded = plan.sources();
+    // Smaller ranges help only if another store could take them.
     let has_peers = |store: StoreId| {
-        let mut eligible = view
-            .state
-            .stores
-            .values()
-            .filter(|other| other.id != store && is_schedulable(other.id, view));
-        eligible.any(|other| {
+        view.state.stores.keys().any(|other| {
             let mut led = plan.led_ranges.get(&store).into_iter().flatten();
             led.any(|(_, range)| {
-                view.is_allowed(range, other.id)
-                    && preference_rank(range, other.id, view) <= preference_rank(range, store, view)
+                !plan.chosen.contains(&range.id)
+                    && plan.is_target(range, store, *other)
+                    && plan.gap(store, *other) >= SPLIT_MARGIN_PERCENT
             })
         })
     };
+    // A range that is moving or was just split may still relieve its store.
+    let is_measured = |store: StoreId| {
+        let mut led = plan.led_ranges.get(&store).into_iter().flatten();
+        led.all(|(_, range)| view.reports.is_load_measured(range.id) && view.is_idle(range))
+    };
     let stuck = overloaded
+        .filter(|(store, _)| is_measured(*store))
         .filter(|(store, load)| has_peers(*store) && plan.find_solution(*store, *load).is_none());
     stuck.map(|(store, _)| store).collect()
 }
@@ -110,15 +131,19 @@ struct HotSolution<'a> {
     /// The store that will lead the range.
     to: StoreId,
     change: OperatorKind,
-    /// Load of the busier of the two stores after the change.
+    /// Load or utilization of the busier of the two stores after the change.
     peak_load: f64,
 }
+
+/// Returns [`HotSolution::peak_load`] for moving a load to a store, or `None` if it would not help.
+type PeakAfter<'a> = &'a dyn Fn(f64, StoreId) -> Option<f64>;
 
 struct HotPlan<'a> {
     view: &'a ClusterView<'a>,
     store_loads: StoreLoads,
     /// The ranges with non-negligible load, by projected leader store.
     led_ranges: BTreeMap<StoreId, Vec<(f64, &'a Descriptor)>>,
+    /// The ranges that this pass or an administrator has already placed.
     chosen: BTreeSet<RangeId>,
 }
 
@@ -143,13 +168,63 @@ impl<'a> HotPlan<'a> {
             view,
             store_loads,
             led_ranges,
-            chosen: BTreeSet::new(),
+            chosen: PinnedLeaders::new(view).transferred,
         }
     }
 
+    /// Returns the overloaded stores whose utilization justifies a change, most loaded first.
+    fn sources(&self) -> impl Iterator<Item = (StoreId, f64)> {
+        let overloaded = self.store_loads.overloaded().into_iter();
+        overloaded.filter(|(store, _)| {
+            let used = self.view.reports.utilization(*store);
+            used.total() >= MIN_SOURCE_PERCENT && used.own() >= QUIET_PERCENT
+        })
+    }
+
     fn next_source(&self, stuck: &BTreeSet<StoreId>) -> Option<(StoreId, f64)> {
-        let mut overloaded = self.store_loads.overloaded().into_iter();
-        overloaded.find(|(store, _)| !stuck.contains(store))
+        self.sources().find(|(store, _)| !stuck.contains(store))
+    }
+
+    fn utilization(&self, store: StoreId) -> f64 {
+        self.view.reports.utilization(store).total()
+    }
+
+    fn gap(&self, from: StoreId, to: StoreId) -> f64 {
+        self.utilization(from) - self.utilization(to)
+    }
+
+    /// Returns true if `to` may have more headroom than `from`, and no scheduler would move the
+    /// range's leader away from it again.
+    fn is_target(&self, range: &Descriptor, from: StoreId, to: StoreId) -> bool {
+        // Batches grow with the load, so of two busy stores, the one with less load can do more.
+        let [source, target] = [from, to].map(|store| self.view.reports.utilization(store));
+        let are_busy_separately =
+            source.pool != target.pool && source.own() >= BUSY_PERCENT + MARGIN_PERCENT;
+        (self.gap(from, to) >= MARGIN_PERCENT || are_busy_separately)
+            && self.view.can_take_load(to)
+            && self.view.is_allowed(range, to)
+            && preference_rank(range, to, self.view) <= preference_rank(range, from, self.view)
+    }
+
+    /// Proposes one transfer off a saturated store, after which the target is still less utilized
+    /// than the source is now.
+    fn relieve_saturated_store(&mut self) -> Option<Proposal> {
+        let (view, measured) = (self.view, measured_stores(self.view));
+        let history = &view.reports.history;
+        let mut saturated = measured
+            .iter()
+            .filter(|it| history.is_saturated(**it, view));
+        let (from, load, solution) = saturated.find_map(|&from| {
+            let (load, source) = (self.store_loads.get(from)?, self.utilization(from));
+            let peak_after = |units: f64, to| {
+                let cost = source * units / load;
+                let target = self.utilization(to) + cost;
+                let helps = measured.contains(&to) && target + MARGIN_PERCENT <= source;
+                helps.then_some(target.max(source - cost))
+            };
+            Some((from, load, self.best_transfer(from, load, &peak_after)?))
+        })?;
+        Some(self.propose_solution(from, load, &solution))
     }
 
     /// Returns the ranges that can be moved off a store now. Skips ranges with too little load to
@@ -193,66 +268,76 @@ impl<'a> HotPlan<'a> {
     }
 
     fn find_solution(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
-        self.best_transfer(from, load)
-            .or_else(|| self.best_move(from, load))
+        [true, false].into_iter().find_map(|is_near| {
+            let peak_after = |units, to| {
+                let peak = self.peak_load_after(load, units, to)?;
+                (self.view.is_in_sequencer_zone(to) == is_near).then_some(peak)
+            };
+            self.best_transfer(from, load, &peak_after)
+                .or_else(|| self.best_move(from, load, &peak_after))
+        })
     }
 
-    fn best_transfer(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
+    fn best_transfer(
+        &self,
+        from: StoreId,
+        load: f64,
+        peak_after: PeakAfter<'_>,
+    ) -> Option<HotSolution<'a>> {
         let solutions = self.movable_ranges(from, load).flat_map(|(units, range)| {
             let candidates = leader_candidates(range, self.view).into_iter();
             candidates.filter_map(move |candidate| {
                 let to = candidate.store;
-                if preference_rank(range, to, self.view) > preference_rank(range, from, self.view) {
-                    return None; // `balance_leaders` would move it back.
-                }
-                if self.view.is_full(to) {
-                    return None; // The store would reject the range's puts.
-                }
-                Some(HotSolution {
+                self.is_target(range, from, to).then_some(HotSolution {
                     range,
                     units,
                     to,
                     change: OperatorKind::TransferLeader { to },
-                    peak_load: self.peak_load_after(load, units, to)?,
+                    peak_load: peak_after(units, to)?,
                 })
             })
         });
         best(solutions)
     }
 
-    fn best_move(&self, from: StoreId, load: f64) -> Option<HotSolution<'a>> {
+    fn best_move(
+        &self,
+        from: StoreId,
+        load: f64,
+        peak_after: PeakAfter<'_>,
+    ) -> Option<HotSolution<'a>> {
         let healthy = self
             .movable_ranges(from, load)
             .filter(|(_, range)| self.view.is_fully_replicated(range));
         let solutions = healthy.flat_map(|(units, range)| {
             self.view.candidates(range).filter_map(move |store| {
                 let to = store.id;
-                // The move is useless if the leadership cannot follow, and `balance` would undo it.
+                let peak_load = peak_after(units, to)?;
                 if self.view.is_penalized(to)
-                    || self.view.is_slow(to)
-                    || self.view.is_behind_relays(&Process::Store(to))
-                    || preference_rank(range, to, self.view)
-                        > preference_rank(range, from, self.view)
+                    || self.gap(from, to) < MARGIN_PERCENT
+                    || !self.is_target(range, from, to)
                 {
                     return None;
                 }
+
+                // One operator moves the replica and the leader. Otherwise `balance` could move the
+                // replica away in between.
+                let from = self.replica_to_replace(range, from, to)?;
+                let moves = vec![ReplicaMove { from, to }];
                 Some(HotSolution {
                     range,
                     units,
                     to,
-                    peak_load: self.peak_load_after(load, units, to)?,
-                    change: OperatorKind::MoveReplica {
-                        from: self.replica_to_replace(range, from, to)?,
-                        to,
-                    },
+                    peak_load,
+                    change: OperatorKind::Scatter { moves, leader: to },
                 })
             })
         });
         best(solutions)
     }
 
-    /// Returns the store whose replica moves to `to`: the most loaded follower store whose
-    /// replacement does not reduce zone spread.
+    /// Returns the store whose replica moves to `to` without reducing zone spread: the follower's
+    /// store with the most replicas, or else the leader's.
     fn replica_to_replace(
         &self,
         range: &Descriptor,
@@ -260,21 +345,18 @@ impl<'a> HotPlan<'a> {
         to: StoreId,
     ) -> Option<StoreId> {
         let voters = range.staying_voters();
-        let is_only_voter = voters.clone().count() == 1;
         let stores = &self.view.state.stores;
         let eligible = voters.filter(|replica| {
             let leaving = Some(**replica);
             let records = stores.get(&replica.store).zip(stores.get(&to));
-            (is_only_voter || replica.store != leader)
-                && records.is_some_and(|(old, new)| {
-                    count_zone_peers(range, leaving, new, self.view)
-                        <= count_zone_peers(range, leaving, old, self.view)
-                })
+            records.is_some_and(|(old, new)| {
+                count_zone_peers(range, leaving, new, self.view)
+                    <= count_zone_peers(range, leaving, old, self.view)
+            })
         });
-        let load = |store| self.store_loads.get(store).unwrap_or(0.0);
         eligible
             .map(|replica| replica.store)
-            .max_by(|a, b| load(*a).total_cmp(&load(*b)).then(a.cmp(b)))
+            .max_by_key(|store| (*store != leader, self.view.replica_count(*store), *store))
     }
 
     fn propose_solution(
@@ -289,10 +371,12 @@ impl<'a> HotPlan<'a> {
             range: solution.range.id,
             change: Some(solution.change.clone()),
             reason: format!(
-                "load imbalance: store {from} is at {:.2}x the mean, store {} at {:.2}x; this \
-                 range accounts for {:.2}x",
+                "store {from} is {}% utilized at {:.2}x the mean load, store {} is {}% utilized at \
+                 {:.2}x; this range accounts for {:.2}x",
+                self.utilization(from),
                 ratio(load),
                 solution.to,
+                self.utilization(solution.to),
                 ratio(target_load),
                 ratio(solution.units)
             ),

@@ -2,19 +2,23 @@
 //! tasks, memory and heartbeats, whatever its size.
 //!
 //! Two ranges are merged if one of them is small, their combined size is well below the split
-//! threshold, they receive few requests, and their bounds have not changed for a while. The delay
+//! threshold, no load needs them apart, and their bounds have not changed for a while. The delay
 //! gives a pre-split, empty key space time to fill.
 
 use holdfast_api::settings::Settings;
 use holdfast_common::types::range::Descriptor;
 
 use super::{MAX_PROPOSALS, Proposal, Scheduler};
+use crate::cluster::load_history::QUIET_PERCENT;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::operator::OperatorKind;
 
 /// The `merge` scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct MergeSmallRanges;
+
+/// Up to this request rate, a range is merged even on a busy store.
+const IDLE_OPS_PER_SECOND: f64 = 1.0;
 
 impl Scheduler for MergeSmallRanges {
     fn name(&self) -> &'static str {
@@ -58,15 +62,16 @@ impl Scheduler for MergeSmallRanges {
     }
 }
 
-/// Size and request rate of a merge candidate.
+/// Size and apply time of a merge candidate.
 #[derive(Clone, Copy, Debug)]
 struct MergeStats {
     bytes: u64,
-    ops: f64,
+    keys: u64,
+    apply_percent: f64,
 }
 
 /// Returns a range's stats if it is eligible for a merge: it has no running operator, it is fully
-/// replicated on live stores, and its bounds are old enough.
+/// replicated on live stores, its bounds are old enough, and its load does not matter.
 fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats> {
     let voters = range.voters().count();
     let is_replicated = voters == range.replicas.len() && voters == view.target_voters(range);
@@ -75,16 +80,25 @@ fn merge_stats(range: &Descriptor, view: &ClusterView<'_>) -> Option<MergeStats>
     if view.has_operator(range.id) || range.is_joint() || !is_replicated || !all_up {
         return None;
     }
-    view.leader(range.id)?;
+    let store = view.leader(range.id)?.store;
     let (bounds, since) = view.reports.bounds_version(range.id)?;
     let age = view.now.saturating_sub(since);
     if bounds != range.epoch.bounds || age < view.state.settings.merge_after_ms {
         return None;
     }
     let stats = view.reports.leader_stats(range.id)?;
-    Some(MergeStats {
+
+    // While load is spread, a range that was written recently may be between two bursts.
+    let history = &view.reports.history;
+    let is_idle = stats.load().operations() <= IDLE_OPS_PER_SECOND;
+    let is_cold = match history.is_spreading() {
+        true => is_idle && !history.is_written(range.id),
+        false => is_idle || view.reports.utilization(store).own() < QUIET_PERCENT / 2.0,
+    };
+    is_cold.then_some(MergeStats {
         bytes: stats.size_bytes,
-        ops: stats.reads_per_second + stats.writes_per_second,
+        keys: stats.keys,
+        apply_percent: f64::from(stats.apply_percent),
     })
 }
 
@@ -98,16 +112,16 @@ fn merge_reason(
 ) -> Option<String> {
     let settings = &view.state.settings;
     let bytes = left_stats.bytes.saturating_add(right_stats.bytes);
-    let ops = left_stats.ops + right_stats.ops;
     let is_small = left_stats.bytes.min(right_stats.bytes) < settings.merge_bytes
-        && bytes < settings.split_bytes / 2;
-    let is_cold = ops <= settings.merge_ops_per_second as f64;
+        && bytes < settings.split_bytes / 2
+        && left_stats.keys.saturating_add(right_stats.keys) < super::split::max_keys(settings) / 2;
+    let is_cold = left_stats.apply_percent + right_stats.apply_percent < QUIET_PERCENT;
     let has_one_rule = !view.state.rules.has_bound_in(&left.span.join(&right.span)?);
     let same_replica_count = left.replicas.len() == right.replicas.len();
     (has_one_rule && is_small && is_cold && same_replica_count && can_colocate(left, right, view))
         .then(|| {
             format!(
-                "small and cold: {bytes} bytes and {ops:.1} requests/s combined with range {}",
+                "small and cold: {bytes} bytes combined with range {}",
                 left.id
             )
         })

@@ -13,6 +13,7 @@ pub mod decision;
 pub mod drain_progress;
 pub mod dry_run;
 mod evacuate;
+mod gather_leaders;
 mod hot;
 pub mod interval;
 mod merge;
@@ -34,6 +35,7 @@ pub use self::balance::BalanceReplicas;
 pub use self::balance_leaders::BalanceLeaders;
 pub use self::controller::OperatorController;
 pub use self::evacuate::EvacuateStores;
+pub use self::gather_leaders::GatherLeaders;
 pub use self::hot::BalanceHotRanges;
 pub use self::merge::MergeSmallRanges;
 pub use self::repair::RepairReplicas;
@@ -151,6 +153,7 @@ pub fn all_schedulers() -> Vec<Box<dyn Scheduler>> {
         Box::new(BalanceHotRanges),
         Box::new(BalanceReplicas),
         Box::new(BalanceLeaders),
+        Box::new(GatherLeaders),
     ]
 }
 

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_common::types::ids::{ReplicaId, StoreId};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::range::{Descriptor, Replica, Role};
 
 use super::{Proposal, StoreScore};
 use crate::cluster::links::Process;
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::fsm::state::{StoreIntent, StoreRecord};
-use crate::operator::OperatorKind;
+use crate::operator::{OperatorKind, source};
 
 /// Cost of another replica in the same zone. It exceeds any store's replica count, so zone spread
 /// takes priority.
@@ -20,6 +20,9 @@ const PENALTY_COST: f64 = 1e9;
 
 /// Maximum lag, in log entries, of the target of a leader transfer.
 const MAX_TRANSFER_LAG: u64 = 1_000;
+
+/// Time for which a leader stays where an administrator has placed it, in milliseconds.
+const PIN_MS: u64 = 600_000;
 
 /// Returns the possible target stores for a replica, best first. Prefers stores that are not
 /// [penalized](ClusterView::is_penalized), then zones with the fewest replicas of the range (not
@@ -184,6 +187,53 @@ pub(super) fn projected_leader_counts(view: &ClusterView<'_>) -> BTreeMap<StoreI
         }
     }
     counts
+}
+
+/// Returns the stores whose utilization reflects the leaders that they will have after the running
+/// transfers.
+pub(super) fn measured_stores(view: &ClusterView<'_>) -> BTreeSet<StoreId> {
+    let counts = projected_leader_counts(view);
+    let is_measured = |store: &StoreId| {
+        let leaders = counts.get(store).copied().unwrap_or(0);
+        view.reports.history.is_measured(*store, leaders, view.now)
+    };
+    view.state
+        .stores
+        .keys()
+        .copied()
+        .filter(is_measured)
+        .collect()
+}
+
+/// The ranges whose leader is still where an administrator has recently placed it.
+#[derive(Default)]
+pub(super) struct PinnedLeaders {
+    pub(super) transferred: BTreeSet<RangeId>,
+    /// A scatter asks for no particular store, so it only prevents gathering.
+    pub(super) scattered: BTreeSet<RangeId>,
+}
+
+impl PinnedLeaders {
+    /// Finds them in the operator history, which survives a change of the placement leader.
+    pub(super) fn new(view: &ClusterView<'_>) -> Self {
+        let mut pinned = Self::default();
+        let cutoff_ms = view.reports.history.wall_ms.saturating_sub(PIN_MS);
+        for operator in view.state.operators.finished() {
+            let (ranges, store) = match operator.intent.kind {
+                OperatorKind::TransferLeader { to } => (&mut pinned.transferred, to),
+                OperatorKind::Scatter { leader, .. } => (&mut pinned.scattered, leader),
+                _ => continue,
+            };
+            let leader = view.leader(operator.range());
+            if [source::ADMIN, source::PRESPLIT].contains(&operator.intent.source.as_str())
+                && operator.ended_ms >= Some(cutoff_ms)
+                && leader.is_some_and(|leader| leader.store == store)
+            {
+                ranges.insert(operator.range());
+            }
+        }
+        pinned
+    }
 }
 
 /// Returns a store's rank in the `leader_preference` of a range's rule, or else of the cluster.

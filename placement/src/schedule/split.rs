@@ -1,4 +1,4 @@
-//! The `split` scheduler: splits ranges that are larger than `split_bytes`.
+//! The `split` scheduler: splits ranges that are larger than `split_bytes` or have too many keys.
 
 use holdfast_api::settings::Settings;
 
@@ -9,6 +9,12 @@ use crate::operator::OperatorKind;
 /// The `split` scheduler.
 #[derive(Clone, Copy, Debug)]
 pub struct SplitBySize;
+
+/// Returns the number of keys above which a range is split. Installing a snapshot sorts the range's
+/// index keys in memory, so small records need a limit of their own.
+pub(super) fn max_keys(settings: &Settings) -> u64 {
+    (settings.split_bytes / 512).max(1 << 20)
+}
 
 impl Scheduler for SplitBySize {
     fn name(&self) -> &'static str {
@@ -21,14 +27,21 @@ impl Scheduler for SplitBySize {
 
     fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
         let limit = view.state.settings.split_bytes;
+        let max_keys = max_keys(&view.state.settings);
         let idle = view.idle_ranges();
         let with_leader = idle.filter(|range| view.leader(range.id).is_some());
-        let sized = with_leader
-            .filter_map(|range| Some((range, view.reports.leader_stats(range.id)?.size_bytes)));
-        let mut oversized: Vec<_> = sized.filter(|(_, size)| *size > limit).collect();
-        oversized.sort_by_key(|(range, size)| (std::cmp::Reverse(*size), range.id));
-        let proposals = oversized.into_iter().map(|(range, size)| {
-            let reason = format!("size of {size} bytes exceeds split_bytes ({limit})");
+        let sized =
+            with_leader.filter_map(|range| Some((range, view.reports.leader_stats(range.id)?)));
+        let mut oversized: Vec<_> = sized
+            .filter(|(_, stats)| stats.size_bytes > limit || stats.keys > max_keys)
+            .collect();
+        oversized.sort_by_key(|(range, stats)| (std::cmp::Reverse(stats.size_bytes), range.id));
+        let proposals = oversized.into_iter().map(|(range, stats)| {
+            let (size, keys) = (stats.size_bytes, stats.keys);
+            let reason = match size > limit {
+                true => format!("size of {size} bytes exceeds split_bytes ({limit})"),
+                false => format!("{keys} keys exceed the limit of {max_keys}"),
+            };
             Proposal::new(range, OperatorKind::Split { at: None }, reason, Vec::new())
         });
         limit_proposals(proposals, view)

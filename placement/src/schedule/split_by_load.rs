@@ -1,19 +1,20 @@
 //! The `split_by_load` scheduler: splits hot ranges at a key that halves their load.
 //!
-//! A range is hot if it exceeds the configured operations or bytes per second. It is also hot if
-//! its store is overloaded, no move would help, and the range has too much load to be placed
-//! elsewhere. The load must be sustained, and the leader must have found a key that really divides
-//! the requests. If a single key receives the load, a split would not help, so the scheduler only
-//! reports that key.
+//! A split costs batching, so it must help in one of two ways. Either the range has too much load
+//! to move from its overloaded store to one with headroom. Or it spends most of the time applying
+//! writes, which is serial, while its store could do more in parallel.
+//!
+//! The load must be sustained, and the leader must have found a key that really divides the
+//! requests. If a single key receives the load, the scheduler only reports that key.
 
 use std::collections::BTreeSet;
 
 use holdfast_api::settings::Settings;
 use holdfast_common::proto::placement::HotSpot;
-use holdfast_common::types::load::Load;
 
 use super::store_load::StoreLoads;
 use super::{Proposal, Scheduler, hot, limit_proposals};
+use crate::cluster::load_history::BUSY_PERCENT;
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
@@ -24,6 +25,9 @@ pub struct SplitByLoad;
 /// A range with more than this fraction of the mean store load is too hot to balance. Ranges at or
 /// below it can always be placed so that no store exceeds 1.4 times the mean.
 pub(super) const MAX_RANGE_LOAD_RATIO: f64 = 0.4;
+
+/// A range that spends this share of the time applying writes is close to its limit.
+const BUSY_APPLY_PERCENT: u8 = 70;
 
 impl Scheduler for SplitByLoad {
     fn name(&self) -> &'static str {
@@ -56,13 +60,14 @@ impl Scheduler for SplitByLoad {
             let is_sustained = u64::from(hot_spot.duration_seconds) * 1_000
                 >= view.state.settings.split_load_after_ms;
             let load = stats.load();
-            let overload = exceeded_limit(&load, &view.state.settings).or_else(|| {
+            let used = view.reports.utilization(leader.store).total();
+            let overload = apply_bottleneck(stats.apply_percent, used).or_else(|| {
                 let (store, ratio) = (leader.store, store_loads.ratio_to_mean(load.units()));
                 let is_too_hot = stuck.contains(&store) && ratio > MAX_RANGE_LOAD_RATIO;
                 is_too_hot.then(|| {
                     format!(
-                        "store {store} is overloaded and this range accounts for {ratio:.2}x \
-                             the mean store load"
+                        "store {store} is {used}% utilized and this range accounts for {ratio:.2}x \
+                         the mean store load"
                     )
                 })
             });
@@ -87,22 +92,10 @@ impl Scheduler for SplitByLoad {
     }
 }
 
-/// Describes the load limit that a range exceeds, if any.
-fn exceeded_limit(load: &Load, settings: &Settings) -> Option<String> {
-    let (operations, bytes) = (load.operations(), load.bytes());
-    if operations > settings.split_operations_per_second as f64 {
-        let limit = settings.split_operations_per_second;
-        return Some(format!(
-            "{operations:.0} operations/s exceeds split_operations_per_second ({limit})"
-        ));
-    }
-    if bytes > settings.split_bytes_per_second as f64 {
-        let limit = settings.split_bytes_per_second;
-        return Some(format!(
-            "{bytes:.0} bytes/s exceeds split_bytes_per_second ({limit})"
-        ));
-    }
-    None
+/// Returns a description if a range is limited by its apply time and not by its store.
+fn apply_bottleneck(apply_percent: u8, store_percent: f64) -> Option<String> {
+    (apply_percent >= BUSY_APPLY_PERCENT && store_percent < BUSY_PERCENT)
+        .then(|| format!("the range applies writes {apply_percent}% of the time"))
 }
 
 /// Returns the split to propose, if any, and a description of the load distribution.

@@ -1,8 +1,9 @@
 //! Store load: the total load of the ranges that a store leads, projected to when the running
 //! operators are done. Performs no I/O.
 //!
-//! Load is a single number, in load units per second (`common::types::load`). The schedulers decide
-//! by it, decisions show it relative to the mean, and `holdfast_placement_store_score` exports it.
+//! Utilization decides whether load moves at all. Load, in units per second
+//! (`common::types::load`), then apportions a store's work to its ranges. Decisions show it
+//! relative to the mean, and `holdfast_placement_store_score` exports it.
 //! Follower work is not included: reads go to leaders, and the cost of writes on followers is
 //! balanced along with the replicas.
 //!
@@ -20,21 +21,21 @@ use holdfast_common::types::range::Descriptor;
 
 use super::StoreScore;
 use super::selector::{as_f64, ranked, schedulable_stores};
+use crate::cluster::load_history::QUIET_PERCENT;
 use crate::cluster::view::ClusterView;
 use crate::operator::OperatorKind;
 
-/// Below this mean store load, in units per second, no change is made to balance load.
-const MIN_MEAN_TO_BALANCE: f64 = 50.0;
+/// Rates below this many units per second are too noisy to compare or to sample.
+const MIN_LOAD: f64 = 10.0;
 
-/// Below this mean store load, load does not constrain the other schedulers. It is lower than
-/// [`MIN_MEAN_TO_BALANCE`] for hysteresis.
-const MIN_MEAN_TO_CONSTRAIN: f64 = 25.0;
+/// A leader samples keys above this fraction of the mean, which is half of what a split requires.
+const SAMPLING_RATIO: f64 = super::split_by_load::MAX_RANGE_LOAD_RATIO / 2.0;
 
 /// A store is overloaded above this multiple of the mean.
-const OVERLOAD_RATIO: f64 = 1.2;
+const OVERLOAD_RATIO: f64 = 1.15;
 
 /// Leaders moved for other reasons than load may raise a store to this multiple of the mean.
-const ADMISSION_RATIO: f64 = 1.1;
+const ADMISSION_RATIO: f64 = 1.08;
 
 /// The leader of a range with more than this fraction of the mean is left in place.
 const SIGNIFICANT_RATIO: f64 = 0.02;
@@ -49,6 +50,7 @@ pub(super) struct StoreLoads {
     /// Stores that lead a range whose load is not known yet.
     unmeasured: BTreeSet<StoreId>,
     mean: f64,
+    is_spreading: bool,
 }
 
 impl StoreLoads {
@@ -75,12 +77,13 @@ impl StoreLoads {
             loads,
             unmeasured,
             mean,
+            is_spreading: view.reports.history.is_spreading(),
         }
     }
 
-    /// Returns true if the cluster has enough load, and enough stores, for load balancing.
+    /// Returns true if the cluster is spreading, and has enough load and stores for that.
     pub(super) fn is_worth_balancing(&self) -> bool {
-        self.mean >= MIN_MEAN_TO_BALANCE && self.loads.len() > 1
+        self.is_spreading && self.mean >= MIN_LOAD && self.loads.len() > 1
     }
 
     /// Returns the mean store load.
@@ -113,16 +116,22 @@ impl StoreLoads {
 
     /// Returns true if a range has so much load that its leader should stay in place.
     pub(super) fn is_significant(&self, units: f64) -> bool {
-        self.mean >= MIN_MEAN_TO_CONSTRAIN && units > SIGNIFICANT_RATIO * self.mean
+        self.is_spreading && units > SIGNIFICANT_RATIO * self.mean
     }
 
     /// Returns true if a store can receive a leader with this load for a reason other than load
     /// balancing.
-    pub(super) fn can_accept_leader(&self, store: StoreId, units: f64) -> bool {
+    pub(super) fn can_accept_leader(
+        &self,
+        store: StoreId,
+        units: f64,
+        view: &ClusterView<'_>,
+    ) -> bool {
         let load = self.loads.get(&store).copied().unwrap_or(0.0);
-        self.mean < MIN_MEAN_TO_CONSTRAIN
+        !self.is_spreading
             || units <= NEGLIGIBLE_RATIO * self.mean
-            || load + units <= ADMISSION_RATIO * self.mean
+            || (load + units <= ADMISSION_RATIO * self.mean
+                && view.reports.utilization(store).own() < QUIET_PERCENT)
     }
 
     /// Accounts for a chosen move.
@@ -157,9 +166,9 @@ pub(super) fn projected_leader(range: &Descriptor, view: &ClusterView<'_>) -> Op
     let running = view.operator_on(range.id);
     match running.map(|operator| &operator.intent) {
         Some(intent) => match &intent.kind {
-            OperatorKind::TransferLeader { to } => Some(*to),
-            // The `hot` scheduler moves a replica so that it can become the leader.
-            OperatorKind::MoveReplica { to, .. } if intent.source == super::hot::NAME => Some(*to),
+            OperatorKind::TransferLeader { to } | OperatorKind::Scatter { leader: to, .. } => {
+                Some(*to)
+            }
             OperatorKind::MoveReplica { from, to }
                 if *from == current && range.voters().count() == 1 =>
             {
@@ -171,18 +180,10 @@ pub(super) fn projected_leader(range: &Descriptor, view: &ClusterView<'_>) -> Op
     }
 }
 
-/// Returns the load, in units per second, above which range leaders should sample keys. Below it,
-/// neither rule of `split_by_load` would split a range.
+/// Returns the load, in units per second, above which range leaders should sample keys.
 pub fn sampling_threshold(view: &ClusterView<'_>) -> u64 {
-    let settings = &view.state.settings;
-    let store_loads = StoreLoads::new(view);
-    let absolute = settings
-        .split_operations_per_second
-        .min(settings.split_bytes_per_second / holdfast_common::types::load::UNIT_BYTES);
-    let relative = (store_loads.mean() * super::split_by_load::MAX_RANGE_LOAD_RATIO / 2.0)
-        .max(MIN_MEAN_TO_BALANCE);
     // Rates are well below 2⁵³.
-    absolute.min(relative as u64)
+    (StoreLoads::new(view).mean() * SAMPLING_RATIO).max(MIN_LOAD) as u64
 }
 
 /// Returns the current load of each store, in units per second.

@@ -313,7 +313,7 @@ async fn presplit_waits_at_the_operator_limit() {
     // Each settings change wakes the job, which must keep waiting.
     for change in 1..200 {
         placement
-            .configure(json!({"merge_ops_per_second": change}))
+            .configure(json!({"split_load_after_ms": change}))
             .await;
     }
     assert_eq!(placement.get(0, &path).await["state"], "running");

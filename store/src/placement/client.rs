@@ -13,6 +13,7 @@ use holdfast_common::types::ids::{ClusterId, StoreId};
 use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::Heartbeater;
+use super::utilization::UtilizationMeter;
 use crate::host::Host;
 use crate::metrics::METRICS;
 
@@ -64,6 +65,7 @@ pub(crate) async fn run(
     placement: PlacementClient,
     (registration, is_registered): (RegisterRequest, bool),
     emergency_split_after: Duration,
+    utilization: UtilizationMeter,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
     let heartbeater = Heartbeater::new(
@@ -71,6 +73,7 @@ pub(crate) async fn run(
         placement.clone(),
         registration.clone(),
         emergency_split_after,
+        utilization,
     );
     let heartbeats = async {
         if !is_registered {

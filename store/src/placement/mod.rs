@@ -2,3 +2,4 @@
 
 pub(crate) mod client;
 pub(crate) mod heartbeat;
+pub(crate) mod utilization;

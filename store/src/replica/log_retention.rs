@@ -43,12 +43,11 @@ const KEEP_BYTES: u64 = 4 << 20;
 const LAG_ENTRIES: LogEntryCount = log_entries(20_000, 400);
 /// The same limit in bytes.
 const LAG_BYTES: u64 = 16 << 20;
-/// Maximum bytes retained for a follower with a snapshot in flight.
-const SNAPSHOT_RETAIN_BYTES: u64 = 64 << 20;
-/// Maximum bytes retained for a follower that keeps accepting entries. Larger than the snapshot
-/// limit, because a follower starts up to that far behind after a snapshot and must be able to
-/// catch up.
-const WATERMARK_BYTES: u64 = 128 << 20;
+/// Bounds on [`LogPositions::snapshot_retain_bytes`].
+const SNAPSHOT_RETAIN_BYTES: (u64, u64) = (64 << 20, 512 << 20);
+/// A follower that is still receiving entries may lag by this multiple of that limit, because it
+/// starts up to that far behind after a snapshot and must be able to catch up.
+const WATERMARK_FACTOR: u64 = 2;
 /// Time for which a follower may exceed that limit. Under heavy writes a brief stall is enough to
 /// exceed it, and a snapshot takes longer than catching up. The writes during the snapshot might
 /// then exceed their own limit and require another one.
@@ -86,6 +85,17 @@ pub(crate) struct LogPositions {
     pub bytes: u64,
     /// Index of the latest snapshot taken for another replica.
     pub snapshot_sent: u64,
+    /// Approximate size of the range.
+    pub range_bytes: u64,
+}
+
+impl LogPositions {
+    /// Returns the maximum bytes retained for a follower with a snapshot in flight. A larger range
+    /// takes longer to send, so more is written meanwhile.
+    fn snapshot_retain_bytes(&self) -> u64 {
+        let (min, max) = SNAPSHOT_RETAIN_BYTES;
+        self.range_bytes.clamp(min, max)
+    }
 }
 
 /// Whether a checkpoint is worth an engine sync.
@@ -111,7 +121,7 @@ pub(crate) struct LogRetention {
     watermark: DelayedWatermark,
 }
 
-/// Delayed index of the last entry that is followed by at least [`WATERMARK_BYTES`].
+/// Delayed index of the last entry that is beyond the limit of [`WATERMARK_FACTOR`].
 #[derive(Debug, Default)]
 struct DelayedWatermark {
     /// Value from at least [`WATERMARK_DELAY`] ago.
@@ -137,8 +147,11 @@ impl LogRetention {
     /// other replica.
     pub(crate) fn observe(&mut self, log: &LogPositions, matched: &[u64], now: Instant) {
         self.sizes.record(log.applied, log.bytes);
-        self.watermark
-            .record(self.sizes.tail_position(WATERMARK_BYTES), now);
+        self.watermark.record(
+            self.sizes
+                .tail_position(WATERMARK_FACTOR * log.snapshot_retain_bytes()),
+            now,
+        );
         let is_done = |(index, since): (u64, Instant)| {
             matched.iter().all(|matched| *matched >= index)
                 || now.duration_since(since) > SNAPSHOT_RETAIN_TIME
@@ -200,7 +213,7 @@ impl LogRetention {
             upto = upto.min(lagging.max(tail_start(LAG_ENTRIES.get(), LAG_BYTES)));
         }
         if let Some((index, _)) = self.snapshot_in_flight {
-            upto = upto.min(index.max(self.sizes.tail_position(SNAPSHOT_RETAIN_BYTES)));
+            upto = upto.min(index.max(self.sizes.tail_position(log.snapshot_retain_bytes())));
         }
         let enough = upto >= log.purged + PURGE_ENTRIES.get()
             || (upto > log.purged && self.sizes.bytes_between(log.purged, upto) >= PURGE_BYTES);
@@ -302,6 +315,7 @@ impl Replica {
     }
 
     fn log_state(&self) -> (LogPositions, Vec<u64>) {
+        let range_bytes = self.shared.read().size_bytes;
         let metrics = self.metrics.borrow_watched();
         let log = LogPositions {
             applied: metrics.last_applied.map_or(0, |id| id.index),
@@ -309,6 +323,7 @@ impl Replica {
             purged: metrics.purged.map_or(0, |id| id.index),
             bytes: self.shared.log_bytes(),
             snapshot_sent: self.shared.snapshot_sent(),
+            range_bytes,
         };
         let others = metrics.replication.iter().flatten();
         let matched = others
@@ -381,6 +396,25 @@ mod tests {
                 self.state.purged = upto;
             }
             self.state.purged
+        }
+    }
+
+    #[tokio::test]
+    async fn large_range_retains_more_for_a_snapshot() {
+        for (range_bytes, is_retained) in [(1 << 20, false), (512 << 20, true)] {
+            let mut log = TestLog::new();
+            log.apply(5_000, ENTRY_BYTES, &[]);
+            log.checkpoint();
+            log.purge(&[]);
+            (log.state.range_bytes, log.state.snapshot_sent) = (range_bytes, 5_000);
+            log.apply(3_000, 100 << 10, &[0]);
+            log.checkpoint();
+            assert_eq!(log.purge(&[0]) <= 5_000, is_retained);
+
+            // The follower has installed the snapshot, and now needs those entries.
+            log.wait_for_watermark(&[5_000]);
+            log.purge(&[5_000]);
+            assert_eq!(log.retention.purge_watermark() <= 5_000, is_retained);
         }
     }
 

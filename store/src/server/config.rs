@@ -86,6 +86,10 @@ pub struct Config {
     /// splits a greatly oversized range on its own. 0 disables emergency splits.
     #[doc(hidden)]
     pub emergency_split_after_ms: u64,
+    /// Load, in units per second, at which the store reports full CPU utilization. This makes tests
+    /// independent of the machine. 0 measures the CPU instead.
+    #[doc(hidden)]
+    pub modeled_capacity: u64,
     /// Interval, in milliseconds, between consistency checks of each range that this store leads. 0
     /// disables periodic checks.
     pub consistency_check_interval_ms: u64,
@@ -122,6 +126,7 @@ impl Default for Config {
             disk_reserve_bytes: 1 << 30,
             disk_soft_limit_bytes: 0,
             emergency_split_after_ms: 60_000,
+            modeled_capacity: 0,
             consistency_check_interval_ms: 24 * 60 * 60 * 1_000,
             consistency_check_bytes_per_second: 16 << 20,
             shutdown_grace_ms: 3_000,

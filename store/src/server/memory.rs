@@ -5,10 +5,11 @@
 //! overhead come on top.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use holdfast_raft::log;
 
+use crate::placement::utilization::cgroup_dirs;
 use crate::storage::engine;
 
 const MIB: u64 = 1 << 20;
@@ -87,8 +88,10 @@ pub(crate) fn default_budget() -> u64 {
         .ok()
         .and_then(|info| parse_mem_total(&info));
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let cgroup_limit = cgroup_limit_files(&cgroups)
+    let cgroup_limit = cgroup_dirs(&cgroups, "memory")
         .iter()
+        .map(|dir| Path::new("/").join(dir))
+        .flat_map(|dir| [dir.join("memory.max"), dir.join("memory.limit_in_bytes")])
         .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
         .min();
     clamp_budget(cgroup_limit, machine)
@@ -107,27 +110,6 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
         .find_map(|line| line.strip_prefix("MemTotal:"))?;
     let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
     kib.checked_mul(1024)
-}
-
-/// Returns the memory limit files (cgroup v1 or v2) of each cgroup in `/proc/self/cgroup` and of
-/// all its ancestors. A container often sees its own cgroup as the root.
-fn cgroup_limit_files(cgroups: &str) -> Vec<PathBuf> {
-    let parse_line = |line: &str| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (root, file) = match fields.next()? {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            controllers if controllers.split(',').any(|name| name == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
-            _ => return None,
-        };
-        let path = Path::new(fields.next()?.trim_start_matches('/'));
-        let ancestors = path
-            .ancestors()
-            .map(move |group| Path::new(root).join(group).join(file));
-        Some(ancestors.collect::<Vec<_>>())
-    };
-    cgroups.lines().filter_map(parse_line).flatten().collect()
 }
 
 #[cfg(test)]
@@ -170,36 +152,6 @@ mod tests {
         );
         assert_eq!(clamp_budget(None, Some(2048 * MIB)), 512 * MIB);
         assert_eq!(clamp_budget(Some(1), None), MIN_BYTES);
-    }
-
-    #[test]
-    fn limit_files_include_ancestor_cgroups() {
-        let files_for = |cgroups| {
-            let files = cgroup_limit_files(cgroups);
-            files
-                .iter()
-                .map(|file| file.display().to_string())
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(
-            files_for("0::/system.slice/holdfast.service\n"),
-            [
-                "/sys/fs/cgroup/system.slice/holdfast.service/memory.max",
-                "/sys/fs/cgroup/system.slice/memory.max",
-                "/sys/fs/cgroup/memory.max",
-            ]
-        );
-        assert_eq!(
-            files_for("5:cpu,cpuacct:/a\n4:memory:/a\n"),
-            [
-                "/sys/fs/cgroup/memory/a/memory.limit_in_bytes",
-                "/sys/fs/cgroup/memory/memory.limit_in_bytes",
-            ]
-        );
-        assert!(
-            files_for("0::/\n") == ["/sys/fs/cgroup/memory.max"]
-                && files_for("nonsense").is_empty()
-        );
     }
 
     #[test]

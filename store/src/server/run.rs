@@ -141,6 +141,7 @@ async fn run_store(
             placement,
             (registration, is_new),
             emergency_split_after,
+            placement::utilization::UtilizationMeter::new(config.modeled_capacity),
             shutdown,
         ) => exit,
     };

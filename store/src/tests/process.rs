@@ -575,7 +575,13 @@ async fn store_with_heartbeater(
     };
     let started = Store::start(&config, dir, StoreId(1), cluster, (client, None)).await;
     let store = started.unwrap();
-    let heartbeater = Heartbeater::new(store.host.clone(), placement, registration, Duration::ZERO);
+    let heartbeater = Heartbeater::new(
+        store.host.clone(),
+        placement,
+        registration,
+        Duration::ZERO,
+        Default::default(),
+    );
     (store, heartbeater)
 }
 

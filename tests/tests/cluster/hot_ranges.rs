@@ -61,16 +61,18 @@ impl Readers {
     }
 }
 
-/// Starts a cluster whose load-split threshold is low enough for a test. Count-based balancing is
-/// off, so only load causes moves.
+/// Starts a cluster whose stores are busy at a low load. Only load causes moves.
 async fn load_sensitive_cluster() -> anyhow::Result<Cluster> {
-    let cluster = start_cluster(ClusterOptions::default()).await?;
+    let cluster = start_cluster(ClusterOptions {
+        environment: &[("HOLDFAST_STORE_MODELED_CAPACITY", "30")],
+        ..ClusterOptions::default()
+    })
+    .await?;
     cluster.admin().disable_schedulers().await?;
     cluster
         .admin()
         .configure(json!({
             "heartbeat_interval_ms": 200,
-            "split_operations_per_second": 60,
             "split_load_after_ms": 1_000,
             "schedulers": {"hot": true, "split_by_load": true},
         }))
@@ -112,6 +114,7 @@ async fn hot_range_is_split_and_spread_over_stores() -> anyhow::Result<()> {
             },
         )
         .await?;
+    ensure!(admin.cluster().await?["spreading"] == true);
     readers.stop().await?;
 
     let any_taken = |decisions: &[Value]| {

@@ -1,4 +1,4 @@
-//! Kills the store with the most leaders 20 times under load, with 12 ranges and with thousands.
+//! Kills the store with the most leaders 20 times under load, with 64 ranges and with thousands.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +8,8 @@ use holdfast_tests::Writers;
 use crate::probe::ForegroundLoad;
 use crate::{MINUTE, prefixes, presplit, start_cluster, start_store};
 
-const RANGES: usize = 12;
+/// The most leaders that gather on one store.
+const RANGES: usize = 64;
 const MANY_RANGES: usize = 3_000;
 const TRIALS: usize = 20;
 const WRITERS: usize = 32;
@@ -35,7 +36,7 @@ async fn writes_resume_within_two_seconds_of_each_kill() -> anyhow::Result<()> {
     for trial in 1..=TRIALS {
         let writers = Writers::start(&cluster.client(), &prefixes, WRITERS, 1);
         writers
-            .wait_for_progress(20 * RANGES * WRITERS, MINUTE)
+            .wait_for_progress(4 * RANGES * WRITERS, MINUTE)
             .await?;
         let victim = cluster.store(admin.busiest_store().await?)?.name;
         cluster.kill(&victim)?;

@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use holdfast_tests::Admin;
+use holdfast_tests::{Admin, ClusterOptions};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use serde_json::json;
 
-use crate::{MINUTE, start_cluster};
+use crate::{MINUTE, start_cluster_with};
 
 const KEYS: u32 = 10_000;
 const HOT: std::ops::Range<u32> = 4_200..4_300;
@@ -37,12 +36,13 @@ async fn imbalance(admin: &Admin) -> anyhow::Result<(f64, usize)> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_range_is_split_and_spread() -> anyhow::Result<()> {
-    let cluster = start_cluster(3).await?;
+    // Stores that share a machine gain nothing from spreading, so model separate ones.
+    let cluster = start_cluster_with(ClusterOptions {
+        environment: &[("HOLDFAST_STORE_MODELED_CAPACITY", "500")],
+        ..ClusterOptions::default()
+    })
+    .await?;
     let admin = cluster.admin();
-    // A shared test machine cannot reach the default load-split threshold.
-    admin
-        .configure(json!({"split_operations_per_second": 400, "split_load_after_ms": 5_000}))
-        .await?;
     let stop = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = (0..16)
         .map(|number| {
@@ -50,6 +50,7 @@ async fn hot_range_is_split_and_spread() -> anyhow::Result<()> {
             tokio::spawn(async move {
                 let mut rng = StdRng::seed_from_u64(number);
                 let mut count = 0;
+                let mut interval = tokio::time::interval(Duration::from_millis(20));
                 while !stop.load(Ordering::Relaxed) {
                     let is_hot = rng.random_ratio(9, 10);
                     let key = if is_hot {
@@ -68,6 +69,8 @@ async fn hot_range_is_split_and_spread() -> anyhow::Result<()> {
                         "{key}: {response:?}"
                     );
                     count += 1;
+                    // About 800 requests per second saturate one store, but not all three.
+                    interval.tick().await;
                 }
                 anyhow::Ok(count)
             })

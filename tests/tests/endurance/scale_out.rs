@@ -73,8 +73,7 @@ async fn cluster_rebalances_after_adding_two_stores() -> anyhow::Result<()> {
                     && is_balanced(
                         counts.values().map(|(replicas, _)| *replicas),
                         3 * RANGES / 5,
-                    )
-                    && is_balanced(counts.values().map(|(_, leaders)| *leaders), RANGES / 5))
+                    ))
             },
         )
         .await?;

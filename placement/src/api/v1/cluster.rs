@@ -87,6 +87,7 @@ pub(crate) fn status(
         replication_factor: view.state.settings.replication_factor,
         backup: view.state.backup.map(super::backup::render_status),
         settled: view.has_all_reports() && !is_sequencer_changing(view),
+        spreading: view.reports.history.is_spreading(),
     }
 }
 

@@ -16,7 +16,7 @@ use crate::api::response::{Reply, ok_or_accepted};
 use crate::api::state::LeaderContext;
 use crate::coordinator::event_loop;
 use crate::fsm::command::{Command, PlacementResult};
-use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError};
+use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, source};
 
 /// Maximum time to wait for an operator to end.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
@@ -24,9 +24,6 @@ const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// Maximum time that a request waits for an operator that a scheduler or job is running on the same
 /// range.
 const BUSY_RANGE_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Source of operators started through the admin API.
-pub(crate) const ADMIN_SOURCE: &str = "admin";
 
 /// `GET /v1/operators`: running and recently finished operators, newest first.
 pub(crate) async fn list(ctx: LeaderContext, page: PageRequest) -> Reply<Page<api::Operator>> {
@@ -92,7 +89,7 @@ pub(crate) async fn start_and_respond(
     let intent = OperatorIntent {
         range,
         kind,
-        source: ADMIN_SOURCE.to_owned(),
+        source: source::ADMIN.to_owned(),
         reason: "requested through the admin API".to_owned(),
     };
     let id = start_operator(ctx, intent).await?;
@@ -131,11 +128,11 @@ pub(crate) async fn start_operator(
         let can_retry = match &error {
             PlanError::RangeBusy(_, busy) => {
                 let is_automatic =
-                    find(ctx, *busy).is_ok_and(|busy| busy.intent.source != ADMIN_SOURCE);
+                    find(ctx, *busy).is_ok_and(|busy| busy.intent.source != source::ADMIN);
                 is_automatic
                     && clock::timeout(remaining, wait_for_end(ctx, *busy)).await == Ok(true)
             }
-            PlanError::TooManyOperators(_) if intent.source != ADMIN_SOURCE => {
+            PlanError::TooManyOperators(_) if intent.source != source::ADMIN => {
                 clock::timeout(remaining, wait_for_capacity(ctx))
                     .await
                     .is_ok()

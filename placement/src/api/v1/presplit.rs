@@ -17,15 +17,11 @@ use crate::api::extract::{Id, NoQuery, Wait};
 use crate::api::problem::Problem;
 use crate::api::response::{Reply, ok_or_accepted};
 use crate::api::state::LeaderContext;
-use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus};
+use crate::operator::{OperatorIntent, OperatorKind, OperatorStatus, source};
 use crate::schedule::{presplit, scatter};
 
 /// Maximum number of keys per request.
 pub(crate) const MAX_KEYS: usize = 1_000;
-
-/// Source of a job's operators. It differs from the admin source so that a job resubmitted after a
-/// leader change waits for the first job's remaining operators.
-const JOB_SOURCE: &str = "presplit";
 
 /// Maximum number of concurrent split or scatter operators per job.
 const MAX_CONCURRENT_OPERATORS: usize = 16;
@@ -210,7 +206,7 @@ async fn run_operator(
     let intent = OperatorIntent {
         range,
         kind,
-        source: JOB_SOURCE.to_owned(),
+        source: source::PRESPLIT.to_owned(),
         reason: "part of a presplit job".to_owned(),
     };
     let describe = |problem: Problem| format!("range {range}: {}", problem.detail());

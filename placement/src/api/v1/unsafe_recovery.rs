@@ -17,14 +17,14 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{OperatorId, RangeId, StoreId};
 use holdfast_common::types::revision::Revision;
 
-use super::operators::{self, ADMIN_SOURCE};
+use super::operators::{self};
 use crate::api::extract::{Id, JsonBody, RunMode};
 use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::response::ok_or_accepted;
 use crate::api::state::LeaderContext;
 use crate::cluster::view::StoreHealth;
-use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE};
+use crate::operator::{OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
 use crate::recovery::unsafe_recovery::{
     RangeAssessment, RecoveryDecision, SurvivorReports, affected_ranges, assess, check_lost_stores,
     plan_empty_ranges, plan_sequencer,
@@ -218,7 +218,7 @@ async fn start_recovery(
     let intent = OperatorIntent {
         range,
         kind: kind.clone(),
-        source: ADMIN_SOURCE.to_owned(),
+        source: source::ADMIN.to_owned(),
         reason: reason.clone(),
     };
     let started = operators::start_operator(ctx, intent).await;

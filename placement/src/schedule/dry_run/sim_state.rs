@@ -136,6 +136,7 @@ impl SimState {
         let stats = self.stats.remove(&halves[0].id).map(|stats| LeaderStats {
             size_bytes: stats.size_bytes / 2,
             history_bytes: stats.history_bytes / 2,
+            keys: stats.keys / 2,
             reads_per_second: stats.reads_per_second / 2.0,
             writes_per_second: stats.writes_per_second / 2.0,
             read_bytes_per_second: stats.read_bytes_per_second / 2.0,
@@ -261,7 +262,7 @@ impl SimState {
             capacity: self.capacities.get(&store).copied().unwrap_or_default(),
             replicas,
             removed_replicas: removed,
-            utilization: Default::default(),
+            utilization: self.reports.utilization(store),
             seen: Default::default(),
         };
         self.reports.apply_heartbeat(&heartbeat, self.now);

@@ -407,7 +407,7 @@ fn only_small_ranges_with_old_bounds_are_merged() {
     );
     cluster.state.settings.merge_after_ms = 30_000;
     let large = cluster.state.map.iter().nth(20).unwrap().id;
-    cluster.stores.range_mut(large).size_bytes = 90 << 20;
+    cluster.stores.range_mut(large).size_bytes = 480 << 20;
     for _ in 0..40 {
         // A merged range has to wait again.
         run_until_converged(&mut cluster, &MergeSmallRanges);

@@ -13,7 +13,7 @@ use crate::schedule::{BalanceHotRanges, OperatorController, Scheduler, SplitByLo
 use crate::tests::mock_cluster::MockCluster;
 
 /// Runs all schedulers for `heartbeats` rounds. Returns the started operators and their rounds.
-fn run_schedulers(
+pub(super) fn run_schedulers(
     cluster: &mut MockCluster,
     heartbeats: usize,
 ) -> Vec<(usize, RangeId, OperatorKind)> {
@@ -35,7 +35,15 @@ fn run_schedulers(
     started
 }
 
-fn key(text: &str) -> Key {
+/// Applies a load that the stores can serve only if they share it evenly.
+fn saturate(cluster: &mut MockCluster, reads: BTreeMap<Key, f64>) {
+    let stores = cluster.state.stores.keys();
+    let capacity = 1.3 * reads.values().sum::<f64>() / stores.len() as f64;
+    cluster.stores.traffic.capacity = stores.map(|store| (*store, capacity)).collect();
+    cluster.stores.traffic.reads = reads;
+}
+
+pub(super) fn key(text: &str) -> Key {
     Key::new(text.to_owned()).unwrap()
 }
 
@@ -73,7 +81,7 @@ fn assert_balanced(cluster: &MockCluster) {
     );
 }
 
-fn assert_converged(cluster: &mut MockCluster) {
+pub(super) fn assert_converged(cluster: &mut MockCluster) {
     let started = run_schedulers(cluster, 100);
     assert!(started.is_empty(), "{started:?}");
 }
@@ -82,7 +90,7 @@ fn assert_converged(cluster: &mut MockCluster) {
 fn store_behind_relays_loses_its_leaders_and_attracts_no_load() {
     let mut cluster = build_cluster(&["a"; 4], 20, &[]);
     run_schedulers(&mut cluster, 60);
-    cluster.stores.traffic.reads = skewed(20, 3_000.0, 0.0);
+    saturate(&mut cluster, skewed(20, 3_000.0, 0.0));
     for client in 1..4 {
         let [client, server] = [client, 4].map(|id| Process::Store(StoreId(id)));
         cluster.reports.links.record(client, server, u64::MAX);
@@ -90,7 +98,7 @@ fn store_behind_relays_loses_its_leaders_and_attracts_no_load() {
 
     let started = run_schedulers(&mut cluster, 60);
     assert!(!cluster.reports.leader_counts().contains_key(&StoreId(4)));
-    let is_move = |kind: &OperatorKind| matches!(kind, OperatorKind::MoveReplica { .. });
+    let is_move = |kind: &OperatorKind| !matches!(kind, OperatorKind::TransferLeader { .. });
     assert!(
         !started.iter().any(|(.., kind)| is_move(kind)),
         "{started:?}"
@@ -104,8 +112,8 @@ fn skewed_load_is_split_and_balanced() {
         let zones = vec!["a"; stores];
         let mut cluster = build_cluster(&zones, 20, &[]);
         run_schedulers(&mut cluster, 60);
-        cluster.stores.traffic.reads = skewed(20, total, 0.9);
-        for _ in 0..10 {
+        saturate(&mut cluster, skewed(20, total, 0.9));
+        for _ in 0..12 {
             cluster.heartbeats();
         }
         let before = load_ratios(&cluster);
@@ -120,7 +128,7 @@ fn skewed_load_is_split_and_balanced() {
 fn single_hot_range_is_split_across_all_stores() {
     let mut cluster = build_cluster(&["a", "a", "a"], 1, &["a", "a"]);
     let even = (0..1_000).map(|i| (key(&format!("{i:04}")), 5.0));
-    cluster.stores.traffic.reads = even.collect();
+    saturate(&mut cluster, even.collect());
     run_schedulers(&mut cluster, 300);
     assert_balanced(&cluster);
     assert_converged(&mut cluster);
@@ -130,7 +138,7 @@ fn single_hot_range_is_split_across_all_stores() {
 fn uniform_load_is_balanced_by_count_onto_new_stores() {
     let mut cluster = build_cluster(&["a", "a", "a"], 60, &["a", "a"]);
     let even = (0..60).map(|i| (key(&format!("{i:04}5")), 100.0));
-    cluster.stores.traffic.reads = even.collect();
+    saturate(&mut cluster, even.collect());
     run_schedulers(&mut cluster, 300);
     assert_balanced(&cluster);
     assert!(
@@ -154,7 +162,7 @@ fn hot_key_is_reported_but_not_moved() {
     run_schedulers(&mut cluster, 60);
     let mut reads = skewed(12, 5_000.0, 0.0);
     reads.insert(key("000550"), 20_000.0);
-    cluster.stores.traffic.reads = reads;
+    saturate(&mut cluster, reads);
     let hot_range = cluster.state.map.find(b"000550").unwrap().id;
     let leader = cluster.view().leader(hot_range).unwrap().store;
     let started = run_schedulers(&mut cluster, 200);
@@ -196,8 +204,8 @@ fn leader_transfer_is_preferred_to_replica_move() {
     // Three stores hold all replicas, and the fourth is empty.
     let mut cluster = build_cluster(&["a", "a", "a"], 6, &["a"]);
     let even = (0..6).map(|i| (key(&format!("{i:04}5")), 1_000.0));
-    cluster.stores.traffic.reads = even.collect();
-    for _ in 0..10 {
+    saturate(&mut cluster, even.collect());
+    for _ in 0..12 {
         cluster.heartbeats();
     }
     assert_eq!(leader_counts(&cluster), [6, 0, 0, 0]);
@@ -223,7 +231,7 @@ fn leader_transfer_is_preferred_to_replica_move() {
             cluster.run();
         }
     }
-    for _ in 0..10 {
+    for _ in 0..12 {
         cluster.heartbeats();
     }
     let mut second = BalanceHotRanges.propose(&cluster.view());
@@ -233,8 +241,8 @@ fn leader_transfer_is_preferred_to_replica_move() {
         let leader = cluster.view().leader(proposal.range).unwrap().store;
         assert!(
             matches!(
-                proposal.change,
-                Some(OperatorKind::MoveReplica { from, to: StoreId(4) }) if from != leader
+                &proposal.change,
+                Some(OperatorKind::Scatter { moves, leader: StoreId(4) }) if moves[0].from != leader
             ),
             "{proposal:?}"
         );
@@ -262,8 +270,8 @@ fn stuck_stores_do_not_block_relief_of_others() {
             if i < 4 { 10_000.0 } else { 2_000.0 },
         )
     });
-    cluster.stores.traffic.reads = reads.collect();
-    for _ in 0..10 {
+    saturate(&mut cluster, reads.collect());
+    for _ in 0..12 {
         cluster.heartbeats();
     }
     let proposals = BalanceHotRanges.propose(&cluster.view());
@@ -285,8 +293,8 @@ fn stuck_stores_do_not_block_relief_of_others() {
 fn backed_off_ranges_are_skipped_but_counted() {
     let mut cluster = build_cluster(&["a", "a", "a"], 6, &["a"]);
     let even = (0..6).map(|i| (key(&format!("{i:04}5")), 1_000.0));
-    cluster.stores.traffic.reads = even.collect();
-    for _ in 0..10 {
+    saturate(&mut cluster, even.collect());
+    for _ in 0..12 {
         cluster.heartbeats();
     }
     let view = cluster.view();
@@ -307,14 +315,4 @@ fn backed_off_ranges_are_skipped_but_counted() {
     // Backoff after failed splits must not make a store look stuck, which would cause more splits.
     let all = cluster.state.map.iter().map(|range| range.id);
     assert!(hot::stuck_stores(&view.with_backoff(all.collect())).is_empty());
-}
-
-#[test]
-fn low_load_is_not_balanced() {
-    let mut cluster = build_cluster(&["a", "a", "a"], 6, &[]);
-    cluster.stores.traffic.reads = BTreeMap::from([(key("00005"), 100.0)]);
-    for _ in 0..10 {
-        cluster.heartbeats();
-    }
-    assert_eq!(BalanceHotRanges.propose(&cluster.view()), []);
 }

@@ -5,3 +5,4 @@ mod convergence;
 mod hot;
 mod rules;
 mod sequencer;
+mod utilization;

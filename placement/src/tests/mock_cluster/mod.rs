@@ -11,6 +11,7 @@ use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, Stor
 use holdfast_common::types::range::Descriptor;
 
 pub(crate) use self::stores::MockStores;
+use crate::cluster::load_history::LoadHistory;
 use crate::cluster::reports::StoreReports;
 use crate::cluster::view::{ClusterView, Millis};
 use crate::execution::step::next_command;
@@ -194,6 +195,7 @@ impl MockCluster {
                 .collect();
             self.apply(Command::UpdateRanges(descriptors));
         }
+        self.reports.history = LoadHistory::observe(&self.view(), self.now);
     }
 
     /// Checks every running operator once and executes its next command. Returns a trace of the

@@ -34,7 +34,9 @@ pub(crate) struct MockStores {
     pub(crate) stall_in_joint: bool,
     /// Errors returned for splits, in order, instead of executing them. The last error repeats.
     pub(crate) split_errors: VecDeque<StepError>,
-    /// The simulated read load.
+    /// Size of a record. At 0, ranges report no keys.
+    pub(crate) record_bytes: u64,
+    /// The simulated load.
     pub(crate) traffic: MockTraffic,
     /// Bytes that each store could fill if it were empty. Defaults to the whole disk.
     pub(crate) usable_bytes: BTreeMap<StoreId, u64>,
@@ -75,7 +77,7 @@ impl MockStores {
             capacity: self.capacity(store),
             replicas,
             removed_replicas: Vec::new(),
-            utilization: Default::default(),
+            utilization: self.traffic.utilization(store, &self.ranges),
             seen: Default::default(),
         }
     }
@@ -104,13 +106,16 @@ impl MockStores {
         let stats = (mock_range.leader == Some(replica)).then(|| LeaderStats {
             size_bytes: mock_range.size_bytes,
             history_bytes: 0,
-            keys: 0,
+            keys: mock_range
+                .size_bytes
+                .checked_div(self.record_bytes)
+                .unwrap_or(0),
             reads_per_second: self.traffic.reads_of(mock_range),
-            writes_per_second: 0.0,
+            writes_per_second: self.traffic.reads_of(mock_range) * self.traffic.writes_per_read,
             peers: self.peers(mock_range, replica),
             read_bytes_per_second: 0.0,
             written_bytes_per_second: 0.0,
-            apply_percent: 0,
+            apply_percent: (self.traffic.reads_of(mock_range) * self.traffic.apply_cost) as u8,
             is_measured: self.traffic.is_measured(range),
             hot: self.traffic.hot_spot(mock_range),
         });

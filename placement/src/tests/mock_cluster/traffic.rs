@@ -1,10 +1,10 @@
-//! Simulated read load for the mock cluster, and the load stats that leaders report for it.
+//! Simulated load for the mock cluster, and the load stats that leaders report for it.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use holdfast_common::proto::placement::{HotKey, HotSpot, LoadSplit};
-use holdfast_common::types::ids::{RangeId, ReplicaId};
+use holdfast_common::proto::placement::{HotKey, HotSpot, LoadSplit, Utilization};
+use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 use holdfast_common::types::key::Key;
 
 use super::stores::MockRange;
@@ -17,6 +17,14 @@ const WARM_UP_HEARTBEATS: u32 = 5;
 pub(crate) struct MockTraffic {
     /// Reads per second, by key.
     pub(crate) reads: BTreeMap<Key, f64>,
+    /// Number of writes that accompany each read.
+    pub(crate) writes_per_read: f64,
+    /// Reads per second that fully utilize a leader's store. A store without an entry is idle.
+    pub(crate) capacity: BTreeMap<StoreId, f64>,
+    /// Apply time, in percent, for each read per second.
+    pub(crate) apply_cost: f64,
+    /// Utilization of the machine, if all stores share one.
+    pub(crate) shared_percent: Option<u8>,
     /// For each range, the leader and bounds version being measured, and the number of heartbeats
     /// since they changed.
     measurements: BTreeMap<RangeId, ((Option<ReplicaId>, u64), u32)>,
@@ -33,6 +41,31 @@ impl MockTraffic {
             } else {
                 (current, 0)
             };
+        }
+    }
+
+    /// Returns a store's utilization. With writes, a follower does a third of a leader's work.
+    pub(crate) fn utilization(
+        &self,
+        store: StoreId,
+        ranges: &BTreeMap<RangeId, MockRange>,
+    ) -> Utilization {
+        let work = ranges.values().filter_map(|range| {
+            let is_leader = range.leader == Some(range.descriptor.replica_on(store)?.id);
+            let share = if is_leader {
+                1.0
+            } else {
+                self.writes_per_read.min(1.0) / 3.0
+            };
+            Some(share * self.reads_of(range))
+        });
+        let capacity = self.capacity.get(&store);
+        let share = capacity.map_or(0.0, |capacity| work.sum::<f64>() / capacity);
+        Utilization {
+            cpu_percent: (100.0 * share.min(1.0)) as u8,
+            disk_percent: 0,
+            pool_percent: self.shared_percent.unwrap_or(0),
+            pool: self.shared_percent.map(|_| 1),
         }
     }
 

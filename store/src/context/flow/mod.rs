@@ -108,6 +108,11 @@ impl FlowControl {
             .store(limit != WriteLimit::None, Ordering::Relaxed);
     }
 
+    /// Returns true if writes are rate-limited or stopped.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.is_limited.load(Ordering::Relaxed)
+    }
+
     /// Returns true if all writes are being rejected.
     pub(crate) fn is_stopped(&self) -> bool {
         self.state.lock().limit == WriteLimit::Stopped

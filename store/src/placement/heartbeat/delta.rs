@@ -114,7 +114,7 @@ impl DeltaEncoder {
                 capacity,
                 replicas,
                 removed_replicas: std::mem::take(&mut removed),
-                // Set when the message is sent.
+                // These are set when the message is sent.
                 utilization: Default::default(),
                 seen: SeenState::default(),
             };

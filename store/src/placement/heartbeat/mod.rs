@@ -36,6 +36,7 @@ use self::delta::{DeltaEncoder, HeartbeatMessage};
 use self::emergency_split::SplitIdPool;
 use self::report::Reporter;
 use self::retained::RetainedState;
+use super::utilization::UtilizationMeter;
 use crate::admin::SplitOrder;
 use crate::host::Host;
 use crate::metrics::METRICS;
@@ -78,6 +79,7 @@ pub(crate) struct Heartbeater {
     retained: RetainedState,
     delta: DeltaEncoder,
     reporter: Reporter,
+    utilization: UtilizationMeter,
     /// Time of the last scan of all replicas.
     last_full_scan: Instant,
     /// Time of the last periodic heartbeat.
@@ -105,6 +107,7 @@ impl Heartbeater {
         placement: PlacementClient,
         registration: RegisterRequest,
         emergency_split_after: Duration,
+        utilization: UtilizationMeter,
     ) -> Self {
         Self {
             delta: DeltaEncoder::new(host.ctx.store, host.ctx.hibernation.incarnation),
@@ -113,6 +116,7 @@ impl Heartbeater {
             placement,
             registration,
             reporter: Reporter::default(),
+            utilization,
             last_full_scan: clock::now(),
             last_periodic: clock::now(),
             interval: INITIAL_INTERVAL,
@@ -158,6 +162,7 @@ impl Heartbeater {
             return;
         }
 
+        self.utilization.update(&self.host, now);
         let (replicas, messages) = self.collect_reports(is_periodic);
         match self.send(messages).await {
             Ok(()) => {
@@ -213,6 +218,7 @@ impl Heartbeater {
                         .await?;
                 }
                 HeartbeatMessage::Last(mut heartbeat) => {
+                    heartbeat.utilization = self.utilization.get();
                     heartbeat.seen = self.retained.summary(&heartbeat.replicas);
                     let response = self
                         .placement

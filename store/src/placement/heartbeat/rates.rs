@@ -22,6 +22,7 @@ pub(super) struct LoadRates {
     read_bytes: EwmaRate,
     writes: EwmaRate,
     written_bytes: EwmaRate,
+    apply_micros: EwmaRate,
     observed: Duration,
 }
 
@@ -33,6 +34,7 @@ impl LoadRates {
             read_bytes: EwmaRate::new(totals.read_bytes),
             writes: EwmaRate::new(totals.writes),
             written_bytes: EwmaRate::new(totals.written_bytes),
+            apply_micros: EwmaRate::new(totals.apply_micros),
             observed: Duration::ZERO,
         }
     }
@@ -44,6 +46,7 @@ impl LoadRates {
         self.read_bytes.observe(totals.read_bytes, elapsed);
         self.writes.observe(totals.writes, elapsed);
         self.written_bytes.observe(totals.written_bytes, elapsed);
+        self.apply_micros.observe(totals.apply_micros, elapsed);
     }
 
     /// Returns the load per second.
@@ -54,6 +57,11 @@ impl LoadRates {
             read_bytes: self.read_bytes.per_second(),
             written_bytes: self.written_bytes.per_second(),
         }
+    }
+
+    /// Returns the share of the time spent applying writes, 0 to 100.
+    pub(super) fn apply_percent(&self) -> u8 {
+        (self.apply_micros.per_second() / 1e4).min(100.0) as u8
     }
 
     /// Returns true once the warm-up period is over.

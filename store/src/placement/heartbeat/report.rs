@@ -22,6 +22,9 @@ const SAMPLES_PER_SECOND: f64 = 25.0;
 /// Sampling continues until the load falls below this fraction of the threshold that started it.
 const SAMPLING_HYSTERESIS: f64 = 0.8;
 
+/// A range that spends this share of the time applying writes is sampled whatever its load.
+const SAMPLING_APPLY_PERCENT: u8 = 50;
+
 /// Builds replica reports and tracks load between them.
 #[derive(Default)]
 pub(super) struct Reporter {
@@ -61,6 +64,7 @@ impl ReplicaLoadState {
             None => load >= threshold,
             Some(_) => load >= threshold * SAMPLING_HYSTERESIS,
         };
+        let is_busy = is_busy || self.rates.apply_percent() >= SAMPLING_APPLY_PERCENT;
         if self.is_leader && self.rates.is_measured() && is_busy {
             self.hot_for = Some(self.hot_for.map_or(Duration::ZERO, |busy| busy + elapsed));
             replica
@@ -165,7 +169,7 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
         peers: peers(replica),
         read_bytes_per_second: load.read_bytes,
         written_bytes_per_second: load.written_bytes,
-        apply_percent: 0,
+        apply_percent: load_state.rates.apply_percent(),
         is_measured: load_state.rates.is_measured(),
         hot: load_state.hot_spot(replica, &view),
     });

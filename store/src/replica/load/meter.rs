@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
@@ -32,16 +33,18 @@ pub(crate) struct LoadMeter {
     read_bytes: AtomicU64,
     writes: AtomicU64,
     written_bytes: AtomicU64,
+    apply_micros: AtomicU64,
     sampler: KeySampler,
 }
 
-/// Numbers of reads and writes, and the bytes of their keys and values.
+/// Numbers of reads and writes, the bytes of their keys and values, and the time to apply them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LoadTotals {
     pub reads: u64,
     pub read_bytes: u64,
     pub writes: u64,
     pub written_bytes: u64,
+    pub apply_micros: u64,
 }
 
 struct KeySampler {
@@ -101,6 +104,12 @@ impl LoadMeter {
         sum
     }
 
+    /// Counts the time that one log entry took to apply.
+    pub(crate) fn record_apply(&self, time: Duration) {
+        let micros = time.as_micros() as u64;
+        self.apply_micros.fetch_add(micros, Ordering::Relaxed);
+    }
+
     /// Returns the counts so far.
     pub(crate) fn totals(&self) -> LoadTotals {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -109,6 +118,7 @@ impl LoadMeter {
             read_bytes: load(&self.read_bytes),
             writes: load(&self.writes),
             written_bytes: load(&self.written_bytes),
+            apply_micros: load(&self.apply_micros),
         }
     }
 
@@ -203,11 +213,13 @@ mod tests {
             ..LoadTotals::default()
         };
         meter.record_entry([(&b"a"[..], put(3)), (&b"b"[..], put(4))].into_iter());
+        meter.record_apply(Duration::from_micros(9));
         let expected = LoadTotals {
             reads: 1,
             read_bytes: 10,
             writes: 2,
             written_bytes: 7,
+            apply_micros: 9,
         };
         assert_eq!(meter.totals(), expected);
         assert_eq!(meter.sample(), []);

@@ -165,6 +165,7 @@ impl InFlightEntry {
     /// Records the commit latency and the wait between commit and apply. The apply took
     /// `apply_time` and ended at `now`.
     fn record_latency(&self, committed: Option<Instant>, apply_time: Duration, now: Instant) {
+        self.replica.load.record_apply(apply_time);
         if let Some(committed) = committed {
             METRICS
                 .commit_duration

@@ -16,6 +16,13 @@ use crate::catalog::{Catalog, RestorePoint};
 use crate::cluster::connection::Cluster;
 use crate::error::Result;
 
+/// Settings in backups of version 0.1 that the cluster would reject as unknown.
+const REMOVED_SETTINGS: [&str; 3] = [
+    "merge_ops_per_second",
+    "split_operations_per_second",
+    "split_bytes_per_second",
+];
+
 /// Enables authentication. If the user has no credential, first creates an admin token, because the
 /// backup has only hashes and the tokens themselves may be lost. Returns that token, and switches
 /// `admin` to it.
@@ -109,7 +116,11 @@ impl SavedConfig {
         cluster: &Cluster,
         admin: &AdminClient,
     ) -> Result<BTreeMap<u64, u64>> {
-        admin.patch_config(&self.settings).await?;
+        let mut settings = self.settings.clone();
+        if let Some(settings) = settings.as_object_mut() {
+            settings.retain(|name, _| !REMOVED_SETTINGS.contains(&name.as_str()));
+        }
+        admin.patch_config(&settings).await?;
 
         // A conflict with the cluster's own rules or tokens is only a warning.
         let skip_conflict = |kind: &str, name: &str, error: holdfast_client::Error| {

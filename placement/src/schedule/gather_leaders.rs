@@ -1,0 +1,144 @@
+//! The `gather_leaders` scheduler: moves the leaders of written ranges to the store that leads the
+//! sequencer, unless the cluster is spreading its load. It shares the switch of `balance_leaders`.
+//!
+//! Such leaders get revisions without a network call, and their entries share messages and fsyncs.
+//! A range without a voter on that store goes to a voter in the same zone. No replica is moved.
+//!
+//! Leaders move in rounds. A round adds only as much estimated utilization as keeps the target well
+//! below busy, and the next one waits until the effect has been measured.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_api::settings::Settings;
+use holdfast_common::types::ids::{RangeId, StoreId};
+use holdfast_common::types::load::Load;
+use holdfast_common::types::range::Descriptor;
+
+use super::selector::{PinnedLeaders, leader_candidates, measured_stores, preference_rank};
+use super::store_load::{current_store_loads, projected_leader, range_load};
+use super::{MAX_PROPOSALS, Proposal, Scheduler};
+use crate::cluster::view::ClusterView;
+use crate::operator::{OperatorKind, source};
+
+/// The `gather_leaders` scheduler.
+#[derive(Clone, Copy, Debug)]
+pub struct GatherLeaders;
+
+/// Maximum number of leaders gathered on one store. If it fails, they all need elections at once.
+pub(super) const MAX_GATHERED: usize = 64;
+
+/// Gathering may raise a store's utilization to this percentage.
+const MAX_TARGET_PERCENT: f64 = 65.0;
+
+impl Scheduler for GatherLeaders {
+    fn name(&self) -> &'static str {
+        source::GATHER
+    }
+
+    fn is_enabled(&self, settings: &Settings) -> bool {
+        settings.schedulers.balance_leaders
+    }
+
+    fn propose(&self, view: &ClusterView<'_>) -> Vec<Proposal> {
+        let history = &view.reports.history;
+        let sequencer = history.stable_sequencer_store(view);
+        let Some(sequencer) = sequencer.filter(|_| !history.is_spreading()) else {
+            return Vec::new();
+        };
+
+        // The busiest ranges gain the most.
+        let pinned = PinnedLeaders::new(view);
+        let mut ranges = Vec::from_iter(view.idle_ranges().filter(|range| {
+            history.is_written(range.id)
+                && !view.is_backed_off(range.id)
+                && !pinned.transferred.contains(&range.id)
+                && !pinned.scattered.contains(&range.id)
+        }));
+        if ranges.is_empty() {
+            return Vec::new();
+        }
+        ranges.sort_by_cached_key(|range| std::cmp::Reverse(range_load(range.id, view) as u64));
+
+        let (loads, measured) = (current_store_loads(view), measured_stores(view));
+        let (mut gathered, mut added) = (gathered_leaders(view), BTreeMap::new());
+        let proposals = ranges.into_iter().filter_map(|range| {
+            let from = view.leader(range.id)?.store;
+            let to = closer_store(range, from, sequencer, view)?;
+            let (gathered, added) = (
+                gathered.entry(to).or_default(),
+                added.entry(to).or_insert(0.0),
+            );
+            let [source, target] = [from, to].map(|store| view.reports.utilization(store));
+            let cost =
+                source.own() * leader_share(view.reports.load(range.id)?, *loads.get(&from)?);
+
+            // A transfer within a CPU pool adds no work to it. If the pool is the bottleneck, the
+            // target's share of it does not matter either.
+            let fits = if source.pool.is_some() && source.pool == target.pool {
+                f64::from(target.pool_percent) > MAX_TARGET_PERCENT
+                    || target.own() + *added + cost <= MAX_TARGET_PERCENT
+            } else {
+                target.total() + *added + cost <= MAX_TARGET_PERCENT
+            };
+            if !fits || !measured.contains(&to) || gathered.len() >= MAX_GATHERED {
+                return None;
+            }
+
+            *added += cost;
+            gathered.insert(range.id);
+            let reason = format!(
+                "the range is written, store {sequencer} leads the sequencer, and spreading would \
+                 not help: store {to} is {}% utilized and store {from} {}%",
+                target.total(),
+                source.total()
+            );
+            let change = OperatorKind::TransferLeader { to };
+            Some(Proposal::new(range, change, reason, Vec::new()))
+        });
+        proposals.take(MAX_PROPOSALS).collect()
+    }
+}
+
+/// Returns up to [`MAX_GATHERED`] written ranges that each store near the sequencer leads.
+/// `balance_leaders` leaves these in place.
+pub(super) fn gathered_leaders(view: &ClusterView<'_>) -> BTreeMap<StoreId, BTreeSet<RangeId>> {
+    let mut gathered = BTreeMap::<_, BTreeSet<_>>::new();
+    for range in view.state.map.iter() {
+        if view.reports.history.is_written(range.id)
+            && let Some(store) = projected_leader(range, view)
+            && (view.sequencer_store() == Some(store) || view.is_in_sequencer_zone(store))
+        {
+            let ranges = gathered.entry(store).or_default();
+            if ranges.len() < MAX_GATHERED {
+                ranges.insert(range.id);
+            }
+        }
+    }
+    gathered
+}
+
+/// Returns the possible leader that is closest to the sequencer, if it is closer than `from`.
+fn closer_store(
+    range: &Descriptor,
+    from: StoreId,
+    sequencer: StoreId,
+    view: &ClusterView<'_>,
+) -> Option<StoreId> {
+    let distance = |store| (store != sequencer, !view.is_in_sequencer_zone(store));
+    let candidates = leader_candidates(range, view).into_iter();
+    let closer = candidates.map(|voter| voter.store).filter(|to| {
+        distance(*to) < distance(from)
+            && view.can_take_load(*to)
+            && view.is_allowed(range, *to)
+            && preference_rank(range, *to, view) <= preference_rank(range, from, view)
+    });
+    closer.min_by_key(|to| (distance(*to), *to))
+}
+
+/// Estimates the share of a store's work that moves with one of its leaders. A follower already
+/// does about half the work of a write.
+fn leader_share(mut load: Load, store_units: f64) -> f64 {
+    load.writes /= 2.0;
+    load.written_bytes /= 2.0;
+    load.units() / store_units.max(1.0)
+}

@@ -1,0 +1,237 @@
+//! Tests of when leaders gather and when load spreads, with all schedulers on a mock cluster.
+
+use holdfast_common::proto::disk::SlowDiskReport;
+use holdfast_common::types::ids::{RangeId, StoreId};
+
+use super::convergence::{leader_counts, replica_counts};
+use super::hot::{assert_converged, key, run_schedulers};
+use crate::cluster::links::Process;
+use crate::fsm::command::Command;
+use crate::operator::{FIRST_RANGE, OperatorIntent, OperatorKind, SYSTEM_RANGE, source};
+use crate::schedule::gather_leaders::MAX_GATHERED;
+use crate::schedule::{GatherLeaders, Scheduler};
+use crate::tests::mock_cluster::MockCluster;
+
+const KEYS: usize = 360;
+const CAPACITY: f64 = 100_000.0;
+
+/// Returns an idle cluster whose leaders are spread over three stores. Store 1 leads the sequencer.
+fn presplit(zones: &[&str], ranges: usize) -> MockCluster {
+    let mut cluster = MockCluster::with_sequencer(zones);
+    cluster.state.settings.schedulers.merge = false;
+    for i in (1..ranges).rev() {
+        let at = Some(key(&format!("{:03}", i * KEYS / ranges)));
+        request(
+            &mut cluster,
+            "test",
+            FIRST_RANGE,
+            OperatorKind::Split { at },
+        );
+        let right = cluster.state.map.iter().nth(1).unwrap();
+        let (range, to) = (right.id, right.replicas[i % 3].store);
+        request(
+            &mut cluster,
+            "test",
+            range,
+            OperatorKind::TransferLeader { to },
+        );
+    }
+    let stores = cluster.state.stores.keys();
+    cluster.stores.traffic.capacity = stores.map(|store| (*store, CAPACITY)).collect();
+    cluster.stores.traffic.writes_per_read = 1.0;
+    cluster
+}
+
+fn request(cluster: &mut MockCluster, source: &str, range: RangeId, kind: OperatorKind) {
+    let (source, reason, now_ms) = (source.to_owned(), String::new(), cluster.now);
+    let intent = OperatorIntent {
+        range,
+        kind,
+        source,
+        reason,
+    };
+    cluster.apply(Command::StartOperator { intent, now_ms });
+    cluster.run();
+}
+
+/// Runs a uniform load of `stores` times one store's capacity. Returns the number of operators.
+fn run_load(cluster: &mut MockCluster, stores: f64, seconds: usize) -> usize {
+    let rate = stores * CAPACITY / KEYS as f64;
+    cluster.stores.traffic.reads = (0..KEYS).map(|i| (key(&format!("{i:03}")), rate)).collect();
+    run_schedulers(cluster, seconds).len()
+}
+
+#[test]
+fn light_load_and_shared_machine_gather_and_never_split() {
+    for (load, shared_percent) in [(0.4, None), (0.9, Some(95))] {
+        for ranges in [1, 8] {
+            let mut cluster = presplit(&["a"; 3], ranges);
+            cluster.stores.traffic.shared_percent = shared_percent;
+            run_load(&mut cluster, load, 20);
+            assert_eq!(leader_counts(&cluster), [ranges, 0, 0]);
+            assert_converged(&mut cluster);
+        }
+    }
+}
+
+#[test]
+fn gathering_stops_before_the_store_is_busy() {
+    let mut cluster = presplit(&["a"; 3], 12);
+    assert!(run_load(&mut cluster, 0.9, 60) > 0);
+    assert!(!cluster.reports.history.is_spreading());
+    assert_converged(&mut cluster);
+}
+
+#[test]
+fn one_range_spreads_over_nine_stores_and_merges_afterwards() {
+    let mut cluster = presplit(&["a"; 9], 1);
+    cluster.state.settings.schedulers.merge = true;
+    run_load(&mut cluster, 4.2, 240);
+    for (_, report) in cluster.reports.stores() {
+        assert!(
+            report.utilization.cpu_percent < 100,
+            "{:?}",
+            leader_counts(&cluster)
+        );
+    }
+    assert_converged(&mut cluster);
+
+    cluster.state.settings.merge_after_ms = 10_000;
+    run_load(&mut cluster, 0.1, 400);
+    assert_eq!(cluster.state.map.iter().count(), 1);
+}
+
+#[test]
+fn periodic_load_and_new_placement_leader_move_nothing() {
+    let mut cluster = presplit(&["a"; 3], 9);
+    run_load(&mut cluster, 0.1, 30);
+    let cycle = |cluster: &mut _| [run_load(cluster, 1.3, 40), run_load(cluster, 0.1, 200)];
+    assert_eq!(cycle(&mut cluster), [6, 6]);
+    assert_eq!(cycle(&mut cluster), [6, 0]);
+    assert_eq!(cycle(&mut cluster), [0, 0]);
+
+    cluster.reports = Default::default();
+    assert_eq!(run_load(&mut cluster, 0.1, 100), 0);
+    run_load(&mut cluster, 0.1, 300);
+    assert_eq!(leader_counts(&cluster), [9, 0, 0]);
+}
+
+#[test]
+fn load_spreads_within_the_zone_of_the_sequencer_first() {
+    let mut cluster = presplit(&["a", "b", "c", "a"], 1);
+    run_load(&mut cluster, 0.9, 120);
+    assert_eq!(leader_counts(&cluster), [1, 0, 0, 1]);
+    assert_converged(&mut cluster);
+}
+
+#[test]
+fn small_store_leads_less_than_its_share() {
+    let mut cluster = presplit(&["a"; 3], 12);
+    cluster
+        .stores
+        .traffic
+        .capacity
+        .insert(StoreId(1), CAPACITY / 4.0);
+    run_load(&mut cluster, 0.42, 120);
+    assert_eq!(leader_counts(&cluster)[0], 2);
+    assert_converged(&mut cluster);
+}
+
+#[test]
+fn apply_time_splits_a_range_only_if_its_store_has_headroom() {
+    for (shared_percent, ranges) in [(30, 2), (95, 1)] {
+        let mut cluster = presplit(&["a"; 3], 1);
+        cluster.stores.traffic.shared_percent = Some(shared_percent);
+        cluster.stores.traffic.apply_cost = 900.0 / CAPACITY;
+        cluster.state.settings.schedulers.merge = true;
+        cluster.state.settings.merge_after_ms = 10_000;
+        run_load(&mut cluster, 0.1, 60);
+        assert_eq!(leader_counts(&cluster), [ranges, 0, 0]);
+        assert_converged(&mut cluster);
+    }
+}
+
+#[test]
+fn leaders_follow_a_new_sequencer_leader_after_a_delay() {
+    let mut cluster = presplit(&["a"; 3], 6);
+    run_load(&mut cluster, 0.1, 30);
+    let transfer = OperatorKind::TransferLeader { to: StoreId(2) };
+    request(&mut cluster, "test", SYSTEM_RANGE, transfer);
+    assert_eq!(run_load(&mut cluster, 0.1, 7), 0);
+    assert_eq!(run_load(&mut cluster, 0.1, 10), 6);
+    assert_eq!(leader_counts(&cluster), [0, 6, 0]);
+}
+
+#[test]
+fn explicit_placement_wins_for_ten_minutes() {
+    let (to, moves) = (StoreId(2), Vec::new());
+    for kind in [
+        OperatorKind::TransferLeader { to },
+        OperatorKind::Scatter { moves, leader: to },
+    ] {
+        let mut cluster = presplit(&["a"; 3], 1);
+        request(&mut cluster, source::ADMIN, FIRST_RANGE, kind);
+        cluster.reports = Default::default();
+        assert_eq!(run_load(&mut cluster, 0.1, 590), 0);
+        assert_eq!(run_load(&mut cluster, 0.1, 20), 1);
+    }
+}
+
+#[test]
+fn unsuitable_store_gathers_nothing() {
+    let obstacles: [fn(&mut MockCluster); 3] = [
+        |cluster| cluster.state.settings.leader_preference = vec!["zone=b".into()],
+        |cluster| {
+            let report = SlowDiskReport {
+                store: StoreId(1),
+                is_slow: true,
+            };
+            cluster.reports.record_slow_disk(report, cluster.now);
+        },
+        |cluster| {
+            for client in [2, 3] {
+                let [client, server] = [client, 1].map(|id| Process::Store(StoreId(id)));
+                cluster.reports.links.record(client, server, u64::MAX);
+            }
+        },
+    ];
+    for obstacle in obstacles {
+        let mut cluster = presplit(&["a", "b", "b"], 3);
+        cluster.state.settings.schedulers.balance_leaders = false;
+        run_load(&mut cluster, 0.1, 20);
+        assert_eq!(GatherLeaders.propose(&cluster.view()).len(), 2);
+        obstacle(&mut cluster);
+        assert_eq!(GatherLeaders.propose(&cluster.view()), []);
+    }
+}
+
+#[test]
+fn gathering_is_capped_and_replicas_stay_balanced() {
+    let mut cluster = presplit(&["a"; 4], 120);
+    run_load(&mut cluster, 0.1, 200);
+    assert_eq!(leader_counts(&cluster)[0], MAX_GATHERED);
+    assert!(
+        replica_counts(&cluster)
+            .iter()
+            .all(|count| count.abs_diff(90) <= 4)
+    );
+    assert_converged(&mut cluster);
+}
+
+#[test]
+fn many_small_keys_split_a_range_and_prevent_its_merge() {
+    let mut cluster = presplit(&["a"; 3], 1);
+    cluster.state.settings.schedulers.merge = true;
+    cluster.state.settings.merge_after_ms = 10_000;
+    cluster.stores.record_bytes = 20;
+    cluster.stores.range_mut(FIRST_RANGE).size_bytes = 30 << 20;
+    cluster.heartbeats();
+    assert!(cluster.schedule());
+
+    for range in cluster.stores.ranges.values_mut() {
+        range.size_bytes = 15 << 20;
+    }
+    cluster.heartbeats();
+    assert_converged(&mut cluster);
+    assert_eq!(cluster.state.map.iter().count(), 2);
+}

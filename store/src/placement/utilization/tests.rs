@@ -1,0 +1,75 @@
+use std::fs;
+
+use holdfast_common::env::clock;
+
+use super::*;
+
+/// Returns the size and usage of the pool of a process that may run on two of three CPUs.
+fn pool(cgroup: &str, cgroup_files: &[(&str, &str)]) -> (f64, Option<f64>) {
+    let root = tempfile::tempdir().unwrap();
+    let write = |path: &str, text: &str| {
+        let path = root.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, format!("{text}\n")).unwrap();
+    };
+    let stat = [" ", "0", "1", "2"].map(|cpu| format!("cpu{cpu} 100 0 50 900 70 0 0 0 0 0"));
+    write("proc/stat", &stat.join("\n"));
+    write("proc/self/status", "Cpus_allowed_list:\t0,2-7");
+    write("proc/self/cgroup", cgroup);
+    for (path, text) in cgroup_files {
+        write(&format!("sys/fs/cgroup/{path}"), text);
+    }
+    let pool = CpuPool::read(root.path()).unwrap();
+    (pool.cores, pool.used_seconds)
+}
+
+#[test]
+fn pool_is_the_lowest_of_affinity_and_all_quotas() {
+    for quota in ["max 100000", "400000 100000", "0 0", ""] {
+        assert_eq!(pool("0::/", &[("cpu.max", quota)]), (2.0, Some(3.0)));
+    }
+
+    let v2 = [
+        ("a/b/cpu.max", "150000 100000"),
+        ("a/cpu.max", "50000 100000"),
+        ("a/cpu.stat", "usage_usec 7000000"),
+    ];
+    assert_eq!(pool("0::/a/b", &v2), (0.5, Some(7.0)));
+
+    let v1 = [
+        ("cpu/cpu.cfs_quota_us", "-1"),
+        ("cpu/cpu.cfs_period_us", "100000"),
+        ("cpu/a/cpu.cfs_quota_us", "2400"),
+        ("cpu/a/cpu.cfs_period_us", "20000"),
+        ("cpu/a/cpuacct.usage", "5000000000"),
+    ];
+    assert_eq!(pool("1:cpu,cpuacct:/a/b", &v1), (0.12, Some(5.0)));
+    assert_eq!(pool("1:cpu:/a\n0::/", &v1[..4]), (0.12, None));
+    assert_eq!(pool("2:cpuset:/a\nnonsense", &v1).0, 2.0);
+}
+
+#[test]
+fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
+    // The arguments are in cores.
+    let percents = |cores, process: f64, worker: f64, all: f64| {
+        let (mut meter, start) = (UtilizationMeter::default(), clock::now());
+        for seconds in (0..30).map(f64::from) {
+            let used_seconds = Some(all * seconds);
+            let reading = Reading {
+                process_seconds: process * seconds,
+                worker_seconds: worker * seconds,
+                pool: Some(CpuPool {
+                    id: 1,
+                    cores,
+                    used_seconds,
+                }),
+                is_disk_busy: false,
+            };
+            meter.observe(reading, start + Duration::from_secs_f64(seconds));
+        }
+        (meter.get().cpu_percent, meter.get().pool_percent)
+    };
+    assert_eq!(percents(0.12, 0.09, 0.05, 0.09), (75, 75), "quota");
+    assert_eq!(percents(4.0, 1.2, 0.9, 1.2), (90, 30), "one busy thread");
+    assert_eq!(percents(2.0, 0.5, 0.3, 2.0), (30, 100), "shared host");
+}
