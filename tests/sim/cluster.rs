@@ -71,9 +71,7 @@ impl SimCluster {
             unexpected_exits: Vec::new(),
             injected_crashes: Vec::new(),
             restarts: Vec::new(),
-            // Real CPU readings would not be deterministic. The workload saturates a store of the
-            // lower capacity, so those seeds spread leaders and the others gather them.
-            modeled_capacity: if seed % 7 < 3 { 200 } else { 1_000_000 },
+            modeled_capacity: crate::load::capacity(seed),
             // The simulation never has hundreds of replicas, so every third seed lowers the limit
             // to exercise overload mode.
             max_active_replicas: if seed % 3 == 2 {

@@ -11,6 +11,7 @@ mod fault_schedule;
 mod ingest;
 mod invariants;
 mod links;
+mod load;
 mod machine;
 mod rollback;
 mod rules;

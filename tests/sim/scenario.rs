@@ -22,7 +22,7 @@ use crate::cluster::SimCluster;
 use crate::fault_schedule::FaultOptions;
 use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
-use crate::{links, rules};
+use crate::{links, load, rules};
 
 /// Number of read/write clients.
 const CLIENTS: usize = 8;
@@ -119,10 +119,8 @@ impl Scenario {
             .wait_settled(3, Duration::from_secs(30))
             .await
             .context("the cluster did not bootstrap")?;
-        // The default is longer than the time between two faults.
-        admin
-            .configure(json!({"split_load_after_ms": 1_000}))
-            .await?;
+        // The default is longer than the time between two faults. A crash point can make this fail.
+        let _ = admin.configure(json!({"split_load_after_ms": 1_000})).await;
         if self.options.collects_history {
             admin
                 .configure(json!({"history_retention_seconds": 10}))
@@ -184,6 +182,7 @@ impl Scenario {
         workload
             .wait_for_progress(50, Duration::from_secs(30))
             .await?;
+        load::run(&admins[0], seed).await?;
         let stop = Arc::new(AtomicBool::new(false));
         let changes_task =
             tokio::task::spawn_local(admin_ops::run(admins.to_vec(), seed, stop.clone()));

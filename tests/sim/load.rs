@@ -1,0 +1,56 @@
+//! Makes the schedulers spread or gather leaders under the workload.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use holdfast_tests::Admin;
+use serde_json::json;
+
+/// Longer than a scheduler's backoff after a crash point has made its operator fail.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns the stores' `modeled_capacity`. Real CPU readings would not be deterministic. The
+/// workload saturates a store of the lower capacity.
+pub(crate) fn capacity(seed: u64) -> u64 {
+    if seed % 7 < 3 { 200 } else { 1_000_000 }
+}
+
+/// In some seeds, waits until leaders have spread or gathered. The faults that follow rarely leave
+/// the leaders in place for long enough.
+pub(crate) async fn run(admin: &Admin, seed: u64) -> anyhow::Result<()> {
+    let sequencer = async || admin.system_range().await.ok()?.leader_store;
+    match seed % 21 {
+        1 => {
+            let is_spread = async || {
+                let ranges = admin.ranges().await.unwrap_or_default();
+                let leaders = ranges.iter().filter_map(|range| range.leader_store);
+                Ok(BTreeSet::from_iter(leaders).len() > 1)
+            };
+            admin.wait_until("leaders spread", TIMEOUT, is_spread).await
+        }
+        4 => {
+            // A crash point can make these requests fail.
+            if let Ok(range) = admin.system_range().await {
+                let to = range
+                    .voters()
+                    .into_iter()
+                    .find(|to| Some(*to) != range.leader_store);
+                let path = format!("/v1/ranges/{}/transfer-leader?wait=true", range.id);
+                let _ = admin.post_json(&path, &json!({"to_store": to})).await;
+            }
+            let is_gathered = async || {
+                let (Some(store), Ok(ranges)) = (sequencer().await, admin.ranges().await) else {
+                    return Ok(false);
+                };
+                let mut local = ranges
+                    .iter()
+                    .filter(|range| range.voters().contains(&store));
+                Ok(local.all(|range| range.leader_store == Some(store)))
+            };
+            admin
+                .wait_until("leaders gather", TIMEOUT, is_gathered)
+                .await
+        }
+        _ => Ok(()),
+    }
+}
