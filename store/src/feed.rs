@@ -11,7 +11,8 @@ use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
 use holdfast_common::proto::feed::{
-    FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES, SubscribeRequest,
+    FeedCursor, FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES,
+    SubscribeRequest,
 };
 use holdfast_common::proto::kv::{Error, TargetRange};
 use holdfast_common::proto::txn::LockInfo;
@@ -66,14 +67,14 @@ pub(crate) fn read(
 ) {
     if request.ranges.len() > MAX_FEED_RANGES
         || request.max_bytes as usize > MAX_FEED_PAGE_BYTES
-        || request.after >= request.through
+        || request.start >= request.end
     {
         return reply.fail(ErrorCode::BadRequest, "feed request is out of bounds");
     }
 
     tokio::spawn(async move {
         let mut response = FeedResponse {
-            page: FeedPage::empty(request.through),
+            page: FeedPage::empty(request.end.clone()),
             failures: Vec::new(),
             locks: Vec::new(),
         };
@@ -121,18 +122,19 @@ async fn resolve<'a>(
     request: &FeedRequest,
     response: &mut FeedResponse,
 ) -> Vec<RangeRead<'a>> {
+    let (after, through) = (request.start.last_whole(), request.end.last_started());
     let waits = ranges
         .iter()
-        .map(|it| it.replica.resolve(it.target, it.span, request.through));
+        .map(|it| it.replica.resolve(it.target, it.span, through));
     let results = join_all(waits).await;
     let mut changed = Vec::new();
     for (range, result) in ranges.into_iter().zip(results) {
         if let Err(error) = result {
             if matches!(error, Error::Locked(_)) {
-                range.report_locks(request.through, &mut response.locks);
+                range.report_locks(through, &mut response.locks);
             }
             response.failures.push((range.index, error));
-        } else if range.replica.shared.read().last_revision > request.after {
+        } else if range.replica.shared.read().last_revision > after {
             changed.push(range);
         }
     }
@@ -150,9 +152,9 @@ async fn collect(
 
     // The buffer can serve a range only if it received all of the range's changes after the
     // requested revision.
-    let (published, mut on_disk): (Vec<_>, Vec<_>) = ranges
-        .into_iter()
-        .partition(|range| range.replica.shared.unpublished_revision() <= request.after);
+    let (published, mut on_disk): (Vec<_>, Vec<_>) = ranges.into_iter().partition(|range| {
+        range.replica.shared.unpublished_revision() <= request.start.last_whole()
+    });
     let mut spans: Vec<_> = published.iter().map(|range| range.span).collect();
     spans.sort_by_key(|span| span.start());
     match host.ctx.subscriptions.lock().read(request, &spans) {
@@ -160,11 +162,13 @@ async fn collect(
         None => on_disk.extend(published),
     }
 
-    // A full page lowers `page.through`, so later ranges need to be read only that far.
+    // A full page lowers `page.end`, so later ranges need to be read only that far. In key order,
+    // only the first range of a large delete then reads any of it.
+    on_disk.sort_by_key(|range| range.span.start());
     let deadline = clock::now() + DISK_READ_TIME;
     for range in on_disk {
         let page = match clock::now() < deadline {
-            true => range.read_history(request, response.page.through).await,
+            true => range.read_history(request, &response.page.end).await,
             false => Err(Error::Busy { retry_after_ms: 0 }),
         };
         match page {
@@ -178,23 +182,21 @@ impl RangeRead<'_> {
     async fn read_history(
         &self,
         request: &FeedRequest,
-        through: Revision,
+        end: &FeedCursor,
     ) -> Result<FeedPage, Error> {
         METRICS.feed_history_reads.increment(1);
         let max_bytes = request.max_bytes as usize;
         let read = history::changes(
             &self.replica,
             self.span,
-            request.after,
-            through,
+            request.start.clone()..end.clone(),
             max_bytes,
             request.projection,
         )
         .await;
         // The rows of keys that have left the range may have been deleted during the read.
         self.replica.admit_span(self.target, self.span)?;
-        let (changes, through) = read?;
-        Ok(FeedPage { changes, through })
+        read
     }
 
     fn report_locks(&self, revision: Revision, reported: &mut Vec<LockInfo>) {

@@ -1,6 +1,6 @@
 //! Change feed messages (`docs/internals/watches.md`).
 //!
-//! A router [reads](FeedRequest) the changes between two revisions from the ranges' leaders. It
+//! A router [reads](FeedRequest) the changes between two cursors from the ranges' leaders. It
 //! also [subscribes](SubscribeRequest) to the span, so that the stores notify it of new changes and
 //! serve its reads from memory. The result of a read never depends on a subscription.
 
@@ -54,20 +54,79 @@ pub struct Projection {
     pub previous: bool,
 }
 
+/// A point in the order of all changes: just before the change with these fields, which need not
+/// exist. It names no range, so it stays valid across splits, merges and elections.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FeedCursor {
+    /// The revision.
+    pub revision: Revision,
+    /// The [position](Change::position) in the revision. The keys of a span delete share one.
+    pub position: u32,
+    /// The key, or empty for the start of the position.
+    pub key: Bytes,
+}
+
+impl FeedCursor {
+    /// Returns the cursor before the first change at `position`.
+    pub fn at(revision: Revision, position: u32) -> Self {
+        Self {
+            revision,
+            position,
+            key: Bytes::new(),
+        }
+    }
+
+    /// Returns the cursor after the last change of `revision`.
+    pub fn after(revision: Revision) -> Self {
+        Self::at(revision.next(), 0)
+    }
+
+    /// Returns the cursor after the last change at this cursor's position.
+    #[must_use]
+    pub fn next_position(&self) -> Self {
+        match self.position.checked_add(1) {
+            Some(next) => Self::at(self.revision, next),
+            None => Self::after(self.revision),
+        }
+    }
+
+    /// Returns the last revision that is entirely before the cursor.
+    pub fn last_whole(&self) -> Revision {
+        self.revision.previous()
+    }
+
+    /// Returns the last revision that is at least partly before the cursor.
+    pub fn last_started(&self) -> Revision {
+        match self.position == 0 && self.key.is_empty() {
+            true => self.last_whole(),
+            false => self.revision,
+        }
+    }
+
+    /// Returns the part of `span` that can have changes between this cursor and `end`, if any.
+    pub fn narrow(&self, span: &Span, end: &Self) -> Option<Span> {
+        if *end > self.next_position() {
+            return Some(span.clone());
+        }
+        let keys = Span::new(self.key.clone(), end.key.clone()).ok()?;
+        keys.intersection(span)
+    }
+}
+
 /// Reads one page of changes from ranges that one store leads.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedRequest {
     /// At most [`MAX_FEED_RANGES`] ranges, each with the keys to read from it.
     pub ranges: Vec<(TargetRange, Span)>,
-    /// The page starts after this revision.
-    pub after: Revision,
-    /// The revision to resolve. It must be above `after` and already allocated.
-    pub through: Revision,
+    /// The start of the page.
+    pub start: FeedCursor,
+    /// The latest end of the page, above `start`. The revisions before it must be allocated.
+    pub end: FeedCursor,
     /// The parts of each change to return.
     pub projection: Projection,
     /// Size limit of the page. See [`FeedPage::merge`].
     pub max_bytes: u32,
-    /// The subscription whose buffer may serve the read. It discards its changes up to `after`.
+    /// The subscription whose buffer may serve the read. It discards its changes before `start`.
     pub subscription: Option<SubscriptionId>,
 }
 
@@ -103,14 +162,9 @@ impl FeedChange {
         if projection.keys_only {
             projected.take_values();
         } else if projected.change.size() > MAX_INLINE_BYTES {
-            projected.omit_values();
+            projected.omitted_bytes = projected.take_values();
         }
         projected
-    }
-
-    /// Empties the values, so that the router reads them separately.
-    pub fn omit_values(&mut self) {
-        self.omitted_bytes = self.take_values().max(self.omitted_bytes);
     }
 
     /// Empties the values and returns their size in bytes.
@@ -123,6 +177,15 @@ impl FeedChange {
 }
 
 impl Change {
+    /// Returns the cursor just before this change.
+    pub fn cursor(&self) -> FeedCursor {
+        FeedCursor {
+            revision: self.revision,
+            position: self.position,
+            key: self.key.as_bytes().clone(),
+        }
+    }
+
     /// Returns the approximate size in memory, in bytes.
     pub fn size(&self) -> usize {
         let value = match &self.kind {
@@ -158,48 +221,65 @@ impl Change {
     }
 }
 
-/// All changes to some keys, from a start revision through a resolved revision.
+/// All changes to some keys between two cursors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FeedPage {
-    /// The changes, ordered by revision and then by position.
+    /// The changes, ordered by revision, position and key.
     pub changes: Vec<FeedChange>,
-    /// The last revision that the page covers.
-    pub through: Revision,
+    /// The start of the next page.
+    pub end: FeedCursor,
 }
 
 impl FeedPage {
     /// Returns a page without changes.
-    pub fn empty(through: Revision) -> Self {
+    pub fn empty(end: FeedCursor) -> Self {
         let changes = Vec::new();
-        Self { changes, through }
+        Self { changes, end }
     }
 
-    /// Merges in a page that starts at the same revision and covers other keys. The result ends
-    /// where the shorter page does, or before the first revision that does not fit in `max_bytes`.
-    /// The first revision always stays, but without the values that do not fit.
+    /// Returns the number of changes before `cursor`.
+    pub fn count_before(&self, cursor: &FeedCursor) -> usize {
+        self.changes
+            .partition_point(|item| item.change.cursor() < *cursor)
+    }
+
+    /// Merges in a page that has the same start and covers other keys. The result ends no later
+    /// than the shorter page, and exceeds `max_bytes` only if it has a single change. If it ends
+    /// inside a revision, it has no changes of other revisions.
     pub fn merge(&mut self, other: Self, max_bytes: usize) {
-        self.through = self.through.min(other.through);
         self.changes.extend(other.changes);
         self.changes.sort_by(
             |FeedChange { change: a, .. }, FeedChange { change: b, .. }| {
                 (a.revision, a.position, &a.key).cmp(&(b.revision, b.position, &b.key))
             },
         );
-        let first = self.changes.first().map(|item| item.change.revision);
+        self.truncate(other.end);
+
         let mut bytes = 0;
-        for item in &mut self.changes {
+        let fitting = self.changes.iter().take_while(|item| {
             bytes += item.change.size();
-            if bytes <= max_bytes {
-                continue;
-            }
-            if Some(item.change.revision) != first {
-                self.through = self.through.min(item.change.revision.previous());
-                break;
-            }
-            item.omit_values();
+            bytes <= max_bytes
+        });
+        if let Some(excess) = self.changes.get(fitting.count().max(1)) {
+            self.truncate(excess.change.cursor());
         }
-        self.changes
-            .retain(|item| item.change.revision <= self.through);
+
+        // End between revisions, or else between positions, unless no change would remain.
+        for position in [0, self.end.position] {
+            let boundary = FeedCursor::at(self.end.revision, position);
+            if self
+                .changes
+                .first()
+                .is_some_and(|first| first.change.cursor() < boundary)
+            {
+                return self.truncate(boundary);
+            }
+        }
+    }
+
+    fn truncate(&mut self, end: FeedCursor) {
+        self.end = end.min(self.end.clone());
+        self.changes.truncate(self.count_before(&self.end));
     }
 }
 
@@ -208,7 +288,6 @@ mod tests {
     use super::*;
     use crate::types::ids::LeaseId;
     use crate::types::key::Key;
-    use crate::types::limits::{MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 
     /// Returns a page of puts with values of 10,000 bytes.
     fn page(changes: &[(u64, &'static str)], through: u64) -> FeedPage {
@@ -233,7 +312,7 @@ mod tests {
         };
         FeedPage {
             changes: changes.iter().map(put).collect(),
-            through: Revision(through),
+            end: FeedCursor::after(Revision(through)),
         }
     }
 
@@ -254,28 +333,17 @@ mod tests {
     }
 
     #[test]
-    fn largest_delete_fits_in_a_frame() {
-        let mut page = page(&[(1 << 62, "a")], 1 << 62);
-        let change = &mut page.changes[0].change;
-        let record = change.records_mut().next().unwrap();
-        (record.version, record.lease) = (1 << 40, LeaseId(u64::MAX));
-        change.previous = Some(record.clone());
-        change.key = Key::new(vec![1; MAX_TXN_BYTES.div_ceil(MAX_SPAN_TXN_WRITES)]).unwrap();
-        (change.kind, change.position) = (ChangeKind::Deleted, MAX_SPAN_TXN_WRITES as u32);
-        page.changes = vec![page.changes[0].clone(); MAX_SPAN_TXN_WRITES];
-        page.merge(FeedPage::empty(page.through), MAX_FEED_PAGE_BYTES);
-        assert!(crate::proto::encode(&page).len() < crate::rpc::MAX_BODY_BYTES);
-    }
-
-    #[test]
-    fn size_limit_never_divides_a_revision() {
+    fn size_limit_divides_only_the_first_revision() {
         let mut merged = page(&[(2, "a"), (5, "a")], 9);
         merged.merge(page(&[(5, "x")], 9), 25_000);
         assert_eq!(merged, page(&[(2, "a")], 4));
 
         merged.merge(page(&[(2, "m"), (2, "n"), (3, "m")], 9), 25_000);
-        let omitted = merged.changes.iter().map(|item| item.omitted_bytes);
-        assert_eq!(Vec::from_iter(omitted), [0, 0, 10_000]);
-        assert_eq!(merged.through, Revision(2));
+        assert_eq!(merged.changes, page(&[(2, "a"), (2, "m")], 2).changes);
+        assert_eq!(merged.end.key, "n");
+        assert_eq!(merged.end.last_whole(), Revision(1));
+
+        merged.merge(page(&[(1, "z")], 9), usize::MAX);
+        assert_eq!(merged, page(&[(1, "z")], 1));
     }
 }

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use holdfast_common::proto::feed::{
-    FeedChange, FeedNotice, FeedPage, FeedRequest, FeedResponse, Projection, SubscribeRequest,
-    SubscriptionId,
+    FeedChange, FeedCursor, FeedNotice, FeedPage, FeedRequest, FeedResponse, Projection,
+    SubscribeRequest, SubscriptionId,
 };
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{
@@ -218,8 +218,8 @@ fn feeds() -> Vec<Seed> {
     let (id, span) = (SubscriptionId(3), Span::prefix("a"));
     let request = FeedRequest {
         ranges: vec![(TARGET, span.clone())],
-        after: Revision(7),
-        through: Revision(10),
+        start: FeedCursor::after(Revision(7)),
+        end: FeedCursor::after(Revision(10)),
         projection: Projection::default(),
         max_bytes: 4_096,
         subscription: Some(id),
@@ -243,7 +243,7 @@ fn feeds() -> Vec<Seed> {
     let response = FeedResponse {
         page: FeedPage {
             changes: vec![FeedChange::new(change, request.projection)],
-            through: request.through,
+            end: request.end.clone(),
         },
         failures: vec![(1, kv::Error::Compacted(Revision(9)))],
         locks: vec![lock],

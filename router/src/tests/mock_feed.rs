@@ -54,12 +54,12 @@ impl MockStoreService {
         }
         let request: FeedRequest = proto::decode(&request.body).expect("valid request");
         assert!(request.ranges.len() <= MAX_FEED_RANGES);
-        assert!(request.after < request.through && request.through.0 <= state.last_revision);
+        assert!(request.start < request.end && request.end.last_started().0 <= state.last_revision);
         state.feeds.requests.push(request.clone());
         if state.feeds.stalled == Some(self.id) {
             return state.feeds.parked_replies.push(reply);
         }
-        let (mut page, mut failures) = (FeedPage::empty(request.through), Vec::new());
+        let (mut page, mut failures) = (FeedPage::empty(request.end.clone()), Vec::new());
         for (index, (target, span)) in request.ranges.iter().enumerate() {
             match self.read_changes(state, &request, *target, span) {
                 Ok(part) => page.merge(part, request.max_bytes as usize),
@@ -85,17 +85,17 @@ impl MockStoreService {
         if let Some(lock) = state.transactions.first_lock_in(span) {
             return Err(Error::Locked(Box::new(lock)));
         }
-        if request.after.next() < state.feeds.compacted {
+        if request.start.revision < state.feeds.compacted {
             return Err(Error::Compacted(state.feeds.compacted));
         }
         let is_requested = |change: &&Change| {
-            change.revision > request.after && span.contains(change.key.as_bytes())
+            change.cursor() >= request.start && span.contains(change.key.as_bytes())
         };
         let changes = state.history.iter().filter(is_requested);
         let changes = changes.map(|change| FeedChange::new(change.clone(), request.projection));
         Ok(FeedPage {
             changes: changes.collect(),
-            through: request.through,
+            end: request.end.clone(),
         })
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::proto::feed::Projection;
-use holdfast_common::proto::history::Change;
+use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::security::budget::Budget;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
@@ -146,5 +146,71 @@ async fn slow_client_catches_up_and_delays_no_other() {
     assert!(
         requests.iter().any(|read| read.subscription.is_none()),
         "the router buffered everything"
+    );
+}
+
+/// Writes 3,000 keys from "0000" on, starts two watches, and deletes the keys at one revision.
+async fn watch_large_delete(cluster: &MockCluster, budget: &Budget) -> (Vec<String>, [Watch; 2]) {
+    let write = |n| cluster.write(&format!("{n:04}"), &"x".repeat(1_000)).0;
+    let keys = Vec::from_iter((0..3_000).map(write));
+    let watches = start_watches(cluster, [budget; 2]).await;
+    let deleted = Vec::from_iter(keys.iter().map(String::as_bytes));
+    cluster.remove(&deleted, ChangeKind::Deleted);
+    (keys, watches)
+}
+
+#[tokio::test]
+async fn large_revision_continues_across_range_changes() {
+    let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
+    // The page with the last change ends at this bound, which is still inside the revision.
+    cluster.split("4", 2);
+    let (keys, watches) = watch_large_delete(&cluster, &budget).await;
+
+    // The second watcher has fallen behind the feed, and reads for itself.
+    for (mut watch, is_behind) in watches.into_iter().zip([false, true]) {
+        assert!(matches!(
+            watch.next().await,
+            Some(Ok(WatchEvent::Progress(_)))
+        ));
+        for key in &keys {
+            match key.as_str() {
+                "0500" if is_behind => cluster.split("1", 3),
+                "1500" if is_behind => cluster.merge_all(2),
+                "2500" if is_behind => cluster.set_leader(0, Some(1)),
+                _ => {}
+            }
+            let event = watch.next().await;
+            let Some(Ok(WatchEvent::Change {
+                change,
+                ends_revision,
+            })) = event
+            else {
+                panic!("{event:?} before {key}");
+            };
+            assert_eq!(change.key.as_bytes(), key);
+            assert_eq!(change.previous.expect("requested").value.len(), 1_000);
+            assert_eq!(ends_revision, key == "2999");
+        }
+    }
+}
+
+#[tokio::test]
+async fn large_revision_takes_about_one_request_per_page() {
+    let (cluster, budget) = (MockCluster::start().await, Budget::new(1 << 20));
+    cluster.split("1", 2);
+    cluster.split("2", 3);
+    let (keys, [mut watch, _]) = watch_large_delete(&cluster, &budget).await;
+    for _ in keys {
+        next_change(&mut watch).await;
+    }
+
+    // There are about 30 pages. Only the first in each range is requested from all three stores.
+    let state = cluster.state.lock();
+    let reads = state.feeds.requests.iter();
+    let live = reads.filter(|read| read.subscription.is_some()).count();
+    assert!(
+        live < 45 && state.requests < 100,
+        "{live} of {}",
+        state.requests
     );
 }

@@ -10,7 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use holdfast_common::env::clock;
-use holdfast_common::proto::feed::{FeedNotice, FeedPage, SubscribeRequest, SubscriptionId};
+use holdfast_common::proto::feed::{
+    FeedCursor, FeedNotice, FeedPage, SubscribeRequest, SubscriptionId,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Lane, Peer};
 use holdfast_common::security::budget::Budget;
@@ -70,8 +72,8 @@ struct Shared {
 
 #[derive(Default)]
 struct FeedState {
-    /// The last revision passed to the inboxes.
-    resolved: Revision,
+    /// The end of the last batch passed to the inboxes.
+    resolved: FeedCursor,
     /// The revision to read through.
     target: Revision,
     inboxes: Vec<Weak<Inbox>>,
@@ -115,7 +117,7 @@ impl Feeds {
         // `resolved` itself and is sent every later batch.
         let inbox = Arc::new(Inbox::default());
         let mut state = feed.shared.state.lock();
-        inbox.push(Arc::new(skip_to(state.resolved, budget)));
+        inbox.push(Arc::new(skip_to(state.resolved.clone(), budget)));
         state.inboxes.retain(|inbox| inbox.strong_count() > 0);
         state.inboxes.push(Arc::downgrade(&inbox));
         drop(state);
@@ -126,7 +128,7 @@ impl Feeds {
 
     fn spawn(&self, filter: &WatchFilter, current: Revision, budget: &Budget) -> Feed {
         let shared = Arc::new(Shared::default());
-        shared.state.lock().resolved = current;
+        shared.state.lock().resolved = FeedCursor::after(current);
         let (id, span) = (SubscriptionId(clock::random_id()), filter.span.clone());
         let reader = Reader::new(
             self.sender.clone(),
@@ -165,40 +167,39 @@ impl Shared {
         }
     }
 
-    fn unread(&self) -> Option<(Revision, Revision)> {
-        let FeedState {
-            resolved, target, ..
-        } = *self.state.lock();
-        (resolved < target).then_some((resolved, target))
+    fn unread(&self) -> Option<(FeedCursor, FeedCursor)> {
+        let state = self.state.lock();
+        let end = FeedCursor::after(state.target);
+        (state.resolved < end).then(|| (state.resolved.clone(), end))
     }
 
     fn publish(&self, batch: Batch) {
         let (batch, mut state) = (Arc::new(batch), self.state.lock());
-        state.resolved = batch.page.through;
+        state.resolved = batch.page.end.clone();
         for inbox in state.inboxes.iter().filter_map(Weak::upgrade) {
             inbox.push(batch.clone());
         }
     }
 }
 
-/// Returns a batch that makes each watcher read the changes up to `revision` itself.
-fn skip_to(revision: Revision, budget: &Budget) -> Batch {
-    Batch::new(revision, FeedPage::empty(revision), budget)
+/// Returns a batch that makes each watcher read the changes up to `end` itself.
+fn skip_to(end: FeedCursor, budget: &Budget) -> Batch {
+    Batch::new(end.clone(), FeedPage::empty(end), budget)
 }
 
 async fn read_changes(shared: Arc<Shared>, mut reader: Reader) {
     loop {
-        let Some((after, through)) = shared.unread() else {
+        let Some((start, end)) = shared.unread() else {
             shared.advanced.notified().await;
             continue;
         };
 
         let started = clock::now();
         // Boxed, so that an idle feed uses little memory.
-        let batch = Box::pin(reader.read(after, through)).await;
+        let batch = Box::pin(reader.read(&start, &end)).await;
         // After an error, each watcher reads these revisions itself. Only the watchers that need
         // them then get the error, and not those that joined later.
-        shared.publish(batch.unwrap_or_else(|_| skip_to(through, &reader.budget)));
+        shared.publish(batch.unwrap_or_else(|_| skip_to(end, &reader.budget)));
 
         let next = started + READ_INTERVAL_PER_RANGE * reader.ranges;
         if clock::now() < next {

@@ -3,9 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use holdfast_common::proto::feed::FeedPage;
+use holdfast_common::proto::feed::{FeedCursor, FeedPage};
 use holdfast_common::security::budget::{Budget, Reservation};
-use holdfast_common::types::revision::Revision;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -25,9 +24,9 @@ pub(super) fn reserve_spare(budget: &Budget, bytes: usize) -> Option<Reservation
     is_spare.then(|| budget.reserve(bytes))?
 }
 
-/// A page of changes, the revision after which it starts, and its memory reservation.
+/// A page of changes, its start, and its memory reservation.
 pub(super) struct Batch {
-    after: Revision,
+    start: FeedCursor,
     pub page: FeedPage,
     bytes: usize,
     memory: Option<Reservation>,
@@ -35,13 +34,12 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    /// Wraps a page that starts after `after`, and charges it to `budget` if there is spare memory.
-    pub(super) fn new(after: Revision, mut page: FeedPage, budget: &Budget) -> Self {
+    /// Wraps a page that begins at `start`, and charges it to `budget` if there is spare memory.
+    pub(super) fn new(start: FeedCursor, mut page: FeedPage, budget: &Budget) -> Self {
         page.changes.shrink_to_fit();
         let sizes = page.changes.iter().map(|item| item.change.size());
         let bytes = size_of::<Self>() + sizes.sum::<usize>();
-        // Cap the charge, so that a revision of any size can be delivered even with a small budget.
-        let memory = reserve_spare(budget, bytes.min(budget.limit() / 4));
+        let memory = reserve_spare(budget, bytes);
         // Inboxes may grow only while three quarters of the budget are free, so that slow watchers
         // leave memory for reading new pages.
         let max_inbox_bytes =
@@ -50,7 +48,7 @@ impl Batch {
                 false => UNRESERVED_BYTES,
             };
         Self {
-            after,
+            start,
             page,
             bytes,
             memory,
@@ -89,29 +87,29 @@ impl Inbox {
         self.pushed.notify_one();
     }
 
-    /// Waits for the batch that covers the revision after `position`.
+    /// Waits for the batch that continues at `cursor`.
     ///
     /// # Errors
-    /// The inbox lacks the changes up to the returned revision.
-    pub(super) async fn next(&self, position: Revision) -> Result<Arc<Batch>, Revision> {
+    /// The inbox lacks the changes up to the returned cursor.
+    pub(super) async fn next(&self, cursor: &FeedCursor) -> Result<Arc<Batch>, FeedCursor> {
         loop {
-            if let Some(next) = self.try_next(position) {
+            if let Some(next) = self.try_next(cursor) {
                 return next;
             }
             self.pushed.notified().await;
         }
     }
 
-    fn try_next(&self, position: Revision) -> Option<Result<Arc<Batch>, Revision>> {
+    fn try_next(&self, cursor: &FeedCursor) -> Option<Result<Arc<Batch>, FeedCursor>> {
         let mut queue = self.queue.lock();
         loop {
-            let after = queue.batches.front()?.after;
-            if after > position {
-                return Some(Err(after));
+            let start = &queue.batches.front()?.start;
+            if start > cursor {
+                return Some(Err(start.clone()));
             }
             let batch = queue.batches.pop_front()?;
             queue.bytes -= batch.bytes;
-            if batch.page.through > position {
+            if batch.page.end > *cursor {
                 return Some(Ok(batch));
             }
         }
@@ -120,6 +118,8 @@ impl Inbox {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::types::revision::Revision;
+
     use super::*;
 
     #[test]
@@ -127,17 +127,25 @@ mod tests {
         let (inbox, budget) = (Inbox::default(), Budget::new(4 * UNRESERVED_BYTES));
         for after in (0..10_000).map(Revision) {
             inbox.push(Arc::new(Batch::new(
-                after,
-                FeedPage::empty(after.next()),
+                FeedCursor::after(after),
+                FeedPage::empty(FeedCursor::after(after.next())),
                 &budget,
             )));
             assert!(budget.held() <= budget.limit() / 2);
         }
-        let gap_end = inbox.try_next(Revision(0)).unwrap().err().unwrap();
-        let batch = inbox.try_next(gap_end).unwrap().unwrap();
-        assert_eq!(batch.page.through, gap_end.next());
+        let gap_end = inbox
+            .try_next(&FeedCursor::default())
+            .unwrap()
+            .err()
+            .unwrap();
+        let batch = inbox.try_next(&gap_end).unwrap().unwrap();
+        assert_eq!(batch.page.end.last_whole(), gap_end.revision);
         drop(batch);
-        assert!(inbox.try_next(Revision(10_000)).is_none());
+        assert!(
+            inbox
+                .try_next(&FeedCursor::after(Revision(10_000)))
+                .is_none()
+        );
         assert_eq!(budget.held(), 0);
     }
 }

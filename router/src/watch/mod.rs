@@ -6,7 +6,7 @@
 //! * `inbox` queues a feed's pages for one watcher, and drops them if the watcher is slow.
 //! * `watcher` divides the pages into chunks for one client, and reads the values that they omit.
 //!
-//! A watcher's only position is a revision. If the next page in its inbox starts later than that,
+//! A watcher's only position is a cursor. If the next page in its inbox starts later than that,
 //! the watcher reads the missing changes itself.
 
 mod feed;
@@ -38,7 +38,7 @@ pub(crate) struct WatchFilter {
 /// One item of a watch.
 #[derive(Debug)]
 pub(crate) enum WatchEvent {
-    /// The next change, ordered by revision and then by position within its transaction.
+    /// The next change, ordered by revision, position within its transaction, and key.
     Change {
         /// The change.
         change: Change,
@@ -82,6 +82,7 @@ pub(crate) async fn start(
     let rest = stream::try_unfold((watcher, None), |(mut watcher, memory)| async move {
         // Release the previous chunk's memory first, or the next chunk could wait for it forever.
         drop(memory);
+        let before = watcher.position();
         watcher.ready().await?;
         let chunk = watcher.take(Revision::MAX, inbox::PAGE_BYTES).await?;
 
@@ -99,7 +100,7 @@ pub(crate) async fn start(
 
         // Progress lets the client resume after revisions that changed none of its keys. It is
         // redundant if the last change already has that revision.
-        if !watcher.has_changes() && last < Some(watcher.position()) {
+        if !watcher.has_changes() && last.unwrap_or(before) < watcher.position() {
             events.push(Ok(WatchEvent::Progress(watcher.position())));
         }
         Ok::<_, RequestError>(Some((stream::iter(events), (watcher, chunk.memory))))

@@ -14,17 +14,19 @@
 //! ```
 //!
 //! `c@18` is dropped and read again with the next page, because `[m, z)` may have a change at 16 or
-//! 17 that must come first. The transaction at 12 wrote to both ranges and is in one page.
+//! 17 that must come first. The transaction at 12 wrote to both ranges and is in one page. Only
+//! a revision that does not fit in a page is divided.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::env::{clock, table_limit};
 use holdfast_common::proto::feed::{
-    FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES, SubscriptionId,
+    FeedCursor, FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES,
+    SubscriptionId,
 };
 use holdfast_common::proto::sequencer::DISCARD_GAP;
 use holdfast_common::proto::{self, method};
@@ -53,9 +55,6 @@ const BACKOFF_PER_TASK: Duration = Duration::from_micros(25);
 
 /// Maximum age of the last check of the compact revision when a page is returned.
 const COMPACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Interval at which a reader that has dropped a large page checks for spare memory.
-const MEMORY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reads consecutive pages for one feed or watcher.
 pub(super) struct Reader {
@@ -111,7 +110,7 @@ impl Reader {
         }
     }
 
-    /// Returns the changes after `after`, through at least the next revision and at most `through`.
+    /// Returns the changes from `start` on. The page ends after `start`, and at `end` or earlier.
     /// Retries for as long as the changes are retained.
     ///
     /// # Errors
@@ -119,48 +118,33 @@ impl Reader {
     /// unavailable for a minute.
     pub(super) async fn read(
         &mut self,
-        after: Revision,
-        through: Revision,
+        start: &FeedCursor,
+        end: &FeedCursor,
     ) -> Result<Batch, RequestError> {
-        let mut memory = None;
-        loop {
-            let page = self.read_page(after, through).await?;
-            drop(memory.take());
-            let batch = Batch::new(after, page, &self.budget);
-            let bytes = batch.unreserved_bytes();
-            if bytes <= MAX_FEED_PAGE_BYTES {
-                return Ok(batch);
-            }
-            // One revision can take tens of MiB, too much for every watcher to hold without a
-            // reservation. Drop the page, and read it again once there is spare memory. The reader
-            // polls, because waiting in the budget's queue would use the half that is kept for
-            // requests.
-            drop(batch);
-            while memory.is_none() {
-                clock::sleep(clock::jittered(MEMORY_RETRY_INTERVAL)).await;
-                memory = reserve_spare(&self.budget, bytes.min(self.budget.limit() / 4));
-            }
-        }
-    }
+        let (after, through) = (start.last_whole(), end.last_started());
 
-    async fn read_page(
-        &mut self,
-        after: Revision,
-        through: Revision,
-    ) -> Result<FeedPage, RequestError> {
         // Pages are large only for a backlog. Without spare memory the read still proceeds, with a
-        // small page.
+        // small page. Inside a revision, the watchers may hold that memory until they get the rest.
         let memory = self
             .window
             .and_then(|_| reserve_spare(&self.budget, MAX_FEED_PAGE_BYTES))
             .or_else(|| reserve_spare(&self.budget, PAGE_BYTES));
-        let max_bytes = memory.as_ref().map_or(UNRESERVED_BYTES, |it| it.amount());
-        let window_end = Revision(after.0.saturating_add(self.window.unwrap_or(u64::MAX)));
-        let mut page = FeedPage::empty(through.min(window_end));
+        let max_bytes = match &memory {
+            Some(memory) => memory.amount(),
+            None if start.last_started() > after => PAGE_BYTES,
+            None => UNRESERVED_BYTES,
+        };
+        // The simulation divides some revisions. Tiny pages for all of them would make it slow.
+        let max_bytes = match after.0 % 8 {
+            0 => table_limit(max_bytes, 1),
+            _ => max_bytes,
+        };
+        let mut page = FeedPage::empty(self.page_limit(start).min(end.clone()));
 
         // The page is complete only when every key has been read. Returning it earlier would move
         // the watchers past the changes of the missing ranges.
-        let (mut parts, mut failures) = (vec![Part::new(self.filter.span.clone())], 0);
+        let span = start.narrow(&self.filter.span, &page.end);
+        let (mut parts, mut failures) = (Vec::from_iter(span.map(Part::new)), 0);
         self.ranges = 0;
         while !parts.is_empty() {
             if failures > 1 {
@@ -170,7 +154,7 @@ impl Reader {
             }
 
             let served = self.ranges;
-            parts = self.attempt(parts, after, &mut page, max_bytes).await?;
+            parts = self.attempt(parts, start, &mut page, max_bytes).await?;
 
             // Only the sequencer knows if an unsafe recovery or a restore has discarded changes. A
             // watcher that is catching up checks every page. A feed checks periodically, after a
@@ -192,9 +176,28 @@ impl Reader {
             };
         }
 
-        self.window =
-            (page.through < through).then(|| (page.through.0 - after.0).saturating_mul(2));
-        Ok(page)
+        let revisions = page.end.last_started().0 - after.0;
+        self.window = (page.end < *end).then_some(revisions.saturating_mul(2));
+        drop(memory);
+        Ok(Batch::new(start.clone(), page, &self.budget))
+    }
+
+    /// Returns the cursor up to which to request the page that begins at `start`.
+    fn page_limit(&self, start: &FeedCursor) -> FeedCursor {
+        // A span delete continues in key order, so finish the current range first. All other ranges
+        // would read pages that are dropped. A stale route only changes where the page ends.
+        let (routing, key) = (self.sender.routing(), RouteKey::At(&start.key));
+        if !start.key.is_empty()
+            && let Ok(to) = routing.select(key, ReplicaSelector::Leader, &[])
+            && *to.route.span.start() < start.key
+        {
+            return match to.route.span.end().clone() {
+                key if key.is_empty() => start.next_position(),
+                key => FeedCursor { key, ..*start },
+            };
+        }
+        let window = self.window.unwrap_or(u64::MAX);
+        FeedCursor::at(Revision(start.revision.0.saturating_add(window)), 0)
     }
 
     async fn check_retained(&mut self, after: Revision) -> Result<(), RequestError> {
@@ -211,11 +214,11 @@ impl Reader {
     async fn attempt(
         &mut self,
         parts: Vec<Part>,
-        after: Revision,
+        start: &FeedCursor,
         page: &mut FeedPage,
         max_bytes: usize,
     ) -> Result<Vec<Part>, RequestError> {
-        let (sender, through) = (&*self.sender, page.through);
+        let (sender, end) = (&*self.sender, &page.end.clone());
         let (projection, subscription) = (self.filter.projection, self.subscription);
         let (groups, mut failed) = route(sender, parts);
         let calls = stream::iter(groups).map(|group: Group| async move {
@@ -224,8 +227,8 @@ impl Reader {
                 .map(|(part, to)| (to.route.target(), part.span.clone()));
             let request = FeedRequest {
                 ranges: ranges.collect(),
-                after,
-                through,
+                start: start.clone(),
+                end: end.clone(),
                 projection,
                 max_bytes: max_bytes as u32,
                 subscription,
@@ -317,11 +320,11 @@ async fn call(
 }
 
 fn is_valid(request: &FeedRequest, FeedResponse { page, failures, .. }: &FeedResponse) -> bool {
-    page.through > request.after
+    page.end > request.start
         && page
             .changes
             .iter()
-            .all(|item| item.change.revision > request.after)
+            .all(|item| item.change.cursor() >= request.start)
         && failures
             .iter()
             .all(|(index, _)| *index < request.ranges.len())

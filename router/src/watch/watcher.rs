@@ -1,10 +1,13 @@
 //! One client's position in the changes to a span.
 
+use std::ops::Range;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock;
-use holdfast_common::proto::feed::FeedChange;
+use holdfast_common::proto::feed::{FeedChange, FeedCursor, MAX_FEED_PAGE_BYTES};
 use holdfast_common::proto::history::Change;
 use holdfast_common::proto::kv::Consistency;
 use holdfast_common::security::budget::{Budget, Reservation};
@@ -30,7 +33,8 @@ pub(crate) struct Watcher {
     reader: Reader,
     feed: Arc<Feed>,
     inbox: Arc<Inbox>,
-    position: Revision,
+    /// Every change before this cursor has been taken.
+    cursor: FeedCursor,
     /// A batch with changes that have not been taken, and the index of the first of them.
     batch: Option<(Arc<Batch>, usize)>,
 }
@@ -60,14 +64,14 @@ impl Watcher {
             reader: Reader::new(feeds.sender.clone(), filter, budget, None),
             feed,
             inbox,
-            position,
+            cursor: FeedCursor::after(position),
             batch: None,
         }
     }
 
     /// Returns the revision up to which every change has been taken.
     pub(crate) fn position(&self) -> Revision {
-        self.position
+        self.cursor.last_whole()
     }
 
     /// Returns the feed that supplies new changes.
@@ -80,7 +84,7 @@ impl Watcher {
         self.batch.is_some()
     }
 
-    /// Waits until there are changes to take or the position has advanced.
+    /// Waits until there are changes to take or the cursor has advanced.
     ///
     /// # Errors
     /// The next changes are no longer retained, or the sequencer is unavailable for a minute.
@@ -89,15 +93,14 @@ impl Watcher {
             return Ok(());
         }
 
-        let batch = match self.inbox.next(self.position).await {
+        let batch = match self.inbox.next(&self.cursor).await {
             Ok(batch) => batch,
             // Boxed, so that an idle watcher uses little memory.
-            Err(gap_end) => Arc::new(Box::pin(self.reader.read(self.position, gap_end)).await?),
+            Err(gap_end) => Arc::new(Box::pin(self.reader.read(&self.cursor, &gap_end)).await?),
         };
 
         // A shared batch can start before this watcher's position.
-        let changes = &batch.page.changes;
-        let index = changes.partition_point(|item| item.change.revision <= self.position);
+        let index = batch.page.count_before(&self.cursor);
         self.seek(batch, index);
         Ok(())
     }
@@ -106,56 +109,111 @@ impl Watcher {
     /// if it exceeds `max_bytes`. Waits for memory if the chunk is large.
     ///
     /// # Errors
-    /// An omitted value is no longer retained, or its range is unavailable for a minute.
+    /// An omitted value or the rest of a revision is no longer retained, or its range is
+    /// unavailable for a minute.
     pub(crate) async fn take(
         &mut self,
-        through: Revision,
+        mut through: Revision,
         max_bytes: usize,
     ) -> Result<Chunk, RequestError> {
-        let (mut changes, mut memory) = (Vec::new(), None);
-        if let Some((batch, index)) = self.batch.clone() {
-            let rest = &batch.page.changes[index..];
+        let (mut parts, mut memory) = (Vec::new(), None);
+        let (mut bytes, mut unreserved_bytes) = (0, 0);
+        while let Some((batch, index)) = self.batch.clone() {
+            let (rest, room) = (
+                &batch.page.changes[index..],
+                max_bytes.saturating_sub(bytes),
+            );
             let due = rest.iter().take_while(|it| it.change.revision <= through);
-            let len = chunk_len(due.map(|it| (it.change.revision, full_size(it))), max_bytes);
-            (changes, memory) = self.load(&rest[..len]).await?;
+            let len = chunk_len(due.map(|it| (it.change.revision, full_size(it))), room);
+            let size: usize = rest[..len].iter().map(full_size).sum();
+            if len == 0 || (size > room && bytes > 0) {
+                break;
+            }
+            through = rest[len - 1].change.revision;
+            bytes += size;
+            unreserved_bytes += batch.unreserved_bytes();
+            parts.push((batch.clone(), index..index + len));
             self.seek(batch, index + len);
+
+            // If the page ends inside the revision, only a later page shows whether the last change
+            // ends it. That page may also add to the chunk.
+            while !self.has_changes() && self.position() < through {
+                // Reserve for the largest chunk at once. Watchers that each hold a part and wait
+                // for more could deadlock.
+                if unreserved_bytes > MAX_FEED_PAGE_BYTES && memory.is_none() {
+                    memory = Some(self.reserve(max_bytes).await?);
+                }
+                // Boxed, so that an idle watcher uses little memory.
+                Box::pin(self.continue_revision()).await?;
+            }
         }
+
+        let (changes, memory) = self.load(parts, bytes, memory).await?;
         Ok(Chunk {
-            ends_revision: changes.last().is_none_or(|it| it.revision <= self.position),
+            ends_revision: changes
+                .last()
+                .is_none_or(|it| it.revision <= self.position()),
             changes,
             memory,
         })
     }
 
+    /// Like [`ready`](Self::ready), but fails after a minute, because it blocks the other watches
+    /// of a stream. Counts timeouts, so that the pause of a slow client is only one of them.
+    async fn continue_revision(&mut self) -> Result<(), RequestError> {
+        let mut ready = pin!(self.ready());
+        for _ in 0..MAX_DEADLINE.as_secs() {
+            if let Ok(result) = clock::timeout(Duration::from_secs(1), &mut ready).await {
+                return result;
+            }
+        }
+        Err(RequestError::new(
+            FailureCode::Unavailable,
+            AttemptFailure::ResponseTimeout,
+        ))
+    }
+
     fn seek(&mut self, batch: Arc<Batch>, index: usize) {
-        (self.position, self.batch) = match batch.page.changes.get(index) {
-            Some(next) => (next.change.revision.previous(), Some((batch, index))),
-            None => (batch.page.through, None),
+        (self.cursor, self.batch) = match batch.page.changes.get(index) {
+            Some(next) => (next.change.cursor(), Some((batch, index))),
+            None => (batch.page.end.clone(), None),
         };
     }
 
-    /// Copies `items` and reads their omitted values, once the memory budget has room for them.
+    /// Waits for `bytes` of memory, but at most half of the budget. Batches can hold the other half
+    /// until this watcher continues, so waiting for more could deadlock.
+    async fn reserve(&self, bytes: usize) -> Result<Reservation, RequestError> {
+        let budget = self.reader.budget.clone();
+        let bytes = bytes.min(budget.limit() / 2);
+        detach(async move { budget.reserve_when_available(bytes).await }).await
+    }
+
+    /// Copies the changes in `parts` and reads their omitted values, once there is memory for their
+    /// total size, `bytes`.
     async fn load(
         &self,
-        items: &[FeedChange],
+        parts: Vec<(Arc<Batch>, Range<usize>)>,
+        bytes: usize,
+        mut memory: Option<Reservation>,
     ) -> Result<(Vec<Change>, Option<Reservation>), RequestError> {
-        let bytes: usize = items.iter().map(full_size).sum();
-        let largest = items.iter().map(|it| it.omitted_bytes).fold(0, usize::max);
-        if bytes <= PAGE_BYTES && largest == 0 {
-            return Ok((items.iter().map(|it| it.change.clone()).collect(), None));
+        let items = || {
+            parts
+                .iter()
+                .flat_map(|(batch, range)| &batch.page.changes[range.clone()])
+        };
+        let largest = items().map(|it| it.omitted_bytes).fold(0, usize::max);
+        if memory.is_none() && (bytes > PAGE_BYTES || largest > 0) {
+            memory = Some(self.reserve(bytes).await?);
+        }
+        if largest == 0 {
+            return Ok((items().map(|it| it.change.clone()).collect(), memory));
         }
 
-        let (sender, budget) = (self.reader.sender.clone(), self.reader.budget.clone());
-        // Reserve at most half of the budget. Queued batches can hold the other half until this
-        // watcher continues, so waiting for more could deadlock.
-        let bytes = bytes.min(budget.limit() / 2);
-        let memory = detach(async move { budget.reserve_when_available(bytes).await }).await?;
-
-        let (items, concurrency) = (items.to_vec(), MAX_VALUE_READ_BYTES / largest.max(1));
-        let reads = stream::iter(items)
+        let sender = self.reader.sender.clone();
+        let reads = stream::iter(Vec::from_iter(items().cloned()))
             .map(move |item| read_values(sender.clone(), item))
-            .buffered(concurrency.clamp(1, MAX_VALUE_READS));
-        Ok((detach(reads.try_collect()).await??, Some(memory)))
+            .buffered((MAX_VALUE_READ_BYTES / largest).clamp(1, MAX_VALUE_READS));
+        Ok((detach(reads.try_collect()).await??, memory))
     }
 }
 

@@ -9,9 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_common::proto::feed::{FeedChange, FeedNotice, FeedPage, FeedRequest, SubscriptionId};
+use holdfast_common::proto::feed::{
+    FeedChange, FeedCursor, FeedNotice, FeedPage, FeedRequest, SubscriptionId,
+};
 use holdfast_common::proto::history::Change;
-use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use tokio::sync::Notify;
 
@@ -44,9 +46,9 @@ pub(crate) struct Subscriptions {
 struct Subscription {
     span: Span,
     /// Sorted, because a transaction's secondary writes are applied out of revision order.
-    changes: BTreeMap<(Revision, Key), Arc<Change>>,
-    /// `changes` holds every published change above this revision.
-    complete_after: Revision,
+    changes: BTreeMap<FeedCursor, Arc<Change>>,
+    /// `changes` holds every published change from this cursor on.
+    start: FeedCursor,
     bytes: usize,
     /// The notice that has not been sent yet.
     notice: Option<FeedNotice>,
@@ -64,15 +66,11 @@ impl Subscription {
         self.signal.notify_one();
     }
 
-    /// Discards the changes up to `through` and returns their size in bytes.
-    fn discard(&mut self, through: Revision) -> usize {
-        self.complete_after = self.complete_after.max(through);
+    /// Discards the changes before `end` and returns their size in bytes.
+    fn discard(&mut self, end: &FeedCursor) -> usize {
+        self.start = end.max(&self.start).clone();
         let before = self.bytes;
-        while let Some(oldest) = self
-            .changes
-            .first_entry()
-            .filter(|it| it.key().0 <= through)
-        {
+        while let Some(oldest) = self.changes.first_entry().filter(|it| it.key() < end) {
             self.bytes -= oldest.remove().size();
         }
         before - self.bytes
@@ -101,7 +99,7 @@ impl Subscriptions {
         let mut subscription = Subscription {
             span,
             changes: BTreeMap::new(),
-            complete_after: self.published,
+            start: FeedCursor::after(self.published),
             bytes: 0,
             notice: None,
             signal: signal.clone(),
@@ -165,12 +163,12 @@ impl Subscriptions {
                 false => self.max_bytes / 2,
             };
             if self.bytes + change.size() > limit {
-                self.bytes -= subscription.discard(change.revision);
+                self.bytes -= subscription.discard(&FeedCursor::after(change.revision));
             }
 
-            if change.revision > subscription.complete_after {
+            if change.cursor() >= subscription.start {
                 let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
-                let order = (change.revision, change.key.clone());
+                let order = change.cursor();
                 if subscription.changes.insert(order, change.clone()).is_none() {
                     subscription.bytes += change.size();
                     self.bytes += change.size();
@@ -179,33 +177,31 @@ impl Subscriptions {
         }
     }
 
-    /// Serves `request` for the sorted, disjoint `spans`. The page ends with the revision that
+    /// Serves `request` for the sorted, disjoint `spans`. The page ends with the change that
     /// exceeds the size limit. Returns `None` if the buffer may lack published changes.
     pub(crate) fn read(&mut self, request: &FeedRequest, spans: &[&Span]) -> Option<FeedPage> {
         let subscription = self.by_id.get_mut(&request.subscription?)?;
 
-        // The router has the changes up to `after`, so its request also acknowledges them.
-        self.bytes -= subscription.discard(request.after);
-        if subscription.complete_after > request.after
+        // The router has the changes before `start`, so its request also acknowledges them.
+        self.bytes -= subscription.discard(&request.start);
+        if subscription.start > request.start
             || !spans.iter().all(|span| subscription.span.covers(span))
         {
             return None;
         }
 
-        let (mut page, mut bytes) = (FeedPage::empty(request.through), 0);
-        for change in subscription.changes.values() {
-            if change.revision > page.through {
-                break;
-            }
+        let (mut page, mut bytes) = (FeedPage::empty(request.end.clone()), 0);
+        for (cursor, change) in subscription.changes.range(..&request.end) {
             let key = change.key.as_bytes();
             let started = &spans[..spans.partition_point(|span| span.start() <= key)];
             if started.last().is_some_and(|span| span.contains(key)) {
+                if bytes > request.max_bytes as usize {
+                    page.end = cursor.clone();
+                    break;
+                }
                 let item = FeedChange::new(Change::clone(change), request.projection);
                 bytes += item.change.size();
                 page.changes.push(item);
-                if bytes > request.max_bytes as usize {
-                    page.through = change.revision;
-                }
             }
         }
         Some(page)
@@ -300,6 +296,7 @@ fn is_before(key: &Bytes, end: &Bytes) -> bool {
 mod tests {
     use holdfast_common::proto::feed::Projection;
     use holdfast_common::proto::history::ChangeKind;
+    use holdfast_common::types::key::Key;
 
     use super::*;
 
@@ -319,8 +316,8 @@ mod tests {
     fn read(subscriptions: &mut Subscriptions, after: u64) -> Option<Vec<u64>> {
         let request = FeedRequest {
             ranges: Vec::new(),
-            after: Revision(after),
-            through: Revision(100),
+            start: FeedCursor::after(Revision(after)),
+            end: FeedCursor::after(Revision(100)),
             projection: Projection::default(),
             max_bytes: u32::MAX,
             subscription: Some(ID),

@@ -1,6 +1,6 @@
 //! History moves with its keys through range changes and restarts.
 
-use holdfast_common::proto::feed::Projection;
+use holdfast_common::proto::feed::{FeedCursor, Projection};
 use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{CountRequest, CountResponse, ScanRequest};
 use holdfast_common::types::key::Span;
@@ -64,14 +64,16 @@ impl Cluster {
             keys_only: false,
             previous: true,
         };
-        let (changes, through) = history::changes(&replica, &span, then, now, 10_000, projection)
+        let interval = FeedCursor::after(then)..FeedCursor::after(now);
+        let page = history::changes(&replica, &span, interval, 10_000, projection)
             .await
             .unwrap();
-        let previous = changes
+        let previous = page
+            .changes
             .into_iter()
             .map(|item| text(item.change.previous.unwrap()));
         assert_eq!(Vec::from_iter(previous), ["old", "new"]);
-        assert_eq!(through, now);
+        assert_eq!(page.end.last_whole(), now);
     }
 
     async fn history_rows(&self, store: usize) -> usize {

@@ -1,7 +1,7 @@
 //! Tests of how transaction locks affect reads and writes.
 
 use futures::FutureExt;
-use holdfast_common::proto::feed::{FeedRequest, FeedResponse, Projection};
+use holdfast_common::proto::feed::{FeedCursor, FeedRequest, FeedResponse, Projection};
 use holdfast_common::proto::kv::{
     Condition, Consistency, Error, Mutation, ScanRequest, ScanResponse, TargetRange, WriteOutcome,
     WriteRequest,
@@ -327,8 +327,8 @@ async fn feed_reports_locks_and_orders_secondary_writes_by_revision() {
     cluster.write("a", "later").await;
     let request = FeedRequest {
         ranges: vec![(target, Span::everything())],
-        after: commit.previous(),
-        through: cluster.revision().await,
+        start: FeedCursor::at(commit, 0),
+        end: FeedCursor::after(cluster.revision().await),
         projection: Projection::default(),
         max_bytes: 10_000,
         subscription: None,

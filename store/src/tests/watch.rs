@@ -3,7 +3,7 @@
 
 use futures::StreamExt;
 use holdfast_common::proto::feed::{
-    FeedNotice, FeedRequest, FeedResponse, Projection, SubscribeRequest, SubscriptionId,
+    FeedCursor, FeedNotice, FeedRequest, FeedResponse, Projection, SubscribeRequest, SubscriptionId,
 };
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::rpc::ResponseStream;
@@ -58,7 +58,7 @@ impl Watcher {
             if let Some((_, error)) = response.failures.pop() {
                 return Err(error);
             }
-            self.position = response.page.through;
+            self.position = response.page.end.last_whole();
             changes.extend(response.page.changes.into_iter().map(|item| item.change));
         }
         Ok(changes)
@@ -68,8 +68,8 @@ impl Watcher {
     async fn request(&self, cluster: &Cluster, through: Revision) -> Option<FeedResponse> {
         let request = FeedRequest {
             ranges: vec![(cluster.target(&self.key)?.1, Span::single(&self.key))],
-            after: self.position,
-            through,
+            start: FeedCursor::after(self.position),
+            end: FeedCursor::after(through),
             projection: Projection {
                 keys_only: false,
                 previous: true,

@@ -138,7 +138,8 @@ impl<'a> RecordBuffer<'a> {
         self.batch.bytes()
     }
 
-    pub(super) fn into_batch(self) -> WriteBatch {
+    pub(super) fn into_batch(mut self) -> WriteBatch {
+        history::mark_runs(&mut self.batch);
         self.batch
     }
 }

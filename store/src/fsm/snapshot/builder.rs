@@ -103,7 +103,9 @@ impl SnapshotSpooler {
         while let Some(last) =
             history::next_bucket(&self.view, after, through).map_err(io::Error::from)?
         {
-            append(&format::index_entries(&self.span, last))?;
+            for interval in history::bucket_intervals(&self.view, &self.span, last) {
+                append(&interval.map_err(io::Error::from)?)?;
+            }
             after = last;
         }
         file.finish()

@@ -1,10 +1,11 @@
 //! Reads of a replica's [`history`]: a key at a revision, a key's versions,
 //! and the changes to a span.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use holdfast_common::env::blocking;
-use holdfast_common::proto::feed::{FeedChange, Projection};
+use holdfast_common::proto::feed::{FeedCursor, FeedPage, Projection};
 use holdfast_common::proto::history::{HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{Error, Record};
 use holdfast_common::proto::timing::StoreTiming;
@@ -57,21 +58,23 @@ pub(crate) async fn get_at(
 pub(crate) async fn changes(
     replica: &Replica,
     span: &Span,
-    after: Revision,
-    through: Revision,
+    Range { start, end }: Range<FeedCursor>,
     max_bytes: usize,
     projection: Projection,
-) -> Result<(Vec<FeedChange>, Revision), Error> {
-    let last = replica.shared.read().last_revision.min(through);
-    if last <= after {
-        return Ok((Vec::new(), through));
+) -> Result<FeedPage, Error> {
+    let applied = FeedCursor::after(replica.shared.read().last_revision);
+    if applied <= start {
+        return Ok(FeedPage::empty(end));
     }
-    let owned = span.clone();
+    let (owned, interval) = (span.clone(), start..applied.clone().min(end.clone()));
     let read = move |view: &EngineSnapshot| {
-        history::changes(view, &owned, after, last, max_bytes, projection)
+        history::changes(view, &owned, interval, max_bytes, projection)
     };
-    let (changes, complete) = read_blocking(replica, span, read).await?;
-    Ok((changes, if complete == last { through } else { complete }))
+    let mut page = read_blocking(replica, span, read).await?;
+    if page.end == applied {
+        page.end = end;
+    }
+    Ok(page)
 }
 
 /// Starts serving a request for a key's versions.

@@ -88,7 +88,7 @@ impl WriteBatch {
         &self.rows
     }
 
-    pub(super) fn rows_mut(&mut self) -> &mut [Row] {
+    pub(in crate::storage) fn rows_mut(&mut self) -> &mut [Row] {
         &mut self.rows
     }
 

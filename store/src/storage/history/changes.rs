@@ -1,90 +1,93 @@
 //! Lists the changes to a span in revision order, through the revision index.
 
 use std::collections::BTreeMap;
+use std::iter;
+use std::ops::Range;
 
 use bytes::Bytes;
-use holdfast_common::proto::feed::{FeedChange, Projection};
+use holdfast_common::proto::feed::{FeedChange, FeedCursor, FeedPage, Projection};
+use holdfast_common::proto::history::Change;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
-use super::format::{self, BUCKET_REVISIONS, INDEX_PREFIX_BYTES};
+use super::format::{self, BUCKET_REVISIONS, INDEX_PREFIX_BYTES, UndoKey};
 use super::read::{self, ReadError};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{self, EngineSnapshot};
-use crate::storage::{keys, record};
+use crate::storage::keys::{self, Interval};
+use crate::storage::record;
 
-/// Maximum number of buckets that one call visits.
-const MAX_BUCKETS: usize = 1024;
+/// Number of buckets and runs after which a call starts no other bucket.
+const MAX_VISITS: usize = 1024;
 
-/// Maximum bytes of undo keys that are sorted at once, unless one revision has more.
-const MAX_SORT_BYTES: usize = 1 << 20;
-
-/// Returns the changes to `span` after revision `after`, in revision and key order, and the
-/// revision through which the list is complete. If the list reaches `max_bytes` or a work limit,
-/// that revision may be less than `through`, but it exceeds `after`. A revision is never divided:
-/// its changes beyond `max_bytes` are returned without values. Blocks on I/O.
+/// Returns the changes to `span` from `start` on. The page ends before `end`, but after `start`, if
+/// it exceeds `max_bytes` or reaches a work limit. Blocks on I/O.
 pub(crate) fn changes(
     view: &EngineSnapshot,
     span: &Span,
-    mut after: Revision,
-    through: Revision,
+    Range { mut start, end }: Range<FeedCursor>,
     max_bytes: usize,
     projection: Projection,
-) -> Result<(Vec<FeedChange>, Revision), ReadError> {
-    read::check_retained(view, after.next())?;
+) -> Result<FeedPage, ReadError> {
+    read::check_retained(view, start.revision)?;
 
     let (mut changes, mut bytes) = (Vec::new(), 0);
-    // Returns true if the list is full.
+    // Returns false if the page was already full.
     let mut add = |undo_key: &[u8], value: Bytes| -> Result<bool, ReadError> {
+        if bytes > max_bytes {
+            return Ok(false);
+        }
         let mut change = read::read_change(view, undo_key)?;
         if projection.previous
             && let Some(stored) = read::previous(undo_key, value)?
         {
             change.previous = Some(read::detach(record::decode(&stored)?));
         }
-        let size = change.size();
-        let mut item = FeedChange::new(change, projection);
-        if bytes > max_bytes {
-            item.omit_values();
-        }
-        bytes += size;
-        changes.push(item);
-        Ok(bytes >= max_bytes)
+        bytes += change.size();
+        changes.push(FeedChange::new(change, projection));
+        Ok(true)
     };
 
     if *span.end() == keys::successor(span.start()) {
         // The undo rows of a single key are already in revision order.
-        for row in view.rows(&format::versions(span.start(), after.next(), through)) {
+        let versions = format::versions(span.start(), start.revision, end.last_started());
+        for row in view.rows(&versions) {
             let (undo_key, value) = row?;
-            if add(&undo_key, value)? {
-                return Ok((changes, row_revision(&undo_key)?));
+            let at = cursor(&undo_key)?;
+            if start <= at && at < end && !add(&undo_key, value)? {
+                return Ok(FeedPage { changes, end: at });
             }
         }
-        return Ok((changes, through));
+        return Ok(FeedPage { changes, end });
     }
 
-    // Index entries are in key order within a bucket, so each bucket is sorted by revision.
-    for _ in 0..MAX_BUCKETS {
-        let Some(mut last) = next_bucket(view, after, through)? else {
-            return Ok((changes, through));
+    let mut visits = 0;
+    while let Some(last) = next_bucket(view, start.last_whole(), end.last_started())? {
+        let mut sorter = Sorter {
+            interval: start..FeedCursor::after(last).min(end.clone()),
+            undo_keys: BTreeMap::new(),
+            bytes: 0,
+            max_bytes,
         };
-        for (revision, undo_keys) in sort_bucket(view, span, after, &mut last)? {
-            let mut is_full = false;
-            for undo_key in undo_keys {
-                // An ingestion leaves the index entries of the undo rows that it removes.
-                if let Some(value) = view.get(&undo_key)? {
-                    is_full = add(&undo_key, value)?;
-                }
-            }
-
-            // Stop only between revisions, because the caller resumes after a whole revision.
-            if is_full {
-                return Ok((changes, revision));
+        visits += 1 + sorter.read_bucket(view, span, last)?;
+        for (at, undo_key) in sorter.undo_keys {
+            // An ingestion leaves the index entries of the undo rows that it removes.
+            if let Some(value) = view.get(&undo_key)?
+                && !add(&undo_key, value)?
+            {
+                return Ok(FeedPage { changes, end: at });
             }
         }
-        after = last;
+
+        start = sorter.interval.end;
+        if start.last_whole() < last || visits >= MAX_VISITS {
+            return Ok(FeedPage {
+                changes,
+                end: start,
+            });
+        }
     }
-    Ok((changes, after))
+    Ok(FeedPage { changes, end })
 }
 
 /// Finds the first bucket that may have entries after `after` and up to `through`. Returns its last
@@ -97,44 +100,129 @@ pub(crate) fn next_bucket(
     if after >= through {
         return Ok(None);
     }
-    let end = format::index_entries(&Span::everything(), through).end;
+    let end = format::run_end(through, u32::MAX);
     let Some(entry) = view.range(&format::index_prefix(after.next()), &end).next() else {
         return Ok(None);
     };
-    let found = row_revision(&entry?.0)?.max(after.next());
+    let found = order(&entry?.0)?.0.max(after.next());
     Ok(Some(
         Revision(found.0 | (BUCKET_REVISIONS - 1)).min(through),
     ))
 }
 
-/// Returns the undo keys of `span` in the bucket of `last`, for the revisions after `after` and up
-/// to `last`. Lowers `last` if they exceed [`MAX_SORT_BYTES`].
-fn sort_bucket(
+/// Returns ascending intervals that contain the index entries of `span` in the bucket of `last`, up
+/// to that revision. Blocks.
+pub(crate) fn bucket_intervals(
     view: &EngineSnapshot,
     span: &Span,
-    after: Revision,
-    last: &mut Revision,
-) -> Result<BTreeMap<Revision, Vec<Vec<u8>>>, engine::Error> {
-    let (mut sorted, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
-    for entry in view.rows(&format::index_entries(span, *last)) {
-        let (key, _) = entry?;
-        let (revision, undo_key) = (row_revision(&key)?, &key[INDEX_PREFIX_BYTES..]);
-        if revision <= after || revision > *last {
-            continue;
-        }
-        bytes += undo_key.len();
-        sorted.entry(revision).or_default().push(undo_key.to_vec());
-        while bytes > MAX_SORT_BYTES
-            && sorted.len() > 1
-            && let Some((highest, undo_keys)) = sorted.pop_last()
-        {
-            bytes -= undo_keys.iter().map(Vec::len).sum::<usize>();
-            *last = highest.previous();
-        }
-    }
-    Ok(sorted)
+    last: Revision,
+) -> impl Iterator<Item = Result<Interval, engine::Error>> {
+    let rows = keys::undo_rows(span);
+    let runs = runs(view, FeedCursor::default(), last).map(move |run| {
+        run.map(|run| rows.prefixed(&format::run_prefix(run.revision, run.position)))
+    });
+    iter::once(Ok(format::index_entries(span, last))).chain(runs)
 }
 
-fn row_revision(key: &[u8]) -> Result<Revision, Corruption> {
-    format::revision_of(key).ok_or_else(|| Corruption::truncated("history key"))
+/// Returns the starts of the runs in the bucket of `last`, from the position of `start` up to that
+/// revision. Each takes one seek.
+fn runs(
+    view: &EngineSnapshot,
+    start: FeedCursor,
+    last: Revision,
+) -> impl Iterator<Item = Result<FeedCursor, engine::Error>> {
+    let first = Revision(last.0 - last.0 % BUCKET_REVISIONS);
+    let start = start.max(FeedCursor::at(first, 0));
+    let mut next = Some(format::run_prefix(start.revision, start.position));
+    let end = format::run_end(last, u32::MAX);
+    iter::from_fn(move || {
+        let entry = view.range(&next.take()?, &end).next()?;
+        Some(entry.and_then(|(key, _)| {
+            let (revision, position) = order(&key)?;
+            next = Some(format::run_end(revision, position));
+            Ok(FeedCursor::at(revision, position))
+        }))
+    })
+}
+
+/// Sorts the first changes of a bucket: as many as can fit in a page, and at least one.
+struct Sorter {
+    /// The changes to keep. The end is lowered when there are too many.
+    interval: Range<FeedCursor>,
+    undo_keys: BTreeMap<FeedCursor, Vec<u8>>,
+    /// Size of the changes without their values.
+    bytes: usize,
+    max_bytes: usize,
+}
+
+impl Sorter {
+    /// Adds the changes to `span` in the bucket of `last`. Returns the number of runs visited.
+    fn read_bucket(
+        &mut self,
+        view: &EngineSnapshot,
+        span: &Span,
+        last: Revision,
+    ) -> Result<usize, engine::Error> {
+        // Runs are already sorted, so only the entries for this page are read.
+        let (start, mut visited) = (self.interval.start.clone(), 0);
+        'runs: for run in runs(view, start.clone(), last) {
+            let run = run?.max(start.clone());
+            visited += 1;
+            let Some(unread) = run.narrow(span, &run.next_position()) else {
+                continue;
+            };
+            let prefix = format::run_prefix(run.revision, run.position);
+            for entry in view.rows(&keys::undo_rows(&unread).prefixed(&prefix)) {
+                if !self.offer(&entry?.0[prefix.len()..])? {
+                    break 'runs;
+                }
+            }
+        }
+
+        // The other entries are in key order. A page inside a run needs only those among its own
+        // keys, so the pages of a run do not each read the whole bucket.
+        if let Some(span) = start.narrow(span, &self.interval.end) {
+            for entry in view.rows(&format::index_entries(&span, last)) {
+                self.offer(&entry?.0[INDEX_PREFIX_BYTES..])?;
+            }
+        }
+        Ok(visited)
+    }
+
+    /// Adds a change, or returns false if it is outside the interval.
+    fn offer(&mut self, undo_key: &[u8]) -> Result<bool, Corruption> {
+        // Most entries are rejected here, without decoding their keys.
+        let Range { start, end } = &self.interval;
+        if !(start.revision..=end.revision).contains(&order(undo_key)?.0) {
+            return Ok(false);
+        }
+        let at = cursor(undo_key)?;
+        if !self.interval.contains(&at) {
+            return Ok(false);
+        }
+
+        self.bytes += size_of::<Change>() + at.key.len();
+        self.undo_keys.insert(at, undo_key.to_vec());
+        while self.bytes > self.max_bytes
+            && self.undo_keys.len() > 1
+            && let Some((highest, _)) = self.undo_keys.pop_last()
+        {
+            self.bytes -= size_of::<Change>() + highest.key.len();
+            self.interval.end = highest;
+        }
+        Ok(true)
+    }
+}
+
+fn cursor(undo_key: &[u8]) -> Result<FeedCursor, Corruption> {
+    let undo = UndoKey::decode(undo_key)?;
+    Ok(FeedCursor {
+        revision: undo.revision,
+        position: undo.position,
+        key: undo.key.into_bytes(),
+    })
+}
+
+fn order(key: &[u8]) -> Result<(Revision, u32), Corruption> {
+    format::order_of(key).ok_or_else(|| Corruption::truncated("history key"))
 }

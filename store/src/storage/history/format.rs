@@ -4,11 +4,13 @@
 //! undo row:    0x10 | escaped user key | suffix        →  the previous record, if any
 //! size sample: 0x11 | undo key                         →  weight u64, in bytes
 //! index entry: 0x12 | revision / 1024 u64 | undo key   →  nothing
+//!   in a run:  0x12 | revision / 1024 u64 | 0x20 | revision u64 | position u32 | undo key
 //!
 //! suffix:      revision u64 | position u32 | kind u8
 //! ```
 //!
-//! All three keys end with the suffix, so the compaction filter needs no value.
+//! All keys end with the suffix, so the compaction filter needs no value. The highest bit of the
+//! kind is set if the change is in a [run](super::mark_runs).
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Key, Span};
@@ -23,6 +25,12 @@ pub(super) const BUCKET_REVISIONS: u64 = 1024;
 
 /// Length of the tag and the bucket in an index key.
 pub(super) const INDEX_PREFIX_BYTES: usize = 9;
+
+/// Follows the bucket in the index keys of runs. It sorts after the bucket's other entries.
+const RUNS: u8 = 0x20;
+
+/// The bit of the kind that marks a change in a run.
+pub(super) const IN_RUN: u8 = 0x80;
 
 /// Length of the revision, the position and the kind at the end of every key.
 const SUFFIX_BYTES: usize = 13;
@@ -61,10 +69,10 @@ impl UndoKey {
                 key: Key::new(key).ok()?,
                 revision: Revision(u64::from_be_bytes(*revision)),
                 position: u32::from_be_bytes(*position),
-                kind: match kind {
-                    [1] => UndoKind::Put,
-                    [2] => UndoKind::Delete,
-                    [3] => UndoKind::Expire,
+                kind: match <[u8; 1]>::try_from(kind).ok()?[0] & !IN_RUN {
+                    1 => UndoKind::Put,
+                    2 => UndoKind::Delete,
+                    3 => UndoKind::Expire,
                     _ => return None,
                 },
             })
@@ -100,11 +108,17 @@ pub(super) fn versions(user_key: &[u8], first: Revision, last: Revision) -> Inte
 
 /// Returns the revision in the key of a history row, or `None` for any other key.
 pub(crate) fn revision_of(key: &[u8]) -> Option<Revision> {
+    order_of(key).map(|(revision, _)| revision)
+}
+
+/// Like [`revision_of`], but also returns the position.
+pub(super) fn order_of(key: &[u8]) -> Option<(Revision, u32)> {
     let [UNDO | SIZE_SAMPLE | REVISION_INDEX, rest @ ..] = key else {
         return None;
     };
-    let suffix = rest.last_chunk::<SUFFIX_BYTES>()?;
-    Some(Revision(u64::from_be_bytes(*suffix.first_chunk()?)))
+    let (revision, rest) = rest.last_chunk::<SUFFIX_BYTES>()?.split_first_chunk()?;
+    let position = u32::from_be_bytes(*rest.first_chunk()?);
+    Some((Revision(u64::from_be_bytes(*revision)), position))
 }
 
 /// Returns true for the key of a history row whose revision is less than `revision`.
@@ -121,11 +135,27 @@ pub(super) fn index_prefix(revision: Revision) -> [u8; INDEX_PREFIX_BYTES] {
 
 /// Returns the key of the index entry for an undo row at `revision`.
 pub(crate) fn index_key(undo_key: &[u8], revision: Revision) -> Bytes {
-    [&index_prefix(revision), undo_key].concat().into()
+    let is_in_run = undo_key.last().is_some_and(|kind| kind & IN_RUN != 0);
+    match order_of(undo_key).filter(|_| is_in_run) {
+        Some((_, position)) => [&run_prefix(revision, position), undo_key].concat().into(),
+        None => [&index_prefix(revision), undo_key].concat().into(),
+    }
 }
 
-/// Returns the interval of the index entries for `span` in the bucket that contains `revision`.
-pub(crate) fn index_entries(span: &Span, revision: Revision) -> Interval {
+/// Returns the start of the index keys of a run.
+pub(super) fn run_prefix(revision: Revision, position: u32) -> Vec<u8> {
+    let (bucket, revision) = (index_prefix(revision), revision.0.to_be_bytes());
+    [&bucket[..], &[RUNS], &revision, &position.to_be_bytes()].concat()
+}
+
+/// Returns a key between the index keys of a run and those of the next.
+pub(super) fn run_end(revision: Revision, position: u32) -> Vec<u8> {
+    [&run_prefix(revision, position)[..], &[u8::MAX]].concat()
+}
+
+/// Returns the interval of the index entries for `span` in the bucket that contains `revision`,
+/// without those in runs.
+pub(super) fn index_entries(span: &Span, revision: Revision) -> Interval {
     keys::undo_rows(span).prefixed(&index_prefix(revision))
 }
 

@@ -32,10 +32,11 @@ mod scan;
 mod tests;
 
 use bytes::Bytes;
+use holdfast_common::env::table_limit;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
-pub(crate) use self::changes::{changes, next_bucket};
+pub(crate) use self::changes::{bucket_intervals, changes, next_bucket};
 pub use self::format::{UndoKind, is_below};
 pub(crate) use self::read::{ReadError, key_history, record_at, retained_bytes};
 pub(crate) use self::scan::{DeletedKeys, RevisionCursor};
@@ -43,6 +44,10 @@ use super::engine::WriteBatch;
 
 /// Records below this size are copied, because they may be slices that pin a whole SST block.
 const COPY_BELOW_BYTES: usize = 4096;
+
+/// Minimum number of deletes in a batch that form a run. Each run costs all readers of its revision
+/// two seeks, whatever their spans.
+const MIN_RUN_LEN: usize = 64;
 
 /// Adds the undo row for a change to `rows`. `previous` is the stored record that the change
 /// replaces. Each change to a key must have a higher revision than the one before.
@@ -63,4 +68,24 @@ pub fn record_change(
         format::undo_key(key.as_bytes(), revision, position, kind),
         value,
     );
+}
+
+/// Marks the *runs* among the undo rows of one log entry: many deletes with the same revision and
+/// position, as a span delete writes them. The index stores a run apart from the rest of its bucket
+/// and in the order of delivery, so that a reader can skip it or resume in it with a seek.
+///
+/// Readers merge marked and unmarked changes, so the choice affects only their speed.
+pub(crate) fn mark_runs(batch: &mut WriteBatch) {
+    let keys = batch.rows_mut().iter_mut().map(|row| &mut row.key);
+    let mut deletes: Vec<_> = keys
+        .filter_map(|key| Some((format::order_of(key)?, key.last_mut()?)))
+        .filter(|(_, kind)| **kind != UndoKind::Put as u8)
+        .collect();
+    for run in deletes.chunk_by_mut(|a, b| a.0 == b.0) {
+        if run.len() >= table_limit(MIN_RUN_LEN, 1) {
+            for (_, kind) in run {
+                **kind |= format::IN_RUN;
+            }
+        }
+    }
 }

@@ -1,8 +1,9 @@
 //! Tests of history on a real engine, against a model that keeps every change.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use holdfast_common::proto::feed::{FeedChange, Projection};
+use holdfast_common::proto::feed::{FeedChange, FeedCursor, Projection};
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
 use holdfast_common::proto::kv::{Record, TargetRange};
 use holdfast_common::types::ids::{LeaseId, RangeId};
@@ -31,6 +32,10 @@ struct Model {
 
 fn key(name: &str) -> Key {
     Key::new(name.to_owned()).unwrap()
+}
+
+fn between(after: u64, through: u64) -> Range<FeedCursor> {
+    FeedCursor::after(Revision(after))..FeedCursor::after(Revision(through))
 }
 
 impl Model {
@@ -88,6 +93,24 @@ impl Model {
         );
     }
 
+    /// Records deletes in one batch, like a chunk of a span delete. Writes only their history.
+    fn delete_chunk(&mut self, numbers: impl Iterator<Item = u32>, revision: u64, position: u32) {
+        let (mut batch, revision) = (WriteBatch::default(), Revision(revision));
+        for key in numbers.map(|n| key(&format!("{n:03}"))) {
+            record_change(&mut batch, &key, revision, position, UndoKind::Delete, None);
+            let change = Change {
+                key: key.clone(),
+                revision,
+                position,
+                kind: ChangeKind::Deleted,
+                previous: None,
+            };
+            self.changes.insert((revision, key), change);
+        }
+        mark_runs(&mut batch);
+        self.engine.write(batch);
+    }
+
     async fn view(&self) -> EngineSnapshot {
         self.engine.snapshot().await.unwrap()
     }
@@ -138,30 +161,27 @@ impl Model {
         &self,
         view: &EngineSnapshot,
         span: &Span,
-        mut after: Revision,
+        after: Revision,
         through: Revision,
         max_bytes: usize,
     ) -> usize {
-        let mut pages = 0;
-        while after < through {
-            let (page, complete) =
-                changes(view, span, after, through, max_bytes, PREVIOUS).unwrap();
-            assert!(after < complete && complete <= through);
-            let expected = self.changes.values().filter(|change| {
-                span.contains(change.key.as_bytes())
-                    && (after.next()..=complete).contains(&change.revision)
-            });
-            let mut bytes = 0;
-            let expected = expected.map(|change| {
-                let mut item = FeedChange::new(change.clone(), PREVIOUS);
-                if bytes > max_bytes {
-                    item.omit_values();
-                }
-                bytes += change.size();
-                item
-            });
-            assert_eq!(page, Vec::from_iter(expected), "{span} after {after}");
-            (after, pages) = (complete, pages + 1);
+        let (mut unread, mut pages) = (between(after.0, through.0), 0);
+        while !unread.is_empty() {
+            let page = changes(view, span, unread.clone(), max_bytes, PREVIOUS).unwrap();
+            assert!(unread.start < page.end && page.end <= unread.end);
+            let sizes = page.changes.iter().map(|item| item.change.size());
+            assert!(sizes.rev().skip(1).sum::<usize>() <= max_bytes);
+
+            let covered = unread.start..page.end;
+            let mut expected: Vec<_> = self
+                .changes
+                .values()
+                .filter(|it| span.contains(it.key.as_bytes()) && covered.contains(&it.cursor()))
+                .map(|change| FeedChange::new(change.clone(), PREVIOUS))
+                .collect();
+            expected.sort_by_key(|item| item.change.cursor());
+            assert_eq!(page.changes, expected, "{span} in {covered:?}");
+            (unread.start, pages) = (covered.end, pages + 1);
         }
         pages
     }
@@ -278,7 +298,7 @@ async fn gc_is_durable_and_keeps_rows_at_its_revision() {
     assert!(record_at(&view, b"a", Revision(4)).unwrap().is_some());
     for error in [
         record_at(&view, b"a", Revision(3)).err(),
-        changes(&view, &all, Revision(3), Revision(9), 1, PREVIOUS).err(),
+        changes(&view, &all, between(3, 9), 1, PREVIOUS).err(),
         RevisionCursor::new(&view, &all, false, Revision(4), DeletedKeys::Unknown).err(),
     ] {
         assert!(
@@ -323,6 +343,51 @@ async fn change_list_is_complete_beyond_its_work_limits() {
 }
 
 #[tokio::test]
+async fn runs_are_merged_with_the_other_changes() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    model.delete_chunk(0..100, 5, 2);
+    model.delete_chunk(100..110, 5, 2);
+    model.delete_chunk(110..200, 5, 2);
+    model.delete_chunk(200..201, 5, 1);
+    model.delete_chunk(300..400, 5, 0);
+    model.delete_chunk(150..151, 6, 0);
+    model.delete_chunk(0..100, 5_000, 0);
+    let view = model.view().await;
+    for span in [all.clone(), Span::prefix("1"), Span::single(&key("150"))] {
+        for (after, through, max_bytes) in [(0, 5_000, 0), (4, 5, 3_000), (5, 9_000, 1 << 20)] {
+            model.check_changes(&view, &span, Revision(after), Revision(through), max_bytes);
+        }
+    }
+
+    // Readers of other revisions visit only the first interval. A Raft snapshot has all three.
+    let intervals = bucket_intervals(&view, &all, Revision(1_023));
+    let entries = intervals.map(|interval| view.rows(&interval.unwrap()).count());
+    assert_eq!(Vec::from_iter(entries), [12, 100, 190]);
+}
+
+#[tokio::test]
+async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    model.delete_chunk(0..100, 5, 0);
+
+    // A read fails if it visits one of these entries, whose kinds are invalid.
+    let mut batch = WriteBatch::default();
+    for name in [b"010", b"090"] {
+        for kind in [0, format::IN_RUN] {
+            let mut undo_key = format::undo_key(name, Revision(5), 0, UndoKind::Delete).to_vec();
+            *undo_key.last_mut().unwrap() = kind;
+            batch.put(format::index_key(&undo_key, Revision(5)), Bytes::new());
+        }
+    }
+    model.engine.write(batch);
+
+    let (view, mut interval) = (model.view().await, between(4, 9));
+    assert!(changes(&view, &all, interval.clone(), 1 << 20, PREVIOUS).is_err());
+    interval.start.key = "050".into();
+    assert!(changes(&view, &all, interval, 3_000, PREVIOUS).is_ok());
+}
+
+#[tokio::test]
 async fn discarded_value_fails_only_the_reads_that_need_it() {
     let (mut model, all) = (Model::new(), Span::everything());
     model.engine.set_history_budget(1_500);
@@ -333,21 +398,11 @@ async fn discarded_value_fails_only_the_reads_that_need_it() {
     let view = model.view().await;
     model.check_scans(&view, &Span::prefix("a"), Revision(1));
     model.check_scans(&view, &all, Revision(3));
-    assert!(
-        changes(
-            &view,
-            &all,
-            Revision(2),
-            Revision(3),
-            1,
-            Projection::default()
-        )
-        .is_ok()
-    );
+    assert!(changes(&view, &all, between(2, 3), 1, Projection::default()).is_ok());
     let scan = RevisionCursor::new(&view, &all, false, Revision(1), DeletedKeys::Unknown);
     for error in [
         record_at(&view, b"b", Revision(2)).err(),
-        changes(&view, &all, Revision(2), Revision(3), 1, PREVIOUS).err(),
+        changes(&view, &all, between(2, 3), 1, PREVIOUS).err(),
         scan.unwrap().find_map(Result::err),
     ] {
         assert!(matches!(error, Some(ReadError::Compacted(_))), "{error:?}");
