@@ -237,6 +237,8 @@ impl SimCluster {
                     rpc: machine.address(STORE_RPC),
                     placement,
                     hibernate_after_ms: 1_500,
+                    // The other leaders need store support, and renew their leases on demand.
+                    hibernate_renewed_leases: 1,
                     hibernate_max_active_replicas: self.max_active_replicas,
                     // Simulated disks are small and never fill up.
                     disk_reserve_bytes: 0,

@@ -13,7 +13,7 @@
 //!   other request or Raft message wakes them (`Replica::wake`), and so do requests that make no
 //!   progress ([`activity`](crate::replica::leadership::activity)).
 //! - Hibernated leaders serve lease reads based on support from their followers' stores
-//!   ([fortification](store_support)).
+//!   ([fortification](store_support)). A few also keep the lease for writes ([`lease_renewal`]).
 //! - Each store pings the stores that its hibernated replicas depend on, and wakes those whose
 //!   leader's store failed or restarted ([failure detector](failure_detector),
 //!   [`liveness`](crate::context::hibernation::liveness), [wake queue](wake_queue)), unless this
@@ -27,6 +27,7 @@
 //! leases expire by the clock whether or not a replica hibernates.
 
 mod failure_detector;
+mod lease_renewal;
 mod quiesce;
 mod stall_guard;
 mod store_support;
@@ -46,11 +47,14 @@ use tokio_util::sync::CancellationToken;
 use crate::host::Host;
 use crate::metrics::WakeCause;
 
-/// Runs the quiesce loop and the failure detector until `shutdown`.
+/// Runs the quiesce loop, the lease renewals and the failure detector until `shutdown`.
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let quiesce = async {
         if let Some(hibernate_after) = host.ctx.hibernation.hibernate_after {
-            quiesce::run(&host, hibernate_after).await;
+            tokio::join!(
+                quiesce::run(&host, hibernate_after),
+                lease_renewal::run(&host)
+            );
         }
     };
     let both = async { tokio::join!(quiesce, failure_detector::run(&host)) };

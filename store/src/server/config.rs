@@ -62,6 +62,9 @@ pub struct Config {
     /// replicas from consuming all CPU time.
     #[doc(hidden)]
     pub hibernate_max_active_replicas: usize,
+    /// Number of most recently written ranges whose leaders renew their leases while hibernated.
+    #[doc(hidden)]
+    pub hibernate_renewed_leases: usize,
     /// If the store's data is corrupt, move it to `quarantine-<time>` in the data directory and
     /// join as a new store, provided that the placement driver confirms that no range still needs
     /// this store.
@@ -120,6 +123,7 @@ impl Default for Config {
             raft_election_max_ms: 750,
             hibernate_after_ms: 5_000,
             hibernate_max_active_replicas: 256,
+            hibernate_renewed_leases: 16,
             rebuild_corrupt: false,
             accept_rollback: false,
             memory_bytes: 0,

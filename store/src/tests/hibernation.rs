@@ -100,6 +100,48 @@ async fn hibernated_range_serves_reads_and_writes() {
 }
 
 #[tokio::test]
+async fn write_after_lease_expiry_allocates_once() {
+    let cluster = Cluster::with_fast_hibernation(3).await;
+    cluster.write("a", "0").await;
+    cluster.await_hibernated(&[1, 2, 3]).await;
+    let leader = cluster.await_leader(FIRST).await;
+    let replica = cluster.store(leader).host.replica(FIRST).unwrap();
+    eventually("lease expiry", || async {
+        (replica.leader_status().quorum_ack_age? > replica.ctx.lease_config.duration).then_some(())
+    })
+    .await;
+
+    let before = cluster.revision().await;
+    cluster.write("a", "1").await;
+    assert_eq!(cluster.revision().await, before.next());
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn last_written_range_renews_its_lease_while_hibernated() {
+    let timers = Timers {
+        hibernate_after: HIBERNATE_AFTER_MS,
+        renewed_leases: 1,
+        ..Timers::default()
+    };
+    let cluster = Cluster::with_first_range_and(3, timers).await;
+    cluster.write("a", "0").await;
+
+    // The broadcast of the commit index accounts for at most five rounds.
+    for _ in 0..6 {
+        cluster.await_hibernated(&[1, 2, 3]).await;
+        let since = clock::now();
+        eventually("a heartbeat round without a request", || async {
+            let leader = cluster.await_leader(FIRST).await;
+            let status = cluster.store(leader).host.replica(FIRST)?.leader_status();
+            (status.quorum_ack_age? < since.elapsed()).then_some(())
+        })
+        .await;
+    }
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
 async fn hibernated_range_executes_step_immediately() {
     let cluster = Cluster::with_fast_hibernation(3).await;
     cluster.write("a", "0").await;

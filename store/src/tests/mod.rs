@@ -111,6 +111,8 @@ struct Cluster {
 struct Timers {
     heartbeat: u64,
     hibernate_after: u64,
+    /// Number of leaders per store that renew their leases while hibernated.
+    renewed_leases: usize,
     /// Number of active replicas above which a store is overloaded.
     max_active_replicas: usize,
     /// Minimum and maximum election timeout.
@@ -122,6 +124,7 @@ impl Default for Timers {
         Self {
             heartbeat: 60,
             hibernate_after: Config::default().hibernate_after_ms,
+            renewed_leases: 0,
             max_active_replicas: Config::default().hibernate_max_active_replicas,
             election: (300, 500),
         }
@@ -270,6 +273,7 @@ impl Cluster {
         let config = Config {
             raft_heartbeat_ms: self.timers.heartbeat,
             hibernate_after_ms: self.timers.hibernate_after,
+            hibernate_renewed_leases: self.timers.renewed_leases,
             hibernate_max_active_replicas: self.timers.max_active_replicas,
             raft_election_min_ms: self.timers.election.0,
             raft_election_max_ms: self.timers.election.1,

@@ -32,6 +32,8 @@ pub(crate) struct HibernateContext {
     pub incarnation: u64,
     /// Time a leader must be stable before it hibernates. `None` disables hibernation.
     pub hibernate_after: Option<Duration>,
+    /// Number of leaders that renew their leases while hibernated.
+    pub renewed_leases: usize,
     /// Interval between Raft heartbeats, and between pings to a store.
     pub heartbeat_interval: Duration,
     /// Minimum election timeout.

@@ -274,6 +274,22 @@ impl Replica {
         })
     }
 
+    /// Sends a heartbeat if this is a hibernated leader and a third of its lease has passed.
+    pub(crate) fn keep_lease(&self, now: Instant) {
+        let (status, lease) = (self.leader_status(), self.ctx.lease_config.duration);
+        let has_followers = status.is_leader && status.voter_status == VoterStatus::OneOfMany;
+        let age = status.quorum_ack_age.unwrap_or(lease);
+        if !has_followers || !self.is_hibernated() || age < lease / 3 {
+            return;
+        }
+
+        // A leader that can send but not receive must stop, or its followers would never vote.
+        let is_alive = |store| self.is_store_alive(store, now);
+        if age < lease || self.peer_stores().into_iter().all(is_alive) {
+            self.send_heartbeat();
+        }
+    }
+
     fn send_heartbeat(&self) {
         let raft = self.raft.clone();
         // Ignore the error if the group has just stopped.

@@ -25,6 +25,7 @@ use tokio::task::unconstrained;
 
 use super::deadline_error;
 use super::pending::PendingWrite;
+use super::renewal::Renewal;
 use super::sealed::BatchId;
 use crate::fsm::apply::WriteResults;
 use crate::fsm::command::{BatchHeader, encode_writes};
@@ -36,6 +37,8 @@ use crate::replica::load::LoadTotals;
 pub(super) struct InFlightEntry {
     pub(super) replica: Arc<Replica>,
     pub(super) id: BatchId,
+    /// The renewal of the leader lease that must end before the proposal.
+    pub(super) renewal: Option<Renewal>,
     /// The leader's term when the batch was sealed.
     pub(super) term: u64,
     /// The range's bounds version when the batch was sealed.
@@ -51,6 +54,10 @@ pub(super) struct InFlightEntry {
 impl InFlightEntry {
     /// Proposes the batch with its allocated revisions.
     pub(super) fn propose(mut self, allocation: Allocation) {
+        if let Some(renewal) = self.renewal.take() {
+            return renewal.then_propose(self, allocation);
+        }
+
         let first_revision = allocation.first;
         let (replica, id, now) = (self.replica.clone(), self.id, clock::now());
 
@@ -147,7 +154,7 @@ impl InFlightEntry {
                 let proposals = &mut self.replica.writes.lock().proposals;
                 proposals.put_back(std::mem::take(&mut self.batch));
                 if proposals.pause() {
-                    tokio::spawn(self.replica.clone().renew_lease());
+                    tokio::spawn(self.replica.clone().renew_lease(None));
                 }
             }
             // Dropping the entry reports an unknown outcome. The last two errors only occur for

@@ -12,6 +12,7 @@ mod entry;
 pub(crate) mod lock_queue;
 mod pending;
 mod proposal_queue;
+mod renewal;
 mod sealed;
 mod span_map;
 
@@ -22,7 +23,6 @@ use futures::future::join_all;
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Error, WriteOutcome};
 use holdfast_common::types::key::Key;
-use openraft::raft::linearizable_read::LinearizerOption;
 
 use self::entry::InFlightEntry;
 use self::lock_queue::{Dequeued, LockQueue};
@@ -140,6 +140,7 @@ impl Replica {
         let entry = InFlightEntry {
             replica: self.clone(),
             id: writes.sealed.seal(term, keys),
+            renewal: self.renew_lease_if_expired(&mut writes),
             term,
             bounds,
             batch,
@@ -212,20 +213,6 @@ impl Replica {
     pub(crate) fn pending_writes(&self) -> usize {
         let writes = self.writes.lock();
         writes.proposals.len() + writes.lock_queue.len()
-    }
-
-    /// Renews the lease that openraft requires for appends with a quorum round, then resumes the
-    /// queue. The first write after an election or an idle period needs this.
-    async fn renew_lease(self: Arc<Self>) {
-        let renewed = self
-            .raft
-            .get_read_linearizer(LinearizerOption::new(None, true))
-            .await;
-        if let Err(error) = renewed {
-            self.reject_pending(&self.quorum_error(error));
-        }
-        self.writes.lock().proposals.resume();
-        self.propose();
     }
 }
 

@@ -66,6 +66,11 @@ impl<T> ProposalQueue<T> {
         self.pending.is_empty() && self.in_flight == 0
     }
 
+    /// Returns the number of entries in flight.
+    pub(crate) fn in_flight(&self) -> u8 {
+        self.in_flight
+    }
+
     /// Returns true if [`take_entry`](Self::take_entry) would return a batch.
     pub(crate) fn can_take_entry(&self) -> bool {
         !self.paused && self.in_flight < MAX_IN_FLIGHT && !self.pending.is_empty()
