@@ -53,7 +53,7 @@ impl Client {
     /// effects that are unsafe to repeat. If a read finds the snapshot compacted, the result of
     /// `body` is discarded and it is rerun as after a conflict, within the client's timeout.
     ///
-    /// A transaction that writes is limited to 256 reads and writes, and the other limits of a
+    /// A transaction that writes is subject to `limits.max_txn_ops` and the other limits of a
     /// [`Txn`] apply. A transaction is cheapest if all its keys are in one range.
     ///
     /// # Errors

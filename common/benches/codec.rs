@@ -36,6 +36,7 @@ fn write_request() -> WriteRequest {
             ttl_ms: 0,
             lease: LeaseId::NONE,
         },
+        caller: Default::default(),
     }
 }
 

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::env::clock::{self, Instant};
-use crate::proto::lease;
+use crate::proto::lease::{self, LeaseRefusal, LeaseUse, LeaseVerdict};
 use crate::proto::sequencer::{
     Error, Hold, Rejection, Request, Response, RevisionBounds, generation_of,
 };
@@ -26,8 +26,8 @@ use crate::{proto, rpc};
 /// Time after which a batch fails.
 const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Maximum number of callers in a batch.
-const MAX_BATCH_CALLERS: usize = 65_536;
+/// Size in bytes from which a batch takes no more callers. See [`Caller::size`].
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// Time without a response from the known leader after which other stores are tried as well.
 const HEDGE_DELAY: Duration = Duration::from_millis(100);
@@ -41,9 +41,6 @@ const MAX_SEARCH_INTERVAL: Duration = Duration::from_millis(64);
 
 /// A round tries this many stores from the start of the list, and as many of the others.
 const SEARCH_STORES: usize = 4;
-
-/// Size in bytes above which a lease request uses the bulk lane.
-const MAX_FAST_LEASE_BYTES: usize = 64 << 10;
 
 const NO_LEADER: &str = "no leader responded; a majority of its replicas must be running";
 
@@ -75,17 +72,39 @@ pub struct SequencerClient {
 }
 
 /// The result of [`SequencerClient::allocate`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Allocation {
     /// The first of the revisions.
     pub first: Revision,
     /// True if a restore was in progress. Its end will compact these revisions.
     pub is_restoring: bool,
+    /// One verdict for each lease use of the request, in order.
+    pub verdicts: Vec<LeaseVerdict>,
 }
 
 enum Caller {
-    Allocate(u32, Box<dyn FnOnce(Result<Allocation, Error>) + Send>),
+    Allocate(
+        u32,
+        Vec<LeaseUse>,
+        Box<dyn FnOnce(Result<Allocation, Error>) + Send>,
+    ),
     Current(oneshot::Sender<Result<RevisionBounds, Error>>),
+}
+
+impl Caller {
+    /// Returns the number of revisions to allocate, and the leases to check.
+    fn request(&self) -> (u32, &[LeaseUse]) {
+        match self {
+            Self::Allocate(count, uses, _) => (*count, uses),
+            Self::Current(_) => (0, &[]),
+        }
+    }
+
+    /// Returns an upper bound on the caller's share of the encoded request, in bytes.
+    fn size(&self) -> usize {
+        let uses = self.request().1.iter();
+        16 + uses.map(|it| 24 + it.key.as_bytes().len()).sum::<usize>()
+    }
 }
 
 impl SequencerClient {
@@ -114,17 +133,21 @@ impl SequencerClient {
         Self { transport, callers }
     }
 
-    /// Allocates `count` consecutive revisions and passes the first to `done`, or an error after
-    /// about 500 ms.
+    /// Allocates `count` consecutive revisions and then checks `uses`. Passes the result to `done`,
+    /// or an error after about 500 ms.
     ///
     /// This method never calls or drops `done`, so the caller may hold a lock. Callbacks run one at
     /// a time in call order. They may call this method, and must not block.
     pub fn allocate(
         &self,
         count: u32,
+        uses: Vec<LeaseUse>,
         done: impl FnOnce(Result<Allocation, Error>) + Send + 'static,
     ) {
-        if let Err(unsent) = self.callers.send(Caller::Allocate(count, Box::new(done))) {
+        if let Err(unsent) = self
+            .callers
+            .send(Caller::Allocate(count, uses, Box::new(done)))
+        {
             // The runtime is shutting down, so leak `done`: its destructor might take a lock that
             // the caller holds.
             std::mem::forget(unsent);
@@ -144,7 +167,7 @@ impl SequencerClient {
             && deadline < clock::now() + BATCH_TIMEOUT + HEDGE_DELAY
         {
             // Keep searching for the leader, even if all callers are rejected here.
-            self.allocate(0, drop);
+            self.allocate(0, Vec::new(), drop);
             return Err(no_leader());
         }
         Ok(())
@@ -246,8 +269,7 @@ impl SequencerClient {
 
         // Large messages use the bulk lane, so that they do not delay small ones.
         let lane = match &request.op {
-            lease::Op::Keys | lease::Op::List(_) => rpc::Lane::Bulk,
-            _ if body.len() > MAX_FAST_LEASE_BYTES => rpc::Lane::Bulk,
+            lease::Op::List(_) => rpc::Lane::Bulk,
             _ => rpc::Lane::Fast,
         };
 
@@ -314,22 +336,41 @@ impl std::fmt::Debug for SequencerClient {
 async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiver<Caller>) {
     let metrics = SequencerMetrics::register();
     let mut batch = Vec::new();
-    while queue.recv_many(&mut batch, MAX_BATCH_CALLERS).await > 0 {
+    while let Some(first) = queue.recv().await {
         // The batch is closed before its request is sent. A caller that joined a request in flight
         // could get a revision from before its own call, which would break real-time order.
-        let counts = batch.iter().map(|caller| match caller {
-            Caller::Allocate(count, _) => u64::from(*count),
-            Caller::Current(_) => 0,
-        });
-        let mut remaining: u64 = counts.sum();
+        let mut bytes = first.size();
+        batch.push(first);
+        while bytes < MAX_BATCH_BYTES
+            && let Ok(caller) = queue.try_recv()
+        {
+            bytes += caller.size();
+            batch.push(caller);
+        }
+        let mut remaining: u64 = batch.iter().map(|it| u64::from(it.request().0)).sum();
+        let uses = batch
+            .iter()
+            .flat_map(|it| it.request().1)
+            .cloned()
+            .collect();
 
         let started = clock::now();
         let deadline = started + BATCH_TIMEOUT;
-        let result = match u32::try_from(remaining) {
-            Ok(0) => transport.call(Request::Current, deadline).await,
-            Ok(count) => transport.call(Request::Allocate(count), deadline).await,
+        let response = match u32::try_from(remaining) {
+            Ok(0) => transport.send(&Request::Current, deadline).await,
+            Ok(count) => {
+                transport
+                    .send(&Request::Allocate(count, uses), deadline)
+                    .await
+            }
             Err(_) => Err(Error::Unavailable("too many revisions requested".into())),
         };
+        let (result, verdicts) = match response {
+            Ok((bounds, verdicts)) => (Ok(bounds), verdicts),
+            Err(error) => (Err(error), Vec::new()),
+        };
+        let missing = std::iter::repeat(Err(LeaseRefusal::NotLoaded));
+        let mut verdicts = verdicts.into_iter().chain(missing);
         metrics.batch_duration.record(started.elapsed());
         #[cfg(feature = "simulation")]
         if remaining > 0 && result.is_ok() {
@@ -352,12 +393,13 @@ async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiv
         for caller in batch.drain(..) {
             match caller {
                 Caller::Current(sender) => drop(sender.send(result.clone())),
-                Caller::Allocate(count, done) => done(result.clone().map(|bounds| {
+                Caller::Allocate(count, uses, done) => done(result.clone().map(|bounds| {
                     let first = Revision(bounds.current.0.saturating_sub(remaining)).next();
                     remaining -= u64::from(count);
                     Allocation {
                         first,
                         is_restoring: bounds.is_restoring,
+                        verdicts: verdicts.by_ref().take(uses.len()).collect(),
                     }
                 })),
             }
@@ -388,10 +430,19 @@ struct KnownLeader {
 }
 
 impl Transport {
+    /// Like [`send`](Self::send), for a request that checks no leases.
+    async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
+        Ok(self.send(&request, deadline).await?.0)
+    }
+
     /// Sends `request` to the known leader. If that fails or is slow, searches for the leader in
     /// rounds. Earlier attempts stay open: a slow leader can still respond, and a paused store
     /// delays no other attempt.
-    async fn call(&self, request: Request, deadline: Instant) -> Result<RevisionBounds, Error> {
+    async fn send(
+        &self,
+        request: &Request,
+        deadline: Instant,
+    ) -> Result<(RevisionBounds, Vec<LeaseVerdict>), Error> {
         let known = self.leader.lock().address.clone();
         let mut attempts = FuturesUnordered::new();
         attempts.push(self.attempt(known.clone(), request, deadline));
@@ -405,7 +456,7 @@ impl Transport {
                 Some((target, response)) = attempts.next() => {
                     let mut hints = Vec::new();
                     match response {
-                        Ok(bounds) if self.accept(&target, bounds) => return Ok(bounds),
+                        Ok(served) if self.accept(&target, served.0) => return Ok(served),
                         Ok(_) | Err(Rejection::NotLeader(None)) => {}
                         // The hint may name this store, which needs no RPC.
                         Err(Rejection::NotLeader(Some(hint))) => {
@@ -447,13 +498,13 @@ impl Transport {
     async fn attempt(
         &self,
         target: Target,
-        request: Request,
+        request: &Request,
         deadline: Instant,
     ) -> (Target, Response) {
         let response = match &target {
-            None => OptionFuture::from(self.locator.clone().call_local(request)).await,
+            None => OptionFuture::from(self.locator.clone().call_local(request.clone())).await,
             Some(address) => {
-                let (lane, body) = (rpc::Lane::Fast, proto::encode(&request));
+                let (lane, body) = (rpc::Lane::Fast, proto::encode(request));
                 let call = self
                     .client
                     .call(address, lane, request.method(), body, deadline);
@@ -548,7 +599,7 @@ mod tests {
 
     fn allocate(client: &SequencerClient, count: u32) -> oneshot::Receiver<Option<u64>> {
         let (sender, first) = oneshot::channel();
-        client.allocate(count, |first| {
+        client.allocate(count, Vec::new(), |first| {
             sender
                 .send(first.ok().map(|allocation| allocation.first.0))
                 .unwrap()
@@ -561,14 +612,14 @@ mod tests {
         let (client, mut calls) = scripted();
         let first = allocate(&client, 1);
         let (request, reply) = calls.recv().await.unwrap();
-        assert_eq!(request, Request::Allocate(1));
+        assert_eq!(request, Request::Allocate(1, Vec::new()));
         let (second, third) = (allocate(&client, 2), allocate(&client, 3));
         let mut current = Box::pin(client.current(clock::now() + BATCH_TIMEOUT));
         assert!(futures::poll!(&mut current).is_pending());
-        reply.send(Ok(bounds(2))).unwrap();
+        reply.send(Ok((bounds(2), Vec::new()))).unwrap();
         let (request, reply) = calls.recv().await.unwrap();
-        assert_eq!(request, Request::Allocate(5));
-        reply.send(Ok(bounds(14))).unwrap();
+        assert_eq!(request, Request::Allocate(5, Vec::new()));
+        reply.send(Ok((bounds(14), Vec::new()))).unwrap();
         assert_eq!(
             [first.await, second.await, third.await],
             [2, 10, 12].map(|n| Ok(Some(n)))
@@ -600,7 +651,7 @@ mod tests {
                     .await
                     .unwrap()
                     .1
-                    .send(Ok(bounds(*current)))
+                    .send(Ok((bounds(*current), Vec::new())))
                     .unwrap();
             }
             assert_eq!(allocated.await, Ok(responses.last().copied()));
@@ -631,7 +682,10 @@ mod tests {
 
     #[tokio::test]
     async fn search_passes_a_paused_leader_and_follows_hints() {
-        let (paused, leader) = (serve(None).await, serve(Some(Ok(bounds(5)))).await);
+        let (paused, leader) = (
+            serve(None).await,
+            serve(Some(Ok((bounds(5), Vec::new())))).await,
+        );
         let follower = serve(Some(Err(Rejection::NotLeader(Some(leader.to_string()))))).await;
         let stores = vec![paused.clone(), follower];
         let client = SequencerClient::new(rpc_client(), move || stores.clone());

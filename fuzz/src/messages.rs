@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 58] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 60] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -135,6 +135,11 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 58] = [
     ("relay-open", round_trip::<relay::Endpoint>),
     ("relay-notice", round_trip::<relay::ConnectNotice>),
     ("link-report", round_trip::<relay::LinkReport>),
+    ("keys", round_trip::<kv::KeysRequest>),
+    (
+        "keys-response",
+        round_trip::<Result<kv::KeysResponse, kv::Error>>,
+    ),
 ];
 
 pub(crate) fn target(data: &[u8]) {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_common::security::tls::TlsFiles;
-use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
+use holdfast_common::types::limits::{MAX_DEADLINE, MAX_TXN_OPS, MAX_VALUE_BYTES};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -104,6 +104,9 @@ pub struct Limits {
     pub max_connections_per_principal: usize,
     /// Maximum size of a value in bytes, at most [`MAX_VALUE_BYTES`].
     pub max_value_bytes: usize,
+    /// Maximum number of conditions in a transaction, and of operations in each branch, like etcd's
+    /// `--max-txn-ops`. From 1 to 10,000.
+    pub max_txn_ops: usize,
     /// Maximum bytes of request and response bodies held in memory across all requests. Requests
     /// that exceed it get a 429. A credential without the admin role can use at most half.
     pub max_body_bytes_in_flight: usize,
@@ -151,6 +154,7 @@ impl Default for Limits {
             max_connections_per_principal: 5_000,
             max_value_bytes: MAX_VALUE_BYTES,
             max_body_bytes_in_flight: 256 << 20,
+            max_txn_ops: 1_024,
             max_scans: 64,
             max_watches: 16_384,
             header_timeout_ms: 10_000,
@@ -260,6 +264,11 @@ impl Config {
             in_flight >= value,
             || format!("at least {value} (limits.max_value_bytes)"),
         )?;
+
+        let is_valid = (1..=MAX_TXN_OPS).contains(&limits.max_txn_ops);
+        check_limit("max_txn_ops", limits.max_txn_ops as u64, is_valid, || {
+            format!("from 1 to {MAX_TXN_OPS}")
+        })?;
 
         let window = limits.idempotency_window_ms;
         check_limit(

@@ -73,8 +73,6 @@ holdfast_common::problem_codes! {
     LeaseNotOwned: 403, "lease_not_owned", "Lease of another credential";
     /// The principal has used its share of the leases.
     TooManyLeases: 429, "too_many_leases", "Too many leases";
-    /// Not applied: the lease has no room for more keys.
-    TooManyLeaseKeys: 409, "too_many_lease_keys", "Too many leased keys";
     /// Not applied: the transaction's writes exceed a limit.
     TxnTooLarge: 413, "txn_too_large", "Transaction too large";
 }
@@ -104,7 +102,6 @@ impl From<retry::FailureCode> for ProblemCode {
             retry::FailureCode::LeaseExists => Self::LeaseExists,
             retry::FailureCode::LeaseNotOwned => Self::LeaseNotOwned,
             retry::FailureCode::TooManyLeases => Self::TooManyLeases,
-            retry::FailureCode::TooManyLeaseKeys => Self::TooManyLeaseKeys,
             retry::FailureCode::TxnTooLarge => Self::TxnTooLarge,
         }
     }

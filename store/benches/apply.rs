@@ -213,6 +213,7 @@ impl EntryGenerator {
                         lease: LeaseId::NONE,
                     },
                     idempotency_key: None,
+                    refused_leases: Default::default(),
                 }
             })
             .collect();

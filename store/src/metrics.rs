@@ -52,10 +52,6 @@ declare_metrics! {
         /// the sequencer.
         leases: Gauge[state: LeaseState] = "holdfast_leases",
 
-        /// Size of the keys attached to leases, plus 64 bytes each. 0 unless this store leads the
-        /// sequencer.
-        lease_attached_bytes: Gauge = "holdfast_lease_attached_bytes",
-
         /// Lease requests that this store received as the sequencer's leader.
         lease_requests: Counter[op: LeaseOp] = "holdfast_lease_requests_total",
 
@@ -242,7 +238,7 @@ declare_labels! {
     pub(crate) enum CheckResult { Agree, Open, Differ, Failed }
 
     pub(crate) enum LeaseOp {
-        Grant, KeepAlive, Get, Keys, List, Attach, Detach, Revoke, Remove, ClaimEnded,
+        Grant, KeepAlive, Get, Spans, List, Register, Revoke, Remove, ClaimEnded,
     }
 
     /// The reason for a full compaction.
@@ -280,14 +276,14 @@ declare_labels! {
 
 impl StoreMetrics {
     /// Counts a sequencer request and the revisions that it allocated.
-    pub(crate) fn record_sequencer_response(&self, request: Request, response: &Response) {
+    pub(crate) fn record_sequencer_response(&self, request: &Request, response: &Response) {
         let result = match response {
             Ok(_) => SequencerResult::Ok,
             Err(Rejection::NotLeader(_)) => SequencerResult::Redirected,
             Err(Rejection::Failed(_)) => SequencerResult::Failed,
         };
         self.sequencer_requests[result].increment(1);
-        if let (Request::Allocate(count), Ok(_)) = (request, response) {
+        if let (&Request::Allocate(count, _), Ok(_)) = (request, response) {
             self.allocated_revisions.increment(count.into());
         }
     }
@@ -308,10 +304,9 @@ impl StoreMetrics {
             lease::Op::Grant { .. } | lease::Op::Restore { .. } => LeaseOp::Grant,
             lease::Op::KeepAlive => LeaseOp::KeepAlive,
             lease::Op::Get => LeaseOp::Get,
-            lease::Op::Keys => LeaseOp::Keys,
+            lease::Op::Spans => LeaseOp::Spans,
             lease::Op::List(_) => LeaseOp::List,
-            lease::Op::Attach(_) => LeaseOp::Attach,
-            lease::Op::Detach { .. } => LeaseOp::Detach,
+            lease::Op::Register(_) => LeaseOp::Register,
             lease::Op::Revoke(_) => LeaseOp::Revoke,
             lease::Op::Remove(_) => LeaseOp::Remove,
             lease::Op::ClaimEnded(_) => LeaseOp::ClaimEnded,
@@ -320,10 +315,9 @@ impl StoreMetrics {
     }
 
     /// Sets the sequencer leader's lease totals, or zeros on any other store.
-    pub(crate) fn set_lease_totals(&self, open: usize, ended: usize, attached_bytes: usize) {
+    pub(crate) fn set_lease_totals(&self, open: usize, ended: usize) {
         self.leases[LeaseState::Open].set(open as f64);
         self.leases[LeaseState::Ended].set(ended as f64);
-        self.lease_attached_bytes.set(attached_bytes as f64);
     }
 
     /// Sets the maximum follower lag for each peer store. Peers missing from `by_peer` are reset to
@@ -379,6 +373,7 @@ impl OpResult {
             | Error::ResponseTooLarge
             | Error::Compacted(_)
             | Error::Deferred(_)
+            | Error::LeaseRefused(..)
             | Error::Locked(_)
             | Error::TxnAborted { .. } => Self::Rejected,
         }

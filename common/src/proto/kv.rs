@@ -5,11 +5,14 @@ use std::cmp::Ordering;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::lease::LeaseRefusal;
 use super::txn::{
-    LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
+    LockInfo, LockKeysResponse, PreparedTxn, SecondaryActions, TxnStep, TxnTimestamp,
 };
 use crate::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use crate::types::key::{Key, Span};
+use crate::types::limits::MAX_LOCK_SPANS;
+use crate::types::principal::PrincipalId;
 use crate::types::range::Descriptor;
 use crate::types::revision::Revision;
 
@@ -98,10 +101,6 @@ pub enum Condition {
     Value(Bytes),
     /// A field of the key's record has this relation to the operand. Only within a transaction.
     Compare(Relation, Operand),
-    /// The key is locked by this transaction. A change takes effect at the given revision, that of
-    /// the commit, and at the given [position](super::history::Change::position). The write
-    /// releases a key lock, but only [`TxnStep::Unlock`] releases span locks.
-    Locked(TxnId, Revision, u32),
     /// Only for [`Mutation::Txn`], as the 2PC commit point: the transaction has not been aborted,
     /// and its keys in other ranges are locked. The range stores the actions for those keys until
     /// they have been applied.
@@ -169,14 +168,12 @@ pub enum Mutation {
         value: Bytes,
         /// Time to live in milliseconds from the write, or 0 for no expiry.
         ttl_ms: u64,
-        /// The key's lease, or [`LeaseId::NONE`]. To set a lease, the router must hold the key's
-        /// lock.
+        /// The key's lease, or [`LeaseId::NONE`].
         lease: LeaseId,
     },
     /// Removes the record.
     Delete,
     /// Removes the record if its expiry time has passed. The range's leader proposes it.
-    /// With [`Condition::Locked`], it removes the record of an expired lease unconditionally.
     Expire,
     /// Changes several keys atomically. [`WriteRequest::key`] is the anchor. With
     /// [`Condition::None`] all keys are in one range, and with [`Condition::Prepared`] they may
@@ -187,6 +184,22 @@ pub enum Mutation {
     /// Stores a record from a backup with its original metadata. Requires [`Condition::Absent`].
     /// The change has no history, so watches miss it and it appears in earlier snapshots.
     Ingest(Box<Record>),
+}
+
+impl Mutation {
+    /// Returns each key that a write to `key` may attach to a lease, in any branch and any range.
+    pub fn leased_keys<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = (LeaseId, &'a Key)> {
+        let (lease, actions) = match self {
+            Self::Put { lease, .. } => (*lease, None),
+            Self::Ingest(record) => (record.lease, None),
+            Self::Txn(txn) => (LeaseId::NONE, Some(txn.actions())),
+            Self::Delete | Self::Expire | Self::Step(_) => (LeaseId::NONE, None),
+        };
+        let actions = actions.into_iter().flatten();
+        let all = actions.map(|action| (action.kind.lease(), &action.key));
+        all.chain([(lease, key)])
+            .filter(|(lease, _)| lease.is_some())
+    }
 }
 
 /// An atomic multi-key transaction, like etcd's `Txn`. It runs `then` if all conditions hold, and
@@ -234,6 +247,27 @@ pub struct Action {
     pub kind: ActionKind,
 }
 
+impl Action {
+    /// Returns the keys that the action covers.
+    pub fn span(&self) -> Span {
+        let span = match &self.kind {
+            ActionKind::DeleteSpan { end, .. } => Span::new(self.key.clone(), end.clone()).ok(),
+            _ => None,
+        };
+        span.unwrap_or_else(|| Span::single(&self.key))
+    }
+
+    /// Returns the size that counts toward [`crate::types::limits::MAX_TXN_BYTES`].
+    pub fn size(&self) -> usize {
+        let operand = match &self.kind {
+            ActionKind::Put { value, .. } => value.len(),
+            ActionKind::DeleteSpan { end, .. } => end.len(),
+            ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
+        };
+        self.key.as_bytes().len() + operand
+    }
+}
+
 /// The operation of an [`Action`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActionKind {
@@ -252,9 +286,42 @@ pub enum ActionKind {
     Expire,
     /// Reads the record.
     Get,
+    /// Removes the locked records from the action's key up to `end`. Only in a commit under span
+    /// locks, and no other action may overlap it. The router that finishes the transaction lists
+    /// the keys and deletes them in chunks, all at the position of this action.
+    DeleteSpan {
+        /// The exclusive end, or empty for the end of the key space.
+        end: Bytes,
+        /// Unless this is [`LeaseId::NONE`], only the keys of this lease are removed.
+        lease: LeaseId,
+        /// If true, the history shows expiries.
+        is_expiry: bool,
+    },
 }
 
 impl ActionKind {
+    /// Returns `Expire` if `is_expiry` is set, and otherwise `Delete`.
+    pub fn removal(is_expiry: bool) -> Self {
+        if is_expiry {
+            Self::Expire
+        } else {
+            Self::Delete
+        }
+    }
+
+    /// Returns the lease that the action attaches its key to, or [`LeaseId::NONE`].
+    pub fn lease(&self) -> LeaseId {
+        match self {
+            Self::Put { lease, .. } => *lease,
+            _ => LeaseId::NONE,
+        }
+    }
+
+    /// Returns true for [`Self::DeleteSpan`].
+    pub fn is_span_delete(&self) -> bool {
+        matches!(self, Self::DeleteSpan { .. })
+    }
+
     /// Returns true if the action can modify the key.
     pub fn is_write(&self) -> bool {
         !matches!(self, Self::Get)
@@ -319,6 +386,8 @@ pub struct WriteRequest {
     /// attempt gets a higher one. See [`Error::SessionEvicted`]. `None` for a write that is safe to
     /// evaluate twice.
     pub known_revision: Option<Revision>,
+    /// The client, which must be allowed to use the leases of the puts.
+    pub caller: PrincipalId,
     /// The key.
     pub key: Key,
     /// The precondition.
@@ -360,6 +429,9 @@ pub struct CommittedTxn {
     /// The results of the branch's [`ActionKind::Get`] actions, in order. `None` in the response to
     /// a duplicate, because the range does not store them. The router then reads at `revision`.
     pub reads: Option<Vec<Option<Record>>>,
+    /// The locked keys that the commit itself has written and released, starting with the first.
+    /// `None` if there are none, and in the response to a duplicate.
+    pub finished: Option<Span>,
 }
 
 /// Reads one page of rows in key order.
@@ -421,6 +493,45 @@ pub struct CountResponse {
     pub count: u32,
     /// Set if the store reached its work limit: the start of the part that it has not counted.
     pub resume_key: Option<Bytes>,
+}
+
+/// Lists one page of the keys that exist on a range's leader now. It needs no history.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeysRequest {
+    /// The range expected to own the span.
+    pub target: TargetRange,
+    /// The keys to list. Must lie within the range.
+    pub span: Span,
+    /// Unless this is [`LeaseId::NONE`], only the keys of this lease are listed.
+    pub lease: LeaseId,
+    /// An allocated revision. The leader first waits for the writes up to it that may attach a key
+    /// to the lease or change a listed key. With `None`, it ignores all locks.
+    pub wait_for: Option<Revision>,
+}
+
+/// The response to a [`KeysRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeysResponse {
+    /// The keys in order, with the revisions of their records. One log entry can delete them all.
+    pub keys: Vec<(Key, Revision)>,
+    /// Set if a limit truncated this page: the start key of the next page.
+    pub resume_key: Option<Bytes>,
+}
+
+impl KeysResponse {
+    /// Returns the span from the first key to the last, or `None` for an empty page.
+    pub fn span(&self) -> Option<Span> {
+        let ((first, _), (last, _)) = (self.keys.first()?, self.keys.last()?);
+        Some(Span::single(first).covering(&Span::single(last)))
+    }
+
+    /// Returns the spans that a transaction locks to delete the keys.
+    pub fn lock_spans(&self) -> Vec<Span> {
+        match self.keys.len() {
+            ..=MAX_LOCK_SPANS => self.keys.iter().map(|(key, _)| Span::single(key)).collect(),
+            _ => Vec::from_iter(self.span()),
+        }
+    }
 }
 
 /// The last known location of a range's leader.
@@ -514,4 +625,7 @@ pub enum Error {
     /// The principal's share of the range's idempotency table is full. Not applied.
     #[error("the range has no room for another idempotency key")]
     IdempotencyTableFull,
+    /// The write would attach a key to a lease that does not accept it.
+    #[error("cannot attach a key to lease {0}: {1}")]
+    LeaseRefused(LeaseId, LeaseRefusal),
 }

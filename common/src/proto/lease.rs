@@ -1,13 +1,14 @@
 //! Messages for client leases (`docs/internals/leases.md`). The system range stores the leases and
-//! the keys that may be attached to them. Routers delete the keys.
+//! the spans in which they may have keys. Routers delete the keys.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::ids::LeaseId;
-use crate::types::key::Key;
+use crate::types::key::{Key, Span};
 use crate::types::principal::PrincipalId;
+use crate::types::span_set::SpanSet;
 
 /// Maximum time for which [`Op::ClaimEnded`] waits for a lease to end.
 pub const CLAIM_WAIT: Duration = Duration::from_secs(1);
@@ -70,20 +71,12 @@ pub enum Op {
     KeepAlive,
     /// Returns the lease.
     Get,
-    /// Returns the lease, [`Response::keys`] and [`Response::version`].
-    Keys,
-    /// Returns up to this many open leases of the caller, in ID order.
+    /// Returns the lease and [`Response::spans`].
+    Spans,
+    /// Returns up to this many leases of the caller, open or ended, in ID order.
     List(u32),
-    /// Records the keys if the lease is open. Returns the lease. The sender must hold write locks
-    /// on the keys.
-    Attach(Vec<Key>),
-    /// Removes the keys from the lease, except those attached again after [`Response::version`].
-    Detach {
-        /// The version of the listing that the keys come from.
-        version: u64,
-        /// Keys whose records did not name the lease, when read after the listing.
-        keys: Vec<Key>,
-    },
+    /// Lets the lease accept keys in this span, if it is open. Returns the lease.
+    Register(Span),
     /// Moves the lease with this nonce from `Open` to `Revoked`. Returns the lease.
     Revoke(u64),
     /// Removes the ended lease with this nonce, whose keys have been deleted.
@@ -107,10 +100,43 @@ pub enum Op {
 pub struct Response {
     /// The leases that the operation returns.
     pub leases: Vec<Lease>,
-    /// All keys that were attached to the lease, in order. Some may have been replaced since.
-    pub keys: Vec<Key>,
-    /// The listing includes every attachment up to this version. Versions increase across grants.
-    pub version: u64,
+    /// The spans that contain all keys of the lease.
+    pub spans: SpanSet,
+}
+
+/// A put with a lease. The sequencer checks it when it allocates the revision of the put.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaseUse {
+    /// The lease.
+    pub id: LeaseId,
+    /// The client.
+    pub caller: PrincipalId,
+    /// The key to attach.
+    pub key: Key,
+}
+
+/// The result of checking a [`LeaseUse`].
+pub type LeaseVerdict = Result<(), LeaseRefusal>;
+
+/// The reason why a lease does not accept a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum LeaseRefusal {
+    /// Neither the lease nor any of its keys exists.
+    #[error("it does not exist")]
+    NotFound,
+    /// The caller is a tenant and did not grant the lease.
+    #[error("it belongs to another principal")]
+    NotOwner,
+    /// The lease has ended, but its keys may still exist. The write must be evaluated again once
+    /// they are deleted.
+    #[error("it has ended")]
+    Ended,
+    /// The router must first [register](Op::Register) a span that contains the key.
+    #[error("the key's range is not registered")]
+    Unregistered,
+    /// The sequencer's new leader is still loading the leases.
+    #[error("the leases are not loaded yet")]
+    NotLoaded,
 }
 
 /// An error from the lease service.
@@ -128,10 +154,7 @@ pub enum Error {
     /// The principal has used its share of the leases.
     #[error("too many leases")]
     TooManyLeases,
-    /// The keys would exceed a limit of the lease, or its owner's share of all attachments.
-    #[error("too many keys are attached to the lease, or to all leases of its owner")]
-    TooManyKeys,
-    /// The disk guard rejects grants and attachments.
+    /// The disk guard rejects grants.
     #[error("the store's disk is nearly full")]
     DiskFull,
     /// An earlier copy of the grant may have created a lease that has been removed since. Carries

@@ -55,6 +55,8 @@ pub mod method {
     pub const KV_HISTORY: u16 = 0x010e;
     /// [`super::kv::RangeProbe`] → `Result<(), kv::Error>`.
     pub const KV_PROBE: u16 = 0x010f;
+    /// [`super::kv::KeysRequest`] → `Result<KeysResponse, kv::Error>`.
+    pub const KV_KEYS: u16 = 0x0110;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;

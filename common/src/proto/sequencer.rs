@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::lease::{LeaseUse, LeaseVerdict};
 use super::method;
 use crate::types::principal::PrincipalId;
 use crate::types::revision::Revision;
@@ -112,12 +113,13 @@ pub struct Hold {
 }
 
 /// A request to the sequencer's leader. Every request is safe to repeat.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// Returns the bounds.
     Current,
     /// Allocates this many consecutive revisions. `current` in the response is the last of them.
-    Allocate(u32),
+    /// The leader then checks the leases of the writes that get these revisions.
+    Allocate(u32, Vec<LeaseUse>),
     /// Looks up a time in milliseconds since the Unix epoch. `current` in the response is the
     /// revision that was current then.
     RevisionAt(u64),
@@ -154,14 +156,14 @@ impl Request {
     /// Returns the RPC method that carries this request, which determines who may send it.
     pub fn method(&self) -> u16 {
         match self {
-            Self::Allocate(_) | Self::InvalidateHistory => method::SEQUENCER_ADVANCE,
+            Self::Allocate(..) | Self::InvalidateHistory => method::SEQUENCER_ADVANCE,
             _ => method::SEQUENCER,
         }
     }
 }
 
-/// The response to a [`Request`].
-pub type Response = Result<RevisionBounds, Rejection>;
+/// The response to a [`Request`]: the bounds, and one verdict for each [`LeaseUse`].
+pub type Response = Result<(RevisionBounds, Vec<LeaseVerdict>), Rejection>;
 
 /// The reason why a store did not serve a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

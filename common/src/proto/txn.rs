@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::kv::{Action, ActionKind, Condition, Record, Txn};
+use crate::types::ids::LeaseId;
 use crate::types::key::{Key, Span};
 use crate::types::revision::Revision;
 
@@ -39,20 +40,61 @@ pub struct PreparedTxn {
     pub conditions_met: bool,
 }
 
-/// A 2PC step that does not change a record by itself.
+/// A 2PC step other than the commit. Steps are not deduplicated.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TxnStep {
     /// Locks keys of one range, all or none. The write's key is one of them.
     Lock(Box<LockKeys>),
-    /// Leaves the record unchanged. Sent with [`Condition::Locked`], which releases the lock. If
-    /// that is a span lock, it releases all span locks of the transaction in the range.
-    Unlock,
+    /// Writes and releases locked keys of one range. The write's key is in their span.
+    Finish(Box<FinishKeys>),
     /// Asks the anchor's range for a transaction's outcome. The write's key is the anchor. If the
     /// transaction has not committed, this aborts it.
     Decide(TxnId),
     /// Lets the anchor's range discard a transaction's record once all its keys are resolved. The
     /// write's key is the anchor.
     Forget(TxnId),
+}
+
+impl TxnStep {
+    /// Returns the step that applies `actions` at `revision` and releases `span`.
+    pub fn finish(txn: TxnId, span: Span, revision: Revision, actions: Vec<(u32, Action)>) -> Self {
+        let writes = SecondaryActions { revision, actions };
+        Self::Finish(Box::new(FinishKeys { txn, span, writes }))
+    }
+}
+
+/// The arguments of [`TxnStep::Finish`]. The step changes only keys that the transaction has
+/// locked, so any router may repeat it at any time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinishKeys {
+    /// The transaction. It has committed, or never will.
+    pub txn: TxnId,
+    /// The keys to release. A span lock that extends beyond them keeps its other keys.
+    pub span: Span,
+    /// All of the transaction's writes in `span`, without span deletes.
+    pub writes: SecondaryActions,
+}
+
+/// The leases that a transaction may attach keys to: 0 for none, the ID of the only one, or
+/// `u64::MAX` for several. The end of a lease waits only for the locks that may concern it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AttachedLeases(pub u64);
+
+impl AttachedLeases {
+    /// Returns false if the transaction attaches no key to `lease`.
+    pub fn may_include(self, lease: LeaseId) -> bool {
+        self.0 == lease.0 || self.0 == u64::MAX
+    }
+}
+
+impl FromIterator<LeaseId> for AttachedLeases {
+    fn from_iter<I: IntoIterator<Item = LeaseId>>(leases: I) -> Self {
+        let ids = leases.into_iter().filter(|it| it.is_some()).map(|it| it.0);
+        Self(
+            ids.reduce(|a, b| if a == b { a } else { u64::MAX })
+                .unwrap_or(0),
+        )
+    }
 }
 
 /// The arguments of [`TxnStep::Lock`].
@@ -71,6 +113,8 @@ pub struct LockKeys {
     /// Spans to lock for writing, including their absent keys. They are sorted and disjoint, and
     /// each starts with a valid key. A request has either keys or spans.
     pub spans: Vec<Span>,
+    /// The leases that the locked keys may get.
+    pub leases: AttachedLeases,
     /// See [`LockInfo::grace_ms`].
     pub grace_ms: u32,
     /// If true, the leader queues the request behind conflicting locks. Otherwise it rejects it.
@@ -98,11 +142,11 @@ pub struct LockKeysResponse {
 }
 
 /// The actions that a committed transaction still has to apply to its secondary keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecondaryActions {
     /// The transaction's revision, at which the actions are applied.
     pub revision: Revision,
-    /// The actions with their positions. See [`Txn::secondary_actions`].
+    /// The actions in key order, with their positions. See [`Txn::secondary_actions`].
     pub actions: Vec<(u32, Action)>,
 }
 
@@ -121,8 +165,7 @@ pub struct LockInfo {
 }
 
 impl Condition {
-    /// Returns true if a transaction committed under this condition has locked `key`, and so
-    /// updates it in a later write.
+    /// Returns true if a transaction committed under this condition has locked `key`.
     pub fn is_secondary(&self, key: &Key) -> bool {
         matches!(self, Self::Prepared(prepared) if *key >= prepared.first_locked_key)
     }

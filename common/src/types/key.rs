@@ -256,6 +256,33 @@ impl Span {
         Span::new(start, end).ok()
     }
 
+    /// Returns the smallest span that covers two user spans.
+    #[must_use]
+    pub fn covering(&self, other: &Span) -> Span {
+        let end = match end_at_or_before(&self.end, &other.end) {
+            true => &other.end,
+            false => &self.end,
+        };
+        Self::user((&self.start).min(&other.start).clone(), end.clone())
+    }
+
+    /// Returns the keys that are less than `start`, or `None` if there are none.
+    pub fn before(&self, start: &Bytes) -> Option<Span> {
+        let earlier = Self::user(Bytes::new(), start.clone());
+        self.intersection(&earlier).filter(|_| !start.is_empty())
+    }
+
+    /// Returns the keys from `start` on, or `None` if there are none.
+    pub fn starting_at(&self, start: &Bytes) -> Option<Span> {
+        self.intersection(&Self::user(start.clone(), Bytes::new()))
+    }
+
+    /// Returns the keys that follow all keys of `other`, or `None` if there are none.
+    pub fn after(&self, other: &Span) -> Option<Span> {
+        self.starting_at(&other.end)
+            .filter(|_| !other.end.is_empty())
+    }
+
     /// Returns true if the two spans share a key.
     pub fn overlaps(&self, other: &Span) -> bool {
         self.intersection(other).is_some()

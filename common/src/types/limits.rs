@@ -22,20 +22,18 @@ pub const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
 /// Maximum number of operations in a batch.
 pub const MAX_BATCH_OPS: usize = 1_024;
 
-/// Maximum number of conditions and actions in a transaction.
-pub const MAX_TXN_ITEMS: usize = 256;
+/// Upper bound of the router's `limits.max_txn_ops`.
+pub const MAX_TXN_OPS: usize = 10_000;
 
-/// Maximum number of keys that a transaction under span locks may write.
+/// Maximum total number of conditions and actions in a transaction.
+pub const MAX_TXN_ITEMS: usize = 3 * MAX_TXN_OPS;
+
+/// Maximum number of actions that a transaction under span locks may commit. One action can delete
+/// any number of keys.
 pub const MAX_SPAN_TXN_WRITES: usize = 100_000;
 
 /// Maximum number of span locks of one transaction in one range.
 pub const MAX_LOCK_SPANS: usize = 64;
-
-/// Maximum number of keys attached to one lease.
-pub const MAX_LEASE_KEYS: usize = 10_000;
-
-/// Maximum total size of the keys attached to one lease, in bytes.
-pub const MAX_LEASE_KEY_BYTES: usize = 4 * 1024 * 1024;
 
 /// Maximum TTL of a lease in seconds, as in etcd. The minimum is 1.
 pub const MAX_LEASE_TTL_SECONDS: u64 = 9_000_000_000;

@@ -8,3 +8,4 @@ pub mod principal;
 pub mod range;
 pub mod revision;
 pub mod role;
+pub mod span_set;

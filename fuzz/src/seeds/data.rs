@@ -113,6 +113,7 @@ pub(super) fn write(condition: Condition, mutation: Mutation) -> WriteRequest {
         key: key("b"),
         condition,
         mutation,
+        caller: Default::default(),
     }
 }
 
@@ -174,7 +175,19 @@ fn reads() -> Vec<Seed> {
         count: 2,
         resume_key: page.resume_key.clone(),
     };
+    let keys = kv::KeysRequest {
+        target: TARGET,
+        span: scan.span.clone(),
+        lease: LeaseId(7),
+        wait_for: Some(record().revision),
+    };
+    let listed = kv::KeysResponse {
+        keys: vec![(key("b"), record().revision)],
+        resume_key: page.resume_key.clone(),
+    };
     vec![
+        message("keys", "", &keys),
+        message("keys-response", "", &Ok::<_, kv::Error>(listed)),
         message("get", "", &get),
         message("get-response", "", &Ok::<_, kv::Error>(response)),
         message("count", "", &count),
@@ -200,6 +213,7 @@ fn writes() -> Vec<Seed> {
         conditions_met: true,
         revision: Revision(8),
         reads: Some(vec![None, Some(record())]),
+        finished: None,
     }));
     vec![
         message("write", "", &plain),
@@ -299,16 +313,23 @@ fn sequencer_calls() -> Vec<Seed> {
     let response =
         |variant, response: sequencer::Response| message("sequencer-response", variant, &response);
     vec![
-        message("sequencer", "", &sequencer::Request::Allocate(16)),
+        message(
+            "sequencer",
+            "",
+            &sequencer::Request::Allocate(16, Vec::new()),
+        ),
         message("sequencer", "-hold", &sequencer::Request::Hold(hold)),
         response(
             "",
-            Ok(RevisionBounds {
-                current,
-                compact,
-                retained: compact,
-                ..RevisionBounds::default()
-            }),
+            Ok((
+                RevisionBounds {
+                    current,
+                    compact,
+                    retained: compact,
+                    ..RevisionBounds::default()
+                },
+                vec![Ok(())],
+            )),
         ),
         response("-not-leader", Err(not_leader)),
         response("-future", Err(sequencer::Error::Future(current).into())),

@@ -41,6 +41,7 @@ fn lock_keys() -> Mutation {
         spans: Vec::new(),
         grace_ms: 0,
         wait: true,
+        leases: Default::default(),
     })))
 }
 
@@ -54,7 +55,14 @@ fn lock_spans() -> Mutation {
         spans: vec![Span::prefix("b"), Span::prefix("h")],
         grace_ms: 500,
         wait: true,
+        leases: Default::default(),
     })))
+}
+
+fn finish() -> Mutation {
+    let (key, kind) = (key("b"), kv::ActionKind::Delete);
+    let actions = vec![(0, kv::Action { key, kind })];
+    Mutation::Step(TxnStep::finish(TXN, Span::prefix("b"), NOW, actions))
 }
 
 /// A prepared transaction whose keys from "d" onward are locked.
@@ -69,10 +77,7 @@ fn prepared() -> Condition {
 fn messages() -> Vec<Seed> {
     let commit = data::write(prepared(), Mutation::Txn(Box::new(txn())));
     let lock = data::write(Condition::None, lock_keys());
-    let keep = data::write(
-        Condition::Locked(TXN, NOW, 0),
-        Mutation::Step(TxnStep::Unlock),
-    );
+    let keep = data::write(Condition::None, finish());
     let locked = WriteOutcome::Locked(Box::new(LockKeysResponse {
         revision: NOW,
         conditions_met: true,
@@ -117,12 +122,11 @@ fn writes(bounds: u64) -> Command {
         session: SessionId::NONE,
         ..disk::write(0, Condition::None, mutation)
     };
-    let keep = Mutation::Step(TxnStep::Unlock);
     Command::Writes {
         header: disk::batch_header(bounds),
         writes: vec![
             step(lock_keys()),
-            disk::write(5, Condition::Locked(TXN, NOW, 0), keep),
+            step(finish()),
             disk::write(6, prepared(), Mutation::Txn(Box::new(txn()))),
             step(Mutation::Step(TxnStep::Decide(TXN))),
             step(Mutation::Step(TxnStep::Forget(TXN))),
@@ -141,6 +145,7 @@ fn lock() -> Bytes {
     row.put_u8(1);
     row.put_slice(b"\x01\0a");
     row.put_u32_le(500);
+    row.put_u64_le(0);
     row.put_slice(b"\x01\x01\0g");
     row.freeze()
 }

@@ -1,14 +1,21 @@
 //! Requests about a client lease, which the system range serves.
 
+use std::collections::BTreeMap;
+
+use futures::{StreamExt, stream};
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Error, Lease, Op, Request, Response};
 use holdfast_common::proto::method;
 use holdfast_common::types::ids::LeaseId;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::principal::PrincipalId;
 
 use super::retry::AttemptFailure;
 use super::sender::{RequestError, RequestSender};
 use crate::diagnostics::timeline::CallTimer;
+
+/// Maximum number of concurrent registrations for one write.
+const MAX_CONCURRENT_REGISTRATIONS: usize = 256;
 
 /// The common arguments of the requests about one lease.
 #[derive(Clone, Copy)]
@@ -52,7 +59,6 @@ impl<'a> LeaseCall<'a> {
             Error::NotFound => AttemptFailure::LeaseNotFound(id),
             Error::NotOwner => AttemptFailure::LeaseNotOwned(id),
             Error::TooManyLeases => AttemptFailure::TooManyLeases,
-            Error::TooManyKeys => AttemptFailure::TooManyLeaseKeys(id),
             Error::StaleGrant(version) => AttemptFailure::StaleGrant(version),
             Error::DiskFull => AttemptFailure::DiskFull,
             Error::Unavailable(reason) => {
@@ -66,6 +72,32 @@ impl<'a> LeaseCall<'a> {
     pub(crate) async fn lease(self, op: Op) -> Result<Lease, RequestError> {
         only_lease(&self.send(op).await?)
     }
+}
+
+/// Registers the range of each key with its lease, so that the lease accepts any key there. Errors
+/// are ignored, because the sequencer checks the leases again at the write's next attempt.
+pub(super) async fn register(
+    sender: &RequestSender,
+    caller: PrincipalId,
+    keys: Vec<(LeaseId, Key)>,
+    deadline: Instant,
+) {
+    let mut spans = BTreeMap::new();
+    for (id, key) in keys {
+        let span = sender
+            .routing()
+            .range_span(key.as_ref())
+            .unwrap_or_else(|| Span::single(&key));
+        spans.insert((id, span.start().clone()), span);
+    }
+    let register = move |((id, _), span)| async move {
+        let _ = LeaseCall::new(sender, Some(caller), id, deadline)
+            .send(Op::Register(span))
+            .await;
+    };
+    stream::iter(spans)
+        .for_each_concurrent(MAX_CONCURRENT_REGISTRATIONS, register)
+        .await;
 }
 
 pub(crate) fn only_lease(response: &Response) -> Result<Lease, RequestError> {

@@ -16,13 +16,12 @@
 use std::time::Duration;
 
 use holdfast_common::proto::kv;
+use holdfast_common::proto::lease::LeaseRefusal;
 use holdfast_common::proto::txn::TxnTimestamp;
 use holdfast_common::rpc;
 use holdfast_common::rpc::ErrorCode;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::limits::{
-    MAX_LEASE_KEY_BYTES, MAX_LEASE_KEYS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES,
-};
+use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
 
 use crate::metrics::RetryReason;
@@ -168,16 +167,12 @@ pub(crate) enum AttemptFailure {
     /// The principal has used its share of the leases.
     #[error("too many leases: revoke some, or attach more keys to each")]
     TooManyLeases,
-    /// The keys would exceed a limit of the lease, or its owner's share of all attachments.
-    #[error(
-        "cannot attach the keys to lease {0}: if it would exceed {MAX_LEASE_KEYS} keys or \
-         {MAX_LEASE_KEY_BYTES} bytes of keys, use another lease; otherwise its owner's share of \
-         memory for leased keys is used up, so revoke leases that have keys"
-    )]
-    TooManyLeaseKeys(LeaseId),
+    /// The lease is used in the key's range for the first time. Not applied.
+    #[error("lease {0} could not be registered for the key's range in time")]
+    LeaseUnregistered(LeaseId),
     /// The transaction's writes exceed a limit. Not applied.
     #[error(
-        "the request would write more than {MAX_SPAN_TXN_WRITES} keys or {MAX_TXN_BYTES} bytes: \
+        "the request would write more than {MAX_TXN_BYTES} bytes of keys and values: \
          divide it into smaller requests"
     )]
     TxnTooLarge,
@@ -262,6 +257,13 @@ impl From<&kv::Error> for AttemptFailure {
             kv::Error::Compacted(compact) => Self::Compacted(*compact),
             kv::Error::Locked(_) => Self::Locked,
             kv::Error::TxnAborted { floor } => Self::TxnAborted { floor: *floor },
+            kv::Error::LeaseRefused(id, refusal) => match refusal {
+                LeaseRefusal::NotFound => Self::LeaseNotFound(*id),
+                LeaseRefusal::NotOwner => Self::LeaseNotOwned(*id),
+                LeaseRefusal::Ended => Self::LeaseEnded(*id),
+                LeaseRefusal::Unregistered => Self::LeaseUnregistered(*id),
+                LeaseRefusal::NotLoaded => Self::NotReady,
+            },
         }
     }
 }
@@ -347,6 +349,8 @@ pub(crate) enum RetryAction {
     WaitForRoute,
     /// Assign a new sequence number.
     NewSequence,
+    /// Register the ranges of the write's leased keys with their leases.
+    RegisterLeases,
 }
 
 /// Final error code of a request.
@@ -383,8 +387,6 @@ pub(crate) enum FailureCode {
     LeaseNotOwned,
     /// Not applied: the principal has too many leases.
     TooManyLeases,
-    /// Not applied: the lease has too many keys.
-    TooManyLeaseKeys,
     /// Not applied: the transaction's writes are too large.
     TxnTooLarge,
 }
@@ -435,12 +437,10 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         | F::Compacted(_)
         | F::FutureRevision(_)
         | F::LeaseNotFound(_)
-        | F::LeaseEnded(_)
         | F::LeaseExists(_)
         | F::StaleGrant(_)
         | F::LeaseNotOwned(_)
         | F::TooManyLeases
-        | F::TooManyLeaseKeys(_)
         | F::TxnTooLarge
         | F::TooManyHolds
         | F::TxnAborted { .. }
@@ -451,11 +451,20 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
             retry(delay, RetryAction::Reroute)
         }
 
-        F::NotReady | F::Locked if would_become_ambiguous => fail,
+        F::NotReady | F::Locked | F::LeaseEnded(_) if would_become_ambiguous => fail,
         // A lock wait can be long. Keeping the old sequence number would force the range to retain
         // the outcome of every later write in the session.
         F::Locked if !may_be_applied => retry(remaining_delay, RetryAction::NewSequence),
         F::Locked | F::NotReady => retry(remaining_delay, RetryAction::Reroute),
+
+        // A router is deleting the lease's keys. Afterwards the write may take another branch, so
+        // "not found" would be a wrong answer now.
+        F::LeaseEnded(_) if may_be_applied => retry(delay, RetryAction::Reroute),
+        F::LeaseEnded(_) => retry(delay, RetryAction::NewSequence),
+        F::LeaseUnregistered(_) if attempts == 1 => {
+            retry(Duration::ZERO, RetryAction::RegisterLeases)
+        }
+        F::LeaseUnregistered(_) => retry(delay, RetryAction::RegisterLeases),
 
         // Another store or range may serve the request. A write keeps its sequence number, so it is
         // safe to resend even if this attempt was applied.
@@ -526,7 +535,6 @@ pub(super) fn rejection_code(failure: AttemptFailure) -> FailureCode {
         AttemptFailure::LeaseExists(_) => FailureCode::LeaseExists,
         AttemptFailure::LeaseNotOwned(_) => FailureCode::LeaseNotOwned,
         AttemptFailure::TooManyLeases => FailureCode::TooManyLeases,
-        AttemptFailure::TooManyLeaseKeys(_) => FailureCode::TooManyLeaseKeys,
         AttemptFailure::TxnTooLarge => FailureCode::TxnTooLarge,
         _ => FailureCode::Unavailable,
     }

@@ -17,12 +17,14 @@ use holdfast_common::proto::kv;
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Lane;
 use holdfast_common::sequencer_client::SequencerClient;
-use holdfast_common::types::ids::{RangeId, StoreId};
-use holdfast_common::types::key::Span;
+use holdfast_common::types::ids::{LeaseId, RangeId, StoreId};
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use holdfast_common::{proto, rpc};
 use serde::de::DeserializeOwned;
 
+use super::lease_call;
 use super::progress;
 use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext, RetryDecision};
 use super::revisions::KnownRevisions;
@@ -65,6 +67,11 @@ pub(crate) trait Operation {
 
     /// Makes the next request use a new sequence number.
     fn reset_sequence(&mut self) {}
+
+    /// Returns the client, and the keys that the operation may attach to leases.
+    fn leased_keys(&self) -> (PrincipalId, Vec<(LeaseId, Key)>) {
+        Default::default()
+    }
 
     /// Returns the number of earlier equivalent requests that timed out. Each one doubles the
     /// initial attempt timeout.
@@ -584,6 +591,10 @@ impl RequestSender {
         match action {
             RetryAction::NewSequence => operation.reset_sequence(),
             RetryAction::WaitForRoute => self.wait_for_route(operation.route_key(), deadline).await,
+            RetryAction::RegisterLeases => {
+                let (caller, keys) = operation.leased_keys();
+                lease_call::register(self, caller, keys, deadline).await;
+            }
             RetryAction::Reroute => {}
         }
         if !backoff.is_zero() {

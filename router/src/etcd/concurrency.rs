@@ -19,6 +19,7 @@ use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use holdfast_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_grpc::etcdserverpb::request_op::Request as Op;
+use holdfast_grpc::etcdserverpb::response_op::Response as OpResponse;
 use holdfast_grpc::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
     ResponseHeader, TxnRequest,
@@ -169,43 +170,36 @@ async fn acquire(
 
     // Wait until no older key remains. A predecessor may give up without ever having held the lock,
     // so look again after each deletion.
-    loop {
+    let queue = loop {
         let request = RangeRequest {
-            max_create_revision: rev - 1,
+            max_create_revision: rev,
             keys_only: true,
-            ..first_by_creation(&span, SortOrder::Descend)
+            limit: 0,
+            ..first_by_creation(&span)
         };
-        let ahead = kv::range(call, request).await?;
-        let Some(span) = ahead
-            .kvs
-            .first()
-            .and_then(|it| kv::span(&it.key, &Bytes::new()))
-        else {
-            break;
+        let queue = kv::range(call, request).await?;
+        let ahead = queue.kvs.iter().rfind(|it| it.create_revision < rev);
+        let Some(span) = ahead.and_then(|it| kv::span(&it.key, &Bytes::new())) else {
+            break queue;
         };
+        drop(queue.kvs);
         contender.deletes_on_drop = true;
         call.mark_waiting();
-        changes_after(call, span, ahead.header)
+        changes_after(call, span, queue.header)
             .try_any(|it| ready(!matches!(it.kind, ChangeKind::Put(_))))
             .await?;
-    }
+    };
 
     // During the wait, the credential may have been revoked, or the lease may have ended and
     // deleted this contender's key.
     call.check_credential()?;
-    let request = RangeRequest {
-        key: key.clone(),
-        keys_only: true,
-        ..RangeRequest::default()
-    };
-    let own = kv::range(call, request).await?;
     let leader = LeaderKey {
         name,
         key,
         rev,
         lease,
     };
-    let is_held = match own.kvs.first() {
+    let is_held = match queue.kvs.iter().find(|it| it.key == leader.key) {
         Some(own) if own.mod_revision == contender.mod_revision => true,
         // Another call with the same lease has overwritten the key, and would delete it if it were
         // canceled. Writing the key again makes that conditional delete fail.
@@ -220,7 +214,7 @@ async fn acquire(
 
     contender.deletes_on_drop = false;
     match is_held {
-        true => Ok((own.header, leader)),
+        true => Ok((queue.header, leader)),
         false => Err(Status::unknown("mutex: session is expired")),
     }
 }
@@ -240,17 +234,26 @@ struct Contender {
 
 impl Contender {
     async fn join(call: Call, mut request: PutRequest) -> Result<Self, Status> {
-        let key = request.key.clone();
+        // The comparison saves a new contender the read of its previous record.
+        let (key, absent) = (request.key.clone(), TargetUnion::CreateRevision(0));
+        let create = Op::RequestPut(request.clone());
+        let mut txn = if_equal(key.clone(), CompareTarget::Create, absent, create);
         request.prev_kv = true;
-        let response = kv::put(&call, request).await?;
+        txn.failure.push(RequestOp {
+            request: Some(Op::RequestPut(request)),
+        });
+
+        let mut response = kv::txn(&call, txn).await?;
         let mod_revision = response.header.unwrap_or_default().revision;
+        let previous = match response.responses.pop().and_then(|op| op.response) {
+            Some(OpResponse::ResponsePut(put)) => put.prev_kv,
+            _ => None,
+        };
         Ok(Self {
             call,
             key,
-            deletes_on_drop: response.prev_kv.is_none(),
-            create_revision: response
-                .prev_kv
-                .map_or(mod_revision, |it| it.create_revision),
+            deletes_on_drop: previous.is_none(),
+            create_revision: previous.map_or(mod_revision, |it| it.create_revision),
             mod_revision,
         })
     }
@@ -336,7 +339,7 @@ fn changes_after(
 }
 
 async fn read_leader(call: &Call, span: &Span) -> Result<LeaderResponse, Status> {
-    let mut response = kv::range(call, first_by_creation(span, SortOrder::Ascend)).await?;
+    let mut response = kv::range(call, first_by_creation(span)).await?;
     Ok(LeaderResponse {
         header: response.header,
         kv: response.kvs.pop(),
@@ -347,12 +350,12 @@ fn contenders(name: &[u8]) -> Span {
     Span::prefix([name, b"/"].concat())
 }
 
-fn first_by_creation(span: &Span, order: SortOrder) -> RangeRequest {
+fn first_by_creation(span: &Span) -> RangeRequest {
     RangeRequest {
         key: span.start().clone(),
         range_end: span.end().clone(),
         limit: 1,
-        sort_order: order.into(),
+        sort_order: SortOrder::Ascend.into(),
         sort_target: SortTarget::Create.into(),
         ..RangeRequest::default()
     }

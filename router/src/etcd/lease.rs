@@ -83,7 +83,8 @@ impl lease_server::Lease for Services {
         let (sender, caller, id) = (call.sender(), call.caller(), lease_id(request.id));
         let result = if request.keys {
             let _slot = call.reserve_scan()?;
-            lease::keys(sender, caller, id, call.deadline()).await
+            let mut memory = call.reserve_memory(0)?;
+            lease::keys(sender, caller, id, &mut memory, call.deadline()).await
         } else {
             let lease = lease::get(sender, caller, id, call.deadline()).await;
             lease.map(|lease| (lease, Vec::new()))
@@ -115,17 +116,16 @@ impl lease_server::Lease for Services {
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let call = Call::of(&request)?;
         let (sender, caller, _slot) = (call.sender(), call.caller(), call.reserve_scan()?);
-        let mut leases = Vec::<LeaseStatus>::new();
-        loop {
-            let after = leases.last().map_or(LeaseId::NONE, |it| lease_id(it.id));
-            let page = lease::list(sender, caller, after, LIST_PAGE_LEN, call.deadline()).await?;
+        let (mut leases, mut cursor) = (Vec::new(), Some(LeaseId::NONE));
+        while let Some(after) = cursor {
+            let (page, next) =
+                lease::list(sender, caller, after, LIST_PAGE_LEN, call.deadline()).await?;
             let ids = page.iter().map(|lease| lease.id.0.cast_signed());
             leases.extend(ids.map(|id| LeaseStatus { id }));
-            if page.len() < LIST_PAGE_LEN as usize {
-                let header = header(&call).await?;
-                return Ok(Response::new(LeaseLeasesResponse { header, leases }));
-            }
+            cursor = next;
         }
+        let header = header(&call).await?;
+        Ok(Response::new(LeaseLeasesResponse { header, leases }))
     }
 }
 

@@ -26,7 +26,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_KEY_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, HeaderValue, Response, Version};
@@ -45,7 +45,7 @@ use crate::transport::timeout_io::ConnState;
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
 /// Bytes by which a request may exceed the value size limit.
-const ENVELOPE_BYTES: usize = MAX_TXN_ITEMS * MAX_KEY_BYTES;
+const ENVELOPE_BYTES: usize = 1 << 20;
 
 /// Maximum size in bytes of a request that needs no credential.
 const MAX_PUBLIC_BYTES: usize = 1024;

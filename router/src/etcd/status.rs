@@ -25,7 +25,6 @@ etcd_errors! {
     key_not_found: InvalidArgument, "key not found";
     value_provided: InvalidArgument, "value is provided";
     lease_provided: InvalidArgument, "lease is provided";
-    too_many_ops: InvalidArgument, "too many operations in txn request";
     duplicate_key: InvalidArgument, "duplicate key given in txn request";
     invalid_sort_option: InvalidArgument, "invalid sort option";
     request_too_large: InvalidArgument, "request is too large";
@@ -46,10 +45,18 @@ etcd_errors! {
     timed_out: Unavailable, "request timed out";
 }
 
+pub(super) fn too_many_ops() -> Status {
+    let status = Status::invalid_argument("etcdserver: too many operations in txn request");
+    with_detail(
+        status,
+        "divide the transaction, or raise limits.max_txn_ops on the routers",
+    )
+}
+
 impl From<Problem> for Status {
     fn from(Problem { code, detail, .. }: Problem) -> Self {
         use ProblemCode as P;
-        let mut status = match code {
+        let status = match code {
             // In etcd too, a write that timed out may have been applied.
             P::OutcomeUnknown => timed_out(),
             P::Unavailable => no_leader(),
@@ -70,7 +77,7 @@ impl From<Problem> for Status {
             | P::InvalidHeader
             | P::InvalidBody
             | P::IdempotencyKeyReused => return Self::invalid_argument(detail),
-            P::ResponseTooLarge | P::TooManyLeases | P::TooManyLeaseKeys => {
+            P::ResponseTooLarge | P::TooManyLeases => {
                 return Self::resource_exhausted(detail);
             }
             P::UnknownPath | P::MethodNotAllowed | P::NotImplemented => {
@@ -81,12 +88,16 @@ impl From<Problem> for Status {
             P::RequestTimeout => return Self::deadline_exceeded(detail),
             P::Internal => return Self::internal(detail),
         };
-
-        if let Ok(detail) = detail.parse() {
-            status.metadata_mut().insert(DETAIL, detail);
-        }
-        status
+        with_detail(status, &detail)
     }
+}
+
+/// Adds Holdfast's explanation to one of etcd's errors.
+fn with_detail(mut status: Status, detail: &str) -> Status {
+    if let Ok(detail) = detail.parse() {
+        status.metadata_mut().insert(DETAIL, detail);
+    }
+    status
 }
 
 /// Converts a failed access check. Missing or stale access rules are not reported as "no leader",

@@ -21,7 +21,7 @@ pub(super) const PREFIX_BYTES: usize = 5;
 pub(super) const MAX_STREAMED_BYTES: usize = 16 * 1024;
 
 /// Maximum number of messages nested in one request. An operation in a transaction takes two.
-pub(super) const MAX_MESSAGES: usize = 32_768;
+pub(super) const MAX_MESSAGES: usize = 65_536;
 
 /// Maximum nesting of messages, which allows 32 levels of transactions.
 const MAX_DEPTH: usize = 64;

@@ -301,7 +301,7 @@ fn head_key() {}
         (
             "lease" = Option<String>,
             Query,
-            description = "Attach the key to this lease; cannot be combined with ttl or explain",
+            description = "Attach the key to this lease; cannot be combined with ttl",
         ),
         (
             "explain" = Option<bool>,
@@ -991,17 +991,12 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
         ProblemCode::MethodNotAllowed | ProblemCode::UnknownPath | ProblemCode::TxnTooLarge => {
             false
         }
-        ProblemCode::LeaseNotFound | ProblemCode::TooManyLeases | ProblemCode::TooManyLeaseKeys
-            if path == "/v1/ingest" =>
-        {
-            true
-        }
+        ProblemCode::LeaseNotFound | ProblemCode::TooManyLeases if path == "/v1/ingest" => true,
         ProblemCode::LeaseNotFound | ProblemCode::LeaseNotOwned => {
             can_attach || path.starts_with("/v1/leases/")
         }
         ProblemCode::PreconditionFailed if path == "/v1/ingest" => true,
         ProblemCode::LeaseExists | ProblemCode::TooManyLeases => is_grant,
-        ProblemCode::TooManyLeaseKeys => can_attach,
         ProblemCode::NotImplemented if is_grant => true,
         ProblemCode::InvalidKey | ProblemCode::KeyTooLong | ProblemCode::IdempotencyKeyReused
             if path.starts_with("/v1/leases") || matches!(path, "/v1/revision" | "/v1/marks") =>

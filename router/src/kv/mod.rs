@@ -2,6 +2,7 @@
 
 pub(crate) mod count;
 pub(crate) mod history;
+pub(crate) mod key_list;
 pub(crate) mod point;
 pub(crate) mod scan;
 pub(crate) mod scan_cursor;

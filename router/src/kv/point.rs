@@ -3,14 +3,14 @@
 
 use bytes::Bytes;
 use holdfast_common::proto::kv::{
-    ActionKind, Condition, Consistency, GetRequest, GetResponse, IdempotencyKey,
-    IdempotentWriteRequest, Mutation, Operand, TargetRange, Txn, WriteOutcome, WriteRequest,
+    Condition, Consistency, GetRequest, GetResponse, IdempotencyKey, IdempotentWriteRequest,
+    Mutation, Operand, TargetRange, Txn, WriteOutcome, WriteRequest,
 };
-use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::types::ids::RangeId;
+use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Key;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 
 use crate::dispatch::sender::{Operation, RequestSender};
@@ -129,6 +129,7 @@ pub(crate) struct WriteOp<'a> {
     /// Sequence number and known revision, assigned together at the first attempt. Dropping the
     /// write marks it finished.
     sequence_guard: Option<(SequenceGuard<'a>, Revision)>,
+    caller: PrincipalId,
     key: Key,
     condition: Condition,
     mutation: Mutation,
@@ -137,9 +138,10 @@ pub(crate) struct WriteOp<'a> {
 }
 
 impl<'a> WriteOp<'a> {
-    /// Creates a write to be sent through `sender`.
+    /// Creates a write to be sent through `sender`. `caller` must be allowed to use its leases.
     pub(crate) fn new(
         sender: &'a RequestSender,
+        caller: PrincipalId,
         key: Key,
         condition: Condition,
         mutation: Mutation,
@@ -147,6 +149,7 @@ impl<'a> WriteOp<'a> {
         Self {
             sender,
             sequence_guard: None,
+            caller,
             key,
             condition,
             mutation,
@@ -168,15 +171,13 @@ impl<'a> WriteOp<'a> {
             (guard, self.sender.known_revision())
         });
         let id = guard.id();
-
-        // Any router may repeat the write of a locked key, so it does not depend on the session.
-        let is_repeatable = matches!(self.condition, Condition::Locked(..));
         WriteRequest {
             target: route.target(),
             session: id.session,
             sequence: id.sequence,
             finished_below: id.finished_below,
-            known_revision: (!is_repeatable).then_some(*known_revision),
+            known_revision: Some(*known_revision),
+            caller: self.caller,
             key: self.key.clone(),
             condition: self.condition.clone(),
             mutation: self.mutation.clone(),
@@ -229,6 +230,14 @@ impl Operation for WriteOp<'_> {
         self.sequence_guard = None;
     }
 
+    fn leased_keys(&self) -> (PrincipalId, Vec<(LeaseId, Key)>) {
+        let keys = self.mutation.leased_keys(&self.key);
+        (
+            self.caller,
+            keys.map(|(id, key)| (id, key.clone())).collect(),
+        )
+    }
+
     fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {
         match outcome {
             WriteOutcome::Created(_) | WriteOutcome::Replaced(_) => {
@@ -238,10 +247,7 @@ impl Operation for WriteOp<'_> {
                 matches!(self.mutation, Mutation::Delete | Mutation::Expire)
             }
             WriteOutcome::WasAbsent => {
-                matches!(
-                    self.mutation,
-                    Mutation::Delete | Mutation::Expire | Mutation::Step(TxnStep::Unlock)
-                )
+                matches!(self.mutation, Mutation::Delete | Mutation::Expire)
             }
             WriteOutcome::ConditionFailed(_) => {
                 !matches!(self.condition, Condition::None | Condition::Prepared(_))
@@ -262,9 +268,8 @@ impl Operation for WriteOp<'_> {
     }
 
     fn reuses_revision(&self, outcome: &WriteOutcome) -> bool {
-        let may_be_older = self.idempotency_key.is_some()
-            || matches!(self.condition, Condition::Locked(..))
-            || matches!(self.mutation, Mutation::Ingest(_));
+        let may_be_older =
+            self.idempotency_key.is_some() || matches!(self.mutation, Mutation::Ingest(_));
         let revisions = Self::allocated_revision(outcome).zip(self.sequence_guard.as_ref());
         !may_be_older && revisions.is_some_and(|(written, (_, known))| written <= *known)
     }
@@ -297,24 +302,16 @@ fn condition_len(condition: &Condition) -> usize {
         | Condition::Absent
         | Condition::Exists
         | Condition::Revision(_)
-        | Condition::Compare(..)
-        | Condition::Locked(..) => 0,
+        | Condition::Compare(..) => 0,
     }
 }
 
 /// Returns the approximate encoded size of a transaction in bytes.
 fn txn_len(txn: &Txn) -> usize {
-    let keys = txn
-        .keys()
-        .map(|key| key.as_bytes().len() + 24)
-        .sum::<usize>();
     let conditions = txn
         .conditions
         .iter()
-        .map(|(_, condition)| condition_len(condition));
-    let values = txn.actions().map(|action| match &action.kind {
-        ActionKind::Put { value, .. } => value.len(),
-        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
-    });
-    keys + conditions.sum::<usize>() + values.sum::<usize>()
+        .map(|(key, condition)| key.as_bytes().len() + condition_len(condition));
+    let items = conditions.chain(txn.actions().map(|action| action.size()));
+    items.map(|bytes| bytes + 24).sum()
 }

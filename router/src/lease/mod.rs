@@ -4,27 +4,36 @@
 //! routers delete the keys. A router reports a lease as not found only after that deletion has
 //! committed, except in [`keep_alive_with_max_wait`].
 //!
-//! `revocation` deletes the keys of ended leases. Transactions add keys to a lease's list: see
-//! [`attachments`].
+//! `revocation` deletes the keys of ended leases.
 
 mod revocation;
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Lease, LeaseState, Op};
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId;
 
-use self::revocation::found;
-pub(crate) use self::revocation::{clean_up_ended_leases, clean_up_if_ended};
+pub(crate) use self::revocation::clean_up_ended_leases;
+use self::revocation::{clean_up_if_ended, found};
 use crate::dispatch::lease_call::{LeaseCall, only_lease};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::RequestError;
-use crate::txn::{TxnSender, attachments};
+use crate::kv::key_list::KeyLister;
+use crate::txn::TxnSender;
+
+/// Memory that a listed key needs in addition to its bytes.
+const KEY_OVERHEAD_BYTES: usize = 64;
+
+/// Limits on the cleanup that one page of [`list`] does: its concurrency and its duration.
+const LIST_CLEANUPS: usize = 16;
+const LIST_CLEANUP_TIME: Duration = Duration::from_secs(1);
 
 /// Grants a lease. If `id` is [`LeaseId::NONE`], the lease gets a random ID below 2^63.
 ///
@@ -90,20 +99,6 @@ pub(crate) async fn restore(
     Ok(())
 }
 
-/// Adds keys to a lease's list after their records were ingested. If the lease has ended, the keys
-/// remain until it is restored and they are attached again.
-pub(crate) async fn attach_ingested(
-    sender: &TxnSender,
-    id: LeaseId,
-    keys: Vec<Key>,
-    deadline: Instant,
-) -> Result<(), RequestError> {
-    let call = LeaseCall::new(sender, None, id, deadline);
-    require_open(sender, call.lease(Op::Attach(keys)).await?, deadline)
-        .await
-        .map(drop)
-}
-
 /// Restarts a lease's TTL.
 ///
 /// # Errors
@@ -145,20 +140,43 @@ pub(crate) async fn get(
     require_open(sender, call.lease(Op::Get).await?, deadline).await
 }
 
-/// Returns a lease and the keys that are attached to it, in key order.
+/// Returns a lease and its keys in order, which are charged to `memory`. As in etcd, a key that is
+/// attached or detached during the call may or may not be listed.
 pub(crate) async fn keys(
     sender: &TxnSender,
     caller: PrincipalId,
     id: LeaseId,
+    memory: &mut Reservation,
     deadline: Instant,
 ) -> Result<(Lease, Vec<Key>), RequestError> {
     let call = LeaseCall::new(sender, Some(caller), id, deadline);
-    // Get the revision before the list, so that the list has every key that was attached at it.
+    // Get the revision first, so that the spans contain every key that was attached at it.
     let revision = sender.revision_bounds(deadline).await?.current;
-    let listing = call.send(Op::Keys).await?;
-    let lease = require_open(sender, only_lease(&listing)?, deadline).await?;
-    let reads = attachments::reads_at(&listing.keys, revision);
-    Ok((lease, attachments::still_attached(call, reads).await?))
+    let response = call.send(Op::Spans).await?;
+    let nonce = require_open(sender, only_lease(&response)?, deadline)
+        .await?
+        .nonce;
+
+    let (mut keys, mut lister) = (
+        Vec::new(),
+        KeyLister::new(&response.spans, id, Some(revision)),
+    );
+    while let Some((page, _)) = lister.next_page(sender, deadline).await? {
+        let sizes = page
+            .keys
+            .iter()
+            .map(|(key, _)| KEY_OVERHEAD_BYTES + key.as_bytes().len());
+        if !memory.grow(sizes.sum()) {
+            return Err(AttemptFailure::RouterOverloaded.into());
+        }
+        keys.extend(page.keys.into_iter().map(|(key, _)| key));
+    }
+
+    // If the lease has ended meanwhile, some of its keys may be missing.
+    match get(sender, caller, id, deadline).await? {
+        lease if lease.nonce == nonce => Ok((lease, keys)),
+        _ => Err(AttemptFailure::LeaseNotFound(id).into()),
+    }
 }
 
 /// Ends a lease and deletes its keys at one revision.
@@ -180,16 +198,36 @@ pub(crate) async fn revoke(
     })
 }
 
-/// Returns up to `limit` of the leases that the caller may use, in ID order after `after`.
+/// Returns up to `limit` of the leases that the caller may use, in ID order after `after`. If there
+/// may be more, also returns the ID after which to continue.
 pub(crate) async fn list(
     sender: &TxnSender,
     caller: PrincipalId,
     after: LeaseId,
     limit: u32,
     deadline: Instant,
-) -> Result<Vec<Lease>, RequestError> {
+) -> Result<(Vec<Lease>, Option<LeaseId>), RequestError> {
     let call = LeaseCall::new(sender, Some(caller), after, deadline);
-    Ok(call.send(Op::List(limit)).await?.leases)
+    let leases = call.send(Op::List(limit)).await?.leases;
+    let next = leases
+        .last()
+        .filter(|_| leases.len() >= limit as usize)
+        .map(|last| last.id);
+
+    // A lease is listed for as long as its keys may exist.
+    let deadline = deadline.min(clock::now() + LIST_CLEANUP_TIME);
+    let unless_gone = move |lease: Lease| async move {
+        let is_gone = lease.state != LeaseState::Open
+            && clock::now() < deadline
+            && clean_up_if_ended(sender, lease.id, deadline).await.is_ok();
+        (!is_gone).then_some(lease)
+    };
+    let leases: Vec<_> = stream::iter(leases)
+        .map(unless_gone)
+        .buffered(LIST_CLEANUPS)
+        .collect()
+        .await;
+    Ok((leases.into_iter().flatten().collect(), next))
 }
 
 /// Returns `lease` if it is open. Otherwise deletes its keys and reports it as not found.

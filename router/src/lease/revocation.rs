@@ -4,27 +4,35 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Action, ActionKind};
+use holdfast_common::proto::kv::{
+    Action, ActionKind, Condition, KeysResponse, Mutation, Txn, WriteOutcome,
+};
 use holdfast_common::proto::lease::{Lease, LeaseState, Op};
+use holdfast_common::proto::txn::AttachedLeases;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::{Key, Span};
-use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE, MAX_LOCK_SPANS};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
+use holdfast_common::types::principal::PrincipalId;
 use tokio::task::JoinSet;
 
 use crate::dispatch::lease_call::{LeaseCall, only_lease};
-use crate::dispatch::retry::FailureCode;
+use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
 use crate::dispatch::sender::RequestError;
-use crate::txn::attachments::{reads_at, still_attached};
-use crate::txn::{self, LockedSpans, TxnSender};
+use crate::kv::key_list::KeyLister;
+use crate::kv::point::WriteOp;
+use crate::txn::{self, SpanTxn, TxnSender};
 
 /// Maximum number of ended leases whose keys a router deletes concurrently in the background.
 const MAX_CONCURRENT_LEASES: usize = 128;
 
 /// Timeout of a request for ended leases, which waits at the leader for up to a second.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which a deletion may wait for one range while it holds locks. Each retry waits that
+/// much longer, so that a slow cluster still makes progress.
+const LOCKED_WAIT: Duration = Duration::from_millis(500);
 
 /// Asks the system range for ended leases and deletes their keys, until the future is dropped.
 pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
@@ -64,23 +72,18 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
 
 /// If the lease has ended, deletes its keys at one revision and then removes it.
 ///
-/// The future is boxed because it is recursive: a transaction can find that a lease has ended.
-///
 /// # Errors
 /// Always [`FailureCode::Unavailable`], since the caller's own request was not applied.
-pub(crate) fn clean_up_if_ended(
+pub(super) async fn clean_up_if_ended(
     sender: &TxnSender,
     id: LeaseId,
     deadline: Instant,
-) -> BoxFuture<'_, Result<(), RequestError>> {
-    Box::pin(async move {
-        match found(try_clean_up(sender, id, deadline).await) {
-            Ok(_) => Ok(()),
-            Err(error) => Err(RequestError {
-                code: FailureCode::Unavailable,
-                ..error
-            }),
-        }
+) -> Result<(), RequestError> {
+    // Boxed to keep the future of a keep-alive small.
+    let result = Box::pin(try_clean_up(sender, id, deadline)).await;
+    found(result).map(drop).map_err(|error| RequestError {
+        code: FailureCode::Unavailable,
+        ..error
     })
 }
 
@@ -89,64 +92,138 @@ async fn try_clean_up(
     id: LeaseId,
     deadline: Instant,
 ) -> Result<(), RequestError> {
-    let mut call = LeaseCall::new(sender, None, id, deadline);
-    let listing = call.send(Op::Keys).await?;
-    let (lease, keys) = (only_lease(&listing)?, listing.keys);
+    let call = LeaseCall::new(sender, None, id, deadline);
+    let response = call.send(Op::Spans).await?;
+    let lease = only_lease(&response)?;
     if lease.state == LeaseState::Open {
         return Ok(());
     }
-    // Leases with keys in an unavailable range must not occupy the background tasks for long.
-    let deadline = call.deadline.min(clock::now() + DEFAULT_DEADLINE);
-    if keys.len() <= MAX_LOCK_SPANS {
-        call.deadline = deadline;
-    } else {
-        // With this many keys, lock escalation may also lock unrelated keys. No router can resolve
-        // those locks while the anchor range is unavailable, so first check that it serves reads.
-        let revision = sender.revision_bounds(deadline).await?.current;
-        still_attached(
-            LeaseCall { deadline, ..call },
-            reads_at(&keys[..1], revision),
-        )
-        .await?;
+
+    for attempt in 1.. {
+        // The listing needs every range and waits for the locks on the keys, so an unavailable
+        // range stops the cleanup here, while it holds no lock.
+        let keys = LeaseKeys::list(call, lease, &response.spans).await?;
+        let deleted = match keys.only_page {
+            _ if keys.deletes.is_empty() => break,
+            Some(page) if attempt == 1 => delete_in_one_entry(call, lease, page).await,
+            _ => {
+                keys.delete_under_locks(sender, lease, LOCKED_WAIT * attempt, deadline)
+                    .await
+            }
+        };
+
+        let retry_at = clock::now() + clock::jittered(restart_backoff(attempt));
+        match deleted {
+            Ok(true) => break,
+            Err(error) if error.code == FailureCode::LeaseNotFound || retry_at >= deadline => {
+                return Err(error);
+            }
+            Ok(false) | Err(_) => clock::sleep_until(retry_at).await,
+        }
     }
-    if !keys.is_empty() {
-        delete_keys(sender, lease, &keys, call.deadline).await?;
-    }
-    call.send(Op::Remove(lease.nonce)).await?;
-    Ok(())
+    call.send(Op::Remove(lease.nonce)).await.map(drop)
 }
 
-/// Deletes those of `keys` that are attached to `lease`, in one transaction.
-async fn delete_keys(
-    sender: &TxnSender,
-    lease: Lease,
-    keys: &[Key],
-    deadline: Instant,
-) -> Result<(), RequestError> {
-    let spans: Vec<_> = keys.iter().map(Span::single).collect();
-    let (handle, to_lock) = (sender.clone_handle(), spans.clone());
-    let plan = move |locked: LockedSpans| {
-        let reads = spans.iter().flat_map(|span| locked.parts(span)).collect();
-        let sender = handle.clone_handle();
-        async move {
-            let call = LeaseCall::new(&sender, None, lease.id, deadline);
-            // Another router may have finished first, and the ID may belong to a new lease by now.
-            if call.lease(Op::Get).await?.nonce != lease.nonce {
-                return Ok((Vec::new(), ()));
-            }
-            let delete = |key| Action {
-                key,
-                kind: match lease.state {
-                    LeaseState::Expired => ActionKind::Expire,
-                    _ => ActionKind::Delete,
-                },
+/// The keys of an ended lease. It can lose keys, but gains none.
+#[derive(Default)]
+struct LeaseKeys {
+    /// The keys themselves, if they are in one range and fit in one page.
+    only_page: Option<KeysResponse>,
+    /// Spans that contain all keys.
+    lock_spans: Vec<Span>,
+    /// One span delete per page.
+    deletes: Vec<Action>,
+}
+
+impl LeaseKeys {
+    async fn list(call: LeaseCall<'_>, lease: Lease, spans: &[Span]) -> Result<Self, RequestError> {
+        // The lease has already ended, so every put that it accepted is at or below this revision.
+        let revision = call.sender.revision_bounds(call.deadline).await?.current;
+        let mut lister = KeyLister::new(spans, lease.id, Some(revision));
+
+        // Leases with keys in an unavailable range must not occupy the background tasks for long.
+        let page_deadline = || call.deadline.min(clock::now() + DEFAULT_DEADLINE);
+        let mut keys = Self::default();
+        while let Some((page, _)) = lister.next_page(call.sender, page_deadline()).await? {
+            let (Some((first, _)), Some(span)) = (page.keys.first(), page.span()) else {
+                continue;
             };
-            let attached = still_attached(call, reads).await?;
-            Ok::<_, RequestError>((attached.into_iter().map(delete).collect(), ()))
+            keys.lock_spans.extend(page.lock_spans());
+            keys.deletes.push(Action {
+                key: first.clone(),
+                kind: ActionKind::DeleteSpan {
+                    end: span.end().clone(),
+                    lease: lease.id,
+                    is_expiry: lease.state == LeaseState::Expired,
+                },
+            });
+            keys.only_page = (keys.deletes.len() == 1).then_some(page);
         }
+        Ok(keys)
+    }
+
+    /// Locks the keys, and deletes those that still have the lease. Returns true on success.
+    async fn delete_under_locks(
+        self,
+        sender: &TxnSender,
+        lease: Lease,
+        max_wait: Duration,
+        deadline: Instant,
+    ) -> Result<bool, RequestError> {
+        let txn = SpanTxn {
+            spans: self.lock_spans,
+            caller: PrincipalId::default(),
+            leases: AttachedLeases::default(),
+            max_wait: Some(max_wait),
+        };
+        let handle = sender.clone_handle();
+        let plan = move |_| {
+            let (sender, deletes) = (handle.clone_handle(), self.deletes.clone());
+            async move {
+                check_same_grant(LeaseCall::new(&sender, None, lease.id, deadline), lease).await?;
+                Ok::<_, RequestError>((deletes, true))
+            }
+        };
+        Ok(txn::execute_locked(sender, txn, deadline, plan).await?.1)
+    }
+}
+
+/// Deletes the keys of `page` without locks. Returns false if one has changed since the listing.
+async fn delete_in_one_entry(
+    call: LeaseCall<'_>,
+    lease: Lease,
+    page: KeysResponse,
+) -> Result<bool, RequestError> {
+    check_same_grant(call, lease).await?;
+
+    let Some((anchor, _)) = page.keys.first().cloned() else {
+        return Ok(true);
     };
-    txn::execute_locked(sender, to_lock, None, deadline, plan).await?;
-    Ok(())
+    let (mut conditions, mut then) = (Vec::new(), Vec::new());
+    for (key, revision) in page.keys {
+        let kind = ActionKind::removal(lease.state == LeaseState::Expired);
+        conditions.push((key.clone(), Condition::Revision(revision)));
+        then.push(Action { key, kind });
+    }
+
+    let txn = Mutation::Txn(Box::new(Txn {
+        conditions,
+        then,
+        otherwise: Vec::new(),
+    }));
+    let mut write = WriteOp::new(call.sender, lease.owner, anchor, Condition::None, txn);
+    let deadline = call.deadline.min(clock::now() + DEFAULT_DEADLINE);
+    let outcome = call.sender.send(&mut write, deadline).await?;
+    Ok(matches!(outcome, WriteOutcome::Committed(committed) if committed.conditions_met))
+}
+
+/// Fails with "not found" if another router has finished first. The ID, and the keys that name it,
+/// may then belong to a new lease.
+async fn check_same_grant(call: LeaseCall<'_>, lease: Lease) -> Result<(), RequestError> {
+    match call.lease(Op::Get).await?.nonce == lease.nonce {
+        true => Ok(()),
+        false => Err(AttemptFailure::LeaseNotFound(lease.id).into()),
+    }
 }
 
 /// Turns "lease not found" into `None`.

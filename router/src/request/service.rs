@@ -58,6 +58,7 @@ pub(crate) struct Service {
     pub feeds: Feeds,
     pub keepalive_interval: Duration,
     pub idempotency_window_ms: u64,
+    pub max_txn_ops: usize,
     pub shutdown: CancellationToken,
     pub membership: Arc<Membership>,
 }
@@ -102,6 +103,7 @@ impl Service {
             keepalive_interval: KEEPALIVE_INTERVAL
                 .min(Duration::from_millis(limits.idle_timeout_ms) / 3),
             idempotency_window_ms: limits.idempotency_window_ms,
+            max_txn_ops: limits.max_txn_ops,
             shutdown: membership.shutdown.clone(),
             membership,
         }
@@ -130,6 +132,7 @@ impl Service {
             watches: self.watches.clone(),
             keepalive_interval: self.keepalive_interval,
             idempotency_window_ms: self.idempotency_window_ms,
+            max_txn_ops: self.max_txn_ops,
             shutdown: self.shutdown.clone(),
             membership: self.membership.clone(),
         }

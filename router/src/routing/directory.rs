@@ -209,6 +209,11 @@ impl RoutingTable {
         route.is_none_or(|route| route.span.contains(last))
     }
 
+    /// Returns the cached bounds of the range that contains `key`.
+    pub(crate) fn range_span(&self, key: &[u8]) -> Option<Span> {
+        Some(self.state.read().route(RouteKey::At(key))?.span.clone())
+    }
+
     /// Splits `span` at cached range boundaries and returns up to `max_parts` parts in scan order.
     /// Stops at the first key that has no route.
     pub(crate) fn split_by_range(&self, span: &Span, reverse: bool, max_parts: usize) -> Vec<Span> {

@@ -208,7 +208,7 @@ impl Router {
             // A request should wait less for an abandoned lock than for an unresponsive store.
             txn::conflict_handler(attempt_timeout / 2),
         );
-        let sender = TxnSender::new(sender, lease::clean_up_if_ended);
+        let sender = TxnSender::new(sender);
         let background_sender = sender.clone_handle();
         let membership = Arc::new(Membership::new(
             self.placement,

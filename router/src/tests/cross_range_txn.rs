@@ -54,11 +54,12 @@ async fn start_split() -> (MockCluster, TestRouter, TestClient) {
 }
 
 /// Returns a transaction that writes one key in each range if the second key does not exist.
+/// Both branches write, so its first request is the lock and not a read of the condition.
 pub(super) fn two_range_txn() -> Value {
     json!({
         "if": [{"key": "z", "exists": false}],
         "then": [{"put": {"key": "a", "value": "1"}}, {"put": {"key": "z", "value": "2"}}],
-        "else": [{"get": {"key": "z"}}, {"get": {"key": "a"}}],
+        "else": [{"get": {"key": "z"}}, {"get": {"key": "a"}}, {"delete": {"key": "b"}}],
     })
 }
 

@@ -143,7 +143,7 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
         (CHECK, put(2_000), InvalidArgument, "request is too large"),
         (
             TXN,
-            operations(40_000),
+            operations(70_000),
             InvalidArgument,
             "too many operations",
         ),

@@ -476,12 +476,10 @@ impl MockStoreService {
             state.outcomes.insert(write_id, outcome.clone());
             return Ok(outcome);
         }
-        let is_allowed = state
-            .transactions
-            .unlock(&request.key, &request.condition)?;
+        state.transactions.check_unlocked(&request.key)?;
         let existing = state.rows.get(request.key.as_bytes());
         let revision = existing.map(|record| record.revision);
-        let outcome = if is_allowed && condition_holds(&request.condition, existing) {
+        let outcome = if condition_holds(&request.condition, existing) {
             state.apply(&request, revision)
         } else {
             WriteOutcome::ConditionFailed(revision)
@@ -561,13 +559,7 @@ impl MockStoreService {
 
 impl MockState {
     fn apply(&mut self, request: &WriteRequest, existing: Option<Revision>) -> WriteOutcome {
-        if matches!(request.mutation, Mutation::Step(_)) {
-            return WriteOutcome::WasAbsent;
-        }
-        let revision = match request.condition {
-            Condition::Locked(_, revision, _) => revision,
-            _ => self.allocate(),
-        };
+        let revision = self.allocate();
         self.applied += 1;
         match (&request.mutation, existing) {
             (Mutation::Put { value, .. }, existing) => {

@@ -54,7 +54,7 @@ impl MockState {
             }
             other => panic!("a router must not send {other:?}"),
         }
-        Ok(bounds)
+        Ok((bounds, Vec::new()))
     }
 
     pub(super) fn allocate(&mut self) -> Revision {

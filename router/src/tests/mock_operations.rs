@@ -15,7 +15,7 @@ pub(super) type WriteFingerprint = (Condition, Mutation);
 
 pub(super) fn condition_holds(condition: &Condition, existing: Option<&Record>) -> bool {
     match condition {
-        Condition::None | Condition::Locked(..) | Condition::Prepared(_) => true,
+        Condition::None | Condition::Prepared(_) => true,
         Condition::Compare(relation, operand) => relation.holds(operand, existing),
         Condition::Absent => existing.is_none(),
         Condition::Exists => existing.is_some(),
@@ -122,7 +122,7 @@ impl MockStoreService {
                 ActionKind::Delete | ActionKind::Expire => {
                     state.change_at(&action.key, ChangeKind::Deleted, revision)
                 }
-                ActionKind::Get => {}
+                ActionKind::Get | ActionKind::DeleteSpan { .. } => {}
             }
         }
         state.applied += 1;
@@ -130,6 +130,7 @@ impl MockStoreService {
             conditions_met: succeeded,
             revision,
             reads: Some(reads),
+            finished: None,
         })))
     }
 }

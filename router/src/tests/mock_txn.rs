@@ -4,9 +4,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use holdfast_common::proto::kv::{self, Condition, Mutation, Txn, WriteOutcome, WriteRequest};
+use holdfast_common::proto::history::ChangeKind;
+use holdfast_common::proto::kv::{
+    self, ActionKind, Condition, Mutation, Txn, WriteOutcome, WriteRequest,
+};
 use holdfast_common::proto::txn::{
-    LockInfo, LockKeys, LockKeysResponse, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
+    FinishKeys, LockInfo, LockKeys, LockKeysResponse, SecondaryActions, TxnId, TxnStep,
+    TxnTimestamp,
 };
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
@@ -50,20 +54,6 @@ impl MockTxnState {
             anchor: anchor.clone(),
             grace_ms: 0,
         })
-    }
-
-    /// Returns true if a write with `condition` may proceed. If the condition requires a lock,
-    /// removes that lock.
-    pub(super) fn unlock(&mut self, key: &Key, condition: &Condition) -> Result<bool, kv::Error> {
-        let Condition::Locked(txn, ..) = condition else {
-            return self.check_unlocked(key).map(|()| true);
-        };
-        let holder = self.locks.get(key.as_bytes());
-        let is_held = holder.is_some_and(|(holder, _)| holder == txn);
-        if is_held {
-            self.locks.remove(key.as_bytes());
-        }
-        Ok(is_held)
     }
 
     /// Fails if the transaction was aborted. Otherwise returns whether the conditions on its locked
@@ -113,9 +103,10 @@ impl MockStoreService {
         };
         match step {
             TxnStep::Lock(lock) => lock_keys(state, lock),
-            TxnStep::Unlock => Err(kv::Error::Invalid(
-                "releasing a lock requires a session".to_owned(),
-            )),
+            TxnStep::Finish(finish) => {
+                finish_keys(state, finish);
+                Ok(WriteOutcome::WasAbsent)
+            }
             TxnStep::Decide(txn) => {
                 let transactions = &mut state.transactions;
                 let pending = transactions.pending.get(txn).cloned();
@@ -130,6 +121,22 @@ impl MockStoreService {
             }
         }
     }
+}
+
+fn finish_keys(state: &mut MockState, FinishKeys { txn, span, writes }: &FinishKeys) {
+    for (_, action) in &writes.actions {
+        let lock = state.transactions.locks.get(action.key.as_bytes());
+        match &action.kind {
+            _ if lock.is_none_or(|(holder, _)| holder != txn) => continue,
+            ActionKind::Put { value, .. } => {
+                state.put_at(&action.key, value.clone(), 0, writes.revision)
+            }
+            _ => state.change_at(&action.key, ChangeKind::Deleted, writes.revision),
+        }
+        state.applied += 1;
+    }
+    let locks = &mut state.transactions.locks;
+    locks.retain(|key, (holder, _)| holder != txn || !span.contains(key));
 }
 
 fn lock_keys(state: &mut MockState, lock: &LockKeys) -> Result<WriteOutcome, kv::Error> {

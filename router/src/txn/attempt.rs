@@ -16,14 +16,14 @@ use holdfast_common::proto::kv::{CommittedTxn, Condition, Record};
 use holdfast_common::proto::txn::{LockKeysResponse, PreparedTxn, SecondaryActions, TxnId};
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 
 use super::context::{ReserveReadBytes, TxnContext, TxnOutcome, charge_reads};
 use super::driver::{Driver, Failure, NextStep, after_commit_failure, after_lock_failure};
 use super::lock_order::LockStrategy;
 use super::requests::LockOp;
 use super::sender::TxnSender;
-use super::{attachments, lock_order, requests};
+use super::{lock_order, requests};
 use crate::dispatch::sender::RequestError;
 
 /// Maximum lock wait of a fail-fast attempt.
@@ -106,7 +106,7 @@ impl<'a> TxnAttempt<'a> {
             if next != NextStep::LockMore {
                 let mut locked = self.stray_locks;
                 locked.extend_from_slice(&self.ctx.keys[self.unlocked_len..]);
-                driver.abandon(self.id, locked, next);
+                driver.abandon(self.id, locked.iter().map(Span::single).collect(), next);
                 return Err((next, error));
             }
         }
@@ -114,7 +114,7 @@ impl<'a> TxnAttempt<'a> {
 
     /// Locks the keys outside the anchor range: in parallel while there are no conflicts, otherwise
     /// sequentially from the largest key down. This prevents deadlocks, since a transaction that
-    /// waits for a lock holds only larger keys. Then attaches keys to their leases.
+    /// waits for a lock holds only larger keys.
     async fn prepare(&mut self) -> Result<(), RequestError> {
         let ctx = self.ctx;
         while self.order == LockStrategy::Parallel {
@@ -126,11 +126,7 @@ impl<'a> TxnAttempt<'a> {
             self.lock_next_range().await?;
         }
         failpoint::reached(CrashPoint::KeysLocked);
-
-        // A transaction with leased puts locks all its keys, so its branch is already known. For
-        // other transactions, `attach` does nothing.
-        let branch = ctx.txn.branch(self.conditions_met);
-        attachments::attach(self.sender, Some(ctx.caller), branch, ctx.deadline).await
+        Ok(())
     }
 
     /// Locks keys in several ranges in parallel. None of these requests waits for a lock, so the
@@ -242,8 +238,11 @@ impl<'a> TxnAttempt<'a> {
                     .txn
                     .secondary_actions(first_locked_key, committed.conditions_met),
             };
-            let locked = ctx.keys[self.unlocked_len..].to_vec();
-            driver.finish(self.id, pending, locked, Vec::new());
+            let locked = ctx.keys[self.unlocked_len..]
+                .iter()
+                .map(Span::single)
+                .collect();
+            driver.finish(self.id, pending, locked, committed.finished.as_ref());
         }
         TxnOutcome::new(&ctx.txn, &condition, committed, self.reads)
     }

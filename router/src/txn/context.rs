@@ -12,7 +12,6 @@ use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-use super::attachments::keys_by_lease;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{RequestError, RequestSender};
 
@@ -60,8 +59,6 @@ pub(super) fn charge_reads(
 pub(super) struct TxnContext {
     pub txn: Txn,
     pub caller: PrincipalId,
-    /// True if either branch attaches a key to a lease.
-    pub has_leases: bool,
     /// Idempotency key supplied by the client.
     pub idempotency_key: Option<IdempotencyKey>,
     /// All keys, sorted and deduplicated.
@@ -84,11 +81,9 @@ impl TxnContext {
         keys.sort_unstable();
         keys.dedup();
         let anchor = keys.first()?.clone();
-        let has_leases = !keys_by_lease(txn.actions()).is_empty();
         Some(Self {
             txn,
             caller,
-            has_leases,
             idempotency_key,
             keys,
             anchor,
@@ -97,10 +92,9 @@ impl TxnContext {
         })
     }
 
-    /// Returns true if `key` must be locked before the commit. Only locked keys can be attached to
-    /// a lease, so such a transaction also locks its keys in the anchor range.
+    /// Returns true if `key` must be locked before the commit.
     pub(super) fn needs_lock(&self, sender: &RequestSender, key: &Key) -> bool {
-        self.has_leases || !sender.in_same_range(self.anchor.as_bytes(), key.as_bytes())
+        !sender.in_same_range(self.anchor.as_bytes(), key.as_bytes())
     }
 }
 
@@ -146,7 +140,9 @@ impl TxnOutcome {
     pub(super) fn into_result(mut self, txn: &Txn) -> TxnResult {
         let result = |action: &Action| match action.kind {
             ActionKind::Put { .. } => ActionResult::Written,
-            ActionKind::Delete | ActionKind::Expire => ActionResult::Deleted,
+            ActionKind::Delete | ActionKind::Expire | ActionKind::DeleteSpan { .. } => {
+                ActionResult::Deleted
+            }
             ActionKind::Get => ActionResult::Read(self.reads.remove(&action.key).flatten()),
         };
         TxnResult {
@@ -218,6 +214,7 @@ mod tests {
             conditions_met: true,
             revision: Revision(20),
             reads,
+            finished: None,
         };
         let secondary_reads = BTreeMap::from([(key("z"), Some(record(15)))]);
         TxnOutcome::new(&txn(), &condition, committed, secondary_reads)

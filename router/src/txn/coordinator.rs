@@ -1,12 +1,13 @@
 //! The coordinator of transactions on a known set of keys. It chooses how each attempt locks, and
 //! uses the idempotency key to determine whether a failed attempt or an earlier request committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use holdfast_common::proto::kv::Condition;
+use holdfast_common::proto::kv::{Condition, Txn};
 use holdfast_common::proto::txn::TxnId;
+use holdfast_common::types::key::Key;
 
 use super::attempt::TxnAttempt;
 use super::context::{ReserveReadBytes, TxnContext, TxnOutcome};
@@ -14,6 +15,7 @@ use super::driver::{self, AttemptResult, Driver, NextStep, Protocol};
 use super::lock_order::LockStrategy;
 use super::requests::{self, AnchorOp, send_despite_overload};
 use super::sender::TxnSender;
+use super::snapshot;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::{RequestError, RequestSender};
 
@@ -34,13 +36,37 @@ pub(super) async fn try_one_phase(
     }
 }
 
-/// Commits in two phases.
+/// Commits in two phases, unless the conditions already fail on a snapshot.
 pub(super) async fn execute(
     sender: &TxnSender,
     ctx: Arc<TxnContext>,
     reservation: impl Send + 'static,
-    reserve_reads: ReserveReadBytes,
+    mut reserve_reads: ReserveReadBytes,
 ) -> Result<TxnOutcome, RequestError> {
+    // With an idempotency key, the conditions may fail because of the request's own earlier write.
+    // Only the anchor range can tell.
+    let txn = &ctx.txn;
+    let _latches;
+    if ctx.idempotency_key.is_none()
+        && !txn.conditions.is_empty()
+        && !txn.otherwise.iter().any(|action| action.kind.is_write())
+    {
+        _latches = sender
+            .txn_manager()
+            .latches
+            .acquire(swapped_keys(txn), ctx.deadline)
+            .await;
+
+        // A transaction that may write must first commit the expiry of an overdue record.
+        let (outcome, has_overdue) = snapshot::evaluate_conditions(sender, &ctx).await?;
+        if !outcome.succeeded && !has_overdue {
+            let outcome = snapshot::read_branch(sender, &ctx, outcome, &mut reserve_reads).await?;
+            if !outcome.reads.values().flatten().any(snapshot::is_overdue) {
+                return Ok(outcome);
+            }
+        }
+    }
+
     let protocol = KeyLocks {
         ctx: ctx.clone(),
         order: LockStrategy::Parallel,
@@ -50,6 +76,16 @@ pub(super) async fn execute(
     };
     let (anchor, disconnected) = (ctx.anchor.clone(), ctx.client_disconnected.clone());
     driver::spawn(sender, anchor, ctx.deadline, disconnected, protocol)?.await
+}
+
+/// Returns the keys that `txn` tests, and writes if the tests succeed.
+fn swapped_keys(txn: &Txn) -> BTreeSet<Key> {
+    let tested = BTreeSet::from_iter(txn.conditions.iter().map(|(key, _)| key));
+    let swaps = txn
+        .then
+        .iter()
+        .filter(|it| it.kind.is_write() && tested.contains(&it.key));
+    swaps.map(|action| action.key.clone()).collect()
 }
 
 /// The state that a transaction under key locks keeps between attempts.

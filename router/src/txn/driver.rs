@@ -7,15 +7,14 @@ use std::ops::ControlFlow;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::txn::{SecondaryActions, TxnId};
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::attachments::prepare_retry;
+use super::finish::{CLEANUP_TIMEOUT, Unfinished};
 use super::lock_resolver::resolve_txn;
 use super::requests::back_off;
-use super::secondaries::{CLEANUP_TIMEOUT, commit_secondaries, release_locks};
 use super::sender::{TxnSender, schedule_cleanup};
 use crate::diagnostics::timeline;
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
@@ -155,11 +154,8 @@ impl Driver {
                 ControlFlow::Continue(failure) => failure,
             };
 
-            // Of the other failures, only a full lease allows a retry, once its list is pruned. An
-            // ambiguous commit ends here with its own code, since a retry could apply it twice.
-            if !matches!(next, NextStep::Restart | NextStep::RestartSequential)
-                && !prepare_retry(&self.sender, &error, self.failures == 0, self.deadline).await?
-            {
+            // An ambiguous commit ends here with its own code, since a retry could apply it twice.
+            if !matches!(next, NextStep::Restart | NextStep::RestartSequential) {
                 return Err(error.into());
             }
 
@@ -185,18 +181,19 @@ impl Driver {
         }
     }
 
-    /// Starts applying the writes of a committed attempt, which holds locks at `locked`. The keys
-    /// in `unlock` are then released separately: a write removes a key lock, but not a span lock.
+    /// Starts applying the writes of a committed attempt, which holds locks at `locked`. The commit
+    /// itself has `finished` some of them.
     pub(super) fn finish(
         &mut self,
         id: TxnId,
         pending: SecondaryActions,
-        locked: Vec<Key>,
-        unlock: Vec<Key>,
+        locked: Vec<Span>,
+        finished: Option<&Span>,
     ) {
+        let work = Unfinished::new(id, pending, &locked, finished);
         let (sender, anchor) = (self.sender.clone_handle(), self.anchor.clone());
         self.cleanup_tasks.spawn(async move {
-            if !commit_secondaries(&sender, id, &anchor, pending, unlock).await {
+            if !work.finish(&sender, &anchor).await {
                 schedule_cleanup(&sender, id, anchor, locked);
             }
         });
@@ -204,18 +201,23 @@ impl Driver {
 
     /// Starts releasing the locks of a failed attempt, or finishing it if it turns out to have
     /// committed.
-    pub(super) fn abandon(&mut self, id: TxnId, locked: Vec<Key>, next: NextStep) {
+    pub(super) fn abandon(&mut self, id: TxnId, locked: Vec<Span>, next: NextStep) {
         if locked.is_empty() {
             return;
         }
 
         let (sender, anchor) = (self.sender.clone_handle(), self.anchor.clone());
         self.cleanup_tasks.spawn(async move {
-            let keys = locked.clone();
             let is_released = match next {
                 // Releasing the locks of a committed transaction would lose its pending writes.
-                NextStep::Resolve => resolve_txn(&sender, id, &anchor, keys, CLEANUP_TIMEOUT).await,
-                _ => release_locks(&sender, id, keys).await,
+                NextStep::Resolve => {
+                    resolve_txn(&sender, id, &anchor, &locked, CLEANUP_TIMEOUT).await
+                }
+                _ => {
+                    Unfinished::new(id, SecondaryActions::default(), &locked, None)
+                        .finish(&sender, &anchor)
+                        .await
+                }
             };
             if !is_released {
                 schedule_cleanup(&sender, id, anchor, locked);
@@ -223,7 +225,8 @@ impl Driver {
         });
     }
 
-    async fn wait_for_cleanup(&mut self) {
+    /// Waits for the work that [`Self::finish`] and [`Self::abandon`] have started.
+    pub(super) async fn wait_for_cleanup(&mut self) {
         while self.cleanup_tasks.join_next().await.is_some() {}
     }
 

@@ -16,13 +16,12 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::WriteOutcome;
 use holdfast_common::proto::txn::{LockInfo, TxnId};
-use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::MAX_TXN_ITEMS;
+use holdfast_common::types::key::{Key, Span};
 use parking_lot::Mutex;
 
+use super::finish::Unfinished;
 use super::requests::{AnchorOp, send_despite_overload};
-use super::secondaries::{commit_secondaries, one_per_range, release_locks};
-use crate::dispatch::sender::{LockConflictHandler, RequestError, RequestSender};
+use crate::dispatch::sender::{LockConflictHandler, RequestSender};
 use crate::metrics::LockResolution;
 
 /// Maximum number of tracked blocking transactions.
@@ -38,9 +37,6 @@ const MAX_RESOLVING_RETRIES: usize = MAX_RESOLVING / 2;
 /// the lock timeout to twice the lock timeout: once the range is available again, its transactions
 /// should not block requests much longer.
 const MAX_BACKOFF_DOUBLINGS: u32 = 3;
-
-/// Time per pending write that the resolver waits for a large transaction's own coordinator.
-const FINISH_TIME_PER_WRITE: Duration = Duration::from_micros(50);
 
 /// Maximum number of conflicting keys recorded per transaction.
 const MAX_KEYS_PER_TXN: usize = 16;
@@ -64,9 +60,10 @@ pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
         tracing::info!(key = %holder.key, %anchor, started_at = ?txn.started_at, "transaction has \
             held a lock for too long; resolving it");
         let (sender, conflicts) = (sender.clone_handle(), conflicts.clone());
+        let locked = Vec::from_iter(keys.iter().map(Span::single));
         tokio::spawn(async move {
             // Same timeout as a first attempt. If that is too short, a later conflict retries.
-            let is_resolved = resolve_txn(&sender, txn, &anchor, keys, 2 * lock_timeout).await;
+            let is_resolved = resolve_txn(&sender, txn, &anchor, &locked, 2 * lock_timeout).await;
             let mut conflicts = conflicts.lock();
             conflicts.finish_resolving(txn, is_resolved, clock::now(), lock_timeout);
         });
@@ -74,29 +71,22 @@ pub(crate) fn conflict_handler(lock_timeout: Duration) -> LockConflictHandler {
 }
 
 /// Resolves a transaction. If it committed, applies its pending actions. Otherwise ensures that it
-/// never commits. Then releases `keys`. Returns false if the anchor range does not decide within
-/// `timeout`, or if a key stays locked.
+/// never commits. Releases its locks in the ranges of `locked`. Returns false if the anchor range
+/// does not decide within `timeout`, or if a key stays locked.
 pub(super) async fn resolve_txn(
     sender: &RequestSender,
     id: TxnId,
     anchor: &Key,
-    mut keys: Vec<Key>,
+    locked: &[Span],
     timeout: Duration,
 ) -> bool {
     // The anchor range aborts a transaction that has not committed, so its response is final even
     // if the coordinator is still running.
-    let (is_resolved, outcome) = match decide(sender, id, anchor, timeout).await {
-        Ok(WriteOutcome::Decided(Some(pending))) => {
-            // The other written ranges may have span locks too.
-            let written = pending.actions.iter().map(|(_, action)| action.key.clone());
-            keys.extend(one_per_range(sender, written.collect()));
-            let is_resolved = commit_secondaries(sender, id, anchor, *pending, keys).await;
-            (is_resolved, LockResolution::Finished)
-        }
-        Ok(WriteOutcome::Decided(None)) => {
-            let is_resolved = release_locks(sender, id, keys).await;
-            (is_resolved, LockResolution::Released)
-        }
+    let mut request = AnchorOp::decide(anchor.clone(), id);
+    let decided = send_despite_overload(sender, &mut request, clock::now() + timeout).await;
+    let (pending, outcome) = match decided {
+        Ok(WriteOutcome::Decided(Some(pending))) => (*pending, LockResolution::Finished),
+        Ok(WriteOutcome::Decided(None)) => (Default::default(), LockResolution::Released),
         // The next request that hits the lock retries.
         Ok(_) => return false,
         Err(error) => {
@@ -105,30 +95,12 @@ pub(super) async fn resolve_txn(
         }
     };
 
+    let work = Unfinished::new(id, pending, locked, None);
+    let is_resolved = work.finish(sender, anchor).await;
     if is_resolved {
         sender.metrics().locks_resolved[outcome].increment(1);
     }
     is_resolved
-}
-
-/// Asks the anchor range for a transaction's outcome. A large transaction holds its locks for long
-/// even if its coordinator is alive, and repeating its writes would only slow it down. In that case
-/// this waits and asks again.
-async fn decide(
-    sender: &RequestSender,
-    id: TxnId,
-    anchor: &Key,
-    timeout: Duration,
-) -> Result<WriteOutcome, RequestError> {
-    let mut request = AnchorOp::decide(anchor.clone(), id);
-    let writes = match send_despite_overload(sender, &mut request, clock::now() + timeout).await? {
-        WriteOutcome::Decided(Some(pending)) if pending.actions.len() > MAX_TXN_ITEMS => {
-            pending.actions.len() as u32
-        }
-        outcome => return Ok(outcome),
-    };
-    clock::sleep(FINISH_TIME_PER_WRITE * writes).await;
-    send_despite_overload(sender, &mut request, clock::now() + timeout).await
 }
 
 /// Tracks the transactions whose locks have blocked requests. Performs no I/O.

@@ -1,11 +1,10 @@
 //! Transactions over any number of ranges, using two-phase commit (2PC) where needed
 //! (`docs/internals/transactions.md`).
 //!
-//! If one range holds all keys and no put has a lease, the transaction is a single write (one-phase
-//! commit). Otherwise the range of the smallest key, the **anchor**, decides the outcome. Keys in
-//! other ranges, the *secondaries*, are locked before the commit and written individually after it.
-//! All writes get the revision of the commit. A transaction without writes is a snapshot read and
-//! takes no locks.
+//! If one range holds all keys, the transaction is a single write (one-phase commit). Otherwise the
+//! range of the smallest key, the **anchor**, decides the outcome. Keys in other ranges, the
+//! *secondaries*, are locked before the commit and written after it. All writes get the revision of
+//! the commit. A transaction without writes is a snapshot read and takes no locks.
 //!
 //! * `driver` retries the failed attempts of every transaction that takes locks.
 //! * `attempt` runs the protocol once, under one transaction ID, and `coordinator` interprets its
@@ -13,24 +12,24 @@
 //! * `lock_order` decides which ranges are locked in parallel and interprets their responses.
 //!   Performs no I/O.
 //! * `requests` defines the requests of the protocol.
-//! * `secondaries` commits or releases locked keys.
+//! * `finish` writes and releases locked keys.
 //! * `span_locks` runs transactions that lock spans of keys and then compute their writes.
 //! * `snapshot` runs read-only transactions, and repeats the reads of a duplicate.
 //! * `lock_resolver` resolves abandoned locks.
-//! * `attachments` adds keys to a lease's list, and removes those that no longer belong to it.
+//! * `latches` orders the compare-and-swap transactions that contend for a key.
 //! * `sender` holds the state that all transactions of a router share.
 //! * `clock` allocates transaction IDs. Performs no I/O.
 
-pub(crate) mod attachments;
 mod attempt;
 mod clock;
 mod context;
 mod coordinator;
 mod driver;
+mod finish;
+mod latches;
 mod lock_order;
 mod lock_resolver;
 mod requests;
-mod secondaries;
 mod sender;
 mod snapshot;
 mod span_locks;
@@ -45,7 +44,7 @@ use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};
 pub(crate) use self::lock_resolver::conflict_handler;
 pub(crate) use self::sender::{MAX_IN_FLIGHT_TXNS, TxnSender};
-pub(crate) use self::span_locks::{LockedSpans, execute_locked};
+pub(crate) use self::span_locks::{LockedSpans, SpanTxn, execute_locked};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 
@@ -76,13 +75,21 @@ pub(crate) async fn execute(
     // phase commit can still be rejected and fall back to 2PC.
     let last = ctx.keys.last().unwrap_or(&ctx.anchor);
     let mut outcome = if !ctx.txn.actions().any(|action| action.kind.is_write()) {
-        snapshot::execute_read_only(sender, &ctx, Box::new(reserve_reads)).await?
+        let (outcome, _) = snapshot::evaluate_conditions(sender, &ctx).await?;
+        snapshot::read_branch(sender, &ctx, outcome, &mut (Box::new(reserve_reads) as _)).await?
     } else if !ctx.needs_lock(sender, last)
         && let Some(outcome) = coordinator::try_one_phase(sender, &ctx).await?
     {
         outcome
     } else {
-        coordinator::execute(sender, ctx.clone(), reservation, Box::new(reserve_reads)).await?
+        // Boxed to keep the future of a one-phase commit small.
+        Box::pin(coordinator::execute(
+            sender,
+            ctx.clone(),
+            reservation,
+            Box::new(reserve_reads),
+        ))
+        .await?
     };
 
     snapshot::repeat_missing_reads(sender, &ctx, &mut outcome).await?;

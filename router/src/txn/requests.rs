@@ -14,6 +14,7 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
+use holdfast_common::types::principal::PrincipalId;
 
 use super::context::TxnContext;
 use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
@@ -32,7 +33,7 @@ pub(super) async fn commit(
     condition: Condition,
 ) -> Result<CommittedTxn, RequestError> {
     let mutation = Mutation::Txn(Box::new(ctx.txn.clone()));
-    let write = WriteOp::new(sender, ctx.anchor.clone(), condition, mutation);
+    let write = WriteOp::new(sender, ctx.caller, ctx.anchor.clone(), condition, mutation);
     let mut write = write.with_idempotency_key(ctx.idempotency_key.clone());
     match sender.send(&mut write, ctx.deadline).await? {
         WriteOutcome::Committed(committed) => Ok(*committed),
@@ -227,6 +228,11 @@ fn lock_keys(txn: &Txn, id: TxnId, anchor: &Key, keys: &[Key], wait: bool) -> Lo
         reads: keys_where(false),
         writes: keys_where(true),
         spans: Vec::new(),
+        leases: txn
+            .actions()
+            .filter(|it| is_requested(&it.key))
+            .map(|it| it.kind.lease())
+            .collect(),
         grace_ms: 0,
         wait,
     }
@@ -290,6 +296,7 @@ pub(super) fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep)
         sequence: 0,
         finished_below: 0,
         known_revision: None,
+        caller: PrincipalId::default(),
         key: key.clone(),
         condition: Condition::None,
         mutation: Mutation::Step(step),

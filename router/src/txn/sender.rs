@@ -3,19 +3,18 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
-use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::env::clock;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
-use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::TaskTracker;
 
 use super::clock::TxnClock;
+use super::finish::CLEANUP_TIMEOUT;
+use super::latches::Latches;
 use super::lock_order::ContentionTracker;
 use super::lock_resolver::resolve_txn;
-use super::secondaries::CLEANUP_TIMEOUT;
-use crate::dispatch::sender::{RequestError, RequestSender};
+use crate::dispatch::sender::RequestSender;
 
 /// Maximum number of the router's own transactions with a deferred cleanup, and the number of
 /// retries for each. The backoff starts at the cleanup timeout and doubles.
@@ -26,10 +25,6 @@ const MAX_CLEANUP_RETRIES: u32 = 6;
 /// disconnected.
 pub(crate) const MAX_IN_FLIGHT_TXNS: u32 = 4_096;
 
-/// Deletes the keys of a lease that a transaction found to have ended. The lease layer supplies it.
-pub(super) type CleanUpLease =
-    fn(&TxnSender, LeaseId, Instant) -> BoxFuture<'_, Result<(), RequestError>>;
-
 /// A [`RequestSender`] that can also coordinate transactions.
 pub(crate) struct TxnSender {
     sender: RequestSender,
@@ -38,14 +33,14 @@ pub(crate) struct TxnSender {
 
 impl TxnSender {
     /// Creates the sender of the first worker.
-    pub(crate) fn new(sender: RequestSender, clean_up_lease: CleanUpLease) -> Self {
+    pub(crate) fn new(sender: RequestSender) -> Self {
         let manager = Arc::new(TxnManager {
             clock: TxnClock::new(clock::random_id(), clock::wall_ms(), clock::now()),
             detached_tasks: TaskTracker::new(),
             in_flight_permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT_TXNS as usize)),
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             contention: ContentionTracker::default(),
-            clean_up_lease,
+            latches: Latches::default(),
         });
         Self { sender, manager }
     }
@@ -84,7 +79,7 @@ pub(crate) struct TxnManager {
     in_flight_permits: Arc<Semaphore>,
     cleanup_permits: Arc<Semaphore>,
     contention: ContentionTracker,
-    pub(super) clean_up_lease: CleanUpLease,
+    pub latches: Latches,
 }
 
 impl TxnManager {
@@ -123,7 +118,7 @@ impl TxnManager {
 
 /// Retries the cleanup of one of this router's transactions in the background, after a range was
 /// unavailable. Otherwise its locks might stay, because no other request may ever touch those keys.
-pub(super) fn schedule_cleanup(sender: &TxnSender, id: TxnId, anchor: Key, keys: Vec<Key>) {
+pub(super) fn schedule_cleanup(sender: &TxnSender, id: TxnId, anchor: Key, locked: Vec<Span>) {
     // Without a permit, the locks are resolved by the next request that hits them.
     let Ok(permit) = sender.manager.cleanup_permits.clone().try_acquire_owned() else {
         return;
@@ -133,7 +128,7 @@ pub(super) fn schedule_cleanup(sender: &TxnSender, id: TxnId, anchor: Key, keys:
         let _permit = permit;
         for doublings in 0..MAX_CLEANUP_RETRIES {
             clock::sleep(clock::jittered(CLEANUP_TIMEOUT * (1 << doublings))).await;
-            if resolve_txn(&sender, id, &anchor, keys.clone(), CLEANUP_TIMEOUT).await {
+            if resolve_txn(&sender, id, &anchor, &locked, CLEANUP_TIMEOUT).await {
                 return;
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use holdfast_common::env::clock::Instant;
+use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Condition, Consistency, Record};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
@@ -16,33 +16,57 @@ use crate::kv::point::GetOp;
 /// Maximum number of concurrent reads per transaction. Each can return a value of the maximum size.
 const MAX_CONCURRENT_READS: usize = 16;
 
-/// Executes a transaction that has no write in either branch, at the current revision.
-pub(super) async fn execute_read_only(
+/// Selects the branch at the current revision. Also returns true if a tested record is past its
+/// expiry time.
+pub(super) async fn evaluate_conditions(
     sender: &RequestSender,
     ctx: &TxnContext,
-    mut reserve_reads: ReserveReadBytes,
-) -> Result<TxnOutcome, RequestError> {
-    let TxnContext { txn, deadline, .. } = ctx;
-    let revision = sender.revision_bounds(*deadline).await?.current;
-    let mut outcome = TxnOutcome {
-        succeeded: true,
+) -> Result<(TxnOutcome, bool), RequestError> {
+    let revision = sender.revision_bounds(ctx.deadline).await?.current;
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for (key, condition) in &ctx.txn.conditions {
+        by_key.entry(key.clone()).or_default().push(condition);
+    }
+
+    let (mut succeeded, mut has_overdue) = (true, false);
+    let mut records = read_at(
+        sender,
+        by_key.keys().cloned().collect(),
+        revision,
+        ctx.deadline,
+    );
+    while let Some((key, record)) = records.try_next().await? {
+        let mut conditions = by_key.get(&key).into_iter().flatten();
+        succeeded &= conditions.all(|condition| holds(condition, record.as_ref()));
+        has_overdue |= record.as_ref().is_some_and(is_overdue);
+    }
+
+    let outcome = TxnOutcome {
+        succeeded,
         revision,
         reads: BTreeMap::new(),
     };
+    Ok((outcome, has_overdue))
+}
 
-    // The conditions and the branch read at the same revision, which makes them atomic.
-    let keys = txn.conditions.iter().map(|(key, _)| key.clone()).collect();
-    let mut records = read_at(sender, keys, revision, *deadline);
-    while let Some((key, record)) = records.try_next().await? {
-        let mut on_key = txn.conditions.iter().filter(|(other, _)| *other == key);
-        outcome.succeeded &= on_key.all(|(_, condition)| holds(condition, record.as_ref()));
-    }
+/// Returns true if the record is past its expiry time by this router's clock.
+pub(super) fn is_overdue(record: &Record) -> bool {
+    record.expires_ms != 0 && record.expires_ms <= clock::wall_ms()
+}
 
+/// Runs a branch without writes at the revision of the conditions, which makes both atomic.
+pub(super) async fn read_branch(
+    sender: &RequestSender,
+    ctx: &TxnContext,
+    mut outcome: TxnOutcome,
+    reserve_reads: &mut ReserveReadBytes,
+) -> Result<TxnOutcome, RequestError> {
+    let (TxnContext { txn, deadline, .. }, revision) = (ctx, outcome.revision);
     let mut records = read_at(sender, outcome.missing_reads(txn), revision, *deadline);
     let mut read_bytes = 0;
     while let Some((key, record)) = records.try_next().await? {
         read_bytes += record.as_ref().map_or(0, |record| record.value.len());
-        charge_reads(&mut reserve_reads, read_bytes)?;
+        charge_reads(reserve_reads, read_bytes)?;
         outcome.reads.insert(key, record);
     }
     Ok(outcome)
@@ -106,6 +130,6 @@ fn holds(condition: &Condition, record: Option<&Record>) -> bool {
         Condition::Revision(revision) => record.is_some_and(|record| record.revision == *revision),
         Condition::Value(value) => record.is_some_and(|record| record.value == *value),
         Condition::Compare(relation, operand) => relation.holds(operand, record),
-        Condition::Locked(..) | Condition::Prepared(_) => false,
+        Condition::Prepared(_) => false,
     }
 }

@@ -1,8 +1,9 @@
 //! Transactions under span locks: lock first, then read, compute the writes and commit.
 //!
 //! They serve requests whose keys or values depend on the data, such as range deletes. All keys are
-//! secondaries, so the commit only stores the decision (`docs/internals/transactions.md`).
+//! locked, and the commit finishes those of the anchor range (`docs/internals/transactions.md`).
 
+use std::mem;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,26 +11,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, Txn, WriteOutcome};
-use holdfast_common::proto::txn::{LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep};
+use holdfast_common::proto::kv::{Action, CommittedTxn, Condition, Mutation, Txn, WriteOutcome};
+use holdfast_common::proto::txn::{
+    AttachedLeases, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep,
+};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
-use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
-use super::attachments;
 use super::driver::{
     self, AttemptResult, Driver, Failure, NextStep, Protocol, after_commit_failure,
     after_lock_failure,
 };
 use super::lock_order::may_be_locked;
 use super::requests::{INVALID_RESPONSE, sessionless_request};
-use super::secondaries::one_per_range;
 use super::sender::TxnSender;
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::{Operation, RequestError};
@@ -58,18 +59,29 @@ impl LockedSpans {
     }
 }
 
-/// Locks `spans`, calls `plan`, and commits the writes that it returns. Returns the revision of the
-/// commit and the plan's other result.
+/// A transaction to run under span locks.
+pub(crate) struct SpanTxn {
+    /// The keys that it may compare or write.
+    pub spans: Vec<Span>,
+    /// The client, which must be allowed to use the leases of the puts.
+    pub caller: PrincipalId,
+    /// The leases that the puts may add keys to.
+    pub leases: AttachedLeases,
+    /// If set, the transaction fails instead of waiting longer for a range while it holds locks.
+    pub max_wait: Option<Duration>,
+}
+
+/// Locks the spans, calls `plan`, and commits the writes that it returns. Returns the revision of
+/// the commit and the plan's other result.
 ///
 /// The writes must have distinct keys within the spans. `plan` is called again after a restart, and
-/// is dropped when all writes are applied. `caller` must be allowed to use the leases of the puts.
+/// is dropped when all writes are applied.
 ///
 /// # Errors
 /// As for any write, nothing was applied unless the code is `OutcomeUnknown`.
 pub(crate) async fn execute_locked<T, E, F>(
     sender: &TxnSender,
-    spans: Vec<Span>,
-    caller: Option<PrincipalId>,
+    mut txn: SpanTxn,
     deadline: Instant,
     mut plan: impl FnMut(LockedSpans) -> F + Send + 'static,
 ) -> Result<(Revision, T), E>
@@ -78,17 +90,16 @@ where
     E: From<RequestError> + Send + 'static,
     F: Future<Output = Result<(Vec<Action>, T), E>> + Send + 'static,
 {
-    let spans = normalize(spans);
-    let Some(anchor) = spans.first().and_then(Span::first_key) else {
+    txn.spans = normalize(txn.spans);
+    let Some(anchor) = txn.spans.first().and_then(Span::first_key) else {
         let (_, output) = plan(LockedSpans::default()).await?;
         return Ok((sender.revision_bounds(deadline).await?.current, output));
     };
 
     let protocol = SpanLocks {
         // The plan needs about one read per span, so allow 0.25 ms for each.
-        grace: Duration::from_millis(spans.len() as u64 / 4),
-        spans,
-        caller,
+        grace: Duration::from_millis(txn.spans.len() as u64 / 4),
+        txn,
         plan,
     };
     driver::spawn(sender, anchor, deadline, CancellationToken::new(), protocol)?.await
@@ -96,9 +107,8 @@ where
 
 /// The state that a transaction under span locks keeps between attempts.
 struct SpanLocks<P> {
-    /// The spans to lock, [normalized](normalize).
-    spans: Vec<Span>,
-    caller: Option<PrincipalId>,
+    /// Its spans are [normalized](normalize).
+    txn: SpanTxn,
     /// See [`LockKeys::grace_ms`].
     grace: Duration,
     plan: P,
@@ -120,13 +130,13 @@ where
         let mut attempt = SpanAttempt {
             id: driver.sender.txn_manager().next_id(),
             driver,
-            caller: self.caller,
+            txn: &self.txn,
             grace: self.grace,
             held: Vec::new(),
         };
 
         // Each attempt plans again, because the data can change while the spans are unlocked.
-        let (next, error) = match attempt.lock(self.spans.clone()).await {
+        let (next, error) = match attempt.lock(self.txn.spans.clone()).await {
             Ok(locked) => {
                 let planned = (self.plan)(locked).await;
                 let (writes, output) = planned.inspect_err(|_| attempt.abandon(NextStep::Fail))?;
@@ -135,6 +145,7 @@ where
                     Err(failure) => failure,
                 }
             }
+            Err(error) if self.txn.max_wait.is_some() => (NextStep::Fail, error),
             Err(error) => (after_lock_failure(&error, false), error),
         };
         attempt.abandon(next);
@@ -153,7 +164,7 @@ where
 struct SpanAttempt<'a> {
     driver: &'a mut Driver,
     id: TxnId,
-    caller: Option<PrincipalId>,
+    txn: &'a SpanTxn,
     grace: Duration,
     /// Spans that the attempt has or may have locked.
     held: Vec<Span>,
@@ -165,12 +176,12 @@ impl SpanAttempt<'_> {
         let mut locked = Vec::new();
         while let Some(last) = remaining.last() {
             let mut op = LockSpansOp {
-                txn: self,
+                attempt: self,
                 remaining: &remaining,
                 end: last.end(),
                 requested: Vec::new(),
             };
-            let result = self.driver.sender.send(&mut op, self.driver.deadline).await;
+            let result = self.driver.sender.send(&mut op, self.deadline()).await;
 
             // If the outcome is unknown, the spans may be locked and must be released later.
             let requested = op.requested;
@@ -200,23 +211,31 @@ impl SpanAttempt<'_> {
             return Err((NextStep::Fail, AttemptFailure::TxnTooLarge.into()));
         }
 
-        let (sender, deadline) = (&self.driver.sender, self.driver.deadline);
-        let attached = attachments::attach(sender, self.caller, &writes, deadline).await;
-        attached.map_err(|error| (NextStep::Fail, error))?;
-
         // The commit carries all writes, so that any router can apply them if this one fails.
-        let revision = self.send_commit(writes.clone()).await;
-        let revision = revision.map_err(|error| (after_commit_failure(&error), error))?;
+        let committed = self.send_commit(writes.clone()).await;
+        let committed = committed.map_err(|error| (after_commit_failure(&error), error))?;
         failpoint::reached(CrashPoint::TxnDecided);
 
-        let actions = (0..).zip(writes).collect();
-        let pending = SecondaryActions { revision, actions };
-        let locked = self.take_locked_keys();
-        self.driver.finish(self.id, pending, locked.clone(), locked);
+        let is_large = writes.iter().any(|action| action.kind.is_span_delete());
+        let (revision, mut actions) = (committed.revision, Vec::from_iter((0..).zip(writes)));
+        actions.sort_by(|(_, a), (_, b)| a.key.cmp(&b.key));
+        let (pending, locked) = (
+            SecondaryActions { revision, actions },
+            mem::take(&mut self.held),
+        );
+        self.driver
+            .finish(self.id, pending, locked, committed.finished.as_ref());
+
+        // A large delete keeps its keys locked for seconds. The client's next request would have to
+        // wait for them, so this one does, as long as it can still report its success in time.
+        if is_large {
+            let time_left = self.driver.deadline.saturating_duration_since(clock::now());
+            let _ = clock::timeout(time_left * 3 / 4, self.driver.wait_for_cleanup()).await;
+        }
         Ok(revision)
     }
 
-    async fn send_commit(&self, writes: Vec<Action>) -> Result<Revision, RequestError> {
+    async fn send_commit(&self, writes: Vec<Action>) -> Result<CommittedTxn, RequestError> {
         let condition = Condition::Prepared(Box::new(PreparedTxn {
             txn: self.id,
             first_locked_key: self.driver.anchor.clone(),
@@ -228,34 +247,31 @@ impl SpanAttempt<'_> {
             otherwise: Vec::new(),
         }));
         let (sender, anchor) = (&self.driver.sender, self.driver.anchor.clone());
-        let mut write = WriteOp::new(sender, anchor, condition, mutation);
-        match sender.send(&mut write, self.driver.deadline).await? {
-            WriteOutcome::Committed(committed) => Ok(committed.revision),
+        let mut write = WriteOp::new(sender, self.txn.caller, anchor, condition, mutation);
+        match sender.send(&mut write, self.deadline()).await? {
+            WriteOutcome::Committed(committed) => Ok(*committed),
             _ => Err(INVALID_RESPONSE),
         }
     }
 
     fn abandon(&mut self, next: NextStep) {
-        let locked = self.take_locked_keys();
-        self.driver.abandon(self.id, locked, next);
+        self.driver
+            .abandon(self.id, mem::take(&mut self.held), next);
     }
 
-    /// Returns one key to unlock in each locked range. If the range cache has missed a split, lock
-    /// resolution releases the remaining locks.
-    fn take_locked_keys(&mut self) -> Vec<Key> {
-        let mut keys = Vec::new();
-        for span in self.held.drain(..) {
-            let parts = self.driver.sender.split_by_range(&span, false, usize::MAX);
-            keys.extend(parts.iter().chain([&span]).filter_map(Span::first_key));
+    /// Returns the deadline for a request that is sent now.
+    fn deadline(&self) -> Instant {
+        match self.txn.max_wait {
+            Some(wait) if !self.held.is_empty() => self.driver.deadline.min(clock::now() + wait),
+            _ => self.driver.deadline,
         }
-        one_per_range(&self.driver.sender, keys)
     }
 }
 
 /// Locks the parts of `remaining` that are in its last range. Like a request for key locks, it is
 /// not resent after an unknown outcome.
 struct LockSpansOp<'a> {
-    txn: &'a SpanAttempt<'a>,
+    attempt: &'a SpanAttempt<'a>,
     remaining: &'a [Span],
     /// The end of the last remaining span.
     end: &'a Bytes,
@@ -284,25 +300,26 @@ impl Operation for LockSpansOp<'_> {
         self.requested = spans_in_range(self.remaining, &route.span);
         let key = self.requested.first().and_then(Span::first_key);
         let step = TxnStep::Lock(Box::new(LockKeys {
-            txn: self.txn.id,
-            anchor: self.txn.driver.anchor.clone(),
+            txn: self.attempt.id,
+            anchor: self.attempt.driver.anchor.clone(),
             conditions: Vec::new(),
             reads: Vec::new(),
             writes: Vec::new(),
             spans: self.requested.clone(),
-            grace_ms: self.txn.grace.as_millis() as u32,
+            leases: self.attempt.txn.leases,
+            grace_ms: self.attempt.grace.as_millis() as u32,
             wait: true,
         }));
-        let key = key.as_ref().unwrap_or(&self.txn.driver.anchor);
+        let key = key.as_ref().unwrap_or(&self.attempt.driver.anchor);
         proto::encode(&sessionless_request(route, key, step))
     }
 
     fn prior_timeouts(&self) -> u32 {
-        self.txn.driver.failures
+        self.attempt.driver.failures
     }
 
     fn is_awaited(&self) -> bool {
-        !self.txn.driver.client_disconnected.is_cancelled()
+        !self.attempt.driver.client_disconnected.is_cancelled()
     }
 }
 
@@ -313,8 +330,8 @@ fn normalize(spans: Vec<Span>) -> Vec<Span> {
     spans.sort_unstable_by(|a, b| a.start().cmp(b.start()));
     spans.dedup_by(|next, merged| {
         let overlaps = merged.overlaps(next);
-        if overlaps && !merged.covers(next) {
-            *merged = covering(merged, next);
+        if overlaps {
+            *merged = merged.covering(next);
         }
         overlaps
     });
@@ -330,7 +347,7 @@ fn spans_in_range(spans: &[Span], range: &Span) -> Vec<Span> {
         .filter_map(|span| span.intersection(range))
         .collect();
     match &parts[..] {
-        [first, .., last] if parts.len() > MAX_LOCK_SPANS => vec![covering(first, last)],
+        [first, .., last] if parts.len() > MAX_LOCK_SPANS => vec![first.covering(last)],
         _ => parts,
     }
 }
@@ -348,16 +365,8 @@ fn ends_by(span: &Span, bound: &Bytes) -> bool {
     !span.end().is_empty() && span.end() <= bound
 }
 
-/// Returns the span from the start of `first` to the end of `last`, which starts no earlier.
-fn covering(first: &Span, last: &Span) -> Span {
-    Span::new(first.start().clone(), last.end().clone()).unwrap_or_else(|_| first.clone())
-}
-
 fn fits_in_commit(writes: &[Action]) -> bool {
-    let sizes = writes.iter().map(|action| match &action.kind {
-        ActionKind::Put { value, .. } => action.key.as_bytes().len() + value.len(),
-        _ => action.key.as_bytes().len(),
-    });
+    let sizes = writes.iter().map(Action::size);
     writes.len() <= MAX_SPAN_TXN_WRITES && sizes.sum::<usize>() <= MAX_TXN_BYTES
 }
 

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use holdfast_common::proto;
 use holdfast_common::proto::lease::LeaseState;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId;
+use holdfast_common::types::span_set::SpanSet;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::codec::Reader;
@@ -24,12 +24,12 @@ use crate::storage::keys;
 pub(crate) struct LeaseCounters {
     /// The lease clock: the total time for which leaders have served, in milliseconds.
     pub clock_ms: u64,
-    /// Increases with every entry. An attachment records the version that last wrote it.
+    /// Increases with every entry.
     pub version: u64,
 }
 
 /// The replicated part of a lease.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaseRow {
     pub nonce: u64,
     pub owner: PrincipalId,
@@ -37,10 +37,8 @@ pub(crate) struct LeaseRow {
     pub state: LeaseState,
     /// The deadline on the lease clock. While it is set, a keep-alive must be logged.
     pub checkpoint_ms: Option<u64>,
-    /// Number of attachments.
-    pub keys: usize,
-    /// Total size of the attached keys.
-    pub key_bytes: usize,
+    /// The spans in which the lease accepts keys. They never shrink.
+    pub spans: SpanSet,
 }
 
 /// The rows that a batch of lease requests writes. `None` deletes a row.
@@ -51,28 +49,20 @@ pub struct LeaseCommand {
     /// The new counters, if they change.
     pub(crate) counters: Option<LeaseCounters>,
     pub(crate) leases: BTreeMap<LeaseId, Option<LeaseRow>>,
-    /// The version of each attachment.
-    pub(crate) attachments: BTreeMap<(LeaseId, Key), Option<u64>>,
 }
 
 impl LeaseCommand {
     /// Returns the command's engine writes.
     pub(crate) fn rows(&self) -> WriteBatch {
-        fn write(rows: &mut WriteBatch, key: Bytes, value: &Option<impl Serialize>) {
-            match value {
-                Some(value) => rows.put(key, proto::encode(value)),
-                None => rows.delete(key),
-            }
-        }
         let mut rows = WriteBatch::default();
         if let Some(counters) = &self.counters {
             rows.put([keys::LEASE_COUNTERS], proto::encode(counters));
         }
         for (id, row) in &self.leases {
-            write(&mut rows, keys::lease(*id), row);
-        }
-        for ((id, key), version) in &self.attachments {
-            write(&mut rows, keys::attachment(*id, key.as_bytes()), version);
+            match row {
+                Some(row) => rows.put(keys::lease(*id), proto::encode(row)),
+                None => rows.delete(keys::lease(*id)),
+            }
         }
         rows
     }
@@ -82,8 +72,6 @@ impl LeaseCommand {
 pub(crate) enum StoredRow {
     Counters(LeaseCounters),
     Lease(LeaseId, LeaseRow),
-    /// A key that may be attached to the lease, and the attachment's version.
-    Attachment(LeaseId, Key, u64),
 }
 
 impl StoredRow {
@@ -93,16 +81,12 @@ impl StoredRow {
         if key == [keys::LEASE_COUNTERS] {
             return value.message().map(Self::Counters);
         }
-        let malformed = || Corruption::new("lease row", "malformed key");
-        let (&[tag, id @ ..], rest) = key.split_first_chunk::<9>().ok_or_else(malformed)?;
-        let id = LeaseId(u64::from_be_bytes(id));
-        match tag {
-            keys::LEASE if rest.is_empty() => Ok(Self::Lease(id, value.message()?)),
-            keys::ATTACHMENT => {
-                let key = Key::new(Bytes::copy_from_slice(rest)).map_err(|_| malformed())?;
-                Ok(Self::Attachment(id, key, value.message()?))
-            }
-            _ => Err(malformed()),
+        match <[u8; 9]>::try_from(key) {
+            Ok([keys::LEASE, id @ ..]) => Ok(Self::Lease(
+                LeaseId(u64::from_be_bytes(id)),
+                value.message()?,
+            )),
+            _ => Err(Corruption::new("lease row", "malformed key")),
         }
     }
 }

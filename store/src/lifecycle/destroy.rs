@@ -22,7 +22,7 @@ use super::databases::Databases;
 use super::error::Error;
 use crate::storage::engine::{Engine, EngineSnapshot, WriteBatch};
 use crate::storage::keys::Interval;
-use crate::storage::{engine, expiry_index, keys};
+use crate::storage::{engine, keys, record_index};
 
 /// Maximum number of rows deleted per chunk. Bounds the size of the write batch.
 const CHUNK_ROWS: usize = 4096;
@@ -106,7 +106,7 @@ fn next_delete_batch(
     for row in view.rows(interval).take(CHUNK_ROWS) {
         let (key, value) = row?;
         bytes += key.len() + value.len();
-        if let Some(index_key) = expiry_index::key_for_row(&key, &value) {
+        for index_key in record_index::keys_for_row(&key, &value) {
             batch.delete(index_key);
         }
         // Copy the key so that it does not pin its whole block in memory.

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use holdfast_common::env::clock;
 use holdfast_common::proto;
 use holdfast_common::proto::sequencer::{
-    Error, Rejection, Request, Response, advance_limit, discard_limit,
+    Error, Rejection, Request, Response, RevisionBounds, advance_limit, discard_limit,
 };
 use holdfast_common::rpc::Reply;
 use holdfast_common::sequencer_client::Locator;
@@ -72,12 +72,13 @@ impl Sequencer {
 
     /// Serves a request from another process. Spawns a task only if the request must wait.
     pub(crate) fn serve(self: &Arc<Self>, request: Request, reply: Reply) {
-        let Some(mut response) = self.clone().call_local(request) else {
+        let Some(replica) = self.replica().filter(|replica| replica.is_leader()) else {
             let hint = self.leader_hint().map(|address| address.to_string());
             let response = Err(Rejection::NotLeader(hint));
-            METRICS.record_sequencer_response(request, &response);
+            METRICS.record_sequencer_response(&request, &response);
             return reply.send(proto::encode(&response));
         };
+        let mut response = self.clone().respond(replica, request).boxed();
         if let Some(response) = (&mut response).now_or_never() {
             return reply.send(proto::encode(&response));
         }
@@ -130,13 +131,34 @@ impl Sequencer {
         }
     }
 
-    async fn execute(&self, replica: Arc<Replica>, request: Request) -> Response {
-        // A deposed leader's counter is below revisions that its successor has already allocated.
-        let leader = self.confirm(replica).await?;
+    async fn respond(self: Arc<Self>, replica: Arc<Replica>, request: Request) -> Response {
+        let serve = async {
+            // A deposed leader's counter is below revisions that its successor has allocated.
+            let leader = self.confirm(replica).await?;
+            let bounds = self.execute(&leader, &request).await?;
 
-        let op = match request {
+            // Check the leases after the allocation. A put that they accept then has a revision
+            // from before the end of its lease, and the deletion of the lease's keys waits for it.
+            match &request {
+                Request::Allocate(_, uses) if !uses.is_empty() => {
+                    Ok((bounds, self.check_leases(&leader, uses)))
+                }
+                _ => Ok((bounds, Vec::new())),
+            }
+        };
+        let response = serve.await;
+        METRICS.record_sequencer_response(&request, &response);
+        response
+    }
+
+    async fn execute(
+        &self,
+        leader: &Leader<'_>,
+        request: &Request,
+    ) -> Result<RevisionBounds, Rejection> {
+        let op = match *request {
             Request::Current => return leader.bounds(),
-            Request::Allocate(count) => loop {
+            Request::Allocate(count, _) => loop {
                 let wall_ms = clock::wall_ms();
                 match leader
                     .with_counter(|counter, state| counter.allocate(state, count, wall_ms))?
@@ -242,11 +264,7 @@ impl Locator for Sequencer {
 
     fn call_local(self: Arc<Self>, request: Request) -> Option<BoxFuture<'static, Response>> {
         let replica = self.replica().filter(|replica| replica.is_leader())?;
-        Some(Box::pin(async move {
-            let response = self.execute(replica, request).await;
-            METRICS.record_sequencer_response(request, &response);
-            response
-        }))
+        Some(self.respond(replica, request).boxed())
     }
 }
 
@@ -288,7 +306,7 @@ impl Leader<'_> {
         Ok(f(counter, &state))
     }
 
-    fn bounds(&self) -> Response {
+    fn bounds(&self) -> Result<RevisionBounds, Rejection> {
         self.with_counter(|counter, state| counter.bounds(state))
     }
 

@@ -8,9 +8,10 @@
 //! | `0x04` | escaped user key, idempotency key | [result of the idempotent write](crate::fsm::idempotency) |
 //! | `0x05` | user key | [lock](crate::fsm::transactions) of a cross-range (2PC) transaction |
 //! | `0x06` | escaped anchor key, transaction ID (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
-//! | `0x08` to `0x0a` | | [client leases](crate::fsm::leases), in the system range |
+//! | `0x08`, `0x09` | | [client leases](crate::fsm::leases), in the system range |
 //! | `0x10` to `0x13` | | [MVCC history](crate::storage::history) |
 //! | `0xf0` | expiry time (8 bytes, big endian), user key | none: the expiry index |
+//! | `0xf1` | lease ID (8 bytes, big endian), user key | none: the lease index |
 //!
 //! Tag `0x00` is reserved for the engine's per-batch sequence marker.
 //!
@@ -42,8 +43,6 @@ pub const DECISION: u8 = 0x06;
 pub const LEASE_COUNTERS: u8 = 0x08;
 /// Tag of client leases.
 pub const LEASE: u8 = 0x09;
-/// Tag of the keys attached to leases.
-pub const ATTACHMENT: u8 = 0x0a;
 
 /// Tag of undo rows.
 pub const UNDO: u8 = 0x10;
@@ -64,8 +63,11 @@ pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 7] = [
     undo_rows,
     size_samples,
 ];
-/// Tag of the expiry index. It must be the highest tag, because an ingestion writes its rows last.
+/// Tag of the expiry index. The indexes have the highest tags, because an ingestion writes their
+/// rows last.
 pub const EXPIRY: u8 = 0xf0;
+/// Tag of the lease index.
+pub const LEASED_KEY: u8 = 0xf1;
 
 /// Returns true for rows that are read only through [engine
 /// snapshots](crate::storage::engine::EngineSnapshot), never by point reads. These are all the
@@ -73,7 +75,7 @@ pub const EXPIRY: u8 = 0xf0;
 pub fn bypasses_overlay(tag: u8) -> bool {
     matches!(
         tag,
-        RANGE | OUTCOMES | IDEMPOTENCY_KEY | LOCK | EXPIRY | UNDO | SIZE_SAMPLE
+        RANGE | OUTCOMES | IDEMPOTENCY_KEY | LOCK | EXPIRY | LEASED_KEY | UNDO | SIZE_SAMPLE
     )
 }
 
@@ -256,27 +258,10 @@ pub fn lease(id: LeaseId) -> Bytes {
     tagged(LEASE, &id.0.to_be_bytes())
 }
 
-/// Returns the key of the row that attaches `user_key` to a lease.
-pub fn attachment(id: LeaseId, user_key: &[u8]) -> Bytes {
-    [&[ATTACHMENT][..], &id.0.to_be_bytes(), user_key]
-        .concat()
-        .into()
-}
-
-/// Returns the interval of a lease's attachments.
-pub fn attachments(id: LeaseId) -> Interval {
-    let end = match id.0.checked_add(1) {
-        Some(next) => attachment(LeaseId(next), &[]),
-        None => tagged(ATTACHMENT + 1, &[]),
-    };
-    let start = attachment(id, &[]);
-    Interval { start, end }
-}
-
 /// Returns the interval of all rows of the lease service. It is empty for a user range.
 pub fn lease_rows(span: &Span) -> Interval {
     let end = match span.is_system() {
-        true => ATTACHMENT + 1,
+        true => LEASE + 1,
         false => LEASE_COUNTERS,
     };
     Interval {

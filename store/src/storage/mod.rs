@@ -3,8 +3,8 @@
 pub(crate) mod codec;
 pub mod corruption;
 pub mod engine;
-pub(crate) mod expiry_index;
 pub mod history;
 pub mod keys;
 pub mod record;
+pub(crate) mod record_index;
 pub(crate) mod split_check;

@@ -10,7 +10,8 @@ use holdfast_raft::types::Command;
 use super::split::{RIGHT, split};
 use super::*;
 use crate::fsm::command::{BatchHeader, Write, encode_writes};
-use crate::storage::{expiry_index, keys};
+use crate::storage::keys;
+use crate::storage::record_index::EXPIRY_INDEX;
 
 impl Cluster {
     /// Starts three stores with the first range and a short hibernation delay.
@@ -36,6 +37,7 @@ impl Cluster {
         eventually(&format!("writing {name}"), || async {
             let (address, target) = self.target(&key(name))?;
             let request = WriteRequest {
+                session: SessionId::NONE,
                 condition: condition.clone(),
                 mutation: mutation.clone(),
                 ..self.put(target, name, "")
@@ -108,6 +110,7 @@ async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
         spans: Vec::new(),
         grace_ms: 0,
         wait: false,
+        leases: Default::default(),
     };
     let put = Mutation::Put {
         value: Bytes::new(),
@@ -147,10 +150,13 @@ async fn overdue_record_is_deleted_after_a_restart_a_split_and_a_failover() {
     cluster.step_on_leader(FIRST, split(Some("m"))).await;
     let leader = cluster.await_leader(RIGHT).await;
     cluster.stop(leader).await;
-    let unlock = Mutation::Step(TxnStep::Unlock);
-    cluster
-        .send_mutation("x", Condition::Locked(txn, Revision::ZERO, 0), unlock)
-        .await;
+    let unlock = Mutation::Step(TxnStep::finish(
+        txn,
+        Span::prefix("x"),
+        Revision::ZERO,
+        vec![],
+    ));
+    cluster.send_mutation("x", Condition::None, unlock).await;
     cluster.await_stored_keys(&[]).await;
     cluster.stop_all().await;
 }
@@ -168,7 +174,7 @@ async fn expiry_index_moves_with_a_replica() {
     let await_rows = |count| {
         let engine = &cluster.store(2).host.ctx.engine;
         eventually("the index to match the records", move || async move {
-            let rows = engine.snapshot().await.unwrap().rows(&expiry_index::all());
+            let rows = engine.snapshot().await.unwrap().rows(&EXPIRY_INDEX.all());
             (rows.count() == count).then_some(())
         })
     };

@@ -3,7 +3,7 @@
 use futures::future::join_all;
 use holdfast_common::proto::lease::{self, LeaseState, Op};
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::key::Span;
 
 use super::sequencer::replicated;
 use super::*;
@@ -25,7 +25,7 @@ async fn send(cluster: &Cluster, id: u64, op: Op) -> LeaseResult {
         .await
 }
 
-/// Grants a lease with one key. Returns false if it expired before the key was attached.
+/// Grants a lease with one span. Returns false if it expired before the span was registered.
 async fn grant(cluster: &Cluster, id: u64, ttl_seconds: u64) -> bool {
     let op = |known_version| Op::Grant {
         nonce: NONCE,
@@ -37,7 +37,7 @@ async fn grant(cluster: &Cluster, id: u64, ttl_seconds: u64) -> bool {
         result = send(cluster, id, op(Some(version))).await;
     }
     result.unwrap();
-    send(cluster, id, Op::Attach(vec![Key::new("k").unwrap()]))
+    send(cluster, id, Op::Register(Span::prefix("k")))
         .await
         .is_ok()
 }
@@ -73,9 +73,9 @@ async fn leases_move_with_the_system_range() {
     assert_eq!(stored_rows(&cluster, 1).await, 0);
     cluster.stop(2).await;
     cluster.start(2).await;
-    let listing = send(&cluster, u64::MAX, Op::Keys).await.unwrap();
+    let listing = send(&cluster, u64::MAX, Op::Spans).await.unwrap();
     assert_eq!(listing.leases[0].state, LeaseState::Open);
-    assert_eq!(listing.keys, [Key::new("k").unwrap()]);
+    assert_eq!(listing.spans[..], [Span::prefix("k")]);
     cluster.stop_all().await;
 }
 
@@ -87,7 +87,8 @@ async fn abandoned_lease_expires_during_constant_transfers() {
     eventually("the expiry", || async {
         transfer(&cluster, cluster.await_leader(SYSTEM).await % 3 + 1).await;
         send(&cluster, 1, Op::KeepAlive).await.unwrap();
-        let open = send(&cluster, 0, Op::List(9)).await.unwrap().leases;
+        let mut open = send(&cluster, 0, Op::List(9)).await.unwrap().leases;
+        open.retain(|lease| lease.state == LeaseState::Open);
         (open.len() == 1).then_some(())
     })
     .await;

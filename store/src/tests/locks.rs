@@ -3,11 +3,12 @@
 use futures::FutureExt;
 use holdfast_common::proto::feed::{FeedCursor, FeedRequest, FeedResponse, Projection};
 use holdfast_common::proto::kv::{
-    Condition, Consistency, Error, Mutation, ScanRequest, ScanResponse, TargetRange, WriteOutcome,
-    WriteRequest,
+    Action, ActionKind, Consistency, Error, Mutation, ScanRequest, ScanResponse, TargetRange,
+    WriteOutcome, WriteRequest,
 };
 use holdfast_common::proto::method;
 use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
+use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
@@ -57,6 +58,7 @@ impl Cluster {
             spans: Vec::new(),
             grace_ms: 0,
             wait: true,
+            leases: Default::default(),
         }));
         let request = WriteRequest {
             session: SessionId::NONE,
@@ -80,6 +82,7 @@ impl Cluster {
             spans: vec![Span::new(start, end).unwrap()],
             grace_ms: 0,
             wait: true,
+            leases: Default::default(),
         }));
         let (_, target) = eventually("a leader", || async { self.target(&key(start)) }).await;
         let request = WriteRequest {
@@ -93,10 +96,19 @@ impl Cluster {
         }
     }
 
-    /// Writes a key under its lock, which releases a key lock.
+    /// Writes a key under its lock, and releases the key.
     async fn finish(&self, target: TargetRange, name: &str, commit: Revision) {
+        let put = Action {
+            key: key(name),
+            kind: ActionKind::Put {
+                value: "new".into(),
+                ttl_ms: 0,
+                lease: LeaseId::NONE,
+            },
+        };
         let finish = WriteRequest {
-            condition: Condition::Locked(TXN, commit, 0),
+            session: SessionId::NONE,
+            mutation: Mutation::Step(TxnStep::finish(TXN, put.span(), commit, vec![(0, put)])),
             ..self.put(target, name, "new")
         };
         self.write_when_ready(&finish).await.unwrap();
@@ -229,8 +241,8 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
     let errors = tokio::join!(
         read("e", Consistency::Linearizable).map(Result::err),
         cluster.write_when_ready(&insert).map(Result::err),
-        cluster.page(target, ("d", "h"), false).map(Result::err),
-        cluster.page(target, ("a", "e"), true).map(Result::err),
+        cluster.page(target, ("e", "h"), false).map(Result::err),
+        cluster.page(target, ("a", "ee"), true).map(Result::err),
         cluster.page(target, ("a", ""), true).map(Result::err),
     );
     for error in <[_; 5]>::from(errors) {
@@ -242,8 +254,8 @@ async fn span_lock_blocks_reads_and_inserts_until_released() {
         let mut waiting = std::pin::pin!(replica.wait_for_locks(&span, commit));
         assert_eq!(waiting.as_mut().now_or_never(), None);
         let unlock = WriteRequest {
-            condition: Condition::Locked(TXN, commit, 0),
-            mutation: Mutation::Step(TxnStep::Unlock),
+            session: SessionId::NONE,
+            mutation: Mutation::Step(TxnStep::finish(TXN, Span::everything(), commit, vec![])),
             ..cluster.put(target, "y", "")
         };
         cluster.write_when_ready(&unlock).await.unwrap();

@@ -495,6 +495,7 @@ impl Cluster {
                 ttl_ms: 0,
                 lease: LeaseId::NONE,
             },
+            caller: Default::default(),
         }
     }
 

@@ -156,7 +156,7 @@ async fn deposed_leader_serves_nothing() {
             .ok()
     })
     .await;
-    for request in [Request::Current, Request::Allocate(1)] {
+    for request in [Request::Current, Request::Allocate(1, Vec::new())] {
         assert!(send(&cluster, old, request).await.is_err());
     }
     write_after(&cluster, &mut last).await;
@@ -246,7 +246,7 @@ async fn system_range_moves_without_touching_user_data() {
 
 #[tokio::test]
 async fn routers_cannot_allocate() {
-    let (cluster, request) = (Cluster::of(0).await, Request::Allocate(1));
+    let (cluster, request) = (Cluster::of(0).await, Request::Allocate(1, Vec::new()));
     assert!(!proto::is_permitted(
         Role::Store,
         Role::Router,
@@ -295,7 +295,7 @@ async fn store_ingests_only_during_a_restore() {
 
     assert_eq!(ingest("before").await, None);
     let begin = Request::BeginRestore(cluster.revision().await);
-    call(begin).await.unwrap();
+    call(begin.clone()).await.unwrap();
     let ingested = ingest("during").await.unwrap();
     assert!(call(Request::EndRestore).await.unwrap().compact > ingested);
     assert!(call(begin).await.is_err(), "a delayed duplicate");

@@ -24,7 +24,8 @@ use tokio_util::sync::CancellationToken;
 use crate::host::Host;
 use crate::metrics::{CompactionResult, CompactionTrigger, METRICS};
 use crate::storage::engine::{Engine, Error};
-use crate::storage::{expiry_index, keys};
+use crate::storage::keys;
+use crate::storage::record_index::{EXPIRY_INDEX, LEASE_INDEX};
 
 /// Interval between checks for a due round.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -350,11 +351,15 @@ fn sample_space(host: &Host) -> SpaceSample {
     }
 }
 
-/// Returns the size in bytes of the lease rows and the expiry index. No range's size includes them,
+/// Returns the size in bytes of the lease rows and the indexes. No range's size includes them,
 /// so this function has to scan them.
 async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
     let mut total = 0;
-    let mut intervals = vec![keys::lease_rows(&Span::system()), expiry_index::all()];
+    let mut intervals = vec![
+        keys::lease_rows(&Span::system()),
+        EXPIRY_INDEX.all(),
+        LEASE_INDEX.all(),
+    ];
     while let Some(interval) = intervals.pop() {
         let page = engine.read(move |snapshot| {
             let (mut rows, mut bytes) = (snapshot.rows(&interval), 0_u64);
@@ -507,17 +512,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lease_rows_and_expiry_index_are_measured() {
+    async fn lease_rows_and_indexes_are_measured() {
         let dir = tempfile::TempDir::new().unwrap();
         let engine = Engine::open(dir.path(), Options::default()).unwrap();
         let (mut rows, expiring) = (WriteBatch::default(), MEASUREMENT_PAGE_ROWS as u64 + 2);
         // Each row has ten bytes.
         rows.put(keys::lease(LeaseId(1)), "v".into());
+        rows.put(LEASE_INDEX.key(1, b"k"), "".into());
         for expires_ms in 1..=expiring {
-            expiry_index::update(&mut rows, b"k", 0, expires_ms);
+            rows.put(EXPIRY_INDEX.key(expires_ms, b"k"), "".into());
         }
         engine.write(rows);
-        let expected = (1 + expiring) * (10 + RECORD_OVERHEAD_BYTES);
+        let expected = (2 + expiring) * (10 + RECORD_OVERHEAD_BYTES);
         assert_eq!(measure_metadata(&engine).await.unwrap(), expected);
     }
 

@@ -28,7 +28,7 @@ def add_arguments(parser):
 def run(sandbox, options):
     requests = options.requests or (3_000 if options.short else 100_000)
     seed = options.seed or (1 if options.short else random.randrange(1, 10**6))
-    etcd, holdfast = Etcd(sandbox, "--unsafe-no-fsync"), Holdfast(sandbox)
+    etcd, holdfast = Etcd(sandbox, "--unsafe-no-fsync", "--max-txn-ops=1024"), Holdfast(sandbox)
     holdfast.split(*SPLIT_KEYS)
     log(f"etcd {etcd.version}; repeat with --seed {seed} --requests {requests}")
     pairs = [

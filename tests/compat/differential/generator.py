@@ -144,9 +144,9 @@ class Generator:
             count = self.rng.choice([0, 1, 1, 2, 3, 5])
             for operation in self.rng.choices(operations, weights, k=count):
                 branch.add(**operation())
-            if self.chance(0.003):
-                # Close to the limit of 128 operations.
-                for _ in range(self.rng.randrange(124, 130)):
+            if self.chance(0.001):
+                # Close to the limit of 1,024 operations.
+                for _ in range(self.rng.randrange(1020, 1026)):
                     branch.add(request_range={"key": self.rng.choice(KEYS)})
         if self.chance(0.2):
             self.use_one_key(request)

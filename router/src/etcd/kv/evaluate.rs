@@ -12,14 +12,13 @@
 //! range a..z   all keys at 10
 //! ```
 
-use std::collections::BTreeSet;
-
-use holdfast_common::env::clock;
+use holdfast_common::env::{clock, table_limit};
 use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record};
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::{Key, Span};
-use holdfast_common::types::limits::MAX_SPAN_TXN_WRITES;
+use holdfast_common::types::key::Span;
+use holdfast_common::types::limits::MAX_ENTRY_BYTES;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::span_set::SpanSet;
 use holdfast_grpc::etcdserverpb::response_op::Response;
 use holdfast_grpc::etcdserverpb::{
     DeleteRangeResponse, PutResponse, ResponseHeader, ResponseOp, TxnResponse,
@@ -29,11 +28,12 @@ use tonic::Status;
 use super::key_value;
 use super::reader::{Parts, Reader};
 use super::request::{Comparison, Delete, Op, Put, Transaction, single_key};
-use crate::dispatch::retry::AttemptFailure;
-use crate::dispatch::sender::RequestError;
 use crate::etcd::status;
 use crate::routing::directory::remaining_span;
 use crate::txn::LockedSpans;
+
+/// The size that a key counts for in [`Evaluation::listed_bytes`], in addition to its length.
+const LISTED_KEY_BYTES: usize = 128;
 
 /// The source of the state before a transaction.
 pub(super) enum InitialState {
@@ -60,7 +60,11 @@ pub(super) struct Evaluation {
     pub succeeded: Vec<bool>,
     /// The writes, in the order in which watchers receive their events.
     pub writes: Vec<Action>,
-    deleted: BTreeSet<Key>,
+    /// The spans of the deletes so far.
+    deleted: SpanSet,
+    /// Size of the keys that range deletes have added to the writes. Once they fill an entry, a
+    /// range delete names the span of its other keys, so that its memory use is bounded.
+    listed_bytes: usize,
     /// One response per executed operation. It is `None` for a range read until [`Self::respond`].
     responses: Vec<Option<Response>>,
     /// Index of the first operation that changes a key.
@@ -74,7 +78,8 @@ impl Evaluation {
             initial,
             succeeded: Vec::new(),
             writes: Vec::new(),
-            deleted: BTreeSet::new(),
+            deleted: SpanSet::default(),
+            listed_bytes: 0,
             responses: Vec::new(),
             first_change: None,
         }
@@ -161,47 +166,80 @@ impl Evaluation {
     }
 
     async fn delete(&mut self, delete: &Delete, txn: &Transaction) -> Result<Response, Status> {
-        let (writes_before, mut prev_kvs) = (self.writes.len(), Vec::new());
-
-        // The deletes of one transaction may overlap. A key counts only for the first of them.
-        let mut delete_once = |key: &Key| {
-            let is_new = self.deleted.insert(key.clone());
-            self.writes.extend(is_new.then(|| Action {
-                key: key.clone(),
-                kind: ActionKind::Delete,
-            }));
-            match self.writes.len() {
-                ..=MAX_SPAN_TXN_WRITES => Ok(is_new),
-                _ => Err(RequestError::from(AttemptFailure::TxnTooLarge)),
-            }
+        let mut response = DeleteRangeResponse::default();
+        let Some(span) = &delete.span else {
+            return Ok(Response::ResponseDeleteRange(response));
         };
 
         // A successful comparison that a missing key would fail proves that the key exists, which
         // saves a read.
         let needs_key = |other: &Comparison| other.span == delete.span && !other.holds(None);
         let exists = self.succeeded.first() == Some(&true) && txn.comparisons.iter().any(needs_key);
-        if exists
-            && !delete.prev_kv
-            && let Some(key) = delete.span.as_ref().and_then(single_key)
-        {
-            delete_once(&key)?;
-        } else {
-            let parts = self.initial.parts(delete.span.as_ref());
-            let read = self.reader.for_each(parts, !delete.prev_kv, |reader, row| {
-                if delete_once(&row.key)? {
-                    reader.keep(&row)?;
-                    prev_kvs.extend(delete.prev_kv.then(|| key_value(row.key, row.record)));
-                }
-                Ok(true)
-            });
-            read.await?;
-        }
 
-        Ok(Response::ResponseDeleteRange(DeleteRangeResponse {
-            header: None,
-            deleted: (self.writes.len() - writes_before) as i64,
-            prev_kvs,
-        }))
+        // The deletes of one transaction may overlap. A key counts only for the first of them.
+        for part in self.deleted.missing_from(span) {
+            if exists
+                && !delete.prev_kv
+                && let Some(key) = single_key(span)
+            {
+                let kind = ActionKind::Delete;
+                self.writes.push(Action { key, kind });
+                response.deleted += 1;
+            } else {
+                self.delete_span(&part, delete.prev_kv, &mut response)
+                    .await?;
+            }
+        }
+        self.deleted.insert(span.clone());
+        Ok(Response::ResponseDeleteRange(response))
+    }
+
+    /// Deletes the keys of `span`, and adds them to `response`.
+    async fn delete_span(
+        &mut self,
+        span: &Span,
+        prev_kv: bool,
+        response: &mut DeleteRangeResponse,
+    ) -> Result<(), Status> {
+        let (parts, is_single) = (self.initial.parts(Some(span)), single_key(span).is_some());
+        let mut first_unlisted = None;
+        let read = self.reader.for_each(parts, !prev_kv, |reader, row| {
+            let key = row.key.clone();
+            if is_single || self.listed_bytes < table_limit(MAX_ENTRY_BYTES, 1) {
+                self.listed_bytes += LISTED_KEY_BYTES + key.as_bytes().len();
+                let kind = ActionKind::Delete;
+                self.writes.push(Action { key, kind });
+            } else {
+                first_unlisted.get_or_insert(key);
+                if !prev_kv {
+                    return Ok(false);
+                }
+            }
+            reader.keep(&row)?;
+            response.deleted += 1;
+            response
+                .prev_kvs
+                .extend(prev_kv.then(|| key_value(row.key, row.record)));
+            Ok(true)
+        });
+        read.await?;
+
+        let Some(key) = first_unlisted else {
+            return Ok(());
+        };
+        let kind = ActionKind::DeleteSpan {
+            end: span.end().clone(),
+            lease: LeaseId::NONE,
+            is_expiry: false,
+        };
+        let rest = Action { key, kind };
+        if !prev_kv {
+            for (part, revision) in self.initial.parts(Some(&rest.span())) {
+                response.deleted += self.reader.count(part, revision).await?.cast_signed();
+            }
+        }
+        self.writes.push(rest);
+        Ok(())
     }
 
     /// Serves the range reads of a transaction that took effect at `revision`, and returns its

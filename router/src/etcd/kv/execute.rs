@@ -1,6 +1,7 @@
 //! Authorizes a transaction, and runs it as a snapshot read, as a native transaction, or under
 //! span locks.
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -11,8 +12,9 @@ use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::span_set::SpanSet;
 use holdfast_grpc::etcdserverpb::TxnResponse;
 use parking_lot::Mutex;
 use tonic::Status;
@@ -26,7 +28,7 @@ use crate::etcd::call::Call;
 use crate::lease;
 use crate::metrics::{OperationKind, RequestOp};
 use crate::problem::{Problem, ProblemCode, check_value_limit};
-use crate::txn::{self, ActionResult};
+use crate::txn::{self, ActionResult, SpanTxn};
 
 /// Checks the principal's rights and the value limit for all branches, whichever will run.
 pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Problem> {
@@ -62,16 +64,15 @@ pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
 /// Nothing was applied, unless the error is that of an unknown outcome.
 pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
     let (txn, deadline) = (Arc::new(txn), call.deadline());
-    let (revision, evaluation) = if txn.all_ops().all(|op| op.written_span().is_none()) {
-        let bounds = call.sender().revision_bounds(deadline).await?;
-        let initial = InitialState::At(bounds.current);
-        let mut evaluation = Evaluation::new(Reader::new(call, deadline), initial);
+    let (revision, evaluation) = if !has_writes(txn.all_ops()) {
+        let (bounds, mut evaluation) = select_on_snapshot(call, &txn, deadline).await?;
         plan(&mut evaluation, &txn, Some(bounds)).await?;
         (bounds.current, evaluation)
     } else if let Some(native) = native_txn(&txn) {
         commit_native(call, &txn, native, deadline).await?
     } else {
-        commit_locked(call, txn.clone(), deadline).await?
+        // Boxed to keep the future of a native transaction small.
+        Box::pin(lock_if_needed(call, txn.clone(), deadline)).await?
     };
 
     // Range reads come last. If one fails, the writes have already been committed.
@@ -93,14 +94,59 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
     Ok(TxnResponse { header, ..response })
 }
 
-/// Selects the branches and evaluates their writes. Then checks the revisions that their range
-/// reads request against `bounds`.
+fn has_writes<'a>(ops: impl IntoIterator<Item = &'a Op>) -> bool {
+    ops.into_iter().any(|op| op.written_span().is_some())
+}
+
+/// Selects the branches at the current revision.
+async fn select_on_snapshot(
+    call: &Call,
+    txn: &Transaction,
+    deadline: Instant,
+) -> Result<(RevisionBounds, Evaluation), Status> {
+    let bounds = call.sender().revision_bounds(deadline).await?;
+    let initial = InitialState::At(bounds.current);
+    let mut evaluation = Evaluation::new(Reader::new(call, deadline), initial);
+    evaluation.select_branches(txn).await?;
+    Ok((bounds, evaluation))
+}
+
+/// Runs `txn` as a snapshot read if its comparisons select no write, and otherwise under span locks.
+async fn lock_if_needed(
+    call: &Call,
+    txn: Arc<Transaction>,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    let _latches;
+    if txn.compared_spans().next().is_some() && !has_writes(&txn.failure) {
+        let written: SpanSet = txn.all_ops().filter_map(Op::written_span).collect();
+        let swapped = txn
+            .compared_spans()
+            .filter_map(|it| written.within(it).next()?.first_key())
+            .collect();
+        _latches = call
+            .sender()
+            .txn_manager()
+            .latches
+            .acquire(swapped, deadline)
+            .await;
+
+        let (bounds, mut evaluation) = select_on_snapshot(call, &txn, deadline).await?;
+        if !has_writes(evaluation.ops(&txn)) {
+            plan(&mut evaluation, &txn, Some(bounds)).await?;
+            return Ok((bounds.current, evaluation));
+        }
+    }
+    commit_locked(call, txn, deadline).await
+}
+
+/// Evaluates the writes of the selected branches. Then checks the revisions that their range reads
+/// request against `bounds`.
 async fn plan(
     evaluation: &mut Evaluation,
     txn: &Transaction,
     bounds: Option<RevisionBounds>,
 ) -> Result<(), Status> {
-    evaluation.select_branches(txn).await?;
     evaluation.evaluate_writes(txn).await?;
     let Some(bounds) = bounds else { return Ok(()) };
     let mut revisions = evaluation
@@ -136,15 +182,13 @@ fn native_txn(txn: &Transaction) -> Option<Txn> {
         otherwise: native_branch(&txn.failure, &conditions)?,
         conditions,
     };
-    let fits =
-        native.keys().count() <= MAX_TXN_ITEMS && proto::encoded_len(&native) <= MAX_TXN_BYTES;
-    fits.then_some(native)
+    (proto::encoded_len(&native) <= MAX_TXN_BYTES).then_some(native)
 }
 
 fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Action>> {
-    let (mut actions, mut reads) = (Vec::<Action>::new(), Vec::new());
+    let (mut actions, mut keys, mut reads) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
     let mut add = |Action { key, kind }| {
-        if actions.iter().all(|other| other.key != key) {
+        if keys.insert(key.clone()) {
             actions.push(Action { key, kind });
         }
     };
@@ -219,11 +263,7 @@ struct Failure {
 
 impl Failure {
     fn of_plan(status: Status, writes: &[Action]) -> Self {
-        let leases = writes.iter().filter_map(|write| match write.kind {
-            ActionKind::Put { lease, .. } => Some(lease),
-            _ => None,
-        });
-        let leases = leases.collect();
+        let leases = writes.iter().map(|write| write.kind.lease()).collect();
         Self { status, leases }
     }
 }
@@ -252,6 +292,19 @@ async fn commit_locked(
     // Range reads need no locks, because no write depends on them.
     let mut spans = Vec::from_iter(txn.compared_spans().cloned());
     spans.extend(txn.all_ops().filter_map(Op::written_span));
+    let leases = txn
+        .all_ops()
+        .filter_map(|op| match op {
+            Op::Put(put) => put.lease,
+            _ => None,
+        })
+        .collect();
+    let locking = SpanTxn {
+        spans,
+        caller: call.caller(),
+        leases,
+        max_wait: None,
+    };
 
     // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
     // the memory of the writes, but not the call, whose quota slot the client's next request needs.
@@ -273,6 +326,8 @@ async fn commit_locked(
             let reader = Reader::new(call, deadline);
             let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
             evaluation.reader.holds_locks = true;
+            let selected = evaluation.select_branches(txn).await;
+            selected.map_err(|status| Failure::of_plan(status, &[]))?;
             let planned = plan(&mut evaluation, txn, bounds).await;
             planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
             evaluation.reader.holds_locks = false;
@@ -288,7 +343,7 @@ async fn commit_locked(
         }
     };
 
-    match txn::execute_locked(sender, spans, Some(call.caller()), deadline, attempt).await {
+    match txn::execute_locked(sender, locking, deadline, attempt).await {
         Ok(committed) => Ok(committed),
         // etcd reports a missing lease before other errors. The router checks this only after the
         // transaction has ended, because deleting the keys of an ended lease needs locks.

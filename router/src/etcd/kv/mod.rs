@@ -15,7 +15,6 @@ mod selection;
 use holdfast_common::proto::kv::{Condition, Mutation, Operand, Record, Relation, WriteOutcome};
 use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::kv_server::Kv;
@@ -109,8 +108,8 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     let put = Put::new(request)?;
     execute::admit_put(call, &put)?;
 
-    // A lease or an option that depends on the previous record requires a transaction.
-    let (Some(value), Some(LeaseId::NONE), false) = (&put.value, put.lease, put.prev_kv) else {
+    // An option that depends on the previous record requires a transaction.
+    let (Some(value), Some(lease), false) = (&put.value, put.lease, put.prev_kv) else {
         // Boxed to keep the future of a plain put small.
         return Box::pin(put_with_options(call, put)).await;
     };
@@ -118,9 +117,15 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     let mutation = Mutation::Put {
         value: value.clone(),
         ttl_ms: 0,
-        lease: LeaseId::NONE,
+        lease,
     };
-    let mut write = WriteOp::new(call.sender(), put.key, Condition::None, mutation);
+    let mut write = WriteOp::new(
+        call.sender(),
+        call.caller(),
+        put.key,
+        Condition::None,
+        mutation,
+    );
     match call.sender().send(&mut write, call.deadline()).await? {
         WriteOutcome::Created(revision) | WriteOutcome::Replaced(revision) => Ok(PutResponse {
             header: call.header(revision),
@@ -172,7 +177,7 @@ pub(super) async fn delete_range(
 
 /// Validates, authorizes and serves a Txn request.
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
-    let txn = Transaction::new(request)?;
+    let txn = Transaction::new(request, call.service.max_txn_ops)?;
     execute::admit(call, &txn)?;
     execute::run(call, txn).await
 }

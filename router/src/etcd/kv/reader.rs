@@ -181,7 +181,8 @@ impl Reader {
         Ok(scanned + count)
     }
 
-    async fn count(&mut self, span: Span, revision: Revision) -> Result<u64, Status> {
+    /// Returns the number of keys in `span` at `revision`.
+    pub(super) async fn count(&mut self, span: Span, revision: Revision) -> Result<u64, Status> {
         if self.call.sender().split_by_range(&span, false, 2).len() > 1 {
             self.acquire_scan_slot().await?;
         }

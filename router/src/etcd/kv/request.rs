@@ -8,6 +8,7 @@ use bytes::Bytes;
 use holdfast_common::proto::kv::{Operand, Record, Relation};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::{Key, MAX_BOUND_BYTES, Span};
+use holdfast_common::types::limits::MAX_TXN_OPS;
 use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use holdfast_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -18,14 +19,6 @@ use holdfast_grpc::etcdserverpb::{
 use tonic::Status;
 
 use crate::etcd::status;
-
-/// Maximum number of comparisons, and of operations in each branch, like etcd's `--max-txn-ops`. A
-/// nested transaction gets its parent's limit minus the length of the parent's longest list.
-const MAX_OPS: usize = 128;
-
-/// Maximum total number of comparisons and operations. With nested transactions, [`MAX_OPS`] alone
-/// would allow exponentially many.
-const MAX_TOTAL_OPS: usize = 10_000;
 
 /// Returns the keys that etcd's `key` and `range_end` select, or `None` if no valid key is among
 /// them. An empty `range_end` selects only `key`, and a zero byte all keys from `key` on.
@@ -184,8 +177,8 @@ impl Op {
     }
 }
 
-/// A transaction in which no put can run together with another write to its key. [`MAX_OPS`]
-/// also limits its depth.
+/// A transaction in which no put can run together with another write to its key. The decoder's
+/// recursion limit bounds its depth.
 pub(super) struct Transaction {
     pub comparisons: Vec<Comparison>,
     pub success: Vec<Op>,
@@ -193,8 +186,10 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    pub(super) fn new(request: TxnRequest) -> Result<Self, Status> {
-        let txn = Self::parse(request, MAX_OPS, &mut 0)?;
+    /// Validates a request with at most `max_ops` comparisons, and as many operations per branch. As
+    /// in etcd, a nested transaction shares the limit with the longest list of each of its parents.
+    pub(super) fn new(request: TxnRequest, max_ops: usize) -> Result<Self, Status> {
+        let txn = Self::parse(request, max_ops, 0, &mut 0)?;
         txn.check_duplicates(&mut WriteSet::default())?;
         Ok(txn)
     }
@@ -208,23 +203,31 @@ impl Transaction {
         }
     }
 
-    fn parse(request: TxnRequest, max_ops: usize, total: &mut usize) -> Result<Self, Status> {
+    fn parse(
+        request: TxnRequest,
+        max_ops: usize,
+        in_parents: usize,
+        total: &mut usize,
+    ) -> Result<Self, Status> {
         let TxnRequest {
             compare,
             success,
             failure,
         } = request;
-        let longest = compare.len().max(success.len()).max(failure.len());
+        let used = in_parents + compare.len().max(success.len()).max(failure.len());
         *total += compare.len() + success.len() + failure.len();
-        if longest > max_ops || *total > MAX_TOTAL_OPS {
+
+        // With nested transactions, `max_ops` alone would allow exponentially many operations.
+        if used > max_ops || *total > MAX_TXN_OPS.max(3 * max_ops) {
             return Err(status::too_many_ops());
         }
+
         let mut parse_branch = |ops: Vec<RequestOp>| -> Result<Vec<Op>, Status> {
             let parse = |op: RequestOp| match op.request.ok_or_else(status::key_not_found)? {
                 Request::RequestRange(range) => Range::new(range).map(Op::Range),
                 Request::RequestPut(put) => Put::new(put).map(Op::Put),
                 Request::RequestDeleteRange(delete) => Delete::new(delete).map(Op::Delete),
-                Request::RequestTxn(txn) => Self::parse(txn, max_ops - longest, total).map(Op::Txn),
+                Request::RequestTxn(txn) => Self::parse(txn, max_ops, used, total).map(Op::Txn),
             };
             ops.into_iter().map(parse).collect()
         };
@@ -354,7 +357,7 @@ mod tests {
 
     #[track_caller]
     fn check(ops: Vec<Request>, expected: Option<Status>) {
-        let error = Transaction::new(txn(Vec::new(), ops)).err();
+        let error = Transaction::new(txn(Vec::new(), ops), 128).err();
         assert_eq!(
             error.as_ref().map(Status::message),
             expected.as_ref().map(Status::message)

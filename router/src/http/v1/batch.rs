@@ -18,7 +18,6 @@ use holdfast_common::types::revision::Revision;
 use http::Response;
 use serde::Deserialize;
 
-use super::leased_put;
 use super::operations::{self, Operation, ValidatedOp};
 use crate::dispatch::sender::RequestSender;
 use crate::http::codec::idempotency;
@@ -328,30 +327,13 @@ async fn execute_op(
         ValidatedOp::Delete { key, condition } => (key, condition, Mutation::Delete),
     };
 
-    let outcome = match mutation {
-        Mutation::Put { value, lease, .. } if lease.is_some() => {
-            Box::pin(leased_put::execute(
-                ctx,
-                key,
-                value,
-                lease,
-                condition,
-                idempotency_key,
-                deadline,
-            ))
-            .await
-        }
-        mutation => {
-            let mut write = WriteOp::new(sender, key, condition, mutation)
-                .with_idempotency_key(idempotency_key);
-            sender
-                .send(&mut write, deadline)
-                .await
-                .map_err(Problem::from)
-        }
-    };
-
-    match outcome {
+    let write = WriteOp::new(sender, ctx.principal.id(), key, condition, mutation);
+    let mut write = write.with_idempotency_key(idempotency_key);
+    match sender
+        .send(&mut write, deadline)
+        .await
+        .map_err(Problem::from)
+    {
         Ok(WriteOutcome::Created(revision)) => BatchOpResult::Written(201, Some(revision)),
         Ok(WriteOutcome::Replaced(revision)) => BatchOpResult::Written(204, Some(revision)),
         Ok(WriteOutcome::Deleted(_) | WriteOutcome::WasAbsent) => BatchOpResult::Written(204, None),

@@ -10,7 +10,6 @@ use futures::{StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Condition, Mutation, Record, Row, WriteOutcome};
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::{MAX_BATCH_OPS, MAX_LEASE_TTL_SECONDS};
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
@@ -83,7 +82,6 @@ pub(crate) struct Ingest {
     /// The owner and the TTL in seconds of each lease.
     leases: BTreeMap<LeaseId, (PrincipalId, u64)>,
     rows: Vec<Row>,
-    attachments: BTreeMap<LeaseId, Vec<Key>>,
 }
 
 impl IngestRequest {
@@ -129,14 +127,8 @@ impl Ingest {
             return Err(invalid("version must be positive and below 2^63"));
         }
 
-        if record.lease.is_some() {
-            if !self.leases.contains_key(&record.lease) {
-                return Err(invalid("the item's lease is not in `leases`"));
-            }
-            self.attachments
-                .entry(record.lease)
-                .or_default()
-                .push(key.clone());
+        if record.lease.is_some() && !self.leases.contains_key(&record.lease) {
+            return Err(invalid("the item's lease is not in `leases`"));
         }
         self.rows.push(Row { key, record });
         Ok(())
@@ -150,10 +142,6 @@ impl Ingest {
         run_all(self.leases.into_iter().map(restore)).await?;
         let write = move |row| write_row(sender, row, deadline);
         let stored = run_all(self.rows.into_iter().map(write)).await?;
-        // Attach the keys last. An ingest takes no locks, so a revocation would miss a key that is
-        // listed in the lease but not yet written.
-        let attach = move |(id, keys)| lease::attach_ingested(sender, id, keys, deadline);
-        run_all(self.attachments.into_iter().map(attach)).await?;
         Ok(stored.into_iter().filter(|is_stored| !is_stored).count())
     }
 }
@@ -166,7 +154,13 @@ async fn write_row(
 ) -> Result<bool, RequestError> {
     let revision = row.record.revision;
     let mutation = Mutation::Ingest(Box::new(row.record));
-    let mut write = WriteOp::new(sender, row.key, Condition::Absent, mutation);
+    let mut write = WriteOp::new(
+        sender,
+        PrincipalId::default(),
+        row.key,
+        Condition::Absent,
+        mutation,
+    );
     let outcome = sender.send(&mut write, deadline).await?;
     sender
         .metrics()

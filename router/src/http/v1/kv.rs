@@ -17,7 +17,7 @@ use http::header::{
 };
 use http::{HeaderMap, Method, Response, StatusCode, Uri};
 
-use super::{explain, leased_put, revision};
+use super::{explain, revision};
 use crate::diagnostics::timeline;
 use crate::dispatch::revisions::ReadPoint;
 use crate::http::codec::idempotency::{self, IDEMPOTENCY_KEY};
@@ -147,10 +147,8 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
     let timeout = query.timeout()?;
     let (idempotency_key, explain_requested) = (idempotency::key(ctx)?, query.flag("explain")?);
     let lease = LeaseId(query.number_in("lease", 1..=u64::MAX)?.unwrap_or(0));
-    if lease.is_some() && (ttl_ms != 0 || explain_requested) {
-        return Err(query::invalid(
-            "lease cannot be combined with ttl or explain",
-        ));
+    if lease.is_some() && ttl_ms != 0 {
+        return Err(query::invalid("lease cannot be combined with ttl"));
     }
     let condition = etag::put_condition(&head.headers)?;
     // Reject a partial body, such as a resumed upload, because it would replace the whole value.
@@ -163,29 +161,20 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         bytes: value,
         reservation,
     } = ctx.read_body().await?;
-    if lease.is_some() {
-        // The transaction makes its own reservation.
-        drop(reservation);
-        let deadline = clock::now() + timeout;
-        let put = Box::pin(leased_put::execute(
-            ctx,
-            key,
-            value,
-            lease,
-            condition,
-            idempotency_key,
-            deadline,
-        ));
-        return write_response(put.await?);
-    }
 
     let mutation = Mutation::Put {
         value,
         ttl_ms,
         lease,
     };
-    let write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
-        .with_idempotency_key(idempotency_key);
+    let write = WriteOp::new(
+        &ctx.service.sender,
+        ctx.principal.id(),
+        key,
+        condition,
+        mutation,
+    )
+    .with_idempotency_key(idempotency_key);
     let response = handle_write(ctx, write, explain_requested, timeout).await;
     drop(reservation);
     response
@@ -199,8 +188,14 @@ async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<
     let (timeout, explain_requested) = (query.timeout()?, query.flag("explain")?);
     let idempotency_key = idempotency::key(ctx)?;
     let condition = etag::delete_condition(&head.headers)?;
-    let write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
-        .with_idempotency_key(idempotency_key);
+    let write = WriteOp::new(
+        &ctx.service.sender,
+        ctx.principal.id(),
+        key,
+        condition,
+        Mutation::Delete,
+    )
+    .with_idempotency_key(idempotency_key);
     handle_write(ctx, write, explain_requested, timeout).await
 }
 

@@ -137,7 +137,8 @@ async fn get(ctx: &RequestContext<'_>, id: LeaseId) -> Result<Response<Body>, Pr
         return json_response(ctx, encode(&lease, None));
     }
     let _scan = ctx.reserve_scan()?;
-    let (lease, mut keys) = lease::keys(sender, caller, id, deadline).await?;
+    let mut memory = ctx.reserve_memory(0)?;
+    let (lease, mut keys) = lease::keys(sender, caller, id, &mut memory, deadline).await?;
     keys.retain(|key| ctx.may_read(key.as_bytes()));
     json_response(ctx, encode(&lease, Some(&keys)))
 }
@@ -150,12 +151,10 @@ async fn list(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let after = LeaseId(query.number_in("cursor", 1..=u64::MAX)?.unwrap_or(0));
     let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout()?);
     let _scan = ctx.reserve_scan()?;
-    let leases = lease::list(sender, ctx.principal.id(), after, limit, deadline).await?;
+    let (leases, next) = lease::list(sender, ctx.principal.id(), after, limit, deadline).await?;
     let items: Vec<_> = leases.iter().map(|lease| encode(lease, None)).collect();
     let mut out = [&b"{\"items\":["[..], &items.join(&b','), b"],"].concat();
-    let cursor = leases
-        .get(limit as usize - 1)
-        .map(|last| last.id.to_string());
+    let cursor = next.map(|id| id.to_string());
     json::write_plain(&mut out, "next_cursor", cursor.as_deref());
     out.push(b'}');
     json_response(ctx, out)

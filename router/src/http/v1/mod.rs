@@ -8,7 +8,6 @@ pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod ingest;
 pub(crate) mod kv;
-pub(crate) mod leased_put;
 pub(crate) mod leases;
 pub(crate) mod listing;
 pub(crate) mod marks;

@@ -10,7 +10,7 @@ use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, IdempotencyKey, Txn};
 use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::security::budget::Reservation;
-use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_ITEMS};
+use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_OPS};
 use holdfast_common::types::revision::Revision;
 use http::Response;
 use serde::Deserialize;
@@ -33,15 +33,15 @@ pub(crate) struct TxnRequest {
     #[serde(
         rename = "if",
         default,
-        deserialize_with = "at_most::<MAX_TXN_ITEMS, _, _>"
+        deserialize_with = "at_most::<MAX_TXN_OPS, _, _>"
     )]
     conditions: Vec<TxnCondition>,
-    #[serde(default, deserialize_with = "at_most::<MAX_TXN_ITEMS, _, _>")]
+    #[serde(default, deserialize_with = "at_most::<MAX_TXN_OPS, _, _>")]
     then: Vec<Operation>,
     #[serde(
         rename = "else",
         default,
-        deserialize_with = "at_most::<MAX_TXN_ITEMS, _, _>"
+        deserialize_with = "at_most::<MAX_TXN_OPS, _, _>"
     )]
     otherwise: Vec<Operation>,
 }
@@ -51,6 +51,18 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     let timeout = Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()?;
     let idempotency_key = idempotency::key(ctx)?;
     let (request, reservation): (TxnRequest, _) = operations::read_json_body(ctx).await?;
+    let longest = request
+        .conditions
+        .len()
+        .max(request.then.len())
+        .max(request.otherwise.len());
+    if longest > ctx.service.max_txn_ops {
+        return Err(invalid(format!(
+            "the transaction has more than {} conditions, or operations in one branch: divide it, \
+             or raise limits.max_txn_ops on the routers",
+            ctx.service.max_txn_ops
+        )));
+    }
     let txn = validate(request)?;
 
     // Check both branches, because the branch is chosen only during the commit.
@@ -88,7 +100,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 
 /// Executes an authorized transaction, and charges it to the principal's shares of transaction
 /// slots and memory. `reservation` is the memory for the values that it writes.
-pub(super) async fn run(
+async fn run(
     ctx: &RequestContext<'_>,
     txn: Txn,
     idempotency_key: Option<IdempotencyKey>,
@@ -122,13 +134,6 @@ pub(super) async fn run(
 }
 
 pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
-    let items = request.conditions.len() + request.then.len() + request.otherwise.len();
-    if items > MAX_TXN_ITEMS {
-        return Err(invalid(format!(
-            "transaction exceeds the limit of {MAX_TXN_ITEMS} conditions and operations"
-        )));
-    }
-
     let txn = Txn {
         conditions: operations::validate_each("if", request.conditions, TxnCondition::validate)?,
         then: validate_branch("then", request.then)?,
@@ -139,7 +144,7 @@ pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
 }
 
 /// Rejects a transaction whose keys and values exceed the limit.
-pub(super) fn check_size(txn: &Txn) -> Result<(), Problem> {
+fn check_size(txn: &Txn) -> Result<(), Problem> {
     if payload_bytes(txn) > MAX_TXN_BYTES {
         return Err(Problem::new(
             ProblemCode::ValueTooLarge,
@@ -189,16 +194,14 @@ fn validate_action(operation: Operation) -> Result<Action, Problem> {
 }
 
 fn payload_bytes(txn: &Txn) -> usize {
-    let keys = txn.keys().map(|key| key.as_bytes().len());
-    let values = txn.actions().map(|action| match &action.kind {
-        ActionKind::Put { value, .. } => value.len(),
-        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
-    });
-    let conditions = txn.conditions.iter().map(|(_, condition)| match condition {
-        Condition::Value(value) => value.len(),
-        _ => 0,
-    });
-    keys.sum::<usize>() + values.sum::<usize>() + conditions.sum::<usize>()
+    let conditions = txn
+        .conditions
+        .iter()
+        .map(|(key, condition)| match condition {
+            Condition::Value(value) => key.as_bytes().len() + value.len(),
+            _ => key.as_bytes().len(),
+        });
+    conditions.chain(txn.actions().map(Action::size)).sum()
 }
 
 fn txn_response(

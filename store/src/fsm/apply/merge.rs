@@ -375,6 +375,7 @@ mod tests {
             condition: Condition::None,
             mutation: Mutation::Delete,
             idempotency_key: None,
+            refused_leases: Default::default(),
         };
         let command = Command::Writes {
             header: BatchHeader {

@@ -7,6 +7,7 @@
 //! it. A problem with a write is returned as that write's result. An [`ApplyError`] is a local
 //! failure (a disk error or undecodable bytes) and terminates the process.
 
+mod finish;
 pub(crate) mod merge;
 mod record_buffer;
 mod result;

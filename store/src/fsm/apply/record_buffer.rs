@@ -10,10 +10,10 @@ use holdfast_common::types::revision::Revision;
 
 use super::{ApplyError, RowReader};
 use crate::storage::engine::WriteBatch;
-use crate::storage::expiry_index;
 use crate::storage::history::{self, UndoKind};
 use crate::storage::keys::RecordKey;
 use crate::storage::record::Header;
+use crate::storage::record_index;
 
 /// The revision of a change and its [position](Change::position) within that revision.
 pub(super) type ChangeOrder = (Revision, u32);
@@ -51,7 +51,7 @@ impl StoredRecord {
 pub(super) struct RecordBuffer<'a> {
     batch: WriteBatch,
     /// The position in `batch` of the newest row of each user key.
-    newest: HashMap<&'a [u8], usize>,
+    newest: HashMap<Key, usize>,
     /// Receives the entry's changes if the range is watched.
     changes: Option<&'a mut Vec<Change>>,
 }
@@ -88,10 +88,10 @@ impl<'a> RecordBuffer<'a> {
         }))
     }
 
-    /// Replaces the `previous` record of a key, and updates the history and the expiry index.
+    /// Replaces the `previous` record of a key, and updates the history and the indexes.
     pub(super) fn change(
         &mut self,
-        key: &'a Key,
+        key: &Key,
         (revision, position): ChangeOrder,
         kind: UndoKind,
         previous: Option<&StoredRecord>,
@@ -115,18 +115,17 @@ impl<'a> RecordBuffer<'a> {
         self.replace(key, previous, new);
     }
 
-    /// Replaces the `previous` record of a key and updates the expiry index, without any history.
+    /// Replaces the `previous` record of a key and updates the indexes, without any history.
     pub(super) fn replace(
         &mut self,
-        key: &'a Key,
+        key: &Key,
         previous: Option<&StoredRecord>,
         new: Option<StoredRecord>,
     ) {
+        let [old_header, new_header] = [previous, new.as_ref()].map(|it| it.map(|it| it.header));
+        record_index::update(&mut self.batch, key.as_ref(), old_header, new_header);
+        self.newest.insert(key.clone(), self.batch.rows().len());
         let key: &[u8] = key.as_ref();
-        let [old_ms, new_ms] = [previous, new.as_ref()]
-            .map(|record| record.map_or(0, |record| record.header.expires_ms));
-        expiry_index::update(&mut self.batch, key, old_ms, new_ms);
-        self.newest.insert(key, self.batch.rows().len());
         match new {
             Some(new) => self.batch.put(RecordKey::new(key), new.bytes),
             None => self.batch.delete(RecordKey::new(key)),

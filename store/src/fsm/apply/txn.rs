@@ -3,17 +3,19 @@
 //! A transaction has one revision for its reads and writes in all ranges. A key occurs at most once
 //! per branch, so reads see the state before the transaction, regardless of their order.
 //!
-//! For a cross-range transaction, this entry is the commit point. The actions on keys locked in
-//! other ranges are stored atomically with it as a decision, so that any router can finish the
-//! transaction.
+//! For a transaction with locks, this entry is the commit point. It also finishes the locked keys
+//! of this range, as far as they fit. The other actions are stored atomically with it as a
+//! decision, so that any router can finish the transaction.
 
 use holdfast_common::proto::kv::{
     self, Action, ActionKind, CommittedTxn, Condition, Record, Txn, WriteOutcome,
 };
+use holdfast_common::proto::lease::LeaseRefusal;
 use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 
+use super::record_buffer::{ChangeOrder, StoredRecord};
 use super::writes::{ApplyContext, condition_holds};
 use super::{ApplyError, RowReader};
 use crate::fsm::command::Write;
@@ -22,13 +24,13 @@ use crate::storage::history::UndoKind;
 
 pub(super) type WriteResult = Result<WriteOutcome, kv::Error>;
 
-impl<'a> ApplyContext<'a> {
+impl ApplyContext<'_> {
     /// Applies a transaction atomically.
     pub(super) fn apply_txn(
         &mut self,
         state: &mut RangeState,
-        write: &'a Write,
-        txn: &'a Txn,
+        write: &Write,
+        txn: &Txn,
         reader: &impl RowReader,
     ) -> Result<WriteResult, ApplyError> {
         let prepared = match &write.condition {
@@ -58,43 +60,39 @@ impl<'a> ApplyContext<'a> {
             Err(error) => return Ok(Err(error)),
         };
 
-        let remaining = prepared.map_or_else(Vec::new, |prepared| {
+        if let Err(refusal) = check_leases(state, write, txn.branch(conditions_met)) {
+            return Ok(Err(refusal));
+        }
+
+        let locked = prepared.map_or_else(Vec::new, |prepared| {
             txn.secondary_actions(&prepared.first_locked_key, conditions_met)
         });
+        let mut chunk = None;
+        if let Some(prepared) = prepared
+            && let Some(span) = self
+                .descriptor
+                .span
+                .starting_at(prepared.first_locked_key.as_bytes())
+        {
+            chunk = self.read_chunk(state, prepared.txn, &span, &locked, reader)?;
+        }
+        let remaining = &locked[chunk.as_ref().map_or(0, |chunk| chunk.len)..];
         if let Err(error) = state
             .transactions
-            .check_decision_capacity(&write.key, &remaining)
+            .check_decision_capacity(&write.key, remaining)
         {
             return Ok(Err(error));
         }
 
         // Nothing is modified above this line, and nothing is rejected below it.
         let revision = self.revision;
-        for (position, Action { key, kind }) in (0..).zip(txn.branch(conditions_met)) {
-            if !kind.is_write() || !is_local(write, key) {
-                continue;
-            }
-            let order = (revision, position);
-            match (kind, self.lookup(key, reader)?.as_ref()) {
-                (
-                    ActionKind::Put {
-                        value,
-                        ttl_ms,
-                        lease,
-                    },
-                    previous,
-                ) => {
-                    self.put(state, key, previous, order, value, (*ttl_ms, *lease));
-                }
-                (ActionKind::Delete, Some(previous)) => {
-                    self.remove(state, key, previous, order, UndoKind::Delete);
-                }
-                (ActionKind::Expire, Some(previous)) => {
-                    self.remove(state, key, previous, order, UndoKind::Expire);
-                }
-                (ActionKind::Get, _) | (_, None) => {}
+        for (position, action) in (0..).zip(txn.branch(conditions_met)) {
+            if action.kind.is_write() && is_local(write, &action.key) {
+                let previous = self.lookup(&action.key, reader)?;
+                self.apply_action(state, action, previous.as_ref(), (revision, position));
             }
         }
+        let finished = chunk.map(|chunk| self.apply_chunk(state, chunk, revision));
 
         // The decision is in the same batch as the writes, so a router that resolves a lock gets an
         // answer that agrees with them.
@@ -104,7 +102,7 @@ impl<'a> ApplyContext<'a> {
                 *txn,
                 conditions_met,
                 revision,
-                &remaining,
+                remaining,
                 &mut self.metadata_rows,
             );
         }
@@ -113,7 +111,35 @@ impl<'a> ApplyContext<'a> {
             conditions_met,
             revision,
             reads: Some(records),
+            finished,
         }))))
+    }
+
+    /// Applies the write of one key, whose current record is `previous`.
+    pub(super) fn apply_action(
+        &mut self,
+        state: &mut RangeState,
+        Action { key, kind }: &Action,
+        previous: Option<&StoredRecord>,
+        order: ChangeOrder,
+    ) {
+        match (kind, previous) {
+            (
+                ActionKind::Put {
+                    value,
+                    ttl_ms,
+                    lease,
+                },
+                _,
+            ) => self.put(state, key, previous, order, value, (*ttl_ms, *lease)),
+            (ActionKind::Delete, Some(previous)) => {
+                self.remove(state, key, previous, order, UndoKind::Delete);
+            }
+            (ActionKind::Expire, Some(previous)) => {
+                self.remove(state, key, previous, order, UndoKind::Expire);
+            }
+            (ActionKind::Get | ActionKind::DeleteSpan { .. }, _) | (_, None) => {}
+        }
     }
 
     /// Checks that the transaction's local keys are in this range and have no conflicting locks,
@@ -128,15 +154,6 @@ impl<'a> ApplyContext<'a> {
         // A split may have moved some keys since the router grouped them.
         let mut local = txn.keys().filter(|key| is_local(write, key));
         if !local.all(|key| self.descriptor.span.contains(key.as_ref())) {
-            return Err(kv::Error::CrossRange);
-        }
-
-        // The router must lock a key that gets a lease, as if it were in another range.
-        let needs_lock = |action: &Action| {
-            matches!(action.kind, ActionKind::Put { lease, .. } if lease.is_some())
-                && is_local(write, &action.key)
-        };
-        if txn.actions().any(needs_lock) {
             return Err(kv::Error::CrossRange);
         }
 
@@ -180,8 +197,21 @@ impl<'a> ApplyContext<'a> {
     }
 }
 
-/// Returns true if this entry reads and writes `key` itself, and false if the key is locked and
-/// finished later.
+/// Checks that the sequencer has accepted the leases of the selected branch, in all ranges.
+fn check_leases(state: &RangeState, write: &Write, branch: &[Action]) -> Result<(), kv::Error> {
+    let mut leases = branch.iter().map(|action| action.kind.lease());
+    match leases.find_map(|lease| write.refused_leases.get_key_value(&lease)) {
+        None => Ok(()),
+        // The deletion of the lease's keys waits for this transaction's locks, and can change its
+        // branch. The router must release the locks and start over.
+        Some((_, LeaseRefusal::Ended)) if write.condition != Condition::None => {
+            Err(state.transactions.aborted_error())
+        }
+        Some((lease, refusal)) => Err(kv::Error::LeaseRefused(*lease, *refusal)),
+    }
+}
+
+/// Returns true if the transaction has no lock on `key`, so that this entry evaluates it.
 fn is_local(write: &Write, key: &Key) -> bool {
     !write.condition.is_secondary(key)
 }

@@ -98,6 +98,7 @@ fn requested_locks(
         revision,
         blocks_reads,
         grace_ms: request.grace_ms,
+        leases: request.leases,
         span,
     };
     let on_keys = keys

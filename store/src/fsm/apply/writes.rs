@@ -141,11 +141,11 @@ pub(super) struct ApplyContext<'a> {
     pub(super) descriptor: Arc<Descriptor>,
 }
 
-impl<'a> ApplyContext<'a> {
+impl ApplyContext<'_> {
     fn apply_write(
         &mut self,
         state: &mut RangeState,
-        write: &'a Write,
+        write: &Write,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         // A split may have been applied while the write was queued. The batch was then sealed under
@@ -194,7 +194,7 @@ impl<'a> ApplyContext<'a> {
     fn apply_idempotent(
         &mut self,
         state: &mut RangeState,
-        write: &'a Write,
+        write: &Write,
         idempotency_key: &IdempotencyKey,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
@@ -240,17 +240,16 @@ impl<'a> ApplyContext<'a> {
     fn execute(
         &mut self,
         state: &mut RangeState,
-        write: &'a Write,
+        write: &Write,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         match &write.mutation {
-            Mutation::Put { .. }
-            | Mutation::Delete
-            | Mutation::Expire
-            | Mutation::Ingest(_)
-            | Mutation::Step(TxnStep::Unlock) => self.apply_single_key(state, write, reader),
+            Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Ingest(_) => {
+                self.apply_single_key(state, write, reader)
+            }
             Mutation::Txn(txn) => self.apply_txn(state, write, txn, reader),
             Mutation::Step(TxnStep::Lock(lock)) => self.lock(state, &write.key, lock, reader),
+            Mutation::Step(TxnStep::Finish(finish)) => self.finish(state, finish, reader),
             Mutation::Step(TxnStep::Decide(txn)) => decide(state, &write.key, *txn, reader),
             Mutation::Step(TxnStep::Forget(txn)) => {
                 state
@@ -261,11 +260,11 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Applies a put, delete, expiry, ingest or unlock of a single key.
+    /// Applies a put, delete, expiry or ingest of a single key.
     fn apply_single_key(
         &mut self,
         state: &mut RangeState,
-        write: &'a Write,
+        write: &Write,
         reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         let key = &write.key;
@@ -273,42 +272,27 @@ impl<'a> ApplyContext<'a> {
         let current = current.as_ref();
         let failed = WriteOutcome::ConditionFailed(current.map(|current| current.header.revision));
         let is_overdue = current.is_some_and(|current| current.header.is_expired(self.now_ms));
-        let is_secondary = matches!(write.condition, Condition::Locked(..));
 
         // Check the locks here even though the leader has a lock queue. Only the log order decides
         // which of a lock and a write came first.
-        let mut order = (self.revision, 0);
-        match (&write.condition, state.transactions.lock_on(key.as_ref())) {
-            // The transaction saw the record before it expired, so its expiry time is ignored.
-            (Condition::Locked(txn, committed, position), Some(lock)) if lock.txn == *txn => {
-                if lock.span.is_none() {
-                    state.transactions.unlock(key, &mut self.metadata_rows);
-                } else if write.mutation == Mutation::Step(TxnStep::Unlock) {
-                    state
-                        .transactions
-                        .unlock_spans(*txn, &mut self.metadata_rows);
-                } else if current.is_some_and(|current| current.header.revision >= *committed) {
-                    // A write does not release a span lock, so apply detects a duplicate by the
-                    // record's revision.
-                    return Ok(Ok(failed));
-                }
-
-                // All writes of a transaction have its revision, so a snapshot sees all or none.
-                order = (*committed, *position);
-            }
-            // The lock is gone, so the key was already finished.
-            (Condition::Locked(..), _) => return Ok(Ok(failed)),
-            (_, Some(lock)) => return Ok(Err(lock.conflict_error(key))),
-            // The expiry is a change with its own revision. The leader proposes it, and then this
-            // write again.
-            _ if is_overdue && write.mutation != Mutation::Expire => {
-                return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
-            }
-            (condition, None) if !condition_holds(condition, current) => return Ok(Ok(failed)),
-            (_, None) => {}
+        if let Some(lock) = state.transactions.lock_on(key.as_ref()) {
+            return Ok(Err(lock.conflict_error(key)));
         }
 
-        let (revision, _) = order;
+        // The expiry is a change with its own revision. The leader proposes it, and then this write
+        // again.
+        if is_overdue && write.mutation != Mutation::Expire {
+            return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
+        }
+
+        if !condition_holds(&write.condition, current) {
+            return Ok(Ok(failed));
+        }
+        if let Some((lease, refusal)) = write.refused_leases.first_key_value() {
+            return Ok(Err(kv::Error::LeaseRefused(*lease, *refusal)));
+        }
+
+        let order @ (revision, _) = (self.revision, 0);
         Ok(Ok(match (&write.mutation, current) {
             (
                 Mutation::Put {
@@ -337,7 +321,7 @@ impl<'a> ApplyContext<'a> {
                 self.remove(state, key, current, order, UndoKind::Delete);
                 WriteOutcome::Deleted(revision)
             }
-            (Mutation::Expire, Some(current)) if is_overdue || is_secondary => {
+            (Mutation::Expire, Some(current)) if is_overdue => {
                 self.remove(state, key, current, order, UndoKind::Expire);
                 WriteOutcome::Deleted(revision)
             }
@@ -385,7 +369,7 @@ impl<'a> ApplyContext<'a> {
     pub(super) fn put(
         &mut self,
         state: &mut RangeState,
-        key: &'a Key,
+        key: &Key,
         previous: Option<&StoredRecord>,
         order: ChangeOrder,
         value: &[u8],
@@ -418,7 +402,7 @@ impl<'a> ApplyContext<'a> {
     pub(super) fn remove(
         &mut self,
         state: &mut RangeState,
-        key: &'a Key,
+        key: &Key,
         previous: &StoredRecord,
         order: ChangeOrder,
         kind: UndoKind,
@@ -446,7 +430,7 @@ fn subtract_size(state: &mut RangeState, key: &Key, record: &StoredRecord) {
 /// elsewhere and count as true.
 pub(super) fn condition_holds(condition: &Condition, current: Option<&StoredRecord>) -> bool {
     match condition {
-        Condition::None | Condition::Locked(..) | Condition::Prepared(_) => true,
+        Condition::None | Condition::Prepared(_) => true,
         Condition::Absent => current.is_none(),
         Condition::Exists => current.is_some(),
         Condition::Revision(revision) => {

@@ -16,7 +16,6 @@ const ABSENT: u8 = 1;
 const EXISTS: u8 = 2;
 const REVISION: u8 = 3;
 const VALUE: u8 = 4;
-const LOCKED: u8 = 5;
 const PREPARED: u8 = 6;
 const COMPARE: u8 = 7;
 
@@ -41,7 +40,6 @@ pub(super) fn code(condition: &Condition) -> u8 {
         Condition::Exists => EXISTS,
         Condition::Revision(_) => REVISION,
         Condition::Value(_) => VALUE,
-        Condition::Locked(..) => LOCKED,
         Condition::Prepared(_) => PREPARED,
         Condition::Compare(..) => COMPARE,
     }
@@ -53,7 +51,6 @@ pub(super) fn encoded_len(condition: &Condition) -> usize {
         Condition::None | Condition::Absent | Condition::Exists => 0,
         Condition::Revision(_) => 8,
         Condition::Value(value) => 4 + value.len(),
-        Condition::Locked(..) => ID_BYTES + 12,
         Condition::Compare(_, Operand::Value(value)) => 6 + value.len(),
         Condition::Compare(..) => 10,
         Condition::Prepared(prepared) => ID_BYTES + 3 + prepared.first_locked_key.as_bytes().len(),
@@ -67,11 +64,6 @@ pub(super) fn put(buffer: &mut BytesMut, condition: &Condition) {
         Condition::Revision(revision) => buffer.put_u64_le(revision.0),
         Condition::Value(value) => put_bytes_u32(buffer, value),
         Condition::Compare(relation, operand) => put_comparison(buffer, *relation, operand),
-        Condition::Locked(txn, revision, position) => {
-            put_id(buffer, *txn);
-            buffer.put_u64_le(revision.0);
-            buffer.put_u32_le(*position);
-        }
         Condition::Prepared(prepared) => {
             put_id(buffer, prepared.txn);
             buffer.put_u8(u8::from(prepared.conditions_met));
@@ -88,7 +80,6 @@ pub(super) fn read(reader: &mut Reader, code: u8) -> Result<Condition, Corruptio
         EXISTS => Condition::Exists,
         REVISION => Condition::Revision(Revision(reader.u64()?)),
         VALUE => Condition::Value(super::read_value(reader)?),
-        LOCKED => Condition::Locked(read_id(reader)?, Revision(reader.u64()?), reader.u32()?),
         PREPARED => {
             let (txn, conditions_met) = (read_id(reader)?, reader.bool()?);
             Condition::Prepared(Box::new(PreparedTxn {

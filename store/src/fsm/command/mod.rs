@@ -11,7 +11,7 @@
 //!   write: session u64 | sequence u64 | finished below u64
 //!          | condition u8 | mutation u8 | key (u16 + bytes)
 //!          | condition 3: revision u64; 4: value (u32 + bytes);
-//!            5, 6: cross-range transaction state; 7: comparison (see `condition`)
+//!            6: cross-range transaction state; 7: comparison (see `condition`)
 //!          | mutation 1: ttl u64, value (u32 + bytes); 3: transaction (see `txn`);
 //!            4: transaction step (see `step`); 2 (delete) and 5 (expire) have no payload;
 //!            6: as 1, then lease u64;
@@ -19,6 +19,7 @@
 //!          | mutation flag 0x80: idempotency key (u16 + bytes), window u64
 //!          | mutation flag 0x40 (requires 0x80): done below u64
 //!          | mutation flag 0x20: known revision u64
+//!          | mutation flag 0x10: refused leases (u32 + postcard)
 //! kind 2, split: bounds u64 | at (u16 + bytes) | right u64 | right size u64 | right keys u64
 //!          | count u16 | count × (store u64, replica u64)
 //! kind 3, freeze; 4, unfreeze; 5, yield: bounds u64
@@ -33,11 +34,14 @@ mod step;
 pub(crate) mod txn;
 pub(crate) mod validation;
 
+use std::collections::BTreeMap;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{
     Condition, IdempotencyKey, IdempotentWriteRequest, Mutation, Record, WriteRequest,
 };
+use holdfast_common::proto::lease::LeaseRefusal;
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use holdfast_common::types::key::Key;
@@ -82,6 +86,8 @@ const FLAG_IDEMPOTENCY_KEY: u8 = 0x80;
 const FLAG_DONE_BELOW: u8 = 0x40;
 /// Flag in the mutation byte: the write has a known revision.
 const FLAG_KNOWN_REVISION: u8 = 0x20;
+/// Flag in the mutation byte: the sequencer has refused some of the write's leases.
+const FLAG_REFUSED_LEASES: u8 = 0x10;
 
 /// A command replicated through a range's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -178,6 +184,8 @@ pub struct Write {
     pub mutation: Mutation,
     /// The client's idempotency key, if any.
     pub idempotency_key: Option<IdempotencyKey>,
+    /// The leases that the sequencer refused when it allocated the write's revision.
+    pub refused_leases: BTreeMap<LeaseId, LeaseRefusal>,
 }
 
 /// The parameters of a range split.
@@ -220,25 +228,24 @@ impl Write {
             condition: Condition::None,
             mutation: Mutation::Expire,
             idempotency_key: None,
+            refused_leases: BTreeMap::new(),
         }
     }
 
     /// Returns every key in the write, with duplicates, except a transaction's secondaries.
     pub fn keys(&self) -> impl Iterator<Item = &Key> {
-        let (txn, lock) = match &self.mutation {
-            Mutation::Txn(txn) => (Some(txn.keys()), None),
-            Mutation::Step(TxnStep::Lock(lock)) => (None, Some(lock.keys())),
-            Mutation::Put { .. }
-            | Mutation::Delete
-            | Mutation::Expire
-            | Mutation::Step(_)
-            | Mutation::Ingest(_) => (None, None),
+        let (txn, lock, finished) = match &self.mutation {
+            Mutation::Txn(txn) => (Some(txn.keys()), None, &[][..]),
+            Mutation::Step(TxnStep::Lock(lock)) => (None, Some(lock.keys()), &[][..]),
+            Mutation::Step(TxnStep::Finish(finish)) => (None, None, &finish.writes.actions[..]),
+            _ => (None, None, &[][..]),
         };
         let txn = txn.into_iter().flatten();
         std::iter::once(&self.key)
             .chain(txn)
             .filter(move |key| !self.condition.is_secondary(key))
             .chain(lock.into_iter().flatten())
+            .chain(finished.iter().map(|(_, action)| &action.key))
     }
 
     /// Returns the encoded size of the write, in bytes.
@@ -260,6 +267,13 @@ impl Write {
             + mutation
             + idempotency_len
             + self.known_revision.map_or(0, |_| 8)
+            + self
+                .encode_refusals()
+                .map_or(0, |encoded| 4 + encoded.len())
+    }
+
+    fn encode_refusals(&self) -> Option<Bytes> {
+        (!self.refused_leases.is_empty()).then(|| proto::encode(&self.refused_leases))
     }
 
     /// Returns a hash of the request, for detecting reuse of an idempotency key. A retry has the
@@ -285,6 +299,8 @@ impl Write {
             Some(_) => FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW,
         };
         let flags = flags | self.known_revision.map_or(0, |_| FLAG_KNOWN_REVISION);
+        let refusals = self.encode_refusals();
+        let flags = flags | refusals.as_ref().map_or(0, |_| FLAG_REFUSED_LEASES);
         self.put_request(buffer, &self.condition, flags);
         if let Some(idempotency_key) = &self.idempotency_key {
             put_bytes_u16(buffer, &idempotency_key.bytes);
@@ -295,6 +311,9 @@ impl Write {
         }
         if let Some(known) = self.known_revision {
             buffer.put_u64_le(known.0);
+        }
+        if let Some(refusals) = refusals {
+            put_bytes_u32(buffer, &refusals);
         }
     }
 
@@ -352,7 +371,9 @@ impl Write {
             return Err(reader.corruption("`done_below` without an idempotency key"));
         }
         let has_known_revision = mutation & FLAG_KNOWN_REVISION != 0;
-        let flags = FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW | FLAG_KNOWN_REVISION;
+        let has_refusals = mutation & FLAG_REFUSED_LEASES != 0;
+        let flags =
+            FLAG_IDEMPOTENCY_KEY | FLAG_DONE_BELOW | FLAG_KNOWN_REVISION | FLAG_REFUSED_LEASES;
         let mutation = match mutation & !flags {
             code @ (MUTATION_PUT | MUTATION_LEASED_PUT) => Mutation::Put {
                 ttl_ms: reader.u64()?,
@@ -389,6 +410,10 @@ impl Write {
         let known_revision = has_known_revision
             .then(|| reader.u64().map(Revision))
             .transpose()?;
+        let refused_leases = match has_refusals {
+            true => Reader::new(reader.bytes_u32()?, "command").message()?,
+            false => BTreeMap::new(),
+        };
 
         Ok(Self {
             session,
@@ -399,6 +424,7 @@ impl Write {
             condition,
             mutation,
             idempotency_key,
+            refused_leases,
         })
     }
 }
@@ -407,6 +433,7 @@ impl From<WriteRequest> for Write {
     fn from(request: WriteRequest) -> Self {
         let WriteRequest {
             target: _,
+            caller: _,
             session,
             sequence,
             finished_below,
@@ -424,6 +451,7 @@ impl From<WriteRequest> for Write {
             condition,
             mutation,
             idempotency_key: None,
+            refused_leases: BTreeMap::new(),
         }
     }
 }

@@ -3,13 +3,16 @@
 //! ```text
 //! step u8 | 1, lock: id | anchor (u16 + bytes) | conditions, as in a transaction
 //!                    | reads u16 × key (u16 + bytes) | writes u16 × key (u16 + bytes)
-//!                    | spans u16 × (start, end (u16 + bytes)) | grace u32 | wait u8
-//!         | 2, unlock | 3, decide; 4, forget: id
+//!                    | spans u16 × (start, end (u16 + bytes)) | leases u64 | grace u32 | wait u8
+//!         | 2, finish: id | start, end (u16 + bytes) | pending actions (see `txn`)
+//!         | 3, decide; 4, forget: id
 //! id: start timestamp u64 | router u64
 //! ```
 
 use bytes::{BufMut, BytesMut};
-use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep, TxnTimestamp};
+use holdfast_common::proto::txn::{
+    AttachedLeases, FinishKeys, LockKeys, TxnId, TxnStep, TxnTimestamp,
+};
 use holdfast_common::types::key::Key;
 
 use super::{read_key, txn, validation};
@@ -17,7 +20,7 @@ use crate::storage::codec::{Reader, put_bytes_u16};
 use crate::storage::corruption::Corruption;
 
 const LOCK: u8 = 1;
-const UNLOCK: u8 = 2;
+const FINISH: u8 = 2;
 const DECIDE: u8 = 3;
 const FORGET: u8 = 4;
 
@@ -35,9 +38,12 @@ pub(super) fn encoded_len(step: &TxnStep) -> usize {
                 .spans
                 .iter()
                 .map(|span| 4 + span.start().len() + span.end().len());
-            ID_BYTES + anchor + conditions + keys + 2 + spans.sum::<usize>() + 5
+            ID_BYTES + anchor + conditions + keys + 2 + spans.sum::<usize>() + 13
         }
-        TxnStep::Unlock => 0,
+        TxnStep::Finish(finish) => {
+            let span = 4 + finish.span.start().len() + finish.span.end().len();
+            ID_BYTES + span + txn::pending_len(&finish.writes.actions)
+        }
         TxnStep::Decide(_) | TxnStep::Forget(_) => ID_BYTES,
     }
 }
@@ -56,10 +62,17 @@ pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
                 put_bytes_u16(buffer, span.start());
                 put_bytes_u16(buffer, span.end());
             }
+            buffer.put_u64_le(lock.leases.0);
             buffer.put_u32_le(lock.grace_ms);
             buffer.put_u8(u8::from(lock.wait));
         }
-        TxnStep::Unlock => buffer.put_u8(UNLOCK),
+        TxnStep::Finish(finish) => {
+            buffer.put_u8(FINISH);
+            put_id(buffer, finish.txn);
+            put_bytes_u16(buffer, finish.span.start());
+            put_bytes_u16(buffer, finish.span.end());
+            txn::put_pending(buffer, finish.writes.revision, &finish.writes.actions);
+        }
         TxnStep::Decide(id) => {
             buffer.put_u8(DECIDE);
             put_id(buffer, *id);
@@ -74,7 +87,11 @@ pub(super) fn put(buffer: &mut BytesMut, step: &TxnStep) {
 pub(super) fn read(reader: &mut Reader) -> Result<TxnStep, Corruption> {
     Ok(match reader.u8()? {
         LOCK => TxnStep::Lock(Box::new(read_lock(reader)?)),
-        UNLOCK => TxnStep::Unlock,
+        FINISH => TxnStep::Finish(Box::new(FinishKeys {
+            txn: read_id(reader)?,
+            span: reader.span()?,
+            writes: txn::read_pending(reader)?,
+        })),
         DECIDE => TxnStep::Decide(read_id(reader)?),
         FORGET => TxnStep::Forget(read_id(reader)?),
         other => return Err(reader.corruption(format!("unknown transaction step {other}"))),
@@ -91,6 +108,7 @@ fn read_lock(reader: &mut Reader) -> Result<LockKeys, Corruption> {
         spans: (0..reader.u16()?)
             .map(|_| reader.span())
             .collect::<Result<_, _>>()?,
+        leases: AttachedLeases(reader.u64()?),
         grace_ms: reader.u32()?,
         wait: reader.bool()?,
     };

@@ -44,11 +44,6 @@ fn any_condition() -> impl Strategy<Value = Condition> {
         Just(Condition::Exists),
         any::<u64>().prop_map(|revision| Condition::Revision(Revision(revision))),
         any_bytes(30).prop_map(Condition::Value),
-        (any_id(), any::<u64>(), any::<u32>()).prop_map(|(txn, at, position)| Condition::Locked(
-            txn,
-            Revision(at),
-            position
-        )),
         any_comparison(),
         (any_id(), any_key(), any::<bool>()).prop_map(|(txn, from, conditions_met)| {
             Condition::Prepared(Box::new(PreparedTxn {
@@ -107,6 +102,7 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
                 spans: Vec::new(),
                 grace_ms: 0,
                 wait,
+                leases: Default::default(),
             }))
         });
     let span_lock = (any_id(), any_key(), any::<u32>()).prop_map(|(txn, anchor, grace_ms)| {
@@ -119,12 +115,16 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
             writes: Vec::new(),
             grace_ms,
             wait: true,
+            leases: Default::default(),
         }))
     });
     prop_oneof![
         lock,
         span_lock,
-        Just(TxnStep::Unlock),
+        (any_id(), any_key(), any_txn()).prop_map(|(id, prefix, txn)| {
+            let actions = (0..).zip(txn.then).collect();
+            TxnStep::finish(id, Span::prefix(prefix), Revision(9), actions)
+        }),
         any_id().prop_map(TxnStep::Decide),
         any_id().prop_map(TxnStep::Forget),
     ]
@@ -132,6 +132,11 @@ fn any_step() -> impl Strategy<Value = TxnStep> {
 
 fn any_txn() -> impl Strategy<Value = Txn> {
     let act = prop_oneof![
+        (any_bytes(9), any::<bool>()).prop_map(|(end, is_expiry)| ActionKind::DeleteSpan {
+            end,
+            lease: LeaseId(7),
+            is_expiry
+        }),
         (any_bytes(50), any::<u64>(), (0..3u64).prop_map(LeaseId)).prop_map(
             |(value, ttl_ms, lease)| ActionKind::Put {
                 value,
@@ -182,6 +187,7 @@ fn any_write() -> impl Strategy<Value = Write> {
                 condition,
                 mutation,
                 idempotency_key,
+                refused_leases: Default::default(),
             }
         })
 }
@@ -285,6 +291,7 @@ fn decoded_values_share_the_entry_buffer() {
             lease: LeaseId::NONE,
         },
         idempotency_key: None,
+        refused_leases: Default::default(),
     };
     let entry = encode_writes(BatchHeader::default(), [write].iter());
     let Command::Writes { writes, .. } = Command::decode(&entry).unwrap() else {
@@ -316,6 +323,7 @@ fn fingerprint_covers_the_request_but_not_the_sender() {
             window_ms: sequence,
             done_below: sequence,
         }),
+        refused_leases: Default::default(),
     };
     let first = write(1, "k", Condition::None, put("v", 0)).fingerprint();
     assert_eq!(
@@ -356,6 +364,7 @@ fn fingerprint_ignores_the_prepared_condition() {
         condition: Condition::None,
         mutation: Mutation::Txn(Box::new(txn)),
         idempotency_key: None,
+        refused_leases: Default::default(),
     };
     let prepared = PreparedTxn {
         txn: TxnId {

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Mutation, Operand, Txn};
-use holdfast_common::proto::txn::{LockKeys, TxnStep};
+use holdfast_common::proto::txn::{FinishKeys, LockKeys, TxnStep};
 use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::{Key, MAX_BOUND_BYTES, Span};
@@ -23,9 +23,6 @@ const MAX_VALUE_PAIR_BYTES: usize = MAX_BODY_BYTES - 2 * MAX_ENTRY_BYTES;
 /// The remaining writes of a committed transaction are exempt, because their keys stay locked until
 /// they are applied. So are span locks, which range deletes need.
 pub(crate) fn needs_disk_space(write: &Write) -> bool {
-    if matches!(write.condition, Condition::Locked(..)) {
-        return false;
-    }
     match &write.mutation {
         Mutation::Put { .. } | Mutation::Ingest(_) => true,
         Mutation::Delete | Mutation::Expire => false,
@@ -33,23 +30,17 @@ pub(crate) fn needs_disk_space(write: &Write) -> bool {
             .actions()
             .any(|action| matches!(action.kind, ActionKind::Put { .. })),
         Mutation::Step(TxnStep::Lock(lock)) => !lock.writes.is_empty(),
-        Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_)) => false,
+        Mutation::Step(TxnStep::Finish(_) | TxnStep::Decide(_) | TxnStep::Forget(_)) => false,
     }
 }
 
 /// Returns true if the write releases transaction locks or leads to their release. Other requests
 /// wait for such writes, so they bypass backpressure.
 pub(crate) fn releases_locks(write: &Write) -> bool {
-    let resolves_txn = matches!(
+    matches!(
         write.mutation,
-        Mutation::Step(TxnStep::Decide(_) | TxnStep::Forget(_))
-    );
-    resolves_txn || matches!(write.condition, Condition::Locked(..))
-}
-
-/// Returns true if the condition is on transaction state rather than on a record.
-fn is_txn_condition(condition: &Condition) -> bool {
-    matches!(condition, Condition::Locked(..) | Condition::Prepared(_))
+        Mutation::Step(TxnStep::Finish(_) | TxnStep::Decide(_) | TxnStep::Forget(_))
+    )
 }
 
 /// Checks that a write is well formed and within the size limits. The error describes the
@@ -72,18 +63,12 @@ pub(crate) fn check(write: &Write) -> Result<(), String> {
             check_values(record.value.len(), absent)
         }
         (Mutation::Ingest(_), _) => Err("an ingest requires that the key is absent".to_owned()),
-        (Mutation::Expire, Condition::Locked(..)) => Ok(()),
         (Mutation::Expire, _) if *write == Write::expire(write.key.clone()) => Ok(()),
         (Mutation::Expire, _) => {
             Err("an expiry must not have a session, an idempotency key or a condition".to_owned())
         }
         (_, Condition::Prepared(_)) => Err("only a transaction can be prepared".to_owned()),
         (_, Condition::Compare(..)) => Err("a comparison requires a transaction".to_owned()),
-        (Mutation::Put { lease, .. }, condition)
-            if lease.is_some() && !is_txn_condition(condition) =>
-        {
-            Err("a put with a lease requires a lock condition".to_owned())
-        }
         (Mutation::Put { value, .. }, condition) => check_values(value.len(), condition),
         (Mutation::Delete, condition) => check_values(0, condition),
     }
@@ -121,7 +106,8 @@ fn is_span_commit(write: &Write, txn: &Txn) -> bool {
 
 fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
     let items = txn.conditions.len() + txn.then.len() + txn.otherwise.len();
-    let (max_items, has_anchor) = match is_span_commit(write, txn) {
+    let has_span_locks = is_span_commit(write, txn);
+    let (max_items, has_anchor) = match has_span_locks {
         true => (MAX_SPAN_TXN_WRITES, true),
         false => (MAX_TXN_ITEMS, txn.keys().any(|key| *key == write.key)),
     };
@@ -141,10 +127,20 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
 
     check_conditions(&txn.conditions)?;
     check_txn_size(
-        txn.keys(),
+        txn.conditions.iter().map(|(key, _)| key),
         &txn.conditions,
-        txn.actions().map(action_bytes).sum(),
+        txn.actions().map(Action::size).sum(),
     )?;
+
+    let is_valid = |action: &Action| match &action.kind {
+        ActionKind::DeleteSpan { end, .. } => {
+            has_span_locks && end.len() <= MAX_BOUND_BYTES && action.span().end() == end
+        }
+        _ => true,
+    };
+    if !txn.actions().all(is_valid) {
+        return Err("a span delete requires span locks and valid bounds".to_owned());
+    }
 
     // A key can change only once per revision.
     for branch in [&txn.then, &txn.otherwise] {
@@ -157,12 +153,6 @@ fn check_txn(write: &Write, txn: &Txn) -> Result<(), String> {
 }
 
 fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
-    if matches!(step, TxnStep::Unlock) {
-        return match write.condition {
-            Condition::Locked(..) => Ok(()),
-            _ => Err("an unlock step requires a lock condition".to_owned()),
-        };
-    }
     // The results of these steps cannot be cached.
     if write.session != SessionId::NONE
         || write.idempotency_key.is_some()
@@ -175,8 +165,23 @@ fn check_step(write: &Write, step: &TxnStep) -> Result<(), String> {
     }
     match step {
         TxnStep::Lock(lock) => check_lock(write, lock),
-        TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_) => Ok(()),
+        TxnStep::Finish(finish) => check_finish(write, finish),
+        TxnStep::Decide(_) | TxnStep::Forget(_) => Ok(()),
     }
+}
+
+fn check_finish(write: &Write, FinishKeys { span, writes, .. }: &FinishKeys) -> Result<(), String> {
+    let actions = || writes.actions.iter().map(|(_, action)| action);
+    if !write.keys().all(|key| span.contains(key.as_ref()))
+        || !actions().is_sorted_by(|a, b| a.key < b.key)
+        || actions().any(|action| action.kind.is_span_delete())
+    {
+        return Err("a finish step requires sorted, single keys within its span".to_owned());
+    }
+    if actions().len() > MAX_TXN_ITEMS {
+        return Err(format!("too many keys to finish: {}", actions().len()));
+    }
+    check_txn_size(std::iter::empty(), &[], actions().map(Action::size).sum())
 }
 
 /// Checks the numbers of keys and spans in a lock request, and that its locks cannot overlap.
@@ -223,9 +228,9 @@ fn check_lock(write: &Write, lock: &LockKeys) -> Result<(), String> {
 fn check_conditions(conditions: &[(Key, Condition)]) -> Result<(), String> {
     if conditions
         .iter()
-        .any(|(_, condition)| is_txn_condition(condition))
+        .any(|(_, condition)| matches!(condition, Condition::Prepared(_)))
     {
-        return Err("lock and prepare conditions are not allowed inside a transaction".to_owned());
+        return Err("a prepare condition is not allowed inside a transaction".to_owned());
     }
     Ok(())
 }
@@ -234,25 +239,18 @@ fn check_conditions(conditions: &[(Key, Condition)]) -> Result<(), String> {
 fn check_txn_size<'a>(
     keys: impl Iterator<Item = &'a Key>,
     conditions: &[(Key, Condition)],
-    value_bytes: usize,
+    action_bytes: usize,
 ) -> Result<(), String> {
     let conditions = conditions
         .iter()
         .map(|(_, condition)| condition_bytes(condition));
-    let bytes = value_bytes
+    let bytes = action_bytes
         + keys.map(|key| key.as_bytes().len()).sum::<usize>()
         + conditions.sum::<usize>();
     if bytes > MAX_TXN_BYTES {
         return Err(format!("transaction too large: {bytes} bytes"));
     }
     Ok(())
-}
-
-fn action_bytes(action: &Action) -> usize {
-    match &action.kind {
-        ActionKind::Put { value, .. } => value.len(),
-        ActionKind::Delete | ActionKind::Expire | ActionKind::Get => 0,
-    }
 }
 
 fn condition_bytes(condition: &Condition) -> usize {
@@ -302,6 +300,7 @@ mod tests {
             condition,
             mutation,
             idempotency_key: None,
+            refused_leases: Default::default(),
         }
     }
 
@@ -318,6 +317,14 @@ mod tests {
             value: Bytes::from_static(b"v"),
             ttl_ms: 0,
             lease: LeaseId::NONE,
+        }
+    }
+
+    fn put_action(value: Bytes) -> ActionKind {
+        ActionKind::Put {
+            value,
+            ttl_ms: u64::MAX,
+            lease: LeaseId(1),
         }
     }
 
@@ -339,42 +346,64 @@ mod tests {
             spans: Vec::new(),
             grace_ms: 0,
             wait: false,
+            leases: Default::default(),
         })))
+    }
+
+    fn finish(names: &[&'static str], kind: ActionKind) -> Mutation {
+        let actions = names.iter().map(|name| {
+            (
+                0,
+                Action {
+                    key: key(name),
+                    kind: kind.clone(),
+                },
+            )
+        });
+        Mutation::Step(TxnStep::finish(
+            TXN,
+            Span::prefix("k"),
+            Revision(9),
+            actions.collect(),
+        ))
     }
 
     #[test]
     fn conditions_must_match_the_mutation() {
         let compare = |length| Condition::Compare(Relation::Less, Operand::Value(zeroes(length)));
-        let leased = || Mutation::Put {
-            value: Bytes::new(),
-            ttl_ms: 0,
-            lease: LeaseId(1),
+        let span_delete = ActionKind::DeleteSpan {
+            end: Bytes::new(),
+            lease: LeaseId::NONE,
+            is_expiry: false,
         };
-        let unlock = || Mutation::Step(TxnStep::Unlock);
-        let locked = || Condition::Locked(TXN, Revision(9), 0);
         for (condition, mutation, is_valid) in [
             (prepared(), txn(Condition::Exists), true),
             (prepared(), put(), false),
             (prepared(), Mutation::Delete, false),
-            (locked(), txn(Condition::Exists), false),
-            (locked(), put(), true),
-            (locked(), Mutation::Expire, true),
             (Condition::Exists, Mutation::Expire, false),
-            (locked(), leased(), true),
-            (Condition::None, leased(), false),
             (compare(1), put(), false),
             (Condition::None, txn(compare(1)), true),
             (Condition::None, txn(compare(MAX_VALUE_BYTES + 1)), false),
             (Condition::None, Mutation::Expire, true),
-            (locked(), unlock(), true),
-            (Condition::None, unlock(), false),
+            (
+                Condition::None,
+                finish(&["k1", "k2"], ActionKind::Delete),
+                true,
+            ),
+            (
+                Condition::None,
+                finish(&["k1", "k1"], ActionKind::Delete),
+                false,
+            ),
+            (Condition::None, finish(&["l"], ActionKind::Delete), false),
+            (Condition::None, finish(&["k"], span_delete), false),
             (
                 Condition::None,
                 lock(Vec::new(), vec![key("k")], Vec::new()),
                 true,
             ),
             (
-                locked(),
+                prepared(),
                 lock(Vec::new(), vec![key("k")], Vec::new()),
                 false,
             ),
@@ -386,11 +415,10 @@ mod tests {
             ),
             // A condition list must not refer to transaction state: apply would evaluate that as
             // true.
-            (Condition::None, txn(locked()), false),
             (Condition::None, txn(prepared()), false),
             (
                 Condition::None,
-                lock(vec![(key("k"), locked())], Vec::new(), Vec::new()),
+                lock(vec![(key("k"), prepared())], Vec::new(), Vec::new()),
                 false,
             ),
         ] {
@@ -443,7 +471,11 @@ mod tests {
         let writes = [
             (Condition::None, put(), true),
             (Condition::None, Mutation::Expire, false),
-            (Condition::Locked(TXN, Revision(9), 0), put(), false),
+            (
+                Condition::None,
+                finish(&["k"], put_action(Bytes::new())),
+                false,
+            ),
             (
                 Condition::None,
                 lock(Vec::new(), Vec::new(), vec![key("k")]),
@@ -515,7 +547,6 @@ mod tests {
             1 => Condition::Absent,
             2 => Condition::Revision(Revision(u64::MAX)),
             3 => Condition::Value(zeroes(expected_len)),
-            4 => Condition::Locked(TXN, Revision(9), 0),
             _ => prepared(),
         }
     }
@@ -547,11 +578,7 @@ mod tests {
                     kind: ActionKind::Get,
                 };
                 let mut then: Vec<_> = keys.into_iter().map(get).collect();
-                then[items - 1].kind = ActionKind::Put {
-                    value,
-                    ttl_ms,
-                    lease: LeaseId::NONE,
-                };
+                then[items - 1].kind = put_action(value);
                 Mutation::Txn(Box::new(Txn {
                     conditions: vec![(key("k"), condition)],
                     then,
@@ -559,7 +586,7 @@ mod tests {
                 }))
             }
             3 => lock(vec![(key("k"), condition)], keys.clone(), keys),
-            4 => Mutation::Step(TxnStep::Unlock),
+            4 => finish(&["k"], put_action(value)),
             5 => Mutation::Step(TxnStep::Decide(TXN)),
             6 => Mutation::Expire,
             _ => Mutation::Step(TxnStep::Forget(TXN)),
@@ -586,10 +613,11 @@ mod tests {
         fn valid_writes_decode_and_apply(
             (kind, condition, inner_condition) in (0u8..8, 0u8..6, 0u8..4),
             (value, expected_len) in (any_length(), any_length()),
-            list in (
-                select(vec![1, MAX_TXN_ITEMS - 1, MAX_TXN_ITEMS]),
-                select(vec![4, MAX_KEY_BYTES]),
-            ),
+            list in prop_oneof![
+                20 => Just((1, 4)),
+                1 => Just((MAX_TXN_ITEMS - 1, 4)),
+                1 => Just((MAX_TXN_BYTES / MAX_KEY_BYTES, MAX_KEY_BYTES)),
+            ],
             id_len in select(vec![
                 None,
                 Some(0),

@@ -468,6 +468,7 @@ fn cached_txn_outcome_matches_its_row() {
         conditions_met: true,
         revision: Revision(5),
         reads: Some(vec![None]),
+        finished: None,
     }));
     let mut rows = WriteBatch::default();
     table

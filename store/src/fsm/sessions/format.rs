@@ -91,6 +91,7 @@ pub(crate) fn cached_commit(conditions_met: bool, revision: Revision) -> WriteOu
         conditions_met,
         revision,
         reads: None,
+        finished: None,
     }))
 }
 

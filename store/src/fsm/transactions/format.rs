@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! lock:     version u8 = 1 | start timestamp u64 | router u64 | revision u64 | blocks reads u8
-//!           | anchor (u16 + bytes) | grace u32 | is span u8 | if 1: end (u16 + bytes)
+//!           | anchor (u16 + bytes) | grace u32 | leases u64 | is span u8 | if 1: end (u16 + bytes)
 //! decision: version u8 = 1 | conditions met u8 | revision u64
 //!           | remaining u32 × (position u32 | action, as in a command); a get only unlocks its key
 //! ```
@@ -11,12 +11,12 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::Action;
-use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
+use holdfast_common::proto::txn::{AttachedLeases, TxnId, TxnTimestamp};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
 use super::{Lock, TxnDecision};
-use crate::fsm::command::txn::{action_len, put_action, read_action};
+use crate::fsm::command::txn::{pending_len, put_pending, read_pending};
 use crate::storage::codec::{Reader, put_bytes_u16};
 use crate::storage::corruption::Corruption;
 
@@ -28,7 +28,7 @@ pub(super) const DECISION: &str = "decision";
 
 pub(super) fn encode_lock(lock: &Lock) -> Bytes {
     let anchor = lock.anchor.as_bytes();
-    let mut row = BytesMut::with_capacity(33 + anchor.len());
+    let mut row = BytesMut::with_capacity(41 + anchor.len());
     row.put_u8(VERSION);
     row.put_u64_le(lock.txn.started_at.0);
     row.put_u64_le(lock.txn.router);
@@ -36,6 +36,7 @@ pub(super) fn encode_lock(lock: &Lock) -> Bytes {
     row.put_u8(u8::from(lock.blocks_reads));
     put_bytes_u16(&mut row, anchor);
     row.put_u32_le(lock.grace_ms);
+    row.put_u64_le(lock.leases.0);
     row.put_u8(u8::from(lock.span.is_some()));
     if let Some(span) = &lock.span {
         put_bytes_u16(&mut row, span.end());
@@ -56,6 +57,7 @@ pub(crate) fn read_lock(key: &Key, row: Bytes) -> Result<Lock, Corruption> {
     let anchor =
         Key::new(reader.bytes_u16()?).map_err(|error| reader.corruption(error.to_string()))?;
     let grace_ms = reader.u32()?;
+    let leases = AttachedLeases(reader.u64()?);
     let span = match reader.bool()? {
         true => Span::new(key.clone(), reader.bytes_u16()?)
             .map(|span| Some(Arc::new(span)))
@@ -69,14 +71,14 @@ pub(crate) fn read_lock(key: &Key, row: Bytes) -> Result<Lock, Corruption> {
         revision,
         blocks_reads,
         grace_ms,
+        leases,
         span,
     })
 }
 
 /// Returns the size of a decision row with these remaining actions, in bytes.
 pub(super) fn decision_len(remaining: &[(u32, Action)]) -> usize {
-    let actions = remaining.iter().map(|(_, action)| 4 + action_len(action));
-    14 + actions.sum::<usize>()
+    2 + pending_len(remaining)
 }
 
 pub(super) fn encode_decision(
@@ -88,12 +90,7 @@ pub(super) fn encode_decision(
     let mut row = BytesMut::with_capacity(length);
     row.put_u8(VERSION);
     row.put_u8(u8::from(conditions_met));
-    row.put_u64_le(revision.0);
-    row.put_u32_le(remaining.len() as u32);
-    for (position, action) in remaining {
-        row.put_u32_le(*position);
-        put_action(&mut row, action);
-    }
+    put_pending(&mut row, revision, remaining);
     debug_assert_eq!(row.len(), length);
     row.freeze()
 }
@@ -103,15 +100,12 @@ pub(crate) fn read_decision(row: Bytes) -> Result<(TxnDecision, Vec<(u32, Action
     let bytes = row.len();
     let mut reader = Reader::new(row, DECISION);
     reader.version(VERSION)?;
+    let (conditions_met, pending) = (reader.bool()?, read_pending(&mut reader)?);
+    reader.finish()?;
     let decision = TxnDecision {
-        conditions_met: reader.bool()?,
-        revision: Revision(reader.u64()?),
+        conditions_met,
+        revision: pending.revision,
         bytes,
     };
-    let mut remaining = Vec::new();
-    for _ in 0..reader.u32()? {
-        remaining.push((reader.u32()?, read_action(&mut reader)?));
-    }
-    reader.finish()?;
-    Ok((decision, remaining))
+    Ok((decision, pending.actions))
 }

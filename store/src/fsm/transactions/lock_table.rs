@@ -8,7 +8,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use holdfast_common::proto::kv::{self, Condition, Mutation, Txn};
-use holdfast_common::proto::txn::{LockInfo, LockKeys, TxnId, TxnStep};
+use holdfast_common::proto::txn::{AttachedLeases, LockInfo, LockKeys, TxnId, TxnStep};
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
 
@@ -31,6 +31,8 @@ pub struct Lock {
     pub blocks_reads: bool,
     /// See [`LockInfo::grace_ms`].
     pub grace_ms: u32,
+    /// The leases that the transaction may attach the keys to.
+    pub leases: AttachedLeases,
     /// For a span lock, the locked span. It starts with the key under which the lock is stored.
     pub span: Option<Arc<Span>>,
 }
@@ -133,7 +135,11 @@ impl LockTable {
         self.overlapping(span).filter(|(_, lock)| lock.blocks_reads)
     }
 
-    fn overlapping(&self, span: &Span) -> impl DoubleEndedIterator<Item = (&Key, &Lock)> {
+    /// Iterates over all locks that overlap `span`. The first may start earlier.
+    pub(crate) fn overlapping(
+        &self,
+        span: &Span,
+    ) -> impl DoubleEndedIterator<Item = (&Key, &Lock)> {
         let start = span.start();
         let (end, count) = match span.end() {
             end if end.is_empty() => (Bound::Unbounded, self.0.len()),
@@ -151,15 +157,13 @@ impl LockTable {
     /// Returns `Locked` if a transaction holds a conflicting lock.
     pub fn check_write(&self, write: &Write) -> Result<(), kv::Error> {
         match (&write.condition, &write.mutation) {
-            // The write releases a lock; it does not wait for one.
-            (Condition::Locked(..), _) => Ok(()),
             (
                 _,
                 Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Ingest(_),
             ) => self.check_unlocked([&write.key]),
             (condition, Mutation::Txn(txn)) => self.check_txn(condition, txn),
             (_, Mutation::Step(TxnStep::Lock(lock))) => self.check_lock(lock),
-            (_, Mutation::Step(TxnStep::Unlock | TxnStep::Decide(_) | TxnStep::Forget(_))) => {
+            (_, Mutation::Step(TxnStep::Finish(_) | TxnStep::Decide(_) | TxnStep::Forget(_))) => {
                 Ok(())
             }
         }
@@ -301,6 +305,7 @@ mod tests {
             blocks_reads,
             grace_ms: 0,
             span: None,
+            leases: Default::default(),
         }
     }
 

@@ -207,13 +207,26 @@ impl TxnTable {
         }
     }
 
-    /// Removes all span locks of a transaction.
-    pub fn unlock_spans(&mut self, txn: TxnId, rows: &mut WriteBatch) {
-        for (key, lock) in self.locks.clone().iter() {
-            if lock.txn == txn && lock.span.is_some() {
-                self.unlock(key, rows);
+    /// Releases the keys in `span` that `txn` has locked. A span lock keeps its other keys.
+    pub fn release(&mut self, txn: TxnId, span: &Span, rows: &mut WriteBatch) {
+        let following = Span::everything().after(span).and_then(|it| it.first_key());
+        for bound in [span.first_key(), following].iter().flatten() {
+            if self.is_locked_by(txn, bound) {
+                self.cut_span_lock(bound, rows);
             }
         }
+
+        let held = self.locks.overlapping(span);
+        let held = held.filter(|(key, lock)| lock.txn == txn && span.contains(key.as_ref()));
+        for key in Vec::from_iter(held.map(|(key, _)| key.clone())) {
+            self.unlock(&key, rows);
+        }
+    }
+
+    /// Returns true if `txn` holds a lock on `key`.
+    pub fn is_locked_by(&self, txn: TxnId, key: &Key) -> bool {
+        self.lock_on(key.as_ref())
+            .is_some_and(|lock| lock.txn == txn)
     }
 
     /// Replaces the span lock that crosses `at`, if any, with one lock on each side.
@@ -235,7 +248,7 @@ impl TxnTable {
         self.decisions.get(&(anchor.clone(), txn)).copied()
     }
 
-    /// Records a commit. Stores a decision only if writes remain in other ranges.
+    /// Records a commit. Stores a decision only if writes remain.
     pub fn record_commit(
         &mut self,
         anchor: &Key,

@@ -25,6 +25,7 @@ fn lock(started_at: u64, anchor: &Key) -> Lock {
         blocks_reads: true,
         grace_ms: 70,
         span: None,
+        leases: Default::default(),
     }
 }
 
@@ -179,8 +180,13 @@ fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
     for (condition, mutation, is_blocked) in [
         (Condition::None, Mutation::Delete, true),
         (
-            Condition::Locked(id(9), Revision(10), 0),
-            Mutation::Delete,
+            Condition::None,
+            Mutation::Step(TxnStep::finish(
+                id(9),
+                Span::everything(),
+                Revision(10),
+                vec![],
+            )),
             false,
         ),
         (Condition::None, txn(), true),
@@ -205,6 +211,7 @@ fn write_is_not_blocked_by_a_lock_it_releases_or_defers() {
             condition,
             mutation,
             idempotency_key: None,
+            refused_leases: Default::default(),
         };
         assert_eq!(
             transactions.locks().check_write(&write).is_err(),

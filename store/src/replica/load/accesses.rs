@@ -1,6 +1,6 @@
 //! Counts the keys that an applied write accessed. Performs no I/O.
 
-use holdfast_common::proto::kv::{ActionKind, Mutation, Record, WriteOutcome};
+use holdfast_common::proto::kv::{Action, Mutation, Record, WriteOutcome};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::types::key::Key;
 
@@ -23,11 +23,14 @@ impl LoadTotals {
                     }
                 }
                 for action in txn.local_actions(&write.condition, committed.conditions_met) {
-                    match &action.kind {
-                        ActionKind::Put { value, .. } => totals.add_write(&action.key, value.len()),
-                        ActionKind::Delete | ActionKind::Expire => totals.add_write(&action.key, 0),
-                        ActionKind::Get => totals.add_read(&action.key),
+                    match action.kind.is_write() {
+                        true => totals.add_writes([action]),
+                        false => totals.add_read(&action.key),
                     }
+                }
+                if let Some(finished) = &committed.finished {
+                    let branch = txn.branch(committed.conditions_met).iter();
+                    totals.add_writes(branch.filter(|it| finished.contains(it.key.as_ref())));
                 }
                 totals.add_read_values(committed.reads.as_deref().unwrap_or_default());
             }
@@ -38,9 +41,19 @@ impl LoadTotals {
                 }
                 totals.add_read_values(&locked.reads);
             }
+            (Mutation::Step(TxnStep::Finish(finish)), _) => {
+                totals.add_writes(finish.writes.actions.iter().map(|(_, action)| action));
+            }
             (Mutation::Txn(_) | Mutation::Step(_), _) => {}
         }
         totals
+    }
+
+    fn add_writes<'a>(&mut self, actions: impl IntoIterator<Item = &'a Action>) {
+        for action in actions.into_iter().filter(|it| it.kind.is_write()) {
+            self.writes += 1;
+            self.written_bytes += action.size() as u64;
+        }
     }
 
     fn add_write(&mut self, key: &Key, value_bytes: usize) {
@@ -62,7 +75,7 @@ impl LoadTotals {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::kv::{Action, CommittedTxn, Condition, Txn};
+    use holdfast_common::proto::kv::{ActionKind, CommittedTxn, Condition, Txn};
     use holdfast_common::types::ids::{LeaseId, SessionId};
     use holdfast_common::types::revision::Revision;
 
@@ -93,12 +106,14 @@ mod tests {
                 otherwise: vec![action(ActionKind::Get)],
             })),
             idempotency_key: None,
+            refused_leases: Default::default(),
         };
         let counts = |conditions_met| {
             let outcome = WriteOutcome::Committed(Box::new(CommittedTxn {
                 conditions_met,
                 revision: Revision::ZERO,
                 reads: None,
+                finished: None,
             }));
             let totals = LoadTotals::of_write(&write, &outcome);
             (totals.reads, totals.writes, totals.written_bytes)

@@ -15,6 +15,7 @@
 
 pub(crate) mod count;
 pub(crate) mod history;
+pub(crate) mod key_list;
 pub(crate) mod lease;
 pub(crate) mod page;
 pub(crate) mod point;

@@ -61,6 +61,16 @@ impl InFlightEntry {
         let first_revision = allocation.first;
         let (replica, id, now) = (self.replica.clone(), self.id, clock::now());
 
+        if !allocation.verdicts.is_empty() {
+            let mut verdicts = allocation.verdicts.into_iter();
+            for (size, mut pending) in std::mem::take(&mut self.batch) {
+                match pending.set_verdicts(&mut verdicts) {
+                    Ok(()) => self.batch.push((size, pending)),
+                    Err(error) => pending.reject(&error),
+                }
+            }
+        }
+
         // An ingest changes earlier snapshots. That is safe only at a revision that the end of a
         // restore will compact: every later snapshot then waits for this batch.
         if !allocation.is_restoring {

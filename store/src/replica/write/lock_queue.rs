@@ -231,6 +231,7 @@ mod tests {
             spans: Vec::new(),
             grace_ms: 0,
             wait,
+            leases: Default::default(),
         })));
         pending
     }
@@ -301,6 +302,7 @@ mod tests {
             blocks_reads: true,
             grace_ms: 0,
             span: None,
+            leases: Default::default(),
         };
         table.lock(&Key::new("m").unwrap(), held, &mut WriteBatch::default());
         assert!(queue.offer(lock_span(2, "a", ""), table.locks()).is_none());

@@ -148,12 +148,13 @@ impl Replica {
             proposed: now,
         };
         let count = entry.batch.len() as u32;
+        let uses = Vec::from_iter(entry.batch.iter().flat_map(|(_, it)| it.lease_uses()));
 
         // The lock is still held, so batches get their revisions and are proposed in sealing order.
         // Otherwise a key could change at a revision below that of its record.
         self.ctx
             .sequencer
-            .allocate(count, move |allocated| match allocated {
+            .allocate(count, uses, move |allocated| match allocated {
                 Ok(allocation) => entry.propose(allocation),
                 Err(error) => entry.reject(&Error::NotReady(error.to_string())),
             });

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::kv::{Error, Mutation, WriteOutcome};
+use holdfast_common::proto::lease::{LeaseRefusal, LeaseUse, LeaseVerdict};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::{LockInfo, TxnStep};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_ENTRY_BYTES;
+use holdfast_common::types::principal::PrincipalId;
 use tokio::sync::oneshot;
 
 use crate::context::write_limits::MemoryPermit;
@@ -36,6 +38,8 @@ const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
 pub(crate) struct PendingWrite {
     /// The write to propose.
     pub write: Write,
+    /// The client, for the check of the write's leases.
+    pub caller: PrincipalId,
     /// Recipient of the outcome.
     pub responder: Responder,
     /// Time after which the client no longer waits.
@@ -65,6 +69,7 @@ impl PendingWrite {
         let (sender, receiver) = oneshot::channel();
         let pending = Self {
             write: Write::expire(key),
+            caller: PrincipalId::default(),
             responder: Responder::Local(sender),
             deadline: None,
             arrived: clock::now(),
@@ -79,6 +84,48 @@ impl PendingWrite {
             true => self.write.encoded_len().max(MIN_READING_TXN_BYTES),
             false => self.write.encoded_len(),
         }
+    }
+
+    /// Returns the puts with leases that the sequencer must check.
+    pub(super) fn lease_uses(&self) -> impl Iterator<Item = LeaseUse> {
+        let (caller, leased) = (
+            self.caller,
+            self.write.mutation.leased_keys(&self.write.key),
+        );
+        leased.map(move |(id, key)| LeaseUse {
+            id,
+            caller,
+            key: key.clone(),
+        })
+    }
+
+    /// Takes one verdict for each of the [lease uses](Self::lease_uses), in place of those of any
+    /// earlier allocation. Apply acts on them, because only it knows the branch and can detect a
+    /// duplicate.
+    ///
+    /// # Errors
+    /// A refusal is temporary, so the write is not worth a log entry.
+    pub(super) fn set_verdicts(
+        &mut self,
+        verdicts: impl Iterator<Item = LeaseVerdict>,
+    ) -> Result<(), Error> {
+        let checked = self
+            .write
+            .mutation
+            .leased_keys(&self.write.key)
+            .zip(verdicts);
+        self.write.refused_leases = checked
+            .filter_map(|((id, _), verdict)| Some((id, verdict.err()?)))
+            .collect();
+        self.write
+            .refused_leases
+            .iter()
+            .try_for_each(|(id, refusal)| match refusal {
+                LeaseRefusal::Unregistered | LeaseRefusal::NotLoaded => {
+                    Err(Error::LeaseRefused(*id, *refusal))
+                }
+                LeaseRefusal::NotFound | LeaseRefusal::NotOwner | LeaseRefusal::Ended => Ok(()),
+            })
     }
 
     /// Returns true if the write comes from a client.
@@ -140,7 +187,7 @@ fn returns_values(write: &Write) -> bool {
         | Mutation::Delete
         | Mutation::Expire
         | Mutation::Ingest(_)
-        | Mutation::Step(TxnStep::Unlock | TxnStep::Forget(_)) => false,
+        | Mutation::Step(TxnStep::Finish(_) | TxnStep::Forget(_)) => false,
     }
 }
 

@@ -1,21 +1,16 @@
 //! Evaluates timers and requests into the rows of one log entry. Performs no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Key;
-use holdfast_common::types::limits::{MAX_LEASE_KEY_BYTES, MAX_LEASE_KEYS, MAX_LEASE_TTL_SECONDS};
+use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
+use holdfast_common::types::span_set::SpanSet;
 
+use super::spans;
 use super::table::{LeaseTable, check_owner};
-use super::usage::attached_bytes;
 use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
 
 /// Maximum number of timers that one batch handles.
 const MAX_TIMERS: usize = 512;
-
-/// Versions of attachments, by lease and key.
-pub(super) type Attachments = BTreeMap<LeaseId, BTreeMap<Key, u64>>;
 
 /// An evaluated batch. Its results are valid once its command is committed.
 pub(super) struct Evaluated {
@@ -25,14 +20,12 @@ pub(super) struct Evaluated {
     pub expirations: u64,
 }
 
-/// Evaluates the timers that are due, and then `requests` in order. `attachments` must contain the
-/// stored ones that the requests name, and all those of the leases that they remove.
+/// Evaluates the timers that are due, and then `requests` in order.
 ///
 /// The caller must commit the command before the next call, or discard the table.
 pub(super) fn evaluate<'a>(
     table: &mut LeaseTable,
     requests: impl IntoIterator<Item = &'a Request>,
-    attachments: Attachments,
     is_disk_full: bool,
 ) -> Evaluated {
     let counters = LeaseCounters {
@@ -41,7 +34,6 @@ pub(super) fn evaluate<'a>(
     };
     let mut batch = Batch {
         table,
-        attachments,
         is_disk_full,
         counters,
         command: LeaseCommand {
@@ -65,7 +57,6 @@ pub(super) fn evaluate<'a>(
 
 struct Batch<'a> {
     table: &'a mut LeaseTable,
-    attachments: Attachments,
     is_disk_full: bool,
     counters: LeaseCounters,
     command: LeaseCommand,
@@ -83,8 +74,6 @@ impl Batch<'_> {
             } else if entry.row.state == LeaseState::Open {
                 entry.row.checkpoint_ms = Some(entry.deadline_ms);
                 self.write(id, Some(entry.row));
-            } else if entry.row.keys == 0 {
-                self.write(id, None);
             }
         }
     }
@@ -94,12 +83,15 @@ impl Batch<'_> {
             && entry.is_due(self.counters.clock_ms)
             && !self.command.leases.contains_key(&id)
         {
-            let mut row = entry.row;
-            (row.state, row.checkpoint_ms) = (LeaseState::Expired, None);
-            // Without keys, there is nothing for a router to do.
-            self.write(id, (row.keys > 0).then_some(row));
+            self.end(id, &mut entry.row.clone(), LeaseState::Expired);
             self.expirations += 1;
         }
+    }
+
+    fn end(&mut self, id: LeaseId, row: &mut LeaseRow, state: LeaseState) {
+        (row.state, row.checkpoint_ms) = (state, None);
+        // A lease without spans has no keys, so there is nothing for a router to do.
+        self.write(id, (!row.spans.is_empty()).then(|| row.clone()));
     }
 
     fn execute(&mut self, request: &Request) -> Result<Lease, Error> {
@@ -120,7 +112,7 @@ impl Batch<'_> {
             Op::KeepAlive if is_open => {
                 self.table.renew(id);
                 if row.checkpoint_ms.take().is_some() {
-                    self.write(id, Some(row));
+                    self.write(id, Some(row.clone()));
                 }
             }
             Op::Restore { ttl_seconds, .. } if is_open => {
@@ -128,25 +120,23 @@ impl Batch<'_> {
                     owner: request.caller.unwrap_or_default(),
                     ttl_seconds: (*ttl_seconds).clamp(1, MAX_LEASE_TTL_SECONDS),
                     checkpoint_ms: None,
-                    ..row
+                    ..row.clone()
                 };
                 if restored != row {
                     row = restored;
-                    self.write(id, Some(row));
+                    self.write(id, Some(row.clone()));
                 }
             }
-            Op::Attach(keys) if is_open => self.attach(id, row, keys)?,
-            Op::Detach { version, keys } => self.detach(id, row, *version, keys),
-            Op::Revoke(_) if is_open => {
-                (row.state, row.checkpoint_ms) = (LeaseState::Revoked, None);
-                self.write(id, Some(row));
-            }
-            Op::Remove(_) if !is_open => {
-                for key in self.attachments.remove(&id).unwrap_or_default().into_keys() {
-                    self.command.attachments.insert((id, key), None);
+            Op::Register(span) if is_open && !span.is_system() => {
+                let available = self.table.usage.available(row.owner).span_bytes;
+                let spans = spans::register(&row.spans, span, available);
+                if spans != row.spans {
+                    row.spans = spans;
+                    self.write(id, Some(row.clone()));
                 }
-                self.write(id, None);
             }
+            Op::Revoke(_) if is_open => self.end(id, &mut row, LeaseState::Revoked),
+            Op::Remove(_) if !is_open => self.write(id, None),
             _ => {}
         }
         Ok(self.table.describe(id, &row))
@@ -199,69 +189,25 @@ impl Batch<'_> {
             ttl_seconds: ttl_seconds.clamp(1, MAX_LEASE_TTL_SECONDS),
             state: LeaseState::Open,
             checkpoint_ms: None,
-            keys: 0,
-            key_bytes: 0,
+            spans: SpanSet::default(),
         };
-        self.write(request.id, Some(row));
+        self.write(request.id, Some(row.clone()));
         Ok(self.table.describe(request.id, &row))
-    }
-
-    fn attach(&mut self, id: LeaseId, mut row: LeaseRow, keys: &[Key]) -> Result<(), Error> {
-        let attached = self.attachments.entry(id).or_default();
-        let new: BTreeSet<_> = keys
-            .iter()
-            .filter(|key| !attached.contains_key(*key))
-            .collect();
-        let new_bytes: usize = new.iter().map(|key| key.as_bytes().len()).sum();
-        row.keys += new.len();
-        row.key_bytes += new_bytes;
-        if self.is_disk_full && !new.is_empty() {
-            return Err(Error::DiskFull);
-        }
-        let available = self.table.usage.available(row.owner).attached_bytes;
-        if row.keys > MAX_LEASE_KEYS
-            || row.key_bytes > MAX_LEASE_KEY_BYTES
-            || attached_bytes(new.len(), new_bytes) > available
-        {
-            return Err(Error::TooManyKeys);
-        }
-        let version = self.counters.version;
-        for key in keys {
-            attached.insert(key.clone(), version);
-            self.command
-                .attachments
-                .insert((id, key.clone()), Some(version));
-        }
-        self.write(id, Some(row));
-        Ok(())
-    }
-
-    fn detach(&mut self, id: LeaseId, mut row: LeaseRow, listed: u64, keys: &[Key]) {
-        let attached = self.attachments.entry(id).or_default();
-        for key in keys {
-            if attached.get(key).is_some_and(|version| *version <= listed) {
-                attached.remove(key);
-                self.command.attachments.insert((id, key.clone()), None);
-                row.keys = row.keys.saturating_sub(1);
-                row.key_bytes = row.key_bytes.saturating_sub(key.as_bytes().len());
-            }
-        }
-        self.write(id, Some(row));
     }
 
     /// Returns a lease's row with the changes of this batch.
     fn read(&self, id: LeaseId) -> Option<LeaseRow> {
-        let committed = || self.table.get(id).map(|entry| entry.row);
+        let committed = || self.table.get(id).map(|entry| entry.row.clone());
         self.command
             .leases
             .get(&id)
-            .copied()
+            .cloned()
             .unwrap_or_else(committed)
     }
 
     fn write(&mut self, id: LeaseId, row: Option<LeaseRow>) {
         let old = self.read(id);
-        if let (Some(removed), None) = (old, row) {
+        if let (Some(removed), None) = (&old, &row) {
             self.table
                 .removals
                 .push(removed.nonce, self.counters.version);

@@ -6,7 +6,7 @@
 
 mod batch;
 mod removals;
-mod rows;
+mod spans;
 mod table;
 mod usage;
 
@@ -15,21 +15,23 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto;
-use holdfast_common::proto::lease::{CLAIM_WAIT, Error, Lease, Op, Request, Response};
+use holdfast_common::proto::lease::{
+    CLAIM_WAIT, Error, Lease, LeaseRefusal, LeaseUse, LeaseVerdict, Op, Request, Response,
+};
 use holdfast_common::rpc::Reply;
 use holdfast_common::security::budget::{Budget, Reservation};
-use holdfast_common::types::limits::MAX_LEASE_KEYS;
+use holdfast_common::types::key::Span;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use self::table::LeaseTable;
-use self::usage::attached_bytes;
-use super::Sequencer;
+use super::{Leader, Sequencer};
 use crate::fsm::command::Command;
-use crate::fsm::leases::LeaseCommand;
+use crate::fsm::leases::{LeaseCommand, StoredRow};
 use crate::metrics::METRICS;
 use crate::replica::Replica;
-use crate::storage::engine;
+use crate::storage::engine::{self, EngineSnapshot};
+use crate::storage::keys;
 
 /// Interval at which the leader checks its timers, and other replicas check if they lead.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,7 +39,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time for which a request waits. The router then sends it again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The size that a queued request counts for in addition to its keys, in bytes.
+/// The size that a queued request counts for in addition to its encoding, in bytes.
 const REQUEST_BYTES: usize = 512;
 
 /// Maximum size of the queued requests, in bytes.
@@ -45,9 +47,6 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 
 /// Size in bytes from which a batch takes no more requests.
 const BATCH_BYTES: usize = 256 << 10;
-
-/// Maximum number of concurrent reads of a lease's keys.
-const MAX_KEY_READS: usize = 16;
 
 impl Sequencer {
     /// Serves a router's lease request.
@@ -65,6 +64,20 @@ impl Sequencer {
             };
             reply.send(proto::encode(&result));
         });
+    }
+
+    /// Checks the leases of puts for which `leader` has just allocated revisions.
+    pub(super) fn check_leases(&self, leader: &Leader<'_>, uses: &[LeaseUse]) -> Vec<LeaseVerdict> {
+        // The table of an earlier term does not show the leases that other leaders have ended.
+        let service = self.leases.lock().clone().filter(|service| {
+            let Leadership { replica, term } = &service.leadership;
+            *term == leader.term && Arc::ptr_eq(replica, &leader.replica)
+        });
+        let Some(service) = service else {
+            return vec![Err(LeaseRefusal::NotLoaded); uses.len()];
+        };
+        let mut table = service.table.lock();
+        uses.iter().map(|it| table.check(it)).collect()
     }
 
     /// Runs the lease service whenever this store leads the system range. Never returns.
@@ -86,7 +99,7 @@ impl Sequencer {
                 }
             }
             *self.leases.lock() = None;
-            METRICS.set_lease_totals(0, 0, 0);
+            METRICS.set_lease_totals(0, 0);
         }
     }
 
@@ -94,7 +107,7 @@ impl Sequencer {
     async fn lead(&self, leadership: Leadership) -> Result<(), Error> {
         // Once this empty entry is applied, no earlier proposal can change the rows.
         leadership.commit(LeaseCommand::default()).await?;
-        let table = rows::load_table(&leadership.replica.ctx.engine).await;
+        let table = leadership.replica.ctx.engine.read(load_table).await;
         let (queue, queued) = mpsc::unbounded_channel();
         let service = Arc::new(LeaseService {
             table: Mutex::new(table.map_err(|error| leadership.read_failed(error))?),
@@ -102,7 +115,6 @@ impl Sequencer {
             queue,
             queue_budget: Budget::new(MAX_QUEUED_BYTES),
             claimable: Notify::new(),
-            key_reads: Semaphore::new(MAX_KEY_READS),
         });
         *self.leases.lock() = Some(service.clone());
         service.run_batches(queued).await
@@ -172,13 +184,12 @@ pub(super) struct LeaseService {
     queue_budget: Budget,
     /// Notified while there are ended leases to claim.
     claimable: Notify,
-    key_reads: Semaphore,
 }
 
 impl LeaseService {
     async fn execute(&self, request: Request, reply: &Reply) -> Result<Response, Error> {
         let mut response = Response::default();
-        if matches!(request.op, Op::List(_) | Op::Keys) {
+        if matches!(request.op, Op::List(_)) {
             reply.wait_for_capacity().await;
         }
         self.confirm().await?;
@@ -187,19 +198,11 @@ impl LeaseService {
             Op::ClaimEnded(limit) => clock::timeout(CLAIM_WAIT, self.claim(limit))
                 .await
                 .unwrap_or_default(),
-            Op::Keys => {
+            Op::Spans => {
                 let lease = self.execute_on_lease(request).await?;
-                let _permit = self.key_reads.acquire().await;
-                // Fail instead of waiting, so that a slow router cannot hold the permit.
-                if !reply.has_capacity() {
-                    return Err(unavailable("the router is not reading its responses"));
-                }
-                response.version = self.table.lock().committed.version;
-                let keys = rows::attached_keys(&self.leadership.replica.ctx.engine, lease).await;
-                let keys = keys.map_err(|error| self.leadership.read_failed(error))?;
-                // Confirm again: if the replica is being destroyed, the read may have missed rows.
-                self.confirm().await?;
-                response.keys = keys.ok_or(Error::NotFound)?;
+                let table = self.table.lock();
+                let entry = table.get(lease.id).filter(|it| it.row.nonce == lease.nonce);
+                response.spans = entry.ok_or(Error::NotFound)?.row.spans.clone();
                 vec![lease]
             }
             _ => vec![self.execute_on_lease(request).await?],
@@ -228,25 +231,10 @@ impl LeaseService {
         if let Some(lease) = self.table.lock().try_serve(&request)? {
             return Ok(lease);
         }
-        let (keys, key_bytes) = match &request.op {
-            Op::Attach(keys) | Op::Detach { keys, .. } => (
-                keys.len(),
-                keys.iter().map(|key| key.as_bytes().len()).sum(),
-            ),
-            Op::Remove(_) => {
-                let row = self.table.lock().get(request.id).map(|entry| entry.row);
-                row.map(|row| (row.keys, row.key_bytes))
-                    .ok_or(Error::NotFound)?
-            }
-            _ => (0, 0),
-        };
-        if keys > MAX_LEASE_KEYS {
-            return Err(Error::TooManyKeys);
-        }
         let reservation = self
             .queue_budget
             .share(request.caller.unwrap_or_default())
-            .reserve(REQUEST_BYTES + attached_bytes(keys, key_bytes))
+            .reserve(REQUEST_BYTES + proto::encoded_len(&request))
             .ok_or_else(|| unavailable("too many requests are queued"))?;
         let (result, committed) = oneshot::channel();
         // If the service has stopped, this drops the waiter.
@@ -299,11 +287,8 @@ impl LeaseService {
     }
 
     async fn commit_batch(&self, requests: &[Request]) -> Result<Vec<Result<Lease, Error>>, Error> {
-        let replica = &self.leadership.replica;
-        let attachments = rows::attachments_for(&replica.ctx.engine, requests).await;
-        let attachments = attachments.map_err(|error| self.leadership.read_failed(error))?;
-        let is_disk_full = replica.is_disk_full();
-        let batch = batch::evaluate(&mut self.table.lock(), requests, attachments, is_disk_full);
+        let is_disk_full = self.leadership.replica.is_disk_full();
+        let batch = batch::evaluate(&mut self.table.lock(), requests, is_disk_full);
         if self.table.lock().has_claimable() {
             self.claimable.notify_waiters();
         }
@@ -317,9 +302,23 @@ impl LeaseService {
         }
         let usage = &self.table.lock().usage;
         let (open, total) = (usage.open, usage.total);
-        METRICS.set_lease_totals(open, total.leases - open, total.attached_bytes);
+        METRICS.set_lease_totals(open, total.leases - open);
         Ok(batch.results)
     }
+}
+
+/// Reads the counters and all leases. Blocks.
+fn load_table(view: &EngineSnapshot) -> Result<LeaseTable, engine::Error> {
+    let mut table = LeaseTable::default();
+    for row in view.rows(&keys::lease_rows(&Span::system())) {
+        let (key, value) = row?;
+        match StoredRow::decode(&key, value)? {
+            // The counters sort first.
+            StoredRow::Counters(counters) => table = LeaseTable::new(counters),
+            StoredRow::Lease(id, row) => table.load(id, row),
+        }
+    }
+    Ok(table)
 }
 
 fn not_leader() -> Error {

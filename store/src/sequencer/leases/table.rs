@@ -10,7 +10,9 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::lease::{Error, Lease, LeaseState, Op, Request};
+use holdfast_common::proto::lease::{
+    Error, Lease, LeaseRefusal, LeaseState, LeaseUse, LeaseVerdict, Op, Request,
+};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::principal::PrincipalId;
 
@@ -41,7 +43,7 @@ const FINISH_TIMEOUT_MS: u64 = 2_000;
 const MAX_LISTED: u32 = 10_000;
 
 /// A committed lease, with the leader's unreplicated deadline and timer.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct Entry {
     pub row: LeaseRow,
     /// The expiry time of an open lease, or the time at which it ended. Once it has passed, the
@@ -90,7 +92,7 @@ pub(super) struct LeaseTable {
     pub removals: RecentRemovals,
     pub committed: LeaseCounters,
     entries: BTreeMap<LeaseId, Entry>,
-    open_by_tenant: BTreeSet<(PrincipalId, LeaseId)>,
+    by_tenant: BTreeSet<(PrincipalId, LeaseId)>,
     timers: BTreeSet<(u64, LeaseId)>,
     claimable: BTreeSet<OfferOrder>,
     /// The lease clock when the table was loaded. `served` is the time that it has run since.
@@ -112,7 +114,7 @@ impl LeaseTable {
 
     /// Adds a stored lease.
     pub(super) fn load(&mut self, id: LeaseId, row: LeaseRow) {
-        let (mut entry, now_ms) = (self.new_entry(row), self.now_ms());
+        let (mut entry, now_ms) = (self.new_entry(row.clone()), self.now_ms());
         if let Some(checkpoint_ms) = row.checkpoint_ms {
             let grace_ms = ELECTION_GRACE_MS.min(ttl_ms(&row));
             entry.deadline_ms = checkpoint_ms.max(checkpoint_ms.min(now_ms) + grace_ms);
@@ -150,10 +152,10 @@ impl LeaseTable {
 
     /// Serves a keep-alive or a read from memory. Returns `None` if the request needs a log entry.
     pub(super) fn try_serve(&mut self, request: &Request) -> Result<Option<Lease>, Error> {
-        if !matches!(request.op, Op::KeepAlive | Op::Get | Op::Keys) {
+        if !matches!(request.op, Op::KeepAlive | Op::Get | Op::Spans) {
             return Ok(None);
         }
-        let entry = *self.get(request.id).ok_or(Error::NotFound)?;
+        let entry = self.get(request.id).ok_or(Error::NotFound)?.clone();
         check_owner(request.caller, &entry.row)?;
         let is_renewal = request.op == Op::KeepAlive;
         if is_renewal {
@@ -163,6 +165,27 @@ impl LeaseTable {
         }
         let needs_entry = entry.is_due(self.now_ms()) || (is_renewal && entry.has_checkpoint);
         Ok((!needs_entry).then(|| self.describe(request.id, &entry.row)))
+    }
+
+    /// Checks that a lease accepts a key. A lease is open until its end is committed, even after
+    /// its deadline: no client can have seen that end.
+    pub(super) fn check(&mut self, LeaseUse { id, caller, key }: &LeaseUse) -> LeaseVerdict {
+        let now_ms = self.now_ms();
+        let entry = self.entries.get_mut(id).ok_or(LeaseRefusal::NotFound)?;
+        check_owner(Some(*caller), &entry.row).map_err(|_| LeaseRefusal::NotOwner)?;
+
+        if entry.row.state != LeaseState::Open {
+            // A client now waits for this lease, so it goes before others that ended with it.
+            if self.claimable.remove(&entry.offer_order(*id)) {
+                entry.deadline_ms = now_ms;
+                self.claimable.insert(entry.offer_order(*id));
+            }
+            return Err(LeaseRefusal::Ended);
+        }
+        match entry.row.spans.contains(key.as_ref()) {
+            true => Ok(()),
+            false => Err(LeaseRefusal::Unregistered),
+        }
     }
 
     /// Restarts the TTL in memory, unless the deadline has passed.
@@ -194,7 +217,7 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the open leases above `after` that `caller` may use.
+    /// Returns the leases above `after` that `caller` may use.
     pub(super) fn list(
         &self,
         caller: Option<PrincipalId>,
@@ -203,7 +226,7 @@ impl LeaseTable {
     ) -> Vec<Lease> {
         let entries: &mut dyn Iterator<Item = (&LeaseId, &Entry)> = match caller {
             Some(tenant @ PrincipalId::Tenant(_)) => &mut self
-                .open_by_tenant
+                .by_tenant
                 .range((
                     Excluded((tenant, after)),
                     Included((tenant, LeaseId(u64::MAX))),
@@ -212,7 +235,6 @@ impl LeaseTable {
             _ => &mut self.entries.range((Excluded(after), Unbounded)),
         };
         entries
-            .filter(|(_, entry)| entry.row.state == LeaseState::Open)
             .take(limit.min(MAX_LISTED) as usize)
             .map(|(id, entry)| self.describe(*id, &entry.row))
             .collect()
@@ -227,12 +249,12 @@ impl LeaseTable {
         let mut claimed = Vec::new();
         while claimed.len() < limit.min(MAX_LISTED) as usize
             && let Some((_, _, id)) = self.claimable.pop_first()
-            && let Some(mut entry) = self.get(id).copied()
+            && let Some(mut entry) = self.get(id).cloned()
         {
             entry.offers = entry.offers.saturating_add(1);
             entry.timer_ms = self.now_ms() + FINISH_TIMEOUT_MS;
-            self.set(id, Some(entry));
             claimed.push(self.describe(id, &entry.row));
+            self.set(id, Some(entry));
         }
         claimed
     }
@@ -244,7 +266,7 @@ impl LeaseTable {
     }
 
     /// Fires the next timer that is due. If the lease is open, the caller must log its expiry or a
-    /// checkpoint. If it has ended and has no keys, the caller must remove it.
+    /// checkpoint.
     pub(super) fn fire_timer(&mut self) -> Option<(LeaseId, Entry)> {
         if !self.has_due_timer() {
             return None;
@@ -254,10 +276,10 @@ impl LeaseTable {
         if entry.deadline_ms > now_ms {
             (entry.has_checkpoint, entry.timer_ms) = (true, entry.deadline_ms);
             self.timers.insert((entry.timer_ms, id));
-        } else if entry.row.state != LeaseState::Open && entry.row.keys > 0 {
+        } else if entry.row.state != LeaseState::Open {
             self.claimable.insert(entry.offer_order(id));
         }
-        Some((id, *entry))
+        Some((id, entry.clone()))
     }
 
     /// Updates the table after `command` has been applied.
@@ -265,10 +287,10 @@ impl LeaseTable {
         self.committed = command.counters.unwrap_or(self.committed);
         let timing = |row: &LeaseRow| (row.nonce, row.state, row.ttl_seconds);
         for (id, row) in &command.leases {
-            let entry = row.map(|row| match self.get(*id) {
+            let entry = row.clone().map(|row| match self.get(*id) {
                 Some(old) if timing(&old.row) == timing(&row) => Entry {
-                    row,
                     has_checkpoint: row.checkpoint_ms.is_some(),
+                    row,
                     ..*old
                 },
                 _ => self.new_entry(row),
@@ -281,13 +303,13 @@ impl LeaseTable {
     fn new_entry(&self, row: LeaseRow) -> Entry {
         let now_ms = self.now_ms();
         let mut entry = Entry {
-            row,
             deadline_ms: now_ms,
             has_checkpoint: row.checkpoint_ms.is_some(),
             timer_ms: now_ms,
             offers: 0,
+            row,
         };
-        match row.state {
+        match entry.row.state {
             LeaseState::Open => entry.restart_ttl(now_ms),
             // The router that revoked the lease normally finishes it.
             LeaseState::Revoked => entry.timer_ms += FINISH_TIMEOUT_MS,
@@ -300,12 +322,12 @@ impl LeaseTable {
         if let Some(old) = self.entries.remove(&id) {
             self.timers.remove(&(old.timer_ms, id));
             self.claimable.remove(&old.offer_order(id));
-            self.open_by_tenant.remove(&(old.row.owner, id));
+            self.by_tenant.remove(&(old.row.owner, id));
         }
         if let Some(entry) = entry {
             self.timers.insert((entry.timer_ms, id));
-            if entry.row.owner.is_tenant() && entry.row.state == LeaseState::Open {
-                self.open_by_tenant.insert((entry.row.owner, id));
+            if entry.row.owner.is_tenant() {
+                self.by_tenant.insert((entry.row.owner, id));
             }
             self.entries.insert(id, entry);
         }

@@ -7,7 +7,6 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId::{self, Admin, Tenant};
 use proptest::prelude::*;
 
-use super::batch::Attachments;
 use super::usage::{MAX_LEASES, Usage};
 use super::*;
 use crate::fsm::leases::LeaseRow;
@@ -15,7 +14,6 @@ use crate::fsm::leases::LeaseRow;
 /// The replicated rows and their current leader.
 struct Model {
     rows: BTreeMap<LeaseId, LeaseRow>,
-    attachments: Attachments,
     table: LeaseTable,
     now: Instant,
     entries: usize,
@@ -27,7 +25,6 @@ impl Model {
     fn with_lease(ttl_seconds: u64) -> Self {
         let mut model = Self {
             rows: BTreeMap::new(),
-            attachments: Attachments::new(),
             table: LeaseTable::default(),
             now: clock::now(),
             entries: 0,
@@ -43,26 +40,20 @@ impl Model {
         let old = std::mem::take(&mut self.table);
         self.table = LeaseTable::new(old.committed);
         for (id, row) in &self.rows {
-            self.table.load(*id, *row);
+            self.table.load(*id, row.clone());
         }
         assert_eq!(self.table.usage, old.usage);
         self.pause(0);
     }
 
     fn commit(&mut self, requests: &[Request]) -> Vec<Result<Lease, Error>> {
-        let attachments = self.attachments.clone();
-        let batch = batch::evaluate(&mut self.table, requests, attachments, self.is_disk_full);
+        let batch = batch::evaluate(&mut self.table, requests, self.is_disk_full);
         if let Some(command) = batch.command {
             self.entries += 1;
             self.table.commit(&command);
             for (id, row) in command.leases {
                 self.rows.remove(&id);
                 self.rows.extend(row.map(|row| (id, row)));
-            }
-            for ((id, key), version) in command.attachments {
-                let attached = self.attachments.entry(id).or_default();
-                attached.remove(&key);
-                attached.extend(version.map(|version| (key, version)));
             }
         }
         batch.results
@@ -116,8 +107,8 @@ fn grant(ttl_seconds: u64) -> Op {
     }
 }
 
-fn keys(numbers: std::ops::Range<usize>) -> Vec<Key> {
-    numbers.map(|n| Key::new(n.to_string()).unwrap()).collect()
+fn register(prefix: &'static str) -> Op {
+    Op::Register(Span::prefix(prefix))
 }
 
 #[test]
@@ -137,7 +128,6 @@ fn late_grant_does_not_bring_back_a_removed_lease() {
         assert_eq!(model.commit(&request), granted);
 
         model.send(2, Op::Revoke(NONCE)).unwrap();
-        model.send(2, Op::Remove(NONCE)).unwrap();
         event(&mut model);
         let stale = Error::StaleGrant(model.table.committed.version);
         assert_eq!(model.commit(&request), [Err(stale)]);
@@ -156,7 +146,7 @@ fn restored_lease_keeps_its_keys_and_starts_its_new_ttl() {
     model.caller = Tenant(2);
     for id in [1, 2] {
         assert_eq!(model.send(id, restore(u64::MAX)), Ok(Open));
-        model.send(id, Op::Attach(keys(0..1))).unwrap();
+        model.send(id, register("a")).unwrap();
     }
     model.elect();
     model.run(5_000);
@@ -232,25 +222,20 @@ fn keep_alive_is_logged_while_a_checkpoint_is_in_flight() {
     let mut model = Model::with_lease(10);
     model.elect();
     let request = model.request(1, Op::KeepAlive);
-    batch::evaluate(&mut model.table, [], Attachments::new(), false);
+    batch::evaluate(&mut model.table, [], false);
     assert_eq!(model.table.try_serve(&request), Ok(None));
 }
 
 #[test]
 fn request_after_the_deadline_logs_the_expiry() {
-    for op in [
-        Op::KeepAlive,
-        Op::Get,
-        Op::Attach(keys(1..2)),
-        Op::Revoke(NONCE),
-    ] {
+    for op in [Op::KeepAlive, Op::Get, register("x"), Op::Revoke(NONCE)] {
         let mut model = Model::with_lease(1);
-        model.send(1, Op::Attach(keys(0..1))).unwrap();
+        model.send(1, register("a")).unwrap();
         model.run(1_000);
         model.pause(1);
         assert_eq!(model.send(1, op), Ok(Expired));
-        let row = model.rows[&LeaseId(1)];
-        assert_eq!((row.state, row.keys), (Expired, 1));
+        let row = model.rows[&LeaseId(1)].clone();
+        assert_eq!((row.state, row.spans.len()), (Expired, 1));
     }
 }
 
@@ -259,7 +244,7 @@ fn unfinished_leases_are_offered_again_behind_new_ones() {
     let mut model = Model::with_lease(1);
     for (id, ttl) in [(1, 1), (2, 1), (3, 5)] {
         model.send(id, grant(ttl)).unwrap();
-        model.send(id, Op::Attach(keys(0..1))).unwrap();
+        model.send(id, register("a")).unwrap();
     }
     model.run(1_100);
     assert_eq!(model.claim(1), [1]);
@@ -273,30 +258,33 @@ fn unfinished_leases_are_offered_again_behind_new_ones() {
 }
 
 #[test]
-fn detach_spares_keys_that_were_attached_again() {
-    let mut model = Model::with_lease(60);
-    let attach_more = |count| Op::Attach(keys(MAX_LEASE_KEYS..MAX_LEASE_KEYS + count));
-    model.send(1, Op::Attach(keys(0..MAX_LEASE_KEYS))).unwrap();
-    let version = model.table.committed.version;
-    assert_eq!(model.send(1, Op::Attach(keys(0..1))), Ok(Open));
-    model
-        .send(
-            1,
-            Op::Detach {
-                version,
-                keys: keys(0..2),
-            },
-        )
-        .unwrap();
-    assert_eq!(model.send(1, attach_more(2)), Err(Error::TooManyKeys));
-    assert_eq!(model.send(1, attach_more(1)), Ok(Open));
+fn only_an_open_lease_accepts_its_owners_keys_in_registered_spans() {
+    let check = |model: &mut Model, caller, key| {
+        let (id, key) = (LeaseId(1), Key::new(key).unwrap());
+        model.table.check(&LeaseUse { id, caller, key }).err()
+    };
+    let model = &mut Model::with_lease(60);
+    model.send(1, register("a")).unwrap();
+    model.elect();
+    assert_eq!(check(model, Tenant(1), "a1"), None);
+    assert_eq!(check(model, Admin(2), "a2"), None);
+    assert_eq!(check(model, Tenant(2), "a1"), Some(LeaseRefusal::NotOwner));
+    assert_eq!(
+        check(model, Tenant(1), "b"),
+        Some(LeaseRefusal::Unregistered)
+    );
+
+    model.send(1, Op::Revoke(NONCE)).unwrap();
+    assert_eq!(check(model, Tenant(1), "a1"), Some(LeaseRefusal::Ended));
+    model.send(1, Op::Remove(NONCE)).unwrap();
+    assert_eq!(check(model, Tenant(1), "a1"), Some(LeaseRefusal::NotFound));
 }
 
 #[test]
 fn requests_of_a_batch_see_each_other() {
     let mut model = Model::with_lease(60);
     let steps = [
-        (Op::Attach(keys(0..3)), Ok(Open)),
+        (register("a"), Ok(Open)),
         (Op::Remove(NONCE), Ok(Open)),
         (Op::Revoke(NONCE + 1), Err(Error::NotFound)),
         (Op::Revoke(NONCE), Ok(Revoked)),
@@ -308,24 +296,18 @@ fn requests_of_a_batch_see_each_other() {
     for (result, (op, expected)) in results.into_iter().zip(steps) {
         assert_eq!(result.map(|lease| lease.state), expected, "{op:?}");
     }
-    assert!(model.attachments[&LeaseId(1)].is_empty());
     assert_eq!(model.table.usage, Usage::default());
 }
 
 #[test]
 fn tenants_are_isolated() {
     let mut model = Model::with_lease(60);
-    let row = model.rows[&LeaseId(1)];
+    let row = model.rows[&LeaseId(1)].clone();
     (1..MAX_LEASES / 2).for_each(|_| model.table.usage.replace(None, Some(&row)));
     assert_eq!(model.send(2, grant(5)), Err(Error::TooManyLeases));
     model.caller = Tenant(2);
     assert_eq!(model.send(2, grant(5)), Ok(Open));
-    for op in [
-        Op::KeepAlive,
-        Op::Keys,
-        Op::Attach(keys(0..1)),
-        Op::Revoke(NONCE),
-    ] {
+    for op in [Op::KeepAlive, Op::Spans, register("a"), Op::Revoke(NONCE)] {
         assert_eq!(model.send(1, op), Err(Error::NotOwner));
     }
     let listed = |(caller, after)| model.table.list(Some(caller), LeaseId(after), 9).len();
@@ -343,7 +325,6 @@ fn full_disk_rejects_only_growth() {
     let mut model = Model::with_lease(60);
     model.is_disk_full = true;
     assert_eq!(model.send(2, grant(5)), Err(Error::DiskFull));
-    assert_eq!(model.send(1, Op::Attach(keys(0..1))), Err(Error::DiskFull));
     assert_eq!(model.send(1, Op::Revoke(NONCE)), Ok(Revoked));
     model.run(2_000);
     assert!(model.rows.is_empty());

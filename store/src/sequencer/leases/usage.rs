@@ -6,24 +6,20 @@ use holdfast_common::proto::lease::LeaseState;
 use holdfast_common::security::fair_share;
 use holdfast_common::types::principal::PrincipalId;
 
+use super::spans;
 use crate::fsm::leases::LeaseRow;
 
 /// Maximum number of leases. Each takes about 300 bytes of the leader's memory.
 pub(super) const MAX_LEASES: usize = 400_000;
 
-/// Maximum total of [`attached_bytes`]. It bounds the size of the system range, which never splits.
-const MAX_ATTACHED_BYTES: usize = 512 << 20;
-
-/// Returns the size that attachments count for, including the overhead of their rows.
-pub(super) fn attached_bytes(keys: usize, key_bytes: usize) -> usize {
-    64 * keys + key_bytes
-}
+/// Total [size](spans::size) of the spans of all leases from which registrations are widened.
+const MAX_SPAN_BYTES: usize = 64 << 20;
 
 /// An amount of the limited resources.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Amount {
     pub leases: usize,
-    pub attached_bytes: usize,
+    pub span_bytes: usize,
 }
 
 /// Totals over a set of leases.
@@ -44,7 +40,7 @@ impl Usage {
         };
         Amount {
             leases: available(MAX_LEASES, |amount| amount.leases),
-            attached_bytes: available(MAX_ATTACHED_BYTES, |amount| amount.attached_bytes),
+            span_bytes: available(MAX_SPAN_BYTES, |amount| amount.span_bytes),
         }
     }
 
@@ -61,11 +57,11 @@ impl Usage {
     fn count(&mut self, row: &LeaseRow, op: fn(usize, usize) -> usize) {
         self.open = op(self.open, (row.state == LeaseState::Open).into());
         self.checkpoints = op(self.checkpoints, row.checkpoint_ms.is_some().into());
-        let bytes = attached_bytes(row.keys, row.key_bytes);
+        let bytes = spans::size(&row.spans);
         let held = self.by_owner.entry(row.owner).or_default();
         for amount in [&mut self.total, &mut *held] {
             amount.leases = op(amount.leases, 1);
-            amount.attached_bytes = op(amount.attached_bytes, bytes);
+            amount.span_bytes = op(amount.span_bytes, bytes);
         }
         if held.leases == 0 {
             self.by_owner.remove(&row.owner);

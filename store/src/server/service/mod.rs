@@ -16,13 +16,14 @@ use holdfast_common::proto::consistency_check::ConsistencyCheckRequest;
 use holdfast_common::proto::hibernation::{PingRequest, SupportRequest};
 use holdfast_common::proto::history::HistoryRequest;
 use holdfast_common::proto::kv::{
-    CountRequest, Error, GetRequest, IdempotentWriteRequest, RangeProbe, ScanRequest, TargetRange,
-    WriteRequest,
+    CountRequest, Error, GetRequest, IdempotentWriteRequest, KeysRequest, RangeProbe, ScanRequest,
+    TargetRange, WriteRequest,
 };
 use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::types::ids::{IdHash, StoreId};
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,7 +37,7 @@ use crate::fsm::state_machine::RangeStateMachine;
 use crate::host::Host;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
-use crate::replica::read::{count, history};
+use crate::replica::read::{count, history, key_list};
 use crate::sequencer::Sequencer;
 use crate::worker::full_compaction;
 
@@ -121,6 +122,15 @@ impl StoreService {
         }
     }
 
+    fn keys(&self, request: &Request, reply: Reply) {
+        if let Some((query, reply)) = decode::<KeysRequest>(request, reply)
+            && let Some((replica, reply)) =
+                self.find_reader(Op::Scan, query.target, query.span.start(), reply)
+        {
+            key_list::start(replica, query, reply);
+        }
+    }
+
     fn history(&self, request: &Request, reply: Reply) {
         if let Some((query, reply)) = decode::<HistoryRequest>(request, reply)
             && let Some((replica, reply)) =
@@ -132,18 +142,25 @@ impl StoreService {
 
     fn write(&self, request: &Request, reply: Reply) {
         if let Some((write, reply)) = decode::<WriteRequest>(request, reply) {
-            self.batch_write(request, write.target, write.into(), reply);
+            self.batch_write(request, (write.target, write.caller), write.into(), reply);
         }
     }
 
     fn idempotent_write(&self, request: &Request, reply: Reply) {
         if let Some((idempotent, reply)) = decode::<IdempotentWriteRequest>(request, reply) {
-            self.batch_write(request, idempotent.write.target, idempotent.into(), reply);
+            let WriteRequest { target, caller, .. } = idempotent.write;
+            self.batch_write(request, (target, caller), idempotent.into(), reply);
         }
     }
 
-    fn batch_write(&self, request: &Request, target: TargetRange, write: Write, reply: Reply) {
-        let Some(replica) = writes::enqueue(&self.host, request, target, write, reply) else {
+    fn batch_write(
+        &self,
+        request: &Request,
+        envelope: (TargetRange, PrincipalId),
+        write: Write,
+        reply: Reply,
+    ) {
+        let Some(replica) = writes::enqueue(&self.host, request, envelope, write, reply) else {
             return;
         };
         let mut batch = self.batches.entry(request.conn).or_default();
@@ -243,6 +260,7 @@ impl StoreService {
             method::KV_SUBSCRIBE => self.subscribe(request, reply),
             method::KV_SCAN => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
+            method::KV_KEYS => self.keys(request, reply),
             method::KV_HISTORY => self.history(request, reply),
             method::KV_PROBE => self.spawn(request, reply, probe_range),
             method::LEASE => {

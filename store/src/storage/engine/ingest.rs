@@ -3,7 +3,7 @@
 //! The rows are written directly to new SSTs, with tombstones for the existing rows that they do
 //! not overwrite. The SSTs are then added to the manifest in one synced step. A crash therefore
 //! leaves either all old rows or all new ones, and no intent record is needed.
-//! The same SSTs update the [expiry index](expiry_index).
+//! The same SSTs update the [record indexes](crate::storage::record_index).
 
 use std::cmp::Ordering;
 use std::iter::Peekable;
@@ -20,8 +20,8 @@ use super::error::Error;
 use super::snapshot::EngineSnapshot;
 use super::{DATA, Engine};
 use crate::storage::corruption::Corruption;
-use crate::storage::expiry_index::{self, IndexChanges};
 use crate::storage::keys::{Interval, REVISION_INDEX};
+use crate::storage::record_index::{EXPIRY_INDEX, IndexChanges, LEASE_INDEX};
 
 /// Rows that replace the entire contents of some intervals.
 ///
@@ -56,13 +56,14 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
         ingestion.write(&key, value)?;
     }
 
-    // SSTs need ascending keys, and the expiry index has the highest tag.
+    // SSTs need ascending keys, and the indexes have the highest tags.
     let mut earliest_ms = None;
     for (key, value) in rows.index.sorted() {
-        earliest_ms = earliest_ms.or(expiry_index::decode_key(key).map(|(ms, _)| ms));
+        earliest_ms = earliest_ms.or(EXPIRY_INDEX.decode_key(key).map(|(ms, _)| ms));
         ingestion.write(key, value)?;
     }
-    intervals.extend(earliest_ms.map(|_| expiry_index::all()));
+    intervals.extend(earliest_ms.map(|_| EXPIRY_INDEX.all()));
+    intervals.push(LEASE_INDEX.all());
     drop((rows, snapshot));
     failpoint::reached(CrashPoint::SnapshotStaged);
 

@@ -44,7 +44,7 @@ pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
 
 use crate::metrics::{Cache, Lookup, METRICS};
-use crate::storage::expiry_index;
+use crate::storage::record_index;
 
 /// The only keyspace of the database.
 const DATA: KeyspaceId = 0;
@@ -165,7 +165,7 @@ impl Engine {
     /// [`Engine::failure`]) writes stay in memory.
     pub fn write(&self, batch: WriteBatch) {
         if !batch.is_empty() {
-            let expiry_ms = expiry_index::earliest_added(&batch);
+            let expiry_ms = record_index::earliest_added(&batch);
             self.0.committer.write(&self.0.shared, batch);
             self.announce_expiry(expiry_ms);
         }

@@ -1,6 +1,6 @@
 //! Expiry worker: commits the deletion of records whose TTL has passed.
 //!
-//! The worker reads the store's [expiry index](crate::storage::expiry_index) up to the current time
+//! The worker reads the store's [expiry index](crate::storage::record_index) up to the current time
 //! and proposes deletes to the ranges that this store leads. Apply checks each expiry time again.
 //! The worker has no per-range schedule, so splits, merges and elections need no handover.
 //!

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_common::types::key::Key;
 
 use crate::storage::engine::{Cursor, EngineSnapshot, Error};
-use crate::storage::expiry_index;
+use crate::storage::record_index::EXPIRY_INDEX;
 
 /// Size of the index rows after which a chunk ends, including tombstones, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -56,8 +56,9 @@ impl OverdueChunk {
         start: &IndexPosition,
         now_ms: u64,
     ) -> Result<Self, Error> {
-        let mut interval = expiry_index::all();
-        interval.start = expiry_index::key(start.expires_ms, &start.user_key)
+        let mut interval = EXPIRY_INDEX.all();
+        interval.start = EXPIRY_INDEX
+            .key(start.expires_ms, &start.user_key)
             .to_vec()
             .into();
         let mut chunk = Self {
@@ -69,7 +70,7 @@ impl OverdueChunk {
         let mut bytes = 0;
         for row in Cursor::new(snapshot, interval, false) {
             let row = row?;
-            let Some((expires_ms, user_key)) = expiry_index::decode_key(&row.key) else {
+            let Some((expires_ms, user_key)) = EXPIRY_INDEX.decode_key(&row.key) else {
                 continue;
             };
             let position = || IndexPosition {
@@ -112,9 +113,10 @@ mod tests {
             .collect();
         let mut rows = WriteBatch::default();
         for key in &keys {
-            expiry_index::update(&mut rows, key.as_ref(), 0, 10);
+            rows.put(EXPIRY_INDEX.key(10, key.as_ref()), "".into());
         }
-        expiry_index::update(&mut rows, keys[0].as_ref(), 10, 11);
+        rows.delete(EXPIRY_INDEX.key(10, keys[0].as_ref()));
+        rows.put(EXPIRY_INDEX.key(11, keys[0].as_ref()), "".into());
         engine.write(rows);
         let start = IndexPosition::at(engine.take_earliest_expiry());
         assert_eq!(engine.take_earliest_expiry(), u64::MAX);

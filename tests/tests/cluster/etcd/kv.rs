@@ -23,9 +23,9 @@ use super::security::with;
 use super::{assert_status, channel, put, range};
 use crate::PROGRAM;
 
-type Kv = KvClient<Channel>;
+pub(super) type Kv = KvClient<Channel>;
 
-fn delete(key: &'static str, end: &'static str, prev_kv: bool) -> DeleteRangeRequest {
+pub(super) fn delete(key: &'static str, end: &'static str, prev_kv: bool) -> DeleteRangeRequest {
     DeleteRangeRequest {
         key: key.into(),
         range_end: end.into(),
@@ -33,7 +33,7 @@ fn delete(key: &'static str, end: &'static str, prev_kv: bool) -> DeleteRangeReq
     }
 }
 
-fn version_is(key: &'static str, end: &'static str, version: i64) -> Vec<Compare> {
+pub(super) fn version_is(key: &'static str, end: &'static str, version: i64) -> Vec<Compare> {
     vec![Compare {
         key: key.into(),
         range_end: end.into(),
@@ -43,7 +43,11 @@ fn version_is(key: &'static str, end: &'static str, version: i64) -> Vec<Compare
     }]
 }
 
-fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+pub(super) fn txn(
+    compare: Vec<Compare>,
+    success: Vec<Request>,
+    failure: Vec<Request>,
+) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
     };
@@ -54,7 +58,7 @@ fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Request>) -> T
     }
 }
 
-fn always(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
+pub(super) fn always(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
     txn(Vec::new(), Vec::from_iter(ops), Vec::new())
 }
 

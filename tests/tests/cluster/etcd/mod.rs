@@ -1,5 +1,6 @@
 //! Tests of the etcd v3 API on real processes.
 
+mod costs;
 mod kv;
 mod lease;
 mod security;

@@ -19,10 +19,10 @@ use crate::{MINUTE, start_cluster, test_duration};
 const BATCH: u32 = 16;
 
 /// Returns the current revision after `request`.
-async fn call(peer: &Peer, request: Request) -> anyhow::Result<u64> {
+async fn call(peer: &Peer, request: &Request) -> anyhow::Result<u64> {
     let (body, deadline) = (proto::encode(&request), clock::now() + MINUTE);
     let response: Response = proto::decode(&peer.call(request.method(), body, deadline).await?)?;
-    let bounds = response.map_err(|rejection| anyhow!("{request:?}: {rejection:?}"))?;
+    let (bounds, _) = response.map_err(|rejection| anyhow!("{request:?}: {rejection:?}"))?;
     Ok(bounds.current.0)
 }
 
@@ -35,7 +35,7 @@ async fn repeat(
     let (mut latencies, mut allocated, mut previous) = (Vec::new(), Vec::new(), 0);
     while clock::now() < end {
         let sent_at = clock::now();
-        let current = call(&peer, request).await?;
+        let current = call(&peer, &request).await?;
         latencies.push(sent_at.elapsed());
         ensure!(current >= previous, "revision {current} after {previous}");
         previous = current;
@@ -67,14 +67,14 @@ async fn sequencer_serves_all_stores_and_routers() -> anyhow::Result<()> {
         let mut clients = Vec::new();
         for index in 0..stores + routers {
             let (role, request) = if index < stores {
-                (Role::Store, Request::Allocate(BATCH))
+                (Role::Store, Request::Allocate(BATCH, Vec::new()))
             } else {
                 (Role::Router, Request::Current)
             };
             let client = endpoints.client(role, &format!("client-{index}"));
             let peer = client.peer(&address, Lane::Fast);
             // Connect before the measurement.
-            call(&peer, request).await?;
+            call(&peer, &request).await?;
             clients.push((peer, request));
         }
         let (cpu_before, started_at) = (cpu_time(pid)?, clock::now());

@@ -11,6 +11,7 @@ use proptest::prelude::*;
 
 use super::span_locks::lock_spans;
 use super::splits::split_at;
+use super::txn_steps::finish_span;
 use super::txns::{delete_key, get, key, set};
 use super::*;
 use crate::fsm::command::Split;
@@ -36,7 +37,7 @@ enum Event {
     Crash(usize),
     /// The network delivers an earlier message, either late or as a duplicate.
     Deliver(usize),
-    /// Finishes one more key of a transaction, or removes its decision if none are left.
+    /// Finishes one more span of a transaction, or removes its decision if none are left.
     Finish(usize),
     /// A request that was blocked for too long resolves the lock.
     Resolve(usize),
@@ -71,8 +72,9 @@ struct PendingFinish {
     id: TxnId,
     anchor: Key,
     revision: Revision,
-    /// Applied from last to first.
     remaining: Vec<(u32, Action)>,
+    /// Finished from last to first.
+    spans: Vec<Span>,
 }
 
 /// A record as every reader should see it.
@@ -116,7 +118,7 @@ impl TestRange {
         let state = child.state.expect("child has a replica on this store");
         let span = &state.descriptor.span;
         let intervals = keys::SPAN_INTERVALS.map(|interval| interval(span));
-        let is_right = |key: &Bytes| match expiry_index::decode_key(key) {
+        let is_right = |key: &Bytes| match EXPIRY_INDEX.decode_key(key) {
             Some((_, user_key)) => span.contains(user_key),
             None => intervals.iter().any(|interval| interval.contains(key)),
         };
@@ -210,18 +212,12 @@ impl Attempt {
 
     fn pending_finish(&self, conditions_met: bool, revision: Revision) -> Option<PendingFinish> {
         let from = self.locked_from.as_ref()?;
-        let unlocks = self
-            .span
-            .iter()
-            .flat_map(names_in)
-            .map(|name| (0, get(name)));
         Some(PendingFinish {
             id: self.id,
             anchor: self.txn.keys().min().expect("at least one key").clone(),
             revision,
-            remaining: unlocks
-                .chain(self.txn.secondary_actions(from, conditions_met))
-                .collect(),
+            remaining: self.txn.secondary_actions(from, conditions_met),
+            spans: vec![Span::everything()],
         })
     }
 }
@@ -478,6 +474,7 @@ impl Simulation {
             spans: Vec::new(),
             grace_ms: 0,
             wait: false,
+            leases: Default::default(),
         };
         let (first, reads) = (
             attempt.unlocked.partition_point(|key| !in_span(key)),
@@ -517,6 +514,13 @@ impl Simulation {
     }
 
     fn deliver(&mut self, write: &Write) -> Result<WriteOutcome, kv::Error> {
+        let mut unfinished = Vec::new();
+        if let Mutation::Step(TxnStep::Finish(finish)) = &write.mutation {
+            let table = &self.range_of(&write.key).state.transactions;
+            let actions = finish.writes.actions.iter().map(|(_, action)| action);
+            unfinished.extend(actions.filter(|action| table.is_locked_by(finish.txn, &action.key)));
+        }
+
         let mut result = self.propose(vec![write.clone()]);
         if let Err(kv::Error::Deferred(keys)) = result {
             let expiries = keys.into_iter().map(Write::expire);
@@ -527,11 +531,12 @@ impl Simulation {
             (Mutation::Txn(txn), Ok(WriteOutcome::Committed(committed))) => {
                 self.record_commit(write, txn, committed);
             }
-            (
-                Mutation::Put { value, ttl_ms, .. },
-                Ok(WriteOutcome::Created(_) | WriteOutcome::Replaced(_)),
-            ) if write.condition != Condition::None => {
-                self.record_finish(&write.key, value, *ttl_ms);
+            (Mutation::Step(TxnStep::Finish(_)), Ok(_)) => {
+                for Action { key, kind } in unfinished {
+                    if let ActionKind::Put { value, ttl_ms, .. } = kind {
+                        self.record_finish(key, value, *ttl_ms);
+                    }
+                }
             }
             _ => {}
         }
@@ -579,7 +584,12 @@ impl Simulation {
         for action in txn.branch(conditions_met) {
             match &action.kind {
                 ActionKind::Put { value, ttl_ms, .. } => {
-                    let is_finished_later = write.condition.is_secondary(&action.key);
+                    let is_finished_later = !self
+                        .range_of(&write.key)
+                        .state
+                        .descriptor
+                        .span
+                        .contains(action.key.as_ref());
                     let expected = ExpectedRecord {
                         revision: committed.revision,
                         value: value.clone(),
@@ -588,7 +598,7 @@ impl Simulation {
                     self.records.insert(action.key.clone(), expected);
                 }
                 ActionKind::Delete | ActionKind::Expire => drop(self.records.remove(&action.key)),
-                ActionKind::Get => {}
+                ActionKind::Get | ActionKind::DeleteSpan { .. } => {}
             }
         }
     }
@@ -596,34 +606,25 @@ impl Simulation {
     fn finish(&mut self, index: usize) {
         let pending = &mut self.pending[index];
         let id = pending.id;
-        let Some((position, action)) = pending.remaining.pop() else {
+        let Some(span) = pending.spans.pop() else {
             let done = self.pending.swap_remove(index);
             let forget = Mutation::Step(TxnStep::Forget(id));
             self.deliver(&write(&done.anchor, Condition::None, forget))
                 .unwrap();
             return;
         };
-        let mutation = match action.kind {
-            ActionKind::Put {
-                value,
-                ttl_ms,
-                lease,
-            } => Mutation::Put {
-                value,
-                ttl_ms,
-                lease,
-            },
-            ActionKind::Expire => Mutation::Expire,
-            ActionKind::Delete => Mutation::Delete,
-            ActionKind::Get => Mutation::Step(TxnStep::Unlock),
-        };
-        let last = write(
-            &action.key,
-            Condition::Locked(id, pending.revision, position),
-            mutation,
-        );
+        let mut actions = pending.remaining.clone();
+        actions.retain(|(_, action)| span.contains(action.key.as_ref()));
+        let last = finish_span(id, span.clone(), pending.revision, actions);
         self.sent.push(last.clone());
-        self.deliver(&last).unwrap();
+
+        // The router halves a span until it is within one range, so its bounds can cut locks.
+        if let Err(error) = self.deliver(&last) {
+            assert!(matches!(error, kv::Error::StaleEpoch { .. }), "{error}");
+            let names = Vec::from_iter(names_in(&span));
+            let halves = span.split_at(&key(names[names.len() / 2])).unwrap();
+            return self.pending[index].spans.extend(<[_; 2]>::from(halves));
+        }
         let before = self.range_of(&last.key).rows.0.borrow().clone();
         self.deliver(&last).unwrap();
         assert_eq!(
@@ -645,18 +646,17 @@ impl Simulation {
             return;
         };
         let decide = Mutation::Step(TxnStep::Decide(txn));
-        let (revision, mut remaining) = match self.deliver(&write(&anchor, Condition::None, decide))
-        {
+        let (revision, remaining) = match self.deliver(&write(&anchor, Condition::None, decide)) {
             Ok(WriteOutcome::Decided(Some(remaining))) => (remaining.revision, remaining.actions),
             Ok(WriteOutcome::Decided(None)) => (Revision::ZERO, Vec::new()),
             other => panic!("{other:?}"),
         };
-        remaining.insert(0, (0, get(name)));
         self.pending.push(PendingFinish {
             id: txn,
             anchor,
             revision,
             remaining,
+            spans: vec![Span::everything()],
         });
     }
 
@@ -721,7 +721,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         12 => (0..ROUTERS, plan).prop_map(|(router, plan)| Event::Step(router, plan)),
         1 => (0..ROUTERS).prop_map(Event::Crash),
         2 => any::<usize>().prop_map(Event::Deliver),
-        6 => any::<usize>().prop_map(Event::Finish),
+        12 => any::<usize>().prop_map(Event::Finish),
         2 => (0..KEY_NAMES.len()).prop_map(Event::Resolve),
         4 => (0..KEY_NAMES.len()).prop_map(Event::Read),
         2 => (0..KEY_NAMES.len(), prop_oneof![Just(0u64), Just(TTL_MS)])

@@ -12,7 +12,8 @@ use super::*;
 use crate::fsm::command::{BatchHeader, Write};
 use crate::fsm::sessions::SessionTable;
 use crate::fsm::transactions::TxnTable;
-use crate::storage::{expiry_index, keys, record};
+use crate::storage::record_index::{EXPIRY_INDEX, keys_for_row};
+use crate::storage::{keys, record};
 
 /// A range with in-memory rows.
 pub(super) struct TestRange {
@@ -90,15 +91,15 @@ impl TestRange {
         }
         let indexed = rows
             .keys()
-            .filter(|key| key[0] == keys::EXPIRY)
+            .filter(|key| key[0] >= keys::EXPIRY)
             .map(|key| key.to_vec());
         let expected = rows
             .iter()
-            .filter_map(|(key, row)| Some(expiry_index::key_for_row(key, row)?.to_vec()));
+            .flat_map(|(key, row)| keys_for_row(key, row).map(|it| it.to_vec()));
         assert_eq!(
             BTreeSet::from_iter(indexed),
             BTreeSet::from_iter(expected),
-            "the expiry index matches the records"
+            "the indexes match the records"
         );
         drop(rows);
         self.state.validate().unwrap();
@@ -177,6 +178,7 @@ fn sessionless(key: &str, condition: Condition, mutation: Mutation) -> Write {
         condition,
         mutation,
         idempotency_key: None,
+        refused_leases: Default::default(),
     }
 }
 

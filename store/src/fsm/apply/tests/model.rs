@@ -40,7 +40,7 @@ impl Model {
             Condition::Exists => current.is_some(),
             Condition::Revision(revision) => current.is_some_and(|old| old.revision == *revision),
             Condition::Value(value) => current.is_some_and(|old| old.value == *value),
-            Condition::Locked(..) | Condition::Prepared(_) | Condition::Compare(..) => {
+            Condition::Prepared(_) | Condition::Compare(..) => {
                 unreachable!("not generated")
             }
         };
@@ -106,6 +106,7 @@ fn any_write() -> impl Strategy<Value = Write> {
                 condition,
                 mutation,
                 idempotency_key: None,
+                refused_leases: Default::default(),
             }
         },
     )

@@ -1,12 +1,13 @@
 use holdfast_common::proto::history::ChangeKind;
-use holdfast_common::proto::kv::{Action, ActionKind, Operand, Relation, Txn};
+use holdfast_common::proto::kv::{Action, ActionKind, Txn};
+use holdfast_common::proto::lease::LeaseRefusal;
 use holdfast_common::proto::txn::{LockKeys, TxnId, TxnStep};
 use holdfast_common::rpc::MAX_BODY_BYTES;
 use holdfast_common::types::limits::{
     MAX_ENTRY_BYTES, MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES,
 };
 
-use super::txn_steps::{finish, id, lock, prepared, step};
+use super::txn_steps::{finish, finish_span, id, lock, prepared, step};
 use super::txns::{committed, delete_key, get, key, set, txn};
 use super::*;
 use crate::fsm::command::validation;
@@ -23,6 +24,7 @@ pub(super) fn lock_spans(txn: TxnId, anchor: Key, spans: Vec<Span>) -> Write {
         spans,
         grace_ms: 70,
         wait: true,
+        leases: Default::default(),
     };
     Write {
         key,
@@ -59,7 +61,8 @@ fn span_locks_exclude_overlapping_requests_until_one_unlock() {
     let locked = range.write(5, lock_bounds(1, &[("c", "f"), ("m", "p")]));
     assert!(matches!(locked, Ok(WriteOutcome::Locked(it)) if it.revision == at(5, 0)));
     range.write(6, lock_bounds(2, &[("f", "m")])).unwrap();
-    range.write(6, finish(id(1), "c", put_value("1"))).unwrap();
+    range.write(6, finish(id(1), set("cc", "1"))).unwrap();
+    range.write(8, put("cc", "2")).unwrap();
     let requests = vec![
         put("c", "2"),
         expire("d"),
@@ -74,7 +77,10 @@ fn span_locks_exclude_overlapping_requests_until_one_unlock() {
         );
     }
     range
-        .write(8, finish(id(1), "n", Mutation::Step(TxnStep::Unlock)))
+        .write(
+            8,
+            finish_span(id(1), Span::new("", "x").unwrap(), Revision::ZERO, vec![]),
+        )
         .unwrap();
     assert!(range.writes(9, requests).iter().all(Result::is_ok));
     assert!(range.write(10, put("g", "1")).is_err());
@@ -119,7 +125,7 @@ fn largest_commit_and_its_decision_fit_in_messages_and_snapshots() {
     then.pop();
     let write = commit(then.clone());
     assert_eq!(validation::check(&write), Ok(()));
-    let mut range = TestRange::new(Span::everything());
+    let mut range = TestRange::new(Span::prefix("a"));
     let entry = Command::Writes {
         header: range.header(5),
         writes: vec![write],
@@ -140,45 +146,100 @@ fn largest_commit_and_its_decision_fit_in_messages_and_snapshots() {
 }
 
 #[test]
-fn only_a_locked_key_gets_a_lease() {
+fn commit_finishes_its_own_range_up_to_a_span_delete() {
     let mut range = TestRange::new(Span::everything());
-    let (value, ttl_ms, lease) = (Bytes::new(), 0, LeaseId(u64::MAX));
-    let kind = ActionKind::Put {
-        value: value.clone(),
-        ttl_ms,
-        lease,
+    range.writes(
+        5,
+        vec![put("b", "1"), put("d", "1"), lock_bounds(1, &[("a", "x")])],
+    );
+    let rest = Action {
+        key: key("d"),
+        kind: ActionKind::DeleteSpan {
+            end: "f".into(),
+            lease: LeaseId::NONE,
+            is_expiry: false,
+        },
     };
-    let unlocked = txn(
-        &[],
-        vec![Action {
-            key: key("a"),
-            kind,
-        }],
+    let done = committed(range.write(
+        6,
+        commit(vec![set("g", "1"), delete_key("b"), rest.clone()]),
+    ));
+    assert_eq!(done.finished, Span::new("a", "d").ok());
+    assert_eq!(Vec::from_iter(range.records().into_keys()), ["d"]);
+    let puts = range.writes(7, vec![put("c", "1"), put("d", "2")]);
+    assert!(matches!(puts[..], [Ok(_), Err(kv::Error::Locked(_))]));
+
+    let Ok(WriteOutcome::Decided(Some(pending))) =
+        range.write(8, step("a", TxnStep::Decide(id(1))))
+    else {
+        panic!("expected a decision");
+    };
+    assert_eq!(pending.actions, [(2, rest), (0, set("g", "1"))]);
+}
+
+#[test]
+fn large_values_are_finished_over_several_entries() {
+    let mut range = TestRange::new(Span::everything());
+    let (names, value) = (["b", "c", "d"], "v".repeat(writes::MAX_APPLY_BYTES));
+    for name in names {
+        range.write(5, put(name, &value)).unwrap();
+    }
+    range.write(6, lock_bounds(1, &[("a", "")])).unwrap();
+    committed(range.write(7, commit(names.map(delete_key).into())));
+    assert_eq!(range.records().len(), 2);
+
+    let all = finish_span(
+        id(1),
+        Span::everything(),
+        at(7, 0),
+        (0..).zip(names.map(delete_key)).collect(),
+    );
+    assert_eq!(
+        range.write(8, all.clone()),
+        Err(kv::Error::Deferred(vec![]))
+    );
+    assert_eq!(range.records().len(), 1);
+    range.write(9, all).unwrap();
+    assert!(range.records().is_empty() && range.state.transactions.locks().is_empty());
+}
+
+#[test]
+fn refused_lease_rejects_only_a_new_write_whose_branch_uses_it() {
+    let mut range = TestRange::new(Span::everything());
+    let (value, ttl_ms, lease) = (Bytes::new(), 0, LeaseId(7));
+    let (key, kind) = (
+        key("a"),
+        ActionKind::Put {
+            value,
+            ttl_ms,
+            lease,
+        },
+    );
+    let create = txn(
+        &[("a", Condition::Absent)],
+        vec![Action { key, kind }],
         vec![],
     );
-    assert_eq!(range.write(4, unlocked.clone()), Err(kv::Error::CrossRange));
-    range.write(5, lock(id(1), &[], &[], &["a"])).unwrap();
-    committed(range.write(6, prepared(id(1), "a", true, unlocked)));
-    range
-        .write(
-            8,
-            finish(
-                id(1),
-                "a",
-                Mutation::Put {
-                    value,
-                    ttl_ms,
-                    lease,
-                },
-            ),
-        )
-        .unwrap();
-    // The put in the first round detaches the key.
-    for is_leased in [true, false] {
-        let condition = Condition::Compare(Relation::Equal, Operand::Lease(-1));
-        let write = txn(&[("a", condition)], vec![set("a", "2")], vec![]);
-        assert_eq!(committed(range.write(9, write)).conditions_met, is_leased);
-    }
+    let refused = Write {
+        refused_leases: [(lease, LeaseRefusal::Ended)].into(),
+        ..create.clone()
+    };
+
+    let rejected = range.write(5, refused.clone());
+    assert_eq!(
+        rejected,
+        Err(kv::Error::LeaseRefused(lease, LeaseRefusal::Ended))
+    );
+    let with_locks = range.write(5, prepared(id(1), "x", true, refused.clone()));
+    assert!(matches!(with_locks, Err(kv::Error::TxnAborted { .. })));
+
+    committed(range.write(6, with_session(1, 1, create)));
+    assert!(!committed(range.write(7, refused.clone())).conditions_met);
+    range.write(8, delete("a")).unwrap();
+    assert_eq!(
+        committed(range.write(9, with_session(1, 1, refused))).revision,
+        at(6, 0)
+    );
 }
 
 #[test]
@@ -192,7 +253,11 @@ fn changes_have_the_positions_of_their_actions() {
         key: key("b"),
         kind: ActionKind::Expire,
     };
-    let secondary = sessionless("n", Condition::Locked(id(1), at(6, 0), 9), Mutation::Expire);
+    let locked_expiry = Action {
+        key: key("n"),
+        ..expiry.clone()
+    };
+    let secondary = finish_span(id(1), Span::prefix("n"), at(6, 0), vec![(9, locked_expiry)]);
     let writes = vec![
         txn(&[], vec![get("a"), set("c", "1"), expiry], vec![]),
         secondary.clone(),

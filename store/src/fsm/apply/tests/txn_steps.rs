@@ -1,3 +1,4 @@
+use holdfast_common::proto::kv::Action;
 use holdfast_common::proto::txn::{
     LockInfo, LockKeys, PreparedTxn, SecondaryActions, TxnId, TxnStep, TxnTimestamp,
 };
@@ -36,6 +37,7 @@ pub(super) fn lock(
         spans: Vec::new(),
         grace_ms: 0,
         wait: false,
+        leases: Default::default(),
     };
     let first = request.keys().next().expect("at least one key").clone();
     Write {
@@ -48,8 +50,21 @@ pub(super) fn step(name: &str, step: TxnStep) -> Write {
     sessionless(name, Condition::None, Mutation::Step(step))
 }
 
-pub(super) fn finish(txn: TxnId, name: &str, mutation: Mutation) -> Write {
-    sessionless(name, Condition::Locked(txn, COMMITTED, 0), mutation)
+/// Finishes the key of one action.
+pub(super) fn finish(txn: TxnId, action: Action) -> Write {
+    finish_span(txn, action.span(), COMMITTED, vec![(0, action)])
+}
+
+pub(super) fn finish_span(
+    txn: TxnId,
+    span: Span,
+    at: Revision,
+    actions: Vec<(u32, Action)>,
+) -> Write {
+    Write {
+        key: span.first_key().unwrap(),
+        ..step("a", TxnStep::finish(txn, span, at, actions))
+    }
 }
 
 /// Marks a transaction as prepared: all its keys at or after `from` are locked in other ranges.
@@ -96,11 +111,8 @@ fn lock_excludes_other_writers_until_released() {
             range.write(7, lock(id(101), &[], &[name], &["z"])),
             conflict
         );
-        let other = range.write(7, finish(id(101), name, put_value("2")));
-        assert!(
-            matches!(other, Ok(WriteOutcome::ConditionFailed(_))),
-            "{other:?}"
-        );
+        range.write(7, finish(id(101), set(name, "2"))).unwrap();
+        assert!(range.record(name).is_none_or(|record| record.value == "1"));
     }
     let blocking = ["m", "n", "o", "z"].map(|name| blocks_reads(&range, name));
     assert_eq!(blocking, [Some(true), Some(false), Some(false), None]);
@@ -120,18 +132,12 @@ fn lock_excludes_other_writers_until_released() {
         "{conflict:?}"
     );
 
-    let finish_put = || finish(id(100), "m", put_value("2"));
-    assert_eq!(
-        range.write(8, finish_put()),
-        Ok(WriteOutcome::Replaced(COMMITTED))
-    );
-    let late = WriteOutcome::ConditionFailed(Some(COMMITTED));
-    assert_eq!(
-        range.write(9, finish_put()),
-        Ok(late),
-        "a duplicate is not applied"
-    );
-    let unlock = finish(id(100), "n", Mutation::Step(TxnStep::Unlock));
+    for _duplicate in 0..2 {
+        range.write(8, finish(id(100), set("m", "2"))).unwrap();
+        let record = range.record("m").unwrap();
+        assert_eq!((record.revision, record.version), (COMMITTED, 2));
+    }
+    let unlock = finish(id(100), get("n"));
     assert_eq!(range.write(9, unlock), Ok(WriteOutcome::WasAbsent));
     assert_eq!(range.record("n").expect("record exists").value, "1");
     assert_eq!(
@@ -177,9 +183,7 @@ fn locked_record_does_not_expire() {
     for write in [expire("m"), expire("n"), txn(&[], vec![get("m")], vec![])] {
         assert!(matches!(range.write(60, write), Err(kv::Error::Locked(_))));
     }
-    range
-        .write(61, finish(id(100), "n", put_value("2")))
-        .unwrap();
+    range.write(61, finish(id(100), set("n", "2"))).unwrap();
     let record = range.record("n").unwrap();
     assert_eq!((record.revision, record.version), (COMMITTED, 2));
 }
@@ -191,7 +195,7 @@ fn key_can_be_locked_and_unlocked_in_one_entry() {
         5,
         vec![
             lock(id(100), &[], &[], &["m"]),
-            finish(id(100), "m", put_value("1")),
+            finish(id(100), set("m", "1")),
             put("m", "2"),
         ],
     );
@@ -309,9 +313,7 @@ fn rejected_commit_writes_nothing() {
         "{conflict:?}"
     );
     assert!(range.records().is_empty());
-    range
-        .write(10, finish(id(200), "a", Mutation::Step(TxnStep::Unlock)))
-        .unwrap();
+    range.write(10, finish(id(200), get("a"))).unwrap();
     assert!(committed(range.write(11, commit(id(101), "n"))).conditions_met);
 }
 

@@ -190,6 +190,7 @@ fn write(sequence: u64, key: &str, mutation: Mutation) -> Write {
         condition: Condition::None,
         mutation,
         idempotency_key: None,
+        refused_leases: Default::default(),
     }
 }
 

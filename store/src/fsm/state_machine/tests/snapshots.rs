@@ -3,7 +3,7 @@ use holdfast_common::proto::txn::{LockKeys, PreparedTxn, TxnId, TxnStep, TxnTime
 use openraft::storage::RaftSnapshotBuilder;
 
 use super::*;
-use crate::storage::expiry_index;
+use crate::storage::record_index::{EXPIRY_INDEX, LEASE_INDEX, keys_for_row};
 
 /// Writes the state machine's current snapshot to a file.
 async fn spool_snapshot(
@@ -105,10 +105,11 @@ async fn assert_same_range(a: &RangeStateMachine, b: &RangeStateMachine) {
     let records = b_view
         .rows(&keys::records(&Span::everything()))
         .map(Result::unwrap);
-    let expected =
-        records.filter_map(|(key, row)| Some(expiry_index::key_for_row(&key, &row)?.to_vec()));
+    let expected = records
+        .flat_map(|(key, row)| Vec::from_iter(keys_for_row(&key, &row).map(|it| it.to_vec())));
     let indexed = b_view
-        .rows(&expiry_index::all())
+        .rows(&EXPIRY_INDEX.all())
+        .chain(b_view.rows(&LEASE_INDEX.all()))
         .map(|row| row.unwrap().0.to_vec());
     assert_eq!(BTreeSet::from_iter(indexed), BTreeSet::from_iter(expected));
     for interval in [
@@ -261,19 +262,24 @@ fn lock_and_commit_entry(index: u64) -> Entry {
         spans: Vec::new(),
         grace_ms: 0,
         wait: false,
+        leases: Default::default(),
     };
     let prepared = PreparedTxn {
         txn: id(2),
-        first_locked_key: key("z"),
+        first_locked_key: key("n"),
         conditions_met: true,
     };
-    let delete = |name| Action {
-        key: key(name),
-        kind: ActionKind::Delete,
+    let delete = Action {
+        key: key("n"),
+        kind: ActionKind::DeleteSpan {
+            end: "z".into(),
+            lease: LeaseId::NONE,
+            is_expiry: false,
+        },
     };
     let txn = Txn {
         conditions: Vec::new(),
-        then: vec![delete("n"), delete("z")],
+        then: vec![delete],
         otherwise: Vec::new(),
     };
     let writes = vec![

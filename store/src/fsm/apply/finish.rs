@@ -1,0 +1,105 @@
+//! Finishes the locked keys of a transaction: writes them at the revision of its commit, and
+//! releases them in the same batch (`docs/internals/transactions.md`).
+//!
+//! The locks record the progress. A key that the transaction no longer holds is finished, so a
+//! duplicate changes nothing, and a step that is too large for one entry continues in the next.
+
+use holdfast_common::env::table_limit;
+use holdfast_common::proto::kv::{self, Action, WriteOutcome};
+use holdfast_common::proto::txn::{FinishKeys, TxnId};
+use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
+
+use super::record_buffer::StoredRecord;
+use super::txn::WriteResult;
+use super::writes::{ApplyContext, MAX_APPLY_BYTES, stale_epoch};
+use super::{ApplyError, RowReader};
+use crate::fsm::state::RangeState;
+
+/// The locked keys that one entry finishes.
+pub(super) struct Chunk<'a> {
+    txn: TxnId,
+    span: Span,
+    /// The number of actions in `span`.
+    pub(super) len: usize,
+    /// The writes to keys that are still locked, with the records that they replace.
+    writes: Vec<(&'a (u32, Action), Option<StoredRecord>)>,
+}
+
+impl ApplyContext<'_> {
+    /// Applies a finish step. Returns `Deferred` if only its first keys fit in this entry.
+    pub(super) fn finish(
+        &mut self,
+        state: &mut RangeState,
+        FinishKeys { txn, span, writes }: &FinishKeys,
+        reader: &impl RowReader,
+    ) -> Result<WriteResult, ApplyError> {
+        // After a split, success would make the router skip the keys of the other half.
+        if !self.descriptor.span.covers(span) {
+            return Ok(Err(stale_epoch(&self.descriptor)));
+        }
+
+        let chunk = self.read_chunk(state, *txn, span, &writes.actions, reader)?;
+        let finished = chunk.map(|chunk| self.apply_chunk(state, chunk, writes.revision));
+        Ok(match finished.as_ref() == Some(span) {
+            true => Ok(WriteOutcome::WasAbsent),
+            false => Err(kv::Error::Deferred(Vec::new())),
+        })
+    }
+
+    /// Returns as much of the start of `span` as this entry can finish, or `None` if that is empty.
+    /// `actions` are those of the transaction from the start of `span` on, in key order.
+    pub(super) fn read_chunk<'a>(
+        &self,
+        state: &RangeState,
+        txn: TxnId,
+        span: &Span,
+        actions: &'a [(u32, Action)],
+        reader: &impl RowReader,
+    ) -> Result<Option<Chunk<'a>>, ApplyError> {
+        let (mut len, mut writes, mut bytes) = (0, Vec::new(), 0);
+        while let Some(item @ (_, action)) = actions.get(len)
+            && span.contains(action.key.as_ref())
+            && !action.kind.is_span_delete()
+            && bytes < table_limit(MAX_APPLY_BYTES, 1)
+        {
+            len += 1;
+
+            // The transaction saw the record before it expired, so its expiry time is ignored.
+            if action.kind.is_write() && state.transactions.is_locked_by(txn, &action.key) {
+                let previous = self.lookup(&action.key, reader)?;
+                bytes += action.size() + previous.as_ref().map_or(0, |it| it.bytes.len());
+                writes.push((item, previous));
+            }
+        }
+
+        // The keys from the first remaining action on stay locked.
+        let span = match actions.get(len) {
+            Some((_, next)) => span.before(next.key.as_bytes()),
+            None => Some(span.clone()),
+        };
+        Ok(span.map(|span| Chunk {
+            txn,
+            span,
+            len,
+            writes,
+        }))
+    }
+
+    /// Writes and releases the keys of `chunk`, and returns their span.
+    pub(super) fn apply_chunk(
+        &mut self,
+        state: &mut RangeState,
+        chunk: Chunk<'_>,
+        committed: Revision,
+    ) -> Span {
+        // All writes of a transaction have its revision, so a snapshot sees all or none.
+        for ((position, action), previous) in chunk.writes {
+            self.apply_action(state, action, previous.as_ref(), (committed, *position));
+        }
+        state
+            .transactions
+            .release(chunk.txn, &chunk.span, &mut self.metadata_rows);
+        chunk.span
+    }
+}
