@@ -159,7 +159,7 @@ sim *args:
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
 # Run the simulation's directed schedules
-sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "1")
+sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3")
 
 # Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.
 [doc("Check that the tests catch each bug in tests/mutants, or some: `just mutants locks-ignored`")]

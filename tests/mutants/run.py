@@ -121,8 +121,21 @@ def find_violation(executables, test, first_seed, flags, expected, log):
     raise Failure(f"{test} did not report `{expected}` in {MAX_SEEDS[test]} seeds; see {log}")
 
 
+def check_cluster_test(patch, name, expected):
+    """Requires a cluster test to fail with the patch. `cargo test` runs it without."""
+    with applied(patch):
+        executables = build("cluster")
+    log = LOGS / f"{patch.stem}.log"
+    if run(executables, "cluster", [name], log) == 0 or not re.search(expected, log.read_text()):
+        raise Failure(f"{name} did not report `{expected}`; see {log}")
+    print(f"{patch.stem}: caught by `cluster {name}`", flush=True)
+
+
 def check(patch, tests, unpatched, passed):
     """Requires each run to fail with the patch and to pass without. `passed` caches the latter."""
+    if header := re.search(r"^Run: cluster (\S+)\nExpect: (.+)$", patch.read_text(), re.M):
+        return check_cluster_test(patch, *header.groups())
+
     runs, expected = parse_header(patch)
     with applied(patch):
         mutated = unpatched | build("sim")

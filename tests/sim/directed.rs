@@ -100,6 +100,12 @@ pub(crate) async fn run(
         schedules.renew_across_leader_change().await?;
         schedules.attach_during_revocation().await?;
         schedules.revoke_during_attachment().await?;
+        for detaches in [false, true] {
+            schedules.revoke_during_transaction(detaches).await?;
+        }
+        for number in [8, 9] {
+            schedules.clean_up_late(number).await?;
+        }
         return schedules.insert_under_span_lock().await;
     }
     for _ in 0..REPEATS {
@@ -109,6 +115,8 @@ pub(crate) async fn run(
         schedules.lose_and_regain_leadership().await?;
         schedules.split_and_merge_back().await?;
     }
+    schedules.repeat_finish().await;
+    schedules.finish_across_split().await?;
     for _ in 0..MERGES {
         schedules.write_during_merge().await?;
     }
@@ -161,6 +169,33 @@ impl Schedules<'_> {
         self.merge(BOUNDARY).await?;
         self.release().await;
         Ok(())
+    }
+
+    /// The router repeats a finish step whose response was lost. It must not undo a later write.
+    async fn repeat_finish(&mut self) {
+        let router = SimCluster::router_ip(0);
+        self.hold_put(self.left, &[LEFT, RIGHT]).await;
+        self.world.network().partition(self.right.ip, router);
+        self.world.allocation_permits().clear();
+        self.recorder.clone().fork().put(&[&key(RIGHT)]).await;
+        self.world.network().reset(self.right.ip, router);
+        self.world.network().heal();
+        tokio::time::sleep(RETRANSMISSION).await;
+        self.release().await;
+    }
+
+    /// A finish step is queued behind two sealed batches while its range splits between its keys.
+    /// The write in the other half must not be lost.
+    async fn finish_across_split(&mut self) -> anyhow::Result<()> {
+        self.hold_put(self.left, &[LEFT, "g", RIGHT]).await;
+        self.permit(self.right, 0);
+        self.put(&["h"]).await;
+        self.put(&["h"]).await;
+        self.world.allocation_permits().remove(&self.left.ip);
+        tokio::time::sleep(STEP).await;
+        self.admin.split(SPLIT_KEY).await?;
+        self.release().await;
+        self.merge(BOUNDARY).await
     }
 
     /// The source of a merge must apply no write after its freeze, or only some replicas keep it.
@@ -244,7 +279,7 @@ impl Schedules<'_> {
         let range = self.admin.system_range().await?;
         let mut voters = range.voters().into_iter();
         let follower = voters.find(|store| Some(*store) != range.leader_store);
-        let id = self.lease_with_keys(0, 1).await?;
+        let id = self.lease_with_keys(&LEASED, 0, 1).await?;
         tokio::time::sleep(Duration::from_millis(400)).await;
         self.client.keep_alive(id).await;
         let almost_expired = tokio::time::sleep(Duration::from_millis(900));
@@ -256,25 +291,25 @@ impl Schedules<'_> {
         Ok(())
     }
 
-    /// Once a revocation has listed a lease's keys, the lease must accept no more. The revocation
-    /// must not delete a listed key that is detached before the revocation locks it.
+    /// Once a revocation has listed a lease's keys, the lease must accept no more, but must not be
+    /// reported as gone either. A key that is detached before it is locked must stay.
     async fn attach_during_revocation(&mut self) -> anyhow::Result<()> {
-        let id = self.lease_with_keys(1, 5).await?;
-        self.permit(self.left, 0);
-        self.start(|mut client| async move { client.put(LEASED[0], 1, 0).await })
-            .await;
+        let id = self.lease_with_keys(&LEASED, 1, 5).await?;
+        self.permit(self.right, 0);
         self.start(|mut client| async move { client.revoke(id).await })
             .await;
-        self.start(|mut client| async move { client.put(LEASED[1], 2, id).await })
-            .await;
+        for (number, lease) in [(1, 0), (2, id)] {
+            self.start(|mut client| async move { client.put(LEASED[0], number, lease).await })
+                .await;
+        }
         self.release().await;
         Ok(())
     }
 
-    /// A revocation must wait for a put whose key is locked and attached, but not yet written.
+    /// A revocation must wait for a put that its lease has accepted, but that is not yet applied.
     async fn revoke_during_attachment(&mut self) -> anyhow::Result<()> {
-        let id = self.lease_with_keys(3, 5).await?;
-        self.permit(self.right, 1);
+        let id = self.lease_with_keys(&LEASED, 3, 5).await?;
+        self.permit(self.right, 0);
         self.start(|mut client| async move { client.put(LEASED[1], 4, id).await })
             .await;
         self.start(|mut client| async move { client.revoke(id).await })
@@ -283,9 +318,50 @@ impl Schedules<'_> {
         Ok(())
     }
 
+    /// The same for a put that commits in another range, so that only its lock shows it. A put that
+    /// `detaches` the key waits for that lock too, and runs between the listing and the delete.
+    async fn revoke_during_transaction(&mut self, detaches: bool) -> anyhow::Result<()> {
+        let id = self.lease_with_keys(&LEASED[1..], 5, 5).await?;
+        self.permit(self.left, 0);
+        self.start(|mut client| async move { client.put_both(6, [0, id]).await })
+            .await;
+        if detaches {
+            self.start(|mut client| async move { client.put(LEASED[1], 6, 0).await })
+                .await;
+        }
+        self.start(|mut client| async move { client.revoke(id).await })
+            .await;
+        self.release().await;
+        Ok(())
+    }
+
+    /// A router's listing is delayed until another has removed the lease and its ID is in use again.
+    /// It must not delete the new lease's key. The routers swap these roles with each call.
+    async fn clean_up_late(&mut self, number: u64) -> anyhow::Result<()> {
+        let (store, prefix) = match self.admin.system_range().await?.leader_store {
+            Some(leader) if leader == self.left.id => (self.right, LEASED[1]),
+            _ => (self.left, LEASED[0]),
+        };
+        let id = self.lease_with_keys(&[prefix], number, 5).await?;
+        self.world
+            .network()
+            .partition(SimCluster::router_ip(0), store.ip);
+        self.start(|mut client| async move { client.revoke(id).await })
+            .await;
+
+        self.client.revoke(id).await.context("failed to revoke")?;
+        self.client.grant(Some(id), 5).await;
+        self.client.put(prefix, number, id).await;
+        self.world.network().heal();
+        self.release().await;
+        Ok(())
+    }
+
     /// A range delete has locked the right range. Inserts must wait, also after a split.
     async fn insert_under_span_lock(&mut self) -> anyhow::Result<()> {
-        self.client.put(SET[0], 0, 0).await;
+        for number in 0..4 {
+            self.client.put(SET[0], number, 0).await;
+        }
         self.permit(self.left, 0);
         self.start(|mut client| async move { client.delete_set().await })
             .await;
@@ -298,11 +374,16 @@ impl Schedules<'_> {
         Ok(())
     }
 
-    /// Grants a lease and attaches the key with this number in each range.
-    async fn lease_with_keys(&mut self, number: u64, ttl_seconds: u64) -> anyhow::Result<u64> {
+    /// Grants a lease and attaches the key with this number under each prefix.
+    async fn lease_with_keys(
+        &mut self,
+        prefixes: &[&str],
+        number: u64,
+        ttl_seconds: u64,
+    ) -> anyhow::Result<u64> {
         let granted = self.client.grant(None, ttl_seconds).await;
         let id = granted.context("failed to grant a lease")?;
-        for prefix in LEASED {
+        for prefix in prefixes {
             self.client.put(prefix, number, id).await;
         }
         tokio::time::sleep(STEP).await;

@@ -141,7 +141,10 @@ async fn two_ranges_are_written_and_read_atomically() {
         })
     };
     assert_eq!(read["succeeded"], false);
-    assert_eq!(read["results"], json!([read_result("2"), read_result("1")]));
+    assert_eq!(
+        read["results"],
+        json!([read_result("2"), read_result("1"), {"status": 204}])
+    );
     assert_eq!(written["results"][0]["revision"], "1");
 }
 

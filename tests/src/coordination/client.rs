@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::check::{CoordinationHistory, Grant};
-use super::{COMPARISON, GUARDED, LOCK, SET, SET_END, TIMEOUT, all_keys};
+use super::{COMPARISON, GUARDED, LEASED, LOCK, SET, SET_END, TIMEOUT, all_keys};
 use crate::HttpResponse;
 use crate::workload::{ClockMode, Recorder, SharedRecording, parse, retry_until};
 
@@ -18,6 +18,8 @@ pub struct CoordinationClient {
     pub(super) recorder: Recorder,
     history: Arc<Mutex<CoordinationHistory>>,
     round: u64,
+    /// The index in the history of this client's last grant, which its lease requests refer to.
+    grant: usize,
 }
 
 impl CoordinationClient {
@@ -27,6 +29,7 @@ impl CoordinationClient {
             recorder: Recorder::new(shared, routers),
             history: Arc::default(),
             round,
+            grant: 0,
         }
     }
 
@@ -87,11 +90,29 @@ impl CoordinationClient {
         let key = self.key(prefix, number);
         let mut path = format!("/v1/kv/{key}");
         path.extend((lease != 0).then(|| format!("?lease={lease}")));
-        let revision = self
-            .send(Method::PUT, &path, json!(lease))
-            .await?
-            .revision?;
-        self.history.lock().puts.push((key, revision));
+        let response = self.send(Method::PUT, &path, json!(lease)).await?;
+        if response.status == 404 {
+            self.record_end().await;
+        }
+        self.history.lock().puts.push((key, response.revision?));
+        response.revision
+    }
+
+    /// Puts one key under each [`LEASED`] prefix in a transaction, with these leases or 0.
+    pub async fn put_both(&mut self, number: u64, leases: [u64; 2]) -> Option<u64> {
+        let keys = LEASED.map(|prefix| self.key(prefix, number));
+        let puts = keys.iter().zip(leases).map(|(key, lease)| {
+            let (key, value) = (encode(key), encode(&lease.to_string()));
+            json!({"request_put": {"key": key, "value": value, "lease": lease.to_string()}})
+        });
+        let response = self
+            .gateway("/v3/kv/txn", json!({"success": Vec::from_iter(puts)}))
+            .await?;
+        let revision = parse::revision(&response["header"]["revision"])?;
+        self.history
+            .lock()
+            .puts
+            .extend(keys.map(|key| (key, revision)));
         Some(revision)
     }
 
@@ -99,23 +120,23 @@ impl CoordinationClient {
     pub async fn grant(&mut self, id: Option<u64>, ttl_seconds: u64) -> Option<u64> {
         let now = self.recorder.shared.now();
         let id = id.unwrap_or((self.round << 40) + now);
-        self.history.lock().grants.push(Grant {
-            id,
-            ttl: ttl_seconds * 1_000_000,
-            renewed: now,
-            ..Grant::default()
-        });
+        {
+            let grants = &mut self.history.lock().grants;
+            self.grant = grants.len();
+            grants.push(Grant {
+                id,
+                ttl: ttl_seconds * 1_000_000,
+                renewed: now,
+                ..Grant::default()
+            });
+        }
         let body = json!({"id": id.to_string(), "ttl": ttl_seconds});
         self.send(Method::POST, "/v1/leases", body).await?;
         Some(id)
     }
 
-    /// Updates the latest grant of `id`.
-    fn update(&self, id: u64, change: impl FnOnce(&mut Grant)) {
-        let grants = &mut self.history.lock().grants;
-        if let Some(grant) = grants.iter_mut().rfind(|grant| grant.id == id) {
-            change(grant);
-        }
+    fn update(&self, change: impl FnOnce(&mut Grant)) {
+        change(&mut self.history.lock().grants[self.grant]);
     }
 
     /// Renews a lease.
@@ -125,25 +146,25 @@ impl CoordinationClient {
             format!("/v1/leases/{id}/keepalive"),
         );
         if self.send(Method::POST, &path, Value::Null).await?.status == 404 {
-            return self.record_end(id).await;
+            return self.record_end().await;
         }
-        self.update(id, |grant| grant.renewed = sent);
+        self.update(|grant| grant.renewed = sent);
         Some(())
     }
 
     /// Revokes a lease. Also succeeds if it has already ended.
     pub async fn revoke(&mut self, id: u64) -> Option<()> {
         let (sent, path) = (self.recorder.shared.now(), format!("/v1/leases/{id}"));
-        self.update(id, |grant| grant.revoked = grant.revoked.or(Some(sent)));
+        self.update(|grant| grant.revoked = grant.revoked.or(Some(sent)));
         self.send(Method::DELETE, &path, Value::Null).await?;
-        self.record_end(id).await
+        self.record_end().await
     }
 
-    async fn record_end(&mut self, id: u64) -> Option<()> {
+    async fn record_end(&mut self) -> Option<()> {
         let now = self.recorder.shared.now();
-        self.update(id, |grant| grant.ended = grant.ended.or(Some(now)));
+        self.update(|grant| grant.ended = grant.ended.or(Some(now)));
         let revision = self.try_current_revision().await?;
-        self.update(id, |grant| {
+        self.update(|grant| {
             grant.end_revision.get_or_insert(revision);
         });
         Some(())

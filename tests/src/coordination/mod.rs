@@ -166,8 +166,9 @@ async fn change_set(client: &mut CoordinationClient, rng: &mut StdRng) -> Option
 async fn use_lease(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<()> {
     let id = client.grant(None, rng.random_range(1..4)).await?;
     let number = rng.random_range(0..6);
-    for prefix in LEASED {
-        client.put(prefix, number, id).await;
+    for _ in 0..rng.random_range(1..5) {
+        let (prefix, offset) = (LEASED[rng.random_range(0..2)], rng.random_range(0..3));
+        client.put(prefix, number + offset, id).await;
     }
     while rng.random_bool(0.5) {
         pause(rng.random_range(0..600)).await;
@@ -179,9 +180,13 @@ async fn use_lease(client: &mut CoordinationClient, rng: &mut StdRng) -> Option<
     let (mut other, delay) = (client.fork(), rng.random_range(0..60));
     let prefix = LEASED[rng.random_range(0..2)];
     let (number, lease) = [(number, 0), (number + 1, id)][usize::from(rng.random_bool(0.7))];
+    let is_txn = rng.random_bool(0.3);
     let put = async {
         pause(delay).await;
-        other.put(prefix, number, lease).await
+        match is_txn {
+            true => other.put_both(number, [0, lease]).await,
+            false => other.put(prefix, number, lease).await,
+        }
     };
     let revoke = async {
         pause(15).await;

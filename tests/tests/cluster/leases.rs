@@ -119,8 +119,16 @@ async fn revocation_deletes_the_attached_keys(http: &Client) -> Result<()> {
     let batch = json!({"ops": [put("n"), {"get": {"key": "n"}}]}).to_string();
     let results = &call(http, "POST /v1/batch", &batch, 200).await?["results"];
     ensure!(results[0]["status"] == 201 && results[1]["lease"] == "7");
-    let txn = json!({"then": [put("detached"), put("z")]}).to_string();
-    call(http, "POST /v1/txn", &txn, 200).await?;
+
+    // The retry must not fail on the transaction's own write.
+    let absent = json!({"key": "z", "exists": false});
+    let txn = json!({"if": [absent], "then": [put("detached"), put("z")]});
+    for _ in 0..2 {
+        let request = http.request(Method::POST, "/v1/txn").json(&txn);
+        let response = http.send(request.header("idempotency-key", "txn")).await?;
+        ensure!(serde_json::from_slice::<Value>(&response.body)?["succeeded"] == true);
+    }
+
     http.put("detached", "").await?;
     let lease = call(http, "GET /v1/leases/7", "", 200).await?;
     ensure!(lease["keys"] == json!([{"key": "a"}, {"key": "n"}, {"key": "z"}]));
