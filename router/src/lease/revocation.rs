@@ -2,6 +2,7 @@
 //! for the same lease at once.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -12,8 +13,10 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::lease::{Lease, LeaseState, Op};
 use holdfast_common::proto::txn::AttachedLeases;
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::key::Span;
-use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
+use holdfast_common::types::key::{Key, Span};
+use holdfast_common::types::limits::{
+    DEFAULT_DEADLINE, MAX_DEADLINE, MAX_KEY_BYTES, MAX_LOCK_SPANS, MAX_TXN_BYTES,
+};
 use holdfast_common::types::principal::PrincipalId;
 use tokio::task::JoinSet;
 
@@ -30,9 +33,16 @@ const MAX_CONCURRENT_LEASES: usize = 128;
 /// Timeout of a request for ended leases, which waits at the leader for up to a second.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time for which a deletion may wait for one range while it holds locks. Each retry waits that
-/// much longer, so that a slow cluster still makes progress.
+/// Time for which a background task waits for the first page of a range. It is short, so that
+/// leases with keys in an unavailable range do not keep the other leases waiting for a task.
+const BACKGROUND_RANGE_WAIT: Duration = Duration::from_secs(2);
+
+/// Time for which a deletion may wait for one range while it holds locks. Retries wait up to four
+/// times as long, so that a slow cluster still makes progress.
 const LOCKED_WAIT: Duration = Duration::from_millis(500);
+
+/// Maximum number of span deletes in a commit. They fit even if all bounds have the maximum size.
+const MAX_PARTS: usize = MAX_TXN_BYTES / (4 * MAX_KEY_BYTES);
 
 /// Asks the system range for ended leases and deletes their keys, until the future is dropped.
 pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
@@ -58,9 +68,9 @@ pub(crate) async fn clean_up_ended_leases(sender: TxnSender) {
             }
             let sender = sender.clone_handle();
             tasks.spawn(async move {
-                if let Err(error) =
-                    clean_up_if_ended(&sender, id, clock::now() + MAX_DEADLINE).await
-                {
+                let deadline = clock::now() + MAX_DEADLINE;
+                let result = try_clean_up(&sender, id, BACKGROUND_RANGE_WAIT, deadline).await;
+                if let Err(error) = found(result) {
                     tracing::warn!(lease = %id, %error, "cannot delete the keys of an ended lease; \
                         will retry");
                 }
@@ -80,7 +90,7 @@ pub(super) async fn clean_up_if_ended(
     deadline: Instant,
 ) -> Result<(), RequestError> {
     // Boxed to keep the future of a keep-alive small.
-    let result = Box::pin(try_clean_up(sender, id, deadline)).await;
+    let result = Box::pin(try_clean_up(sender, id, DEFAULT_DEADLINE, deadline)).await;
     found(result).map(drop).map_err(|error| RequestError {
         code: FailureCode::Unavailable,
         ..error
@@ -90,6 +100,7 @@ pub(super) async fn clean_up_if_ended(
 async fn try_clean_up(
     sender: &TxnSender,
     id: LeaseId,
+    range_wait: Duration,
     deadline: Instant,
 ) -> Result<(), RequestError> {
     let call = LeaseCall::new(sender, None, id, deadline);
@@ -102,12 +113,12 @@ async fn try_clean_up(
     for attempt in 1.. {
         // The listing needs every range and waits for the locks on the keys, so an unavailable
         // range stops the cleanup here, while it holds no lock.
-        let keys = LeaseKeys::list(call, lease, &response.spans).await?;
+        let keys = LeaseKeys::list(call, lease, &response.spans, range_wait).await?;
         let deleted = match keys.only_page {
-            _ if keys.deletes.is_empty() => break,
+            _ if keys.parts.is_empty() => break,
             Some(page) if attempt == 1 => delete_in_one_entry(call, lease, page).await,
             _ => {
-                keys.delete_under_locks(sender, lease, LOCKED_WAIT * attempt, deadline)
+                keys.delete_under_locks(sender, lease, LOCKED_WAIT * attempt.min(4), deadline)
                     .await
             }
         };
@@ -129,37 +140,70 @@ async fn try_clean_up(
 struct LeaseKeys {
     /// The keys themselves, if they are in one range and fit in one page.
     only_page: Option<KeysResponse>,
-    /// Spans that contain all keys.
-    lock_spans: Vec<Span>,
-    /// One span delete per page.
-    deletes: Vec<Action>,
+    /// Up to [`MAX_PARTS`] groups of keys in order, normally one per range.
+    parts: Vec<Part>,
+    /// True if the next page continues the last part.
+    is_part_open: bool,
+}
+
+/// Consecutive keys of a lease.
+struct Part {
+    first: Key,
+    /// The span from the first key to the last.
+    span: Span,
+    /// One span per key, or `None` if there are too many and the whole span is locked.
+    key_locks: Option<Vec<Span>>,
 }
 
 impl LeaseKeys {
-    async fn list(call: LeaseCall<'_>, lease: Lease, spans: &[Span]) -> Result<Self, RequestError> {
+    async fn list(
+        call: LeaseCall<'_>,
+        lease: Lease,
+        spans: &[Span],
+        range_wait: Duration,
+    ) -> Result<Self, RequestError> {
         // The lease has already ended, so every put that it accepted is at or below this revision.
         let revision = call.sender.revision_bounds(call.deadline).await?.current;
         let mut lister = KeyLister::new(spans, lease.id, Some(revision));
 
-        // Leases with keys in an unavailable range must not occupy the background tasks for long.
-        let page_deadline = || call.deadline.min(clock::now() + DEFAULT_DEADLINE);
-        let mut keys = Self::default();
-        while let Some((page, _)) = lister.next_page(call.sender, page_deadline()).await? {
-            let (Some((first, _)), Some(span)) = (page.keys.first(), page.span()) else {
-                continue;
+        let (mut keys, mut wait) = (Self::default(), range_wait);
+        let within = |wait| call.deadline.min(clock::now() + wait);
+        while let Some((page, _)) = lister.next_page(call.sender, within(wait)).await? {
+            wait = match page.resume_key {
+                Some(_) => DEFAULT_DEADLINE,
+                None => range_wait,
             };
-            keys.lock_spans.extend(page.lock_spans());
-            keys.deletes.push(Action {
-                key: first.clone(),
-                kind: ActionKind::DeleteSpan {
-                    end: span.end().clone(),
-                    lease: lease.id,
-                    is_expiry: lease.state == LeaseState::Expired,
-                },
-            });
-            keys.only_page = (keys.deletes.len() == 1).then_some(page);
+            keys.add(page);
         }
         Ok(keys)
+    }
+
+    fn add(&mut self, page: KeysResponse) {
+        let continues = page.resume_key.is_some();
+        let (Some((first, _)), Some(span)) = (page.keys.first().cloned(), page.span()) else {
+            self.is_part_open &= continues;
+            return;
+        };
+
+        let is_first = self.parts.is_empty();
+        if !self.is_part_open && self.parts.len() < MAX_PARTS {
+            self.parts.push(Part {
+                first,
+                span: span.clone(),
+                key_locks: Some(Vec::new()),
+            });
+        }
+        if let Some(part) = self.parts.last_mut() {
+            part.span = part.span.covering(&span);
+            match &mut part.key_locks {
+                Some(locks) if locks.len() + page.keys.len() <= MAX_LOCK_SPANS => {
+                    locks.extend(page.lock_spans())
+                }
+                locks => *locks = None,
+            }
+        }
+        self.is_part_open = continues;
+        self.only_page = is_first.then_some(page);
     }
 
     /// Locks the keys, and deletes those that still have the lease. Returns true on success.
@@ -170,21 +214,47 @@ impl LeaseKeys {
         max_wait: Duration,
         deadline: Instant,
     ) -> Result<bool, RequestError> {
+        let locks_other_keys = self.parts.iter().any(|part| part.key_locks.is_none());
+        let (mut spans, mut deletes) = (Vec::new(), Vec::new());
+        for part in self.parts {
+            let kind = ActionKind::DeleteSpan {
+                end: part.span.end().clone(),
+                lease: lease.id,
+                is_expiry: lease.state == LeaseState::Expired,
+            };
+            deletes.push(Action {
+                key: part.first,
+                kind,
+            });
+            spans.extend(part.key_locks.unwrap_or_else(|| vec![part.span]));
+        }
+
         let txn = SpanTxn {
-            spans: self.lock_spans,
+            spans,
             caller: PrincipalId::default(),
             leases: AttachedLeases::default(),
             max_wait: Some(max_wait),
         };
         let handle = sender.clone_handle();
         let plan = move |_| {
-            let (sender, deletes) = (handle.clone_handle(), self.deletes.clone());
+            let (sender, deletes) = (handle.clone_handle(), deletes.clone());
             async move {
                 check_same_grant(LeaseCall::new(&sender, None, lease.id, deadline), lease).await?;
                 Ok::<_, RequestError>((deletes, true))
             }
         };
-        Ok(txn::execute_locked(sender, txn, deadline, plan).await?.1)
+        let mut deletion = pin!(txn::execute_locked(sender, txn, deadline, plan));
+
+        // Leases with interleaved keys conflict. If they all queued for their locks at once, every
+        // other request for the span would wait for all of them. A slow deletion lets the next start.
+        if locks_other_keys {
+            let latch = clock::timeout_at(deadline, sender.txn_manager().revocation_latch.lock());
+            let _latch = latch.await;
+            if let Ok(result) = clock::timeout(LOCKED_WAIT, &mut deletion).await {
+                return Ok(result?.1);
+            }
+        }
+        Ok(deletion.await?.1)
     }
 }
 
@@ -231,5 +301,35 @@ pub(super) fn found<T>(result: Result<T, RequestError>) -> Result<Option<T>, Req
     match result {
         Err(error) if error.code == FailureCode::LeaseNotFound => Ok(None),
         other => other.map(Some),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use holdfast_common::types::revision::Revision;
+
+    use super::*;
+
+    fn key(number: usize) -> Key {
+        Key::new(format!("{number:06}")).expect("valid key")
+    }
+
+    #[test]
+    fn commit_and_locks_stay_bounded_for_any_number_of_pages() {
+        for (pages_per_range, expected_parts) in [(2_500, 4), (1, MAX_PARTS)] {
+            let mut keys = LeaseKeys::default();
+            for number in 1..=10_000 {
+                keys.add(KeysResponse {
+                    keys: vec![(key(number), Revision(1))],
+                    resume_key: (number % pages_per_range != 0).then(Bytes::new),
+                });
+            }
+
+            assert_eq!(keys.parts.len(), expected_parts);
+            let last = keys.parts.last().expect("has parts");
+            assert!(last.span.contains(key(10_000).as_ref()));
+            assert!(last.key_locks.is_none() && keys.only_page.is_none());
+        }
     }
 }

@@ -41,6 +41,7 @@ impl TxnSender {
             cleanup_permits: Arc::new(Semaphore::new(MAX_DEFERRED_CLEANUPS)),
             contention: ContentionTracker::default(),
             latches: Latches::default(),
+            revocation_latch: tokio::sync::Mutex::default(),
         });
         Self { sender, manager }
     }
@@ -80,6 +81,8 @@ pub(crate) struct TxnManager {
     cleanup_permits: Arc<Semaphore>,
     contention: ContentionTracker,
     pub latches: Latches,
+    /// Orders the lease revocations that lock whole spans.
+    pub revocation_latch: tokio::sync::Mutex<()>,
 }
 
 impl TxnManager {
