@@ -29,7 +29,9 @@ use holdfast_common::types::ids::{RangeId, StoreId};
 use holdfast_common::types::range::Descriptor;
 
 use super::capacity::ProjectedSpace;
-use super::selector::{count_zone_peers, is_zone_skewed, ranked, schedulable_stores};
+use super::selector::{
+    PinnedLeaders, count_zone_peers, is_zone_skewed, ranked, schedulable_stores,
+};
 use super::store_load::{StoreLoads, range_load};
 use super::{Proposal, Scheduler};
 use crate::cluster::view::ClusterView;
@@ -120,6 +122,7 @@ impl<'a> BalancePlan<'a> {
 
         let mut zones_by_rule = BTreeMap::new();
         let mut movable: BTreeMap<StoreId, Vec<(u64, &Descriptor)>> = BTreeMap::new();
+        let pinned = PinnedLeaders::new(view).transferred;
         let mut skewed = Vec::new();
         for range in view.state.map.iter() {
             let weight = range_weight(range, view);
@@ -133,7 +136,7 @@ impl<'a> BalancePlan<'a> {
 
             let is_idle = running.is_none() && !range.is_joint();
             if is_idle && !view.is_backed_off(range.id) && view.is_fully_replicated(range) {
-                let sources = source_stores(range, &store_loads, view);
+                let sources = source_stores(range, pinned.contains(&range.id), &store_loads, view);
                 for store in &sources {
                     movable.entry(*store).or_default().push((weight, range));
                 }
@@ -413,17 +416,19 @@ impl<'a> BalancePlan<'a> {
     }
 }
 
-/// Returns the stores that a range can be moved off. Excludes the leader's store of a hot range,
-/// unless that store is full.
+/// Returns the stores that a range can be moved off. Excludes the leader's store if the range is
+/// hot or an administrator has chosen its leader, unless that store is full.
 fn source_stores(
     range: &Descriptor,
+    is_pinned: bool,
     store_loads: &StoreLoads,
     view: &ClusterView<'_>,
 ) -> Vec<StoreId> {
     let is_hot =
         store_loads.is_significant(range_load(range.id, view)) && range.voters().count() > 1;
     let leader = view.leader(range.id).map(|leader| leader.store);
-    let stays = |store: StoreId| is_hot && leader == Some(store) && !view.is_full(store);
+    let stays =
+        |store: StoreId| (is_hot || is_pinned) && leader == Some(store) && !view.is_full(store);
     let stores = range.voters().map(|voter| voter.store);
     stores.filter(|store| !stays(*store)).collect()
 }

@@ -76,6 +76,7 @@ impl Scheduler for GatherLeaders {
             // target's share of it does not matter either.
             let fits = if source.pool.is_some() && source.pool == target.pool {
                 f64::from(target.pool_percent) > MAX_TARGET_PERCENT
+                    && f64::from(target.disk_percent) <= MAX_TARGET_PERCENT
                     || target.own() + *added + cost <= MAX_TARGET_PERCENT
             } else {
                 target.total() + *added + cost <= MAX_TARGET_PERCENT

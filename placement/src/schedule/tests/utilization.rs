@@ -178,6 +178,24 @@ fn explicit_placement_wins_for_ten_minutes() {
 }
 
 #[test]
+fn balancing_leaves_the_replicas_of_transferred_leaders() {
+    let mut cluster = presplit(&["a"; 4], 12);
+    let ranges = Vec::from_iter(cluster.state.map.iter().map(|range| range.id));
+    for range in ranges {
+        for to in [1, 2].map(StoreId) {
+            request(
+                &mut cluster,
+                source::ADMIN,
+                range,
+                OperatorKind::TransferLeader { to },
+            );
+        }
+    }
+    assert!(run_load(&mut cluster, 0.1, 100) > 0);
+    assert_eq!(leader_counts(&cluster), [0, 12, 0, 0]);
+}
+
+#[test]
 fn unsuitable_store_gathers_nothing() {
     let obstacles: [fn(&mut MockCluster); 3] = [
         |cluster| cluster.state.settings.leader_preference = vec!["zone=b".into()],
