@@ -283,7 +283,10 @@ impl Replica {
             return;
         }
 
-        // A leader that can send but not receive must stop, or its followers would never vote.
+        // A leader that cannot write or receive must stop, or its followers would never vote.
+        if self.rejects_writes_for_log_stall() {
+            return;
+        }
         let is_alive = |store| self.is_store_alive(store, now);
         if age < lease || self.peer_stores().into_iter().all(is_alive) {
             self.send_heartbeat();
