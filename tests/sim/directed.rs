@@ -106,6 +106,7 @@ pub(crate) async fn run(
         for number in [8, 9] {
             schedules.clean_up_late(number).await?;
         }
+        schedules.revoke_with_stalled_range().await?;
         return schedules.insert_under_span_lock().await;
     }
     for _ in 0..REPEATS {
@@ -355,6 +356,19 @@ impl Schedules<'_> {
         self.world.network().heal();
         self.release().await;
         Ok(())
+    }
+
+    /// A revocation that cannot lock the left range must release its locks in the right one.
+    async fn revoke_with_stalled_range(&mut self) -> anyhow::Result<()> {
+        let id = self.lease_with_keys(&LEASED, 7, 5).await?;
+        self.permit(self.left, 0);
+        self.start(|mut client| async move { client.revoke(id).await })
+            .await;
+        let written = self.client.put(LEASED[1], 7, 0).await;
+        self.release().await;
+        written
+            .map(drop)
+            .context("a revocation blocks a healthy range")
     }
 
     /// A range delete has locked the right range. Inserts must wait, also after a split.
