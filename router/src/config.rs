@@ -10,8 +10,6 @@ use holdfast_common::types::limits::{MAX_DEADLINE, MAX_TXN_OPS, MAX_VALUE_BYTES}
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
-const MAX_WRITE_BATCH_DELAY_MS: u64 = 25;
-
 /// The Rust client retries a write for 100 s, and requests this window.
 const MIN_IDEMPOTENCY_WINDOW_MS: u64 = 120_000;
 
@@ -133,10 +131,6 @@ pub struct Limits {
     /// Time, in milliseconds, that a store has to respond to the first attempt before the router
     /// tries another replica. It doubles after each attempt without a response.
     pub attempt_timeout_ms: u64,
-    /// Maximum delay, in milliseconds per attempt, for batching a write with others. Writes are
-    /// delayed only under load: while batching lowers their latency, and during short trials that
-    /// measure whether it does. At most 25; 0 disables write batching.
-    pub write_batch_max_delay_ms: u64,
     /// Time, in milliseconds, for which ranges remember an `Idempotency-Key`. At least 120000.
     pub idempotency_window_ms: u64,
     /// Time, in milliseconds, without an update from the placement driver after which a router that
@@ -162,7 +156,6 @@ impl Default for Limits {
             body_timeout_ms: 60_000,
             idle_timeout_ms: 75_000,
             attempt_timeout_ms: 2_000,
-            write_batch_max_delay_ms: 10,
             idempotency_window_ms: 600_000,
             access_stale_ms: 900_000,
             shutdown_grace_ms: 10_000,
@@ -278,14 +271,6 @@ impl Config {
             || format!("at least {MIN_IDEMPOTENCY_WINDOW_MS}, to outlast the clients' retries"),
         )?;
 
-        let batch_delay = limits.write_batch_max_delay_ms;
-        check_limit(
-            "write_batch_max_delay_ms",
-            batch_delay,
-            batch_delay <= MAX_WRITE_BATCH_DELAY_MS,
-            || format!("at most {MAX_WRITE_BATCH_DELAY_MS}"),
-        )?;
-
         let max_deadline = MAX_DEADLINE.as_millis() as u64;
         let idle = limits.idle_timeout_ms;
         check_limit("idle_timeout_ms", idle, idle > max_deadline, || {
@@ -369,12 +354,6 @@ mod tests {
         assert!(is_rejected(|config| config
             .limits
             .max_body_bytes_in_flight = 1));
-        assert!(is_rejected(|config| config
-            .limits
-            .write_batch_max_delay_ms = 26));
-        assert!(!is_rejected(|config| config
-            .limits
-            .write_batch_max_delay_ms = 25));
         assert!(is_rejected(|config| config.limits.idle_timeout_ms = 60_000));
     }
 

@@ -15,7 +15,7 @@
 //! lease, watch         client leases; changes from any number of ranges, in revision order
 //! txn                  transactions over any number of ranges (2PC), lock resolution
 //! kv, probe            point reads and writes, scans, counts, key history; the readiness probe
-//! dispatch             the attempts of one operation: retries, write sessions, write batching
+//! dispatch             the attempts of one operation: retries and write sessions
 //! diagnostics          the timeline of a request, for traces and the slow-request log
 //! routing, auth        the cached range map; the cached access rules and per-principal quotas
 //! config, metrics      startup configuration and instrumentation

@@ -73,10 +73,6 @@ declare_metrics! {
         /// Open client connections.
         connections: Gauge = "holdfast_router_connections",
 
-        /// Write attempts that were delayed for batching: nearly all while batching lowers latency,
-        /// otherwise only those in trials.
-        batched_writes: Counter = "holdfast_router_batched_writes_total",
-
         /// Active watches.
         watches: Gauge = "holdfast_router_watches",
 

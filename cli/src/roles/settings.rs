@@ -263,10 +263,10 @@ mod tests {
     fn env_limits_are_numbers_and_labels_are_strings() {
         let limits = toml::toml! {
             max_scans = 8
-            write_batch_max_delay_ms = 0
+            access_stale_ms = 0
         };
         assert_eq!(
-            parse_env_value("limits", "max_scans=8, write_batch_max_delay_ms=0").unwrap(),
+            parse_env_value("limits", "max_scans=8, access_stale_ms=0").unwrap(),
             limits.into()
         );
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Delivery of operations to range leaders: attempts, retries, write sessions and write batching.
+//! Delivery of operations to range leaders: attempts, retries and write sessions.
 //! Also the calls to the system range: revisions, history holds and leases.
 
 pub(crate) mod hold;
@@ -8,4 +8,3 @@ pub(crate) mod retry;
 pub(crate) mod revisions;
 pub(crate) mod sender;
 pub(crate) mod sessions;
-pub(crate) mod write_batching;

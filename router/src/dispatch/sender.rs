@@ -29,7 +29,6 @@ use super::progress;
 use super::retry::{self, AttemptFailure, FailureCode, RetryAction, RetryContext, RetryDecision};
 use super::revisions::KnownRevisions;
 use super::sessions::SessionPool;
-use super::write_batching::WriteBatcher;
 use crate::diagnostics::timeline::{self, CallTimer};
 use crate::metrics::{CacheLookup, RouterMetrics};
 use crate::routing::directory::{
@@ -176,7 +175,6 @@ pub(crate) struct RequestSender {
     pub(super) known_revisions: Arc<KnownRevisions>,
     sessions: Arc<SessionPool>,
     on_lock_conflict: LockConflictHandler,
-    batcher: Arc<WriteBatcher>,
     metrics: Arc<RouterMetrics>,
     attempt_timeout: Duration,
     /// Round-robin counter that spreads stale reads across replicas.
@@ -185,13 +183,11 @@ pub(crate) struct RequestSender {
 
 impl RequestSender {
     /// Creates the sender of the first worker. The first attempt of a request times out after
-    /// `attempt_timeout`, which doubles after each timeout. A write waits up to
-    /// `write_batch_max_delay` to be [batched](crate::dispatch::write_batching).
+    /// `attempt_timeout`, which doubles after each timeout.
     pub(crate) fn new(
         routing: Arc<RoutingTable>,
         metrics: Arc<RouterMetrics>,
         attempt_timeout: Duration,
-        write_batch_max_delay: Duration,
         on_lock_conflict: LockConflictHandler,
     ) -> Self {
         Self {
@@ -201,7 +197,6 @@ impl RequestSender {
             worker: 0,
             sessions: Arc::new(SessionPool::new()),
             on_lock_conflict,
-            batcher: WriteBatcher::new(write_batch_max_delay, metrics.clone()),
             metrics,
             attempt_timeout,
             next_replica: AtomicUsize::new(0),
@@ -214,7 +209,6 @@ impl RequestSender {
         Self {
             worker,
             sequencer: self.routing.sequencer_client(worker),
-            batcher: self.batcher.for_another_worker(),
             ..self.clone_handle()
         }
     }
@@ -228,7 +222,6 @@ impl RequestSender {
             known_revisions: self.known_revisions.clone(),
             sessions: self.sessions.clone(),
             on_lock_conflict: self.on_lock_conflict.clone(),
-            batcher: self.batcher.clone(),
             metrics: self.metrics.clone(),
             attempt_timeout: self.attempt_timeout,
             next_replica: AtomicUsize::new(0),
@@ -377,12 +370,6 @@ impl RequestSender {
         retry_state: &mut RetryState,
         deadline: Instant,
     ) -> Result<O::Response, AttemptFailure> {
-        // A large write gains little from batching and would delay the next batch.
-        let _in_flight = match O::IS_WRITE && operation.lane() == Lane::Fast {
-            true => Some(self.batcher.admit(deadline).await),
-            false => None,
-        };
-
         // The attempt has its own timeout, so that a hung store leaves time to try another.
         let request = operation.encode_request(&destination.route);
         let now = clock::now();

@@ -204,7 +204,6 @@ impl Router {
             self.routing.clone(),
             self.metrics.clone(),
             attempt_timeout,
-            Duration::from_millis(limits.write_batch_max_delay_ms),
             // A request should wait less for an abandoned lock than for an unresponsive store.
             txn::conflict_handler(attempt_timeout / 2),
         );

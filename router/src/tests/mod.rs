@@ -31,7 +31,6 @@ mod threads;
 mod txn_faults;
 mod watch_limits;
 mod watches;
-mod write_batching;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use crate::routing::directory::{ReplicaSelector, RouteKey, RoutingTable};
 
 /// Returns a cluster split at "m", with the second range led by store 2, and a routing table that
 /// has its full map.
-pub(super) async fn cluster_with_routing() -> (MockCluster, RoutingTable) {
+async fn cluster_with_routing() -> (MockCluster, RoutingTable) {
     let cluster = MockCluster::start().await;
     cluster.split("m", 2);
     let identity = PeerInfo::new(Role::Router, 0, "router-1");

@@ -1,7 +1,5 @@
 //! Tests of watches at scale: many ranges, many watchers, large values and slow clients.
 
-use std::time::Duration;
-
 use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::proto::feed::Projection;
@@ -35,7 +33,6 @@ async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 
         routing,
         metrics,
         MAX_DEADLINE,
-        Duration::ZERO,
         Arc::new(|_, _| {}),
     ));
     let start = async |budget: &Budget| {
