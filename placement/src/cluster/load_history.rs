@@ -20,7 +20,11 @@ pub(crate) const BUSY_PERCENT: f64 = 80.0;
 pub(crate) const QUIET_PERCENT: f64 = 40.0;
 
 /// Difference in utilization from which a store has clearly more headroom than another.
-const HEADROOM_PERCENT: f64 = 25.0;
+const HEADROOM_PERCENT: f64 = 35.0;
+
+/// Rate at which a store's recent peak utilization is forgotten. While a compaction slows a leader,
+/// its followers have less to do, but they have no more headroom than before.
+const PEAK_DECAY_PERCENT_PER_MS: f64 = 0.000_5;
 
 /// Initial hold time.
 const MIN_HOLD_MS: Millis = 60_000;
@@ -46,6 +50,7 @@ pub(crate) struct LoadHistory {
     /// The last time at which the cluster was spreading and not quiet.
     loaded_at: Option<Millis>,
     hold_ms: Millis,
+    observed_at: Millis,
     stores: BTreeMap<StoreId, StoreHistory>,
     /// The store that leads the sequencer, and since when.
     sequencer: Option<(StoreId, Millis)>,
@@ -57,6 +62,8 @@ pub(crate) struct LoadHistory {
 struct StoreHistory {
     leaders: usize,
     leaders_since: Millis,
+    /// The recent peak of the utilization that the store itself causes.
+    peak_percent: f64,
     /// Restarts when the store loses a leader, which may have relieved it.
     saturated_since: Option<Millis>,
 }
@@ -79,6 +86,7 @@ impl LoadHistory {
         });
         let mut new = Self {
             wall_ms,
+            observed_at: now,
             stores: old.observe_stores(view),
             sequencer,
             written: written.collect(),
@@ -104,8 +112,13 @@ impl LoadHistory {
     fn observe_stores(&self, view: &ClusterView<'_>) -> BTreeMap<StoreId, StoreHistory> {
         let stores = view.state.stores.keys().copied();
         let up = stores.filter(|store| view.store_health(*store) == StoreHealth::Up);
+        let decay = view.now.saturating_sub(self.observed_at) as f64 * PEAK_DECAY_PERCENT_PER_MS;
+        let peak = |store| {
+            let old = self.stores.get(&store).map_or(0.0, |it| it.peak_percent);
+            view.reports.utilization(store).own().max(old - decay)
+        };
         let targets = up.clone().filter(|store| view.can_take_load(*store));
-        let totals = targets.map(|store| view.reports.utilization(store).total());
+        let totals = targets.map(|store| view.reports.utilization(store).total().max(peak(store)));
         let threshold = BUSY_PERCENT.max(totals.fold(f64::MAX, f64::min) + HEADROOM_PERCENT);
 
         let counts = view.reports.leader_counts();
@@ -118,6 +131,7 @@ impl LoadHistory {
             let since = old.and_then(|old| old.saturated_since.filter(|_| leaders >= old.leaders));
             let history = StoreHistory {
                 leaders,
+                peak_percent: peak(store),
                 leaders_since: unchanged.map_or(view.now, |old| old.leaders_since),
                 saturated_since: is_saturated.then(|| since.unwrap_or(view.now)),
             };

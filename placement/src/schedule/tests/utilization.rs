@@ -83,6 +83,14 @@ fn gathering_stops_before_the_store_is_busy() {
 }
 
 #[test]
+fn brief_headroom_of_busy_followers_spreads_nothing() {
+    let mut cluster = presplit(&["a"; 3], 1);
+    assert_eq!(run_load(&mut cluster, 2.4, 60), 0);
+    assert_eq!(run_load(&mut cluster, 1.1, 25), 0);
+    assert!(run_load(&mut cluster, 1.1, 60) > 0);
+}
+
+#[test]
 fn one_range_spreads_over_nine_stores_and_merges_afterwards() {
     let mut cluster = presplit(&["a"; 9], 1);
     cluster.state.settings.schedulers.merge = true;
