@@ -82,6 +82,7 @@ export interface components {
       routers: components['schemas']['Router'][];
       sequencer: null | components['schemas']['Sequencer'];
       settled: boolean;
+      spreading: boolean;
       stores: {
         [key: string]: number;
       };
@@ -390,6 +391,7 @@ export interface components {
       total: number;
     };
     Range: components['schemas']['Span'] & {
+      apply_percent: number;
       epoch: components['schemas']['Epoch'];
       hot_key: null | components['schemas']['HotKey'];
       id: number;
@@ -586,14 +588,11 @@ export interface components {
       max_operators_per_store: number;
       merge_after_ms: number;
       merge_bytes: number;
-      merge_ops_per_second: number;
       move_bytes_per_second: number;
       replication_factor: number;
       schedulers: components['schemas']['Schedulers'];
       split_bytes: number;
-      split_bytes_per_second: number;
       split_load_after_ms: number;
-      split_operations_per_second: number;
       store_down_after_ms: number;
       store_replace_after_ms: number;
       store_suspect_after_ms: number;
@@ -606,7 +605,6 @@ export interface components {
       max_operators_per_store?: number;
       merge_after_ms?: number | string;
       merge_bytes?: number | string;
-      merge_ops_per_second?: number;
       move_bytes_per_second?: number | string;
       replication_factor?: number;
       schedulers?: {
@@ -619,9 +617,7 @@ export interface components {
         split_by_load?: boolean;
       };
       split_bytes?: number | string;
-      split_bytes_per_second?: number | string;
       split_load_after_ms?: number | string;
-      split_operations_per_second?: number;
       store_down_after_ms?: number | string;
       store_replace_after_ms?: number | string;
       store_suspect_after_ms?: number | string;
@@ -731,6 +727,7 @@ export interface components {
       sequencer_leader: boolean;
       sequencer_replica: boolean;
       state: components['schemas']['StoreState'];
+      utilization: null | components['schemas']['Utilization'];
     };
     StoreScore: {
       score: number;
@@ -768,6 +765,11 @@ export interface components {
     };
     TransferRangeLeaderRequest: {
       to_store: number;
+    };
+    Utilization: {
+      cpu_percent: number;
+      disk_percent: number;
+      pool_percent: number;
     };
     Violation: {
       range_id: number | null;
@@ -910,6 +912,7 @@ export type Survivor = components['schemas']['Survivor'];
 export type Traffic = components['schemas']['Traffic'];
 export type TransferLeaderRequest = components['schemas']['TransferLeaderRequest'];
 export type TransferRangeLeaderRequest = components['schemas']['TransferRangeLeaderRequest'];
+export type Utilization = components['schemas']['Utilization'];
 export type Violation = components['schemas']['Violation'];
 export type ViolationKind = components['schemas']['ViolationKind'];
 export type Violations = components['schemas']['Violations'];
