@@ -429,6 +429,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
     };
     scans.run(|| member.with_view(leader, check)).await;
 
+    let settings_version = member.state().settings_version;
     let mut pass = SchedulerPass::default();
     let mut run_next =
         |view: &ClusterView<'_>| leader.scheduling().controller.run_next(&mut pass, view);
@@ -451,7 +452,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
 
     for reviewed in proposals {
         let outcome = match reviewed.result {
-            Ok(intent) => start_operator(member, intent).await?,
+            Ok(intent) => start_operator(member, intent, settings_version).await?,
             Err(reason) => DecisionOutcome::Rejected(reason),
         };
         let (decisions, now_ms) = (&mut leader.scheduling().decisions, clock::wall_ms());
@@ -460,15 +461,23 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
     Ok(schedule_interval)
 }
 
-async fn start_operator(member: &Member, intent: OperatorIntent) -> Result<DecisionOutcome, Error> {
-    let now_ms = clock::wall_ms();
-    let command = Command::StartOperator { intent, now_ms };
+async fn start_operator(
+    member: &Member,
+    intent: OperatorIntent,
+    settings_version: u64,
+) -> Result<DecisionOutcome, Error> {
+    let command = Command::StartScheduled {
+        intent,
+        now_ms: clock::wall_ms(),
+        settings_version,
+    };
     Ok(match member.group.propose(&command).await? {
         PlacementResult::Started(Ok(id)) => {
             failpoint::reached(failpoint::CrashPoint::OperatorStarted);
             DecisionOutcome::Started(id)
         }
         PlacementResult::Started(Err(error)) => DecisionOutcome::Rejected(error.to_string()),
+        PlacementResult::Applied(false) => DecisionOutcome::Rejected("the settings changed".into()),
         other => DecisionOutcome::Rejected(format!("unexpected command result: {other:?}")),
     })
 }

@@ -169,6 +169,16 @@ pub enum Command {
     DeleteRule(String),
     /// Records a completed backup.
     ReportBackup(BackupStatus),
+    /// Like `StartOperator`, but the result is [`PlacementResult::Applied`] with false if the
+    /// settings have changed. A scheduler thus starts nothing once it is reported as disabled.
+    StartScheduled {
+        /// The proposed change.
+        intent: OperatorIntent,
+        /// Wall-clock time in milliseconds.
+        now_ms: u64,
+        /// The version of the settings at the start of the scheduler pass.
+        settings_version: u64,
+    },
 }
 
 /// Result of applying a [`Command`].
@@ -257,7 +267,11 @@ impl ClusterState {
                 self.update_ranges(descriptors, changes);
                 PlacementResult::Done
             }
-            Command::StartOperator { intent, now_ms } => {
+            Command::StartScheduled {
+                settings_version, ..
+            } if *settings_version != self.settings_version => PlacementResult::Applied(false),
+            Command::StartOperator { intent, now_ms }
+            | Command::StartScheduled { intent, now_ms, .. } => {
                 let started = self.start_operator(intent, *now_ms);
                 // A rejected caller waits for the next change, so its own rejection must not wake
                 // it.
@@ -1064,6 +1078,26 @@ mod tests {
             changes.scheduling
         });
         assert_eq!(notified, [true, false]);
+    }
+
+    #[test]
+    fn proposal_from_older_settings_starts_nothing() {
+        let mut cluster = MockCluster::new(&["a"]);
+        cluster.state.settings_version = 5;
+        for (settings_version, running) in [(4, 0), (5, 1)] {
+            let intent = OperatorIntent {
+                range: RangeId(1),
+                kind: OperatorKind::Split { at: None },
+                source: "test".into(),
+                reason: String::new(),
+            };
+            cluster.apply(Command::StartScheduled {
+                intent,
+                now_ms: 0,
+                settings_version,
+            });
+            assert_eq!(cluster.state.operators.running_len(), running);
+        }
     }
 
     #[test]

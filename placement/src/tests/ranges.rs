@@ -538,7 +538,7 @@ async fn bad_requests_get_distinct_error_codes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_range_is_split() {
     let (placement, mock_stores, _stores) = start_cluster(1, 3).await;
-    mock_stores.lock().range_mut(RangeId(1)).size_bytes = 200 << 20;
+    mock_stores.lock().range_mut(RangeId(1)).size_bytes = 600 << 20;
     wait_until("a second range", async || {
         // In the mock cluster both halves keep the full size, so reset it to stop further splits.
         if mock_stores.lock().ranges.len() > 2 {
