@@ -171,9 +171,7 @@ export function addStore(): void {
   while (usedNames.has(`store-${n}`)) n++;
   feedback.confirm({
     title: 'Add store',
-    consequences: [
-      { text: 'Starts a store on this machine. Replicas are rebalanced onto it.' },
-    ],
+    consequences: [{ text: 'Starts a store on this machine. Replicas are rebalanced onto it.' }],
     inputs: [
       {
         name: 'name',
