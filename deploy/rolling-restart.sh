@@ -9,7 +9,7 @@ usage: rolling-restart.sh --restart COMMAND [OPTION]...
 
 Restarts placement members (the leader last), then stores, then routers, one at a time. Each store
 is drained first. The next store is restarted only after every range is fully replicated and
-leaders are balanced again.
+leaders are balanced again, if any store has more than 64.
 
   --restart COMMAND     bash command that restarts one process. Its environment has ROLE (placement,
                         store or router), NAME, HTTP (host:port) and HOST. It should return once it

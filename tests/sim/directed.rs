@@ -1,8 +1,8 @@
 //! Directed schedules: interleavings that random faults rarely produce.
 //!
 //! Most schedules hold back the sequencer's responses to one store, so that a sealed batch has its
-//! revisions but is not proposed while other operations run. The schedules assert nothing about the
-//! results. They record their operations, and the usual invariants are checked afterwards.
+//! revisions but is not proposed while other operations run. The schedules assert only
+//! progress. They record their operations, and the usual invariants are checked afterwards.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -336,7 +336,7 @@ impl Schedules<'_> {
         Ok(())
     }
 
-    /// A router's listing is delayed until another has removed the lease and its ID is in use again.
+    /// A router's listing is delayed until another has removed the lease and its ID is reused.
     /// It must not delete the new lease's key. The routers swap these roles with each call.
     async fn clean_up_late(&mut self, number: u64) -> anyhow::Result<()> {
         let (store, prefix) = match self.admin.system_range().await?.leader_store {

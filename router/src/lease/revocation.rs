@@ -246,7 +246,7 @@ impl LeaseKeys {
         let mut deletion = pin!(txn::execute_locked(sender, txn, deadline, plan));
 
         // Leases with interleaved keys conflict. If they all queued for their locks at once, every
-        // other request for the span would wait for all of them. A slow deletion lets the next start.
+        // other request for the span would wait for all of them. A slow one lets the next start.
         if locks_other_keys {
             let latch = clock::timeout_at(deadline, sender.txn_manager().revocation_latch.lock());
             let _latch = latch.await;

@@ -42,7 +42,7 @@ pub(crate) const LEASE_INDEX: RecordIndex = RecordIndex {
 const INDEXES: [RecordIndex; 2] = [EXPIRY_INDEX, LEASE_INDEX];
 
 impl RecordIndex {
-    /// Returns the key of a row. With an empty `user_key`, it precedes all rows of that field value.
+    /// Returns the key of a row. With an empty `user_key`, it precedes that field value's rows.
     pub(crate) fn key(self, field: u64, user_key: &[u8]) -> IndexKey {
         let mut key = IndexKey::from_slice(&[self.tag]);
         key.extend_from_slice(&field.to_be_bytes());

@@ -111,7 +111,7 @@ async fn select_on_snapshot(
     Ok((bounds, evaluation))
 }
 
-/// Runs `txn` as a snapshot read if its comparisons select no write, and otherwise under span locks.
+/// Runs `txn` as a snapshot read if its comparisons select no write, or else under span locks.
 async fn lock_if_needed(
     call: &Call,
     txn: Arc<Transaction>,

@@ -186,7 +186,7 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    /// Validates a request with at most `max_ops` comparisons, and as many operations per branch. As
+    /// Validates a request with at most `max_ops` comparisons and as many operations per branch. As
     /// in etcd, a nested transaction shares the limit with the longest list of each of its parents.
     pub(super) fn new(request: TxnRequest, max_ops: usize) -> Result<Self, Status> {
         let txn = Self::parse(request, max_ops, 0, &mut 0)?;
