@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 60] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 62] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -112,7 +112,9 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 60] = [
     ),
     ("feed", round_trip::<feed::FeedRequest>),
     ("feed-response", round_trip::<feed::FeedResponse>),
-    ("subscribe", round_trip::<feed::SubscribeRequest>),
+    ("subscribe", round_trip::<feed::SubscriptionUpdate>),
+    ("feed-poll", round_trip::<feed::PollRequest>),
+    ("feed-poll-response", round_trip::<feed::PollResponse>),
     ("feed-notice", round_trip::<feed::FeedNotice>),
     ("wal-position", round_trip::<raft::WalPositionReport>),
     ("restore-state", round_trip::<rollback::RestoreStateRequest>),

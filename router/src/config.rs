@@ -112,8 +112,11 @@ pub struct Limits {
     /// admin role can use at most half.
     pub max_scans: usize,
     /// Maximum number of concurrent watches. Further watches get a 429. A credential without the
-    /// admin role can use at most half.
+    /// admin role can use at most half. A watch counts once more for each KiB of its bounds.
     pub max_watches: usize,
+    /// Interval, in milliseconds, between the progress notifications of an idle watch, like etcd's
+    /// `--watch-progress-notify-interval`. From 100 to 3600000. HTTP watches may get more.
+    pub watch_progress_interval_ms: u64,
     /// Maximum time, in milliseconds, from the first byte of a request to the end of its headers.
     #[doc(hidden)]
     pub header_timeout_ms: u64,
@@ -150,7 +153,8 @@ impl Default for Limits {
             max_body_bytes_in_flight: 256 << 20,
             max_txn_ops: 1_024,
             max_scans: 64,
-            max_watches: 16_384,
+            max_watches: 262_144,
+            watch_progress_interval_ms: 5_000,
             header_timeout_ms: 10_000,
             body_idle_timeout_ms: 10_000,
             body_timeout_ms: 60_000,
@@ -244,6 +248,12 @@ impl Config {
         for (name, value) in must_be_positive {
             check_limit(name, value, value > 0, || "greater than 0".to_owned())?;
         }
+
+        let interval = limits.watch_progress_interval_ms;
+        let is_valid = (100..=3_600_000).contains(&interval);
+        check_limit("watch_progress_interval_ms", interval, is_valid, || {
+            "from 100 to 3600000".to_owned()
+        })?;
 
         let value = limits.max_value_bytes as u64;
         let max = MAX_VALUE_BYTES as u64;

@@ -2,17 +2,20 @@
 //!
 //! A read first resolves the requested revision in each range, as a snapshot read does. It then
 //! takes the changes from the [subscription's buffer](crate::fsm::change_feed) if that is complete,
-//! and from the history on disk otherwise.
+//! and from the history on disk otherwise. A poll uses the same sources to find the subscriptions
+//! that need a read.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use holdfast_common::env::clock;
+use holdfast_common::env::clock::{self, Instant};
+use holdfast_common::env::table_limit;
 use holdfast_common::proto;
 use holdfast_common::proto::feed::{
     FeedCursor, FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES,
-    SubscribeRequest,
+    PollRequest, PollResponse, Projection, SubscriberId, SubscriptionId,
 };
 use holdfast_common::proto::kv::{Error, TargetRange};
 use holdfast_common::proto::txn::LockInfo;
@@ -20,6 +23,7 @@ use holdfast_common::rpc::{ErrorCode, Reply};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
+use crate::fsm::change_feed::Subscriber;
 use crate::host::Host;
 use crate::metrics::METRICS;
 use crate::replica::Replica;
@@ -32,19 +36,29 @@ const MAX_REPORTED_LOCKS: usize = 256;
 /// The router then requests the remaining ranges again.
 const DISK_READ_TIME: Duration = Duration::from_millis(500);
 
-/// Adds a subscription and sends its notices until the stream closes.
-pub(crate) fn subscribe(
-    host: &Host,
-    SubscribeRequest { id, span }: SubscribeRequest,
-    reply: Reply,
-) {
-    let (subscriptions, mut stream) = (host.ctx.subscriptions.clone(), reply.into_stream());
-    let signal = subscriptions.lock().add(id, span);
+/// Interval at which unused buffers are dropped.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of subscriptions that a poll reports without knowing that they have changes. For
+/// more, one read of the range's history is cheaper than a read for each.
+const MAX_UNCERTAIN: usize = 16;
+
+/// Maximum number of subscriptions in the response to a poll.
+const MAX_REPORTED_SUBSCRIPTIONS: usize = 1 << 17;
+
+/// Adds a subscriber and sends its notices until the stream closes.
+pub(crate) fn subscribe(host: &Host, id: SubscriberId, reply: Reply) {
+    let subscriptions = host.ctx.subscriptions.clone();
+    let Some(signal) = subscriptions.lock().open(id) else {
+        return reply.fail(ErrorCode::BadRequest, "the subscriber ID is in use");
+    };
+    let (mut stream, mut trims) = (reply.into_stream(), clock::every(TRIM_INTERVAL));
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 biased;
                 () = stream.closed() => break,
+                _ = trims.tick() => subscriptions.lock().trim(id),
                 () = signal.notified() => {}
             }
             let notice = subscriptions.lock().take_notice(id);
@@ -54,7 +68,7 @@ pub(crate) fn subscribe(
                 break;
             }
         }
-        subscriptions.lock().remove(id, &signal);
+        let _subscriber = subscriptions.lock().close(id);
     });
 }
 
@@ -77,6 +91,7 @@ pub(crate) fn read(
             page: FeedPage::empty(request.end.clone()),
             failures: Vec::new(),
             locks: Vec::new(),
+            process: host.ctx.subscriptions.lock().process,
         };
 
         let mut ranges = Vec::with_capacity(request.ranges.len());
@@ -206,5 +221,164 @@ impl RangeRead<'_> {
             .filter(|(_, lock)| lock.revision < revision)
             .take(MAX_REPORTED_LOCKS - reported.len());
         reported.extend(blocking.map(|(key, lock)| *lock.holder(key)));
+    }
+}
+
+/// Serves a poll. `not_found` returns the error for a range that is not on this store.
+pub(crate) fn poll(
+    host: Arc<Host>,
+    request: PollRequest,
+    not_found: fn(&Host, TargetRange, &[u8]) -> Error,
+    reply: Reply,
+) {
+    if request.ranges.len() > MAX_FEED_RANGES {
+        return reply.fail(ErrorCode::BadRequest, "feed poll is out of bounds");
+    }
+
+    tokio::spawn(async move {
+        let wait = Duration::from_millis(request.wait_ms.into());
+        let waits = request.ranges.iter().map(|(target, span, _)| async {
+            let replica = host.replica(target.range);
+            let replica = replica.ok_or_else(|| not_found(&host, *target, span.start()))?;
+            let applied = replica.wait_for_batches(*target, span, request.through);
+            let applied = clock::timeout(wait, applied).await;
+            applied.unwrap_or(Err(Error::Busy { retry_after_ms: 0 }))?;
+            Ok(replica)
+        });
+        let replicas: Vec<Result<_, Error>> = join_all(waits).await;
+
+        let mut poll = Poll {
+            host,
+            subscriber: request.subscriber,
+            through: request.through,
+            disk_deadline: clock::now() + DISK_READ_TIME,
+            published_after: request.through,
+            changed: BTreeMap::new(),
+        };
+        let mut ranges = Vec::new();
+        for (replica, (target, span, after)) in replicas.into_iter().zip(&request.ranges) {
+            ranges.push(match replica {
+                Ok(replica) => {
+                    let through = poll.add_range(&replica, span, *after).await;
+                    // Locks and rows disappear when their keys leave the range.
+                    replica.admit_span(*target, span).and(through)
+                }
+                Err(error) => Err(error),
+            });
+        }
+
+        let response = poll.finish(ranges);
+        reply.wait_for_capacity().await;
+        reply.send(proto::encode(&response));
+    });
+}
+
+/// Collects the subscriptions that may have changes up to a revision.
+struct Poll {
+    host: Arc<Host>,
+    subscriber: SubscriberId,
+    through: Revision,
+    disk_deadline: Instant,
+    /// The subscriptions with published changes above this revision have yet to be added.
+    published_after: Revision,
+    changed: BTreeMap<SubscriptionId, Revision>,
+}
+
+impl Poll {
+    /// Adds a range whose batches up to `through` are applied. Returns the last revision covered.
+    async fn add_range(
+        &mut self,
+        replica: &Replica,
+        span: &Span,
+        after: Revision,
+    ) -> Result<Revision, Error> {
+        // A lock may still become a change. Locks come first, so that the later steps find the
+        // change of one that has just been released.
+        let locks = replica.shared.read().locks.clone();
+        for (key, lock) in locks.blocking_reads(span) {
+            if lock.revision < self.through {
+                self.add_overlapping(&lock.extent(key), self.through);
+            }
+        }
+        if replica.shared.read().last_revision <= after {
+            return Ok(self.through);
+        }
+
+        let few = table_limit(MAX_UNCERTAIN, 1);
+        let is_published = replica.shared.unpublished_revision() <= after;
+        if is_published && self.test(|it| it.added_after(after).nth(few).is_none()) {
+            self.published_after = self.published_after.min(after);
+            return Ok(self.through);
+        }
+
+        if self.test(|it| it.index.overlapping(span).nth(few).is_some()) {
+            match self.add_history(replica, span, after).await {
+                Ok(through) if through > after => return Ok(through),
+                // The first revision is too large or is compacted. Each feed must read for itself.
+                Ok(_) | Err(Error::Compacted(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.add_overlapping(span, self.through);
+        Ok(self.through)
+    }
+
+    /// Adds the changes on disk until the deadline. Returns the last revision covered.
+    async fn add_history(
+        &mut self,
+        replica: &Replica,
+        span: &Span,
+        after: Revision,
+    ) -> Result<Revision, Error> {
+        if clock::now() >= self.disk_deadline {
+            return Err(Error::Busy { retry_after_ms: 0 });
+        }
+        let keys = Projection {
+            keys_only: true,
+            previous: false,
+        };
+        let (mut start, end) = (FeedCursor::after(after), FeedCursor::after(self.through));
+        while start < end && clock::now() < self.disk_deadline {
+            METRICS.feed_history_reads.increment(1);
+            let unread = start..end.clone();
+            let page = history::changes(replica, span, unread, MAX_FEED_PAGE_BYTES, keys).await?;
+            for item in page.changes {
+                self.add_overlapping(&Span::single(&item.change.key), item.change.revision);
+            }
+            start = page.end;
+        }
+        Ok(start.last_whole())
+    }
+
+    fn test(&self, condition: impl FnOnce(&Subscriber) -> bool) -> bool {
+        let subscriptions = self.host.ctx.subscriptions.lock();
+        subscriptions
+            .subscriber(self.subscriber)
+            .is_some_and(condition)
+    }
+
+    fn add_overlapping(&mut self, span: &Span, revision: Revision) {
+        let subscriptions = self.host.ctx.subscriptions.lock();
+        let subscriber = subscriptions.subscriber(self.subscriber);
+        for id in subscriber.iter().flat_map(|it| it.index.overlapping(span)) {
+            let latest = self.changed.entry(id).or_default();
+            *latest = revision.max(*latest);
+        }
+    }
+
+    /// Returns `None` if the subscriber has closed, because earlier steps may have missed it too.
+    fn finish(self, ranges: Vec<Result<Revision, Error>>) -> Option<PollResponse> {
+        let subscriptions = self.host.ctx.subscriptions.lock();
+        let subscriber = subscriptions.subscriber(self.subscriber)?;
+        let mut changed = Vec::from_iter(self.changed);
+        if self.published_after < self.through {
+            changed.extend(subscriber.changed_after(self.published_after));
+            changed.extend(subscriber.added_after(self.published_after));
+        }
+        Some(PollResponse {
+            ranges,
+            changed: (changed.len() <= MAX_REPORTED_SUBSCRIPTIONS).then_some(changed),
+            process: subscriptions.process,
+        })
     }
 }

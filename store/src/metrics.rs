@@ -197,7 +197,7 @@ declare_metrics! {
         /// Bytes of change feed events that this store buffers for watched ranges.
         feed_bytes: Gauge = "holdfast_store_feed_bytes",
 
-        /// Open change feed streams from this store to routers: one per watched span.
+        /// Open change feed streams from this store to routers: one per router thread.
         feed_streams: Gauge = "holdfast_store_feed_streams",
 
         /// Change feed events sent to routers.

@@ -260,8 +260,12 @@ impl SimCluster {
                         "http": address,
                         "placement": placement,
                         "name": name,
-                        // Shorter than most clock skews, which must not end the window.
-                        "limits": {"idempotency_window_ms": 120_000},
+                        "limits": {
+                            // Shorter than most clock skews, which must not end the window.
+                            "idempotency_window_ms": 120_000,
+                            // Frequent polls meet more locks and elections.
+                            "watch_progress_interval_ms": 250,
+                        },
                     });
                     let config =
                         serde_json::from_value(config).map_err(|error| error.to_string())?;

@@ -1,8 +1,9 @@
 //! Change feed messages (`docs/internals/watches.md`).
 //!
 //! A router [reads](FeedRequest) the changes between two cursors from the ranges' leaders. It
-//! also [subscribes](SubscribeRequest) to the span, so that the stores notify it of new changes and
-//! serve its reads from memory. The result of a read never depends on a subscription.
+//! also [subscribes](SubscriptionUpdate) to the span, so that the stores notify it of new changes
+//! and serve its reads from memory. The result of a read never depends on a subscription. One
+//! [poll](PollRequest) shows which of any number of subscriptions need no read.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use super::txn::LockInfo;
 use crate::types::key::Span;
 use crate::types::revision::Revision;
 
-/// Maximum number of ranges in a [`FeedRequest`].
+/// Maximum number of ranges in a [`FeedRequest`] or a [`PollRequest`].
 pub const MAX_FEED_RANGES: usize = 256;
 
 /// Upper bound on [`FeedRequest::max_bytes`].
@@ -22,27 +23,59 @@ pub const MAX_FEED_PAGE_BYTES: usize = 2 * 1024 * 1024;
 /// A page omits the values of a change that is larger than this many bytes.
 pub const MAX_INLINE_BYTES: usize = 64 * 1024;
 
-/// Identifies a subscription. Chosen at random by the router.
+/// Identifies a stream of [`FeedNotice`]s, and is the request that opens it. Chosen at random by
+/// the router. The subscriber exists from the first notice until the stream closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SubscriberId(pub u64);
+
+/// Identifies one of a subscriber's spans. Never reused for another span.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SubscriptionId(pub u64);
 
-/// Subscribes to the changes that a store applies as a leader. The subscription lasts as long as
-/// the response stream of [`FeedNotice`]s.
+/// Subscribes to, and unsubscribes from, the changes that a store applies as a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscribeRequest {
-    /// Replaces an earlier subscription with the same ID.
-    pub id: SubscriptionId,
-    /// The watched keys, in any number of ranges.
-    pub span: Span,
+pub struct SubscriptionUpdate {
+    /// The owner of the subscriptions.
+    pub subscriber: SubscriberId,
+    /// New subscriptions, each with its keys in any number of ranges.
+    pub added: Vec<(SubscriptionId, Span)>,
+    /// Subscriptions to end. Unknown ones are ignored.
+    pub removed: Vec<SubscriptionId>,
 }
 
 /// A hint that the subscriber should read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FeedNotice {
-    /// A key changed at this revision.
-    Changed(Revision),
-    /// Keys may have changed without a notice, because the subscription is new or a leader changed.
+    /// A key of each subscription changed at the given revision.
+    Changed(Vec<(SubscriptionId, Revision)>),
+    /// Keys may have changed without a notice, because the subscriber is new or a leader changed.
     Refresh,
+}
+
+/// Finds the subscriptions that may have changes in ranges that one store leads. It waits for no
+/// lock.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PollRequest {
+    /// The owner of the subscriptions.
+    pub subscriber: SubscriberId,
+    /// At most [`MAX_FEED_RANGES`] ranges, each with its keys and the revision to start after.
+    pub ranges: Vec<(TargetRange, Span, Revision)>,
+    /// The last revision of interest. It must be allocated.
+    pub through: Revision,
+    /// Time in milliseconds after which a range that has not resolved `through` fails.
+    pub wait_ms: u16,
+}
+
+/// The response to a [`PollRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PollResponse {
+    /// For each range, the revision up to which `changed` is complete.
+    pub ranges: Vec<Result<Revision, kv::Error>>,
+    /// The subscriptions that may have changes, each with an allocated revision that none of those
+    /// changes exceeds. `None` if any subscription may have changes.
+    pub changed: Option<Vec<(SubscriptionId, Revision)>>,
+    /// See [`FeedResponse::process`].
+    pub process: u64,
 }
 
 /// The parts of a change that a watcher needs.
@@ -127,7 +160,7 @@ pub struct FeedRequest {
     /// Size limit of the page. See [`FeedPage::merge`].
     pub max_bytes: u32,
     /// The subscription whose buffer may serve the read. It discards its changes before `start`.
-    pub subscription: Option<SubscriptionId>,
+    pub subscription: Option<(SubscriberId, SubscriptionId)>,
 }
 
 /// The response to a [`FeedRequest`].
@@ -140,6 +173,8 @@ pub struct FeedResponse {
     /// Locks that block the reads of the failed ranges, so that the router can resolve them in
     /// parallel.
     pub locks: Vec<LockInfo>,
+    /// A random ID of the store's process. A new one makes the router check for a rollback.
+    pub process: u64,
 }
 
 /// A change in a [`FeedPage`].
@@ -147,8 +182,9 @@ pub struct FeedResponse {
 pub struct FeedChange {
     /// The change.
     pub change: Change,
-    /// If not zero, the values are empty and this is their size. The router reads them separately.
-    pub omitted_bytes: usize,
+    /// The sizes in bytes of the new and the previous value, if they were replaced by empty ones,
+    /// and otherwise zero. The router reads such values separately.
+    pub omitted_bytes: [usize; 2],
 }
 
 impl FeedChange {
@@ -157,7 +193,7 @@ impl FeedChange {
         change.previous = change.previous.filter(|_| projection.previous);
         let mut projected = Self {
             change,
-            omitted_bytes: 0,
+            omitted_bytes: [0; 2],
         };
         if projection.keys_only {
             projected.take_values();
@@ -167,12 +203,10 @@ impl FeedChange {
         projected
     }
 
-    /// Empties the values and returns their size in bytes.
-    fn take_values(&mut self) -> usize {
+    /// Empties the new and the previous value, and returns their sizes in bytes.
+    fn take_values(&mut self) -> [usize; 2] {
         let records = self.change.records_mut();
-        records
-            .map(|record| std::mem::take(&mut record.value).len())
-            .sum()
+        records.map(|record| record.map_or(0, |it| std::mem::take(&mut it.value).len()))
     }
 }
 
@@ -200,19 +234,19 @@ impl Change {
     }
 
     /// Returns the new record and the previous one, where present.
-    pub fn records_mut(&mut self) -> impl Iterator<Item = &mut Record> {
+    pub fn records_mut(&mut self) -> [Option<&mut Record>; 2] {
         let new = match &mut self.kind {
             ChangeKind::Put(record) => Some(record),
             ChangeKind::Deleted | ChangeKind::Expired => None,
         };
-        new.into_iter().chain(&mut self.previous)
+        [new, self.previous.as_mut()]
     }
 
     /// Copies the key and the small values, so that they do not pin a much larger buffer.
     #[must_use]
     pub fn detached(mut self) -> Self {
         self.key = self.key.copied();
-        for record in self.records_mut() {
+        for record in self.records_mut().into_iter().flatten() {
             if record.value.len() <= MAX_INLINE_BYTES {
                 record.value = Bytes::copy_from_slice(&record.value);
             }

@@ -47,7 +47,7 @@ pub mod method {
     pub const KV_WRITE_IDEMPOTENT: u16 = 0x0104;
     /// [`super::feed::FeedRequest`] → [`super::feed::FeedResponse`].
     pub const KV_FEED: u16 = 0x0107;
-    /// [`super::feed::SubscribeRequest`] → a stream of [`super::feed::FeedNotice`].
+    /// [`super::feed::SubscriberId`] → a stream of [`super::feed::FeedNotice`].
     pub const KV_SUBSCRIBE: u16 = 0x0108;
     /// [`super::kv::CountRequest`] → `Result<CountResponse, kv::Error>`.
     pub const KV_COUNT: u16 = 0x010d;
@@ -57,6 +57,11 @@ pub mod method {
     pub const KV_PROBE: u16 = 0x010f;
     /// [`super::kv::KeysRequest`] → `Result<KeysResponse, kv::Error>`.
     pub const KV_KEYS: u16 = 0x0110;
+    /// [`super::feed::SubscriptionUpdate`] → `bool`, which is false for an unknown subscriber.
+    pub const KV_SUBSCRIPTION_UPDATE: u16 = 0x0111;
+    /// [`super::feed::PollRequest`] → `Option<PollResponse>`, which is `None` for an unknown
+    /// subscriber.
+    pub const KV_FEED_POLL: u16 = 0x0112;
 
     /// Raft AppendEntries. See [`super::raft`] for the messages between replicas.
     pub const RAFT_APPEND: u16 = 0x0201;

@@ -209,6 +209,18 @@ impl Span {
         Self::user(key.0.clone(), [&key.0[..], &[0]].concat().into())
     }
 
+    /// Returns a copy whose bounds do not pin a larger buffer.
+    #[must_use]
+    pub fn copied(&self) -> Self {
+        let mut start = Bytes::from([&self.start[..], &self.end].concat());
+        let end = start.split_off(self.start.len());
+        Self {
+            start,
+            end,
+            ..*self
+        }
+    }
+
     /// Returns the inclusive start; empty means the beginning of the key space.
     pub fn start(&self) -> &Bytes {
         &self.start

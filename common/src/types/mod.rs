@@ -8,4 +8,5 @@ pub mod principal;
 pub mod range;
 pub mod revision;
 pub mod role;
+pub mod span_index;
 pub mod span_set;

@@ -4,8 +4,8 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use holdfast_common::proto::feed::{
-    FeedChange, FeedCursor, FeedNotice, FeedPage, FeedRequest, FeedResponse, Projection,
-    SubscribeRequest, SubscriptionId,
+    FeedChange, FeedCursor, FeedNotice, FeedPage, FeedRequest, FeedResponse, PollRequest,
+    PollResponse, Projection, SubscriberId, SubscriptionId, SubscriptionUpdate,
 };
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::{
@@ -230,13 +230,14 @@ fn writes() -> Vec<Seed> {
 
 fn feeds() -> Vec<Seed> {
     let (id, span) = (SubscriptionId(3), Span::prefix("a"));
+    let (subscriber, changed) = (SubscriberId(2), vec![(id, Revision(8))]);
     let request = FeedRequest {
         ranges: vec![(TARGET, span.clone())],
         start: FeedCursor::after(Revision(7)),
         end: FeedCursor::after(Revision(10)),
         projection: Projection::default(),
         max_bytes: 4_096,
-        subscription: Some(id),
+        subscription: Some((subscriber, id)),
     };
     let change = Change {
         position: 1,
@@ -261,12 +262,31 @@ fn feeds() -> Vec<Seed> {
         },
         failures: vec![(1, kv::Error::Compacted(Revision(9)))],
         locks: vec![lock],
+        process: 5,
+    };
+    let poll = PollRequest {
+        subscriber,
+        ranges: vec![(TARGET, span.clone(), Revision(7))],
+        through: Revision(10),
+        wait_ms: 100,
+    };
+    let polled = PollResponse {
+        ranges: vec![Ok(Revision(10))],
+        changed: Some(changed.clone()),
+        process: 5,
+    };
+    let update = SubscriptionUpdate {
+        subscriber,
+        added: vec![(id, span)],
+        removed: vec![SubscriptionId(1)],
     };
     vec![
+        message("feed-poll", "", &poll),
+        message("feed-poll-response", "", &polled),
         message("feed", "", &request),
         message("feed-response", "", &response),
-        message("subscribe", "", &SubscribeRequest { id, span }),
-        message("feed-notice", "", &FeedNotice::Changed(Revision(8))),
+        message("subscribe", "", &update),
+        message("feed-notice", "", &FeedNotice::Changed(changed)),
     ]
 }
 

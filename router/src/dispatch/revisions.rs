@@ -15,6 +15,7 @@ use holdfast_common::proto::sequencer::{
     self, Mark, Request, RevisionBounds, generation_of, skip_revisions,
 };
 use holdfast_common::types::revision::Revision;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::retry::AttemptFailure;
@@ -47,11 +48,14 @@ pub(crate) struct Snapshot {
     pub compact: Revision,
 }
 
-/// The highest allocated and compact revisions that any worker has seen.
+/// The highest allocated, compact and retained revisions that any worker has seen.
 #[derive(Debug, Default)]
 pub(super) struct KnownRevisions {
     allocated: AtomicU64,
     compact: AtomicU64,
+    retained: AtomicU64,
+    /// A mark whose log includes all marks that were verified before it.
+    mark: Mutex<Mark>,
     lease_version: AtomicU64,
     /// Starts the next check for a rollback at once.
     pub(super) suspect_rollback: Notify,
@@ -64,6 +68,12 @@ impl KnownRevisions {
         if revision.0 > self.allocated.load(Relaxed) {
             self.allocated.fetch_max(revision.0, Relaxed);
         }
+    }
+
+    fn observe(&self, bounds: &RevisionBounds) {
+        self.observe_allocated(bounds.current);
+        self.compact.fetch_max(bounds.compact.0, Relaxed);
+        self.retained.fetch_max(bounds.retained.0, Relaxed);
     }
 
     fn bounds(&self) -> RevisionBounds {
@@ -79,6 +89,21 @@ impl RequestSender {
     /// Returns the highest revision that this router knows to be allocated.
     pub(crate) fn known_revision(&self) -> Revision {
         Revision(self.known_revisions.allocated.load(Relaxed))
+    }
+
+    /// Returns the highest retained revision that this router has seen.
+    pub(crate) fn known_retained(&self) -> Revision {
+        Revision(self.known_revisions.retained.load(Relaxed))
+    }
+
+    /// Fails if this router knows that the changes after `revision` are no longer retained.
+    pub(crate) fn check_retained(&self, revision: Revision) -> Result<(), RequestError> {
+        match revision.next() < self.known_retained() {
+            true => Err(RequestError::compacted(
+                self.known_revisions.bounds().compact,
+            )),
+            false => Ok(()),
+        }
     }
 
     /// Returns the version of the leases that this router's last rejected grant received.
@@ -102,56 +127,91 @@ impl RequestSender {
                 .then_some(AttemptFailure::SequencerUnavailable),
         );
         let bounds = bounds?;
-        self.known_revisions.observe_allocated(bounds.current);
-        self.known_revisions
-            .compact
-            .fetch_max(bounds.compact.0, Relaxed);
+        self.known_revisions.observe(&bounds);
         Ok(bounds)
     }
 
     /// Checks periodically that the cluster still has the history that this router has seen. Never
     /// returns.
     pub(crate) async fn detect_rollbacks(&self) {
-        let (mut seen, mut ticks) = (Mark::default(), clock::every(ROLLBACK_CHECK_INTERVAL));
+        let mut ticks = clock::every(ROLLBACK_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {}
                 () = self.known_revisions.suspect_rollback.notified() => {}
             }
-            if let Ok(bounds) = self.check_for_rollback(seen).await {
-                seen = bounds.mark;
-            }
+            let _ = self
+                .verified_bounds(clock::now() + ROLLBACK_CHECK_INTERVAL)
+                .await;
         }
     }
 
-    /// Discards the cluster's history if it has lost the mark `seen` or a known revision. Watches
-    /// and caches, here and in clients, would otherwise keep changes that no longer exist.
-    async fn check_for_rollback(&self, seen: Mark) -> Result<RevisionBounds, sequencer::Error> {
-        let known = self.known_revisions.bounds().current;
-        let deadline = clock::now() + ROLLBACK_CHECK_INTERVAL;
+    /// Like [`revision_bounds`](Self::revision_bounds), but first discards the cluster's history if
+    /// it has lost a known mark or revision. Watches and caches, here and in clients, would
+    /// otherwise keep changes that no longer exist.
+    pub(crate) async fn verified_bounds(
+        &self,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, RequestError> {
+        let (known, seen) = (self.known_revision(), *self.known_revisions.mark.lock());
+        let mut bounds = self.revision_bounds(deadline).await?;
+
         // A sequencer of an earlier generation was not rolled back, but replaced.
-        let is_behind = |current| current < known && generation_of(current) == generation_of(known);
-        let bounds = match self
-            .sequencer
-            .call(Request::CheckMark(seen), deadline)
-            .await
-        {
-            Err(sequencer::Error::MarkLost) => None,
-            Err(sequencer::Error::MarkUnknown) => Some(self.sequencer.current(deadline).await?),
-            result => Some(result?),
-        };
-        if let Some(bounds) = bounds.filter(|bounds| !is_behind(bounds.current)) {
-            self.known_revisions.observe_allocated(bounds.current);
-            return Ok(bounds);
+        let mut is_lost =
+            bounds.current < known && generation_of(bounds.current) == generation_of(known);
+        let follows = |new: Mark, old: Mark| new.timeline == old.timeline && new.index >= old.index;
+        if !is_lost && !follows(bounds.mark, seen) {
+            match Box::pin(self.sequencer.call(Request::CheckMark(seen), deadline)).await {
+                Ok(_) | Err(sequencer::Error::MarkUnknown) => {}
+                Err(sequencer::Error::MarkLost) => is_lost = true,
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if is_lost {
+            bounds = Box::pin(self.discard_history(known, deadline)).await?;
         }
 
+        // A concurrent call may have stored a newer mark.
+        let mut mark = self.known_revisions.mark.lock();
+        if *mark == seen || follows(bounds.mark, *mark) {
+            *mark = bounds.mark;
+        }
+        Ok(bounds)
+    }
+
+    /// Discards the cluster's history because a range lacks a change at `revision` that it once
+    /// returned, unless a compaction or a restore explains that.
+    ///
+    /// # Errors
+    /// The sequencer did not respond by `deadline`.
+    pub(crate) async fn report_lost_change(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let bounds = self.revision_bounds(deadline).await?;
+        if revision > bounds.retained && !bounds.is_restoring {
+            self.discard_history(revision.max(bounds.current), deadline)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn discard_history(
+        &self,
+        known: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, RequestError> {
         tracing::error!(%known, "the cluster was rolled back and has lost writes; discarding its \
             history, so that watchers read their keys again");
         self.known_lease_version().store(0, Relaxed);
-        self.sequencer
+        let bounds = self
+            .sequencer
             .discard_history(skip_revisions(known, 0), deadline)
-            .await
+            .await?;
+        self.known_revisions.observe(&bounds);
+        Ok(bounds)
     }
 
     /// Returns the revision to read at for `point`.

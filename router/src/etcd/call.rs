@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::methods::Method;
-use super::status;
+use super::{Protocol, status};
 use crate::auth::quota::QuotaGuard;
 use crate::metrics::RequestOp;
 use crate::probe::{DataPath, Verdict};
@@ -47,7 +47,7 @@ struct CallState {
     requires_leader: bool,
     /// See [`RequestContext::waits_for_clients`].
     waits_for_clients: Option<Arc<AtomicBool>>,
-    response_memory: Mutex<Option<Reservation>>,
+    protocol: Protocol,
     /// Bytes passed to [`Call::reserve`], and the reservation for those above [`SMALL_BYTES`].
     memory: Mutex<(usize, Option<Reservation>)>,
 }
@@ -84,7 +84,7 @@ impl Call {
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             waits_for_clients: ctx.waits_for_clients.clone(),
             memory: Mutex::default(),
-            response_memory: Mutex::default(),
+            protocol: Protocol::of(&ctx.head).unwrap_or(Protocol::Grpc),
         }))
     }
 
@@ -98,13 +98,17 @@ impl Call {
         &self.service.sender
     }
 
-    pub(super) fn feeds(&self) -> &Feeds {
+    pub(super) fn feeds(&self) -> &Arc<Feeds> {
         &self.service.feeds
     }
 
     /// Returns the token that is cancelled when the router begins to shut down.
     pub(super) fn shutdown(&self) -> &CancellationToken {
         &self.service.shutdown
+    }
+
+    pub(super) fn protocol(&self) -> Protocol {
+        self.0.protocol
     }
 
     pub(super) fn method(&self) -> &'static Method {
@@ -221,16 +225,6 @@ impl Call {
         }
         *total += bytes;
         Ok(())
-    }
-
-    /// Stores the reservation for the next streamed response, and returns the previous one. A
-    /// handler passes its reservation to the encoder this way, because the encoder could deadlock
-    /// if it waited to reserve the same bytes again.
-    pub(super) fn replace_response_memory(
-        &self,
-        memory: Option<Reservation>,
-    ) -> Option<Reservation> {
-        std::mem::replace(&mut self.0.response_memory.lock(), memory)
     }
 
     /// Raises the call's reserved memory to at least `bytes`.

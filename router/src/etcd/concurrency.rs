@@ -114,7 +114,7 @@ impl election_server::Election for Services {
         let (call, span) = (Call::of(&request)?, contenders(&request.get_ref().name));
         call.authorize_span(AccessAction::Read, Some(&span))?;
         let observer = Observer {
-            _permit: call.reserve_watch()?,
+            _permit: call.reserve_watch(&span)?,
             call,
             span,
             leader: None,
@@ -147,7 +147,7 @@ async fn acquire(
 ) -> Result<(Option<ResponseHeader>, LeaderKey), Status> {
     let span = contenders(&name);
     call.authorize_span(AccessAction::Read, Some(&span))?;
-    let _permit = call.reserve_watch()?;
+    let _permit = call.reserve_watch(&span)?;
 
     if lease == 0 {
         let ttl = DEFAULT_TTL_SECONDS;
@@ -328,14 +328,18 @@ fn changes_after(
     let start = async move {
         watch::start(call.feeds(), filter, from, call.memory(), call.deadline()).await
     };
-    let changes = stream::once(start).try_flatten().filter_map(|event| {
-        ready(match event {
-            Ok(WatchEvent::Change { change, .. }) => Some(Ok(change)),
-            Err(error) if error.code != FailureCode::Compacted => Some(Err(error.into())),
-            Ok(WatchEvent::Progress(_)) | Err(_) => None,
-        })
+    let changes = stream::once(start).try_flatten().filter_map(|event| async {
+        let change = match event {
+            Ok(WatchEvent::Change { event, .. }) => event.load().await,
+            Ok(WatchEvent::Progress(_)) => return None,
+            Err(error) => Err(error),
+        };
+        Some(change)
     });
-    changes.boxed()
+    changes
+        .take_while(|it| ready(!matches!(it, Err(error) if error.code == FailureCode::Compacted)))
+        .err_into()
+        .boxed()
 }
 
 async fn read_leader(call: &Call, span: &Span) -> Result<LeaderResponse, Status> {

@@ -11,7 +11,6 @@ use holdfast_grpc::etcdserverpb::cluster_server::Cluster;
 use holdfast_grpc::etcdserverpb::kv_server::Kv;
 use holdfast_grpc::etcdserverpb::lease_server::Lease;
 use holdfast_grpc::etcdserverpb::maintenance_server::Maintenance;
-use holdfast_grpc::etcdserverpb::watch_server::Watch;
 use holdfast_grpc::holdfast_v1::cluster_server::Cluster as Stores;
 use holdfast_grpc::v3electionpb::election_server::Election;
 use holdfast_grpc::v3lockpb::lock_server::Lock;
@@ -34,6 +33,12 @@ pub(super) trait Reply: Send {
     fn size(&self) -> usize;
 
     fn into_frame(self: Box<Self>) -> Bytes;
+
+    /// Returns true for a piece of a response that is already in the client's protocol, and needs
+    /// no memory reservation.
+    fn is_encoded(&self) -> bool {
+        false
+    }
 }
 
 impl<T: Message> Reply for T {
@@ -110,7 +115,7 @@ methods! {
     "/etcdserverpb.KV/Txn" ["kv/txn"] Write Txn unary(Kv::txn);
     "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"] Write DeleteRange unary(Kv::delete_range);
     "/etcdserverpb.KV/Compact" ["kv/compaction"] Write Other unary(Kv::compact);
-    "/etcdserverpb.Watch/Watch" ["watch"] LongLived Watch bidirectional(Watch::watch);
+    "/etcdserverpb.Watch/Watch" ["watch"] LongLived Watch bidirectional(super::watch::serve);
     "/etcdserverpb.Lease/LeaseGrant" ["lease/grant"] Write Lease unary(Lease::lease_grant);
     "/etcdserverpb.Lease/LeaseRevoke" ["lease/revoke", "kv/lease/revoke"]
         Write Lease unary(Lease::lease_revoke);
@@ -290,7 +295,7 @@ fn bidirectional<In, Out, S>(
 ) -> Pending<Replies>
 where
     In: Message + Default + 'static,
-    Out: Message + 'static,
+    Out: Reply + 'static,
     S: Stream<Item = Result<Out, Status>> + Send + 'static,
 {
     let request = request.map(|frames| {
@@ -303,7 +308,7 @@ where
     Box::pin(async move { Ok(response.await?.into_inner().map_ok(erase).boxed()) })
 }
 
-fn erase(message: impl Message + 'static) -> Box<dyn Reply> {
+fn erase(message: impl Reply + 'static) -> Box<dyn Reply> {
     Box::new(message)
 }
 

@@ -257,12 +257,15 @@ impl ResponseStream {
 
 /// Encodes a streamed response. A large one holds memory until it is written.
 async fn encode(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result<Bytes, Status> {
+    if reply.is_encoded() {
+        return Ok(reply.into_frame());
+    }
     let needed = match protocol {
         Protocol::Grpc => reply.size(),
         Protocol::Json => reply.size() * gateway::EXPANSION,
     };
-    let mut reservation = call.replace_response_memory(None);
-    if needed > SMALL_BYTES && reservation.is_none() {
+    let mut reservation = None;
+    if needed > SMALL_BYTES {
         // The wait has a timeout, because this stream's own handler may hold the memory. Clients
         // resume their streams after `Unavailable`.
         let memory = call.memory();

@@ -70,10 +70,11 @@ impl Requester {
         slot.ok_or_else(|| self.overloaded(RejectionReason::Scans, detail))
     }
 
-    /// Reserves one of the principal's slots for concurrent watches.
-    pub(crate) fn reserve_watch(&self) -> Result<Reservation, Problem> {
+    /// Reserves one of the principal's slots for concurrent watches, and more for long bounds.
+    pub(crate) fn reserve_watch(&self, span: &Span) -> Result<Reservation, Problem> {
         let detail = "too many concurrent watches on this router (limits.max_watches); retry later";
-        let slot = self.share(&self.service.watches).reserve(1);
+        let slots = 1 + (span.start().len() + span.end().len()) / 1024;
+        let slot = self.share(&self.service.watches).reserve(slots);
         slot.ok_or_else(|| self.overloaded(RejectionReason::Watches, detail))
     }
 

@@ -55,7 +55,7 @@ pub(crate) struct Service {
     pub foreground_load: Arc<ForegroundLoad>,
     pub exports: Budget,
     pub watches: Budget,
-    pub feeds: Feeds,
+    pub feeds: Arc<Feeds>,
     pub keepalive_interval: Duration,
     pub idempotency_window_ms: u64,
     pub max_txn_ops: usize,
@@ -74,8 +74,10 @@ impl Service {
         limits: &Limits,
         membership: Arc<Membership>,
     ) -> Self {
+        let budget = Budget::new(limits.max_body_bytes_in_flight);
+        let progress_interval = Duration::from_millis(limits.watch_progress_interval_ms);
         Self {
-            feeds: Feeds::new(&sender),
+            feeds: Feeds::new(&sender, &budget, progress_interval),
             sender,
             routing,
             metrics,
@@ -91,7 +93,7 @@ impl Service {
                 idle: Duration::from_millis(limits.body_idle_timeout_ms),
                 total: Duration::from_millis(limits.body_timeout_ms),
             },
-            budget: Budget::new(limits.max_body_bytes_in_flight),
+            budget,
             operations: Budget::new(MAX_IN_FLIGHT_OPS),
             txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
             scans: Budget::new(limits.max_scans),
@@ -113,7 +115,7 @@ impl Service {
     pub(crate) fn for_worker(&self, worker: usize) -> Self {
         let sender = self.sender.for_worker(worker);
         Self {
-            feeds: Feeds::new(&sender),
+            feeds: self.feeds.for_worker(&sender),
             sender,
             routing: self.routing.clone(),
             metrics: self.metrics.clone(),

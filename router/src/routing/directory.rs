@@ -77,6 +77,11 @@ struct WorkerConnections {
 }
 
 impl StoreConnections {
+    /// Returns the store's RPC address.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
     /// Returns the given worker's connection for `lane`.
     pub(crate) fn peer(&self, worker: usize, lane: Lane) -> &Peer {
         let lanes = &self.per_worker[worker];
@@ -212,6 +217,16 @@ impl RoutingTable {
     /// Returns the cached bounds of the range that contains `key`.
     pub(crate) fn range_span(&self, key: &[u8]) -> Option<Span> {
         Some(self.state.read().route(RouteKey::At(key))?.span.clone())
+    }
+
+    /// Returns the bounds of all cached ranges.
+    pub(crate) fn range_spans(&self) -> Vec<Span> {
+        let state = self.state.read();
+        state
+            .ranges
+            .routes()
+            .map(|route| route.span.clone())
+            .collect()
     }
 
     /// Splits `span` at cached range boundaries and returns up to `max_parts` parts in scan order.

@@ -24,7 +24,7 @@ const LIST_SERVICES: &[u8] = b"\x3a\0";
 type Client = SendRequest<Bytes>;
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
-fn frame(message: &[u8]) -> Vec<u8> {
+pub(super) fn frame(message: &[u8]) -> Vec<u8> {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
@@ -48,7 +48,7 @@ fn nested_txn(levels: usize) -> Vec<u8> {
 }
 
 /// Starts a call to a host name that the HTTP API would reject.
-async fn open(
+pub(super) async fn open(
     client: &Client,
     path: &str,
     headers: Headers<'_>,

@@ -305,9 +305,15 @@ impl Service for MockStoreService {
                 _ => reply.send(proto::encode(&Err::<(), _>(lease::Error::NotFound))),
             };
         }
+        if matches!(
+            request.method,
+            method::KV_SUBSCRIBE | method::KV_SUBSCRIPTION_UPDATE | method::KV_FEED_POLL
+        ) {
+            return self.serve_subscriber(&mut state, &request, reply);
+        }
         state.requests += 1;
         state.connections.insert((self.id, request.conn));
-        if matches!(request.method, method::KV_FEED | method::KV_SUBSCRIBE) {
+        if request.method == method::KV_FEED {
             return self.feed(&mut state, &request, reply);
         }
         let skip_fault = state.serve_first > 0;

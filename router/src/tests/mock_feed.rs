@@ -1,8 +1,11 @@
 //! The change feed of the mock cluster, which serves reads from the shared history.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use holdfast_common::proto::feed::{
-    FeedChange, FeedNotice, FeedPage, FeedRequest, FeedResponse, MAX_FEED_RANGES,
+    FeedChange, FeedNotice, FeedPage, FeedRequest, FeedResponse, MAX_FEED_RANGES, PollRequest,
+    PollResponse, SubscriberId, SubscriptionId, SubscriptionUpdate,
 };
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::kv::{Consistency, Error, TargetRange};
@@ -18,8 +21,9 @@ use super::mock_cluster::{MockCluster, MockState, MockStoreService};
 pub(super) struct MockFeeds {
     /// All reads received.
     pub requests: Vec<FeedRequest>,
-    /// Number of open subscriptions.
-    pub open: usize,
+    pub subscribers: BTreeMap<SubscriberId, BTreeMap<SubscriptionId, Span>>,
+    /// The process ID of all stores.
+    pub process: u64,
     /// If true, subscriptions send no notices.
     pub is_silent: bool,
     /// A store that never responds to reads.
@@ -49,9 +53,6 @@ impl MockCluster {
 
 impl MockStoreService {
     pub(super) fn feed(&self, state: &mut MockState, request: &Request, reply: Reply) {
-        if request.method == method::KV_SUBSCRIBE {
-            return self.subscribe(state, reply);
-        }
         let request: FeedRequest = proto::decode(&request.body).expect("valid request");
         assert!(request.ranges.len() <= MAX_FEED_RANGES);
         assert!(request.start < request.end && request.end.last_started().0 <= state.last_revision);
@@ -71,6 +72,7 @@ impl MockStoreService {
             page,
             failures,
             locks,
+            process: state.feeds.process,
         }));
     }
 
@@ -99,21 +101,81 @@ impl MockStoreService {
         })
     }
 
-    /// Sends a notice for every change to any key.
-    fn subscribe(&self, state: &mut MockState, reply: Reply) {
-        state.feeds.open += 1;
-        let (mut changed, is_silent) = (state.changed.subscribe(), state.feeds.is_silent);
+    pub(super) fn serve_subscriber(&self, state: &mut MockState, request: &Request, reply: Reply) {
+        let body = &request.body;
+        match request.method {
+            method::KV_SUBSCRIBE => self.subscribe(state, proto::decode(body).unwrap(), reply),
+            method::KV_FEED_POLL => reply.send(proto::encode(
+                &self.poll(state, proto::decode(body).unwrap()),
+            )),
+            _ => {
+                let update: SubscriptionUpdate = proto::decode(body).unwrap();
+                let spans = state.feeds.subscribers.get_mut(&update.subscriber);
+                reply.send(proto::encode(&spans.is_some()));
+                if let Some(spans) = spans {
+                    spans.extend(update.added);
+                    spans.retain(|id, _| !update.removed.contains(id));
+                }
+            }
+        }
+    }
+
+    fn poll(&self, state: &MockState, request: PollRequest) -> Option<PollResponse> {
+        let (spans, mut changed) = (
+            state.feeds.subscribers.get(&request.subscriber)?,
+            Vec::new(),
+        );
+        let ranges = request.ranges.iter().map(|(target, span, after)| {
+            self.check_epoch_and_leader(state, *target, span, Consistency::Linearizable)?;
+            let changes = state
+                .history
+                .iter()
+                .filter(|it| it.revision > *after && span.contains(it.key.as_bytes()));
+            changed.extend(matches(spans, changes));
+            let locked = spans
+                .iter()
+                .filter(|(_, span)| state.transactions.first_lock_in(span).is_some());
+            changed.extend(locked.map(|(id, _)| (*id, request.through)));
+            Ok(request.through)
+        });
+        Some(PollResponse {
+            ranges: ranges.collect(),
+            changed: Some(changed),
+            process: state.feeds.process,
+        })
+    }
+
+    /// Sends notices for the changes on all stores.
+    fn subscribe(&self, state: &mut MockState, id: SubscriberId, reply: Reply) {
+        state.feeds.subscribers.insert(id, BTreeMap::new());
+        let (mut changed, mut sent) = (state.changed.subscribe(), state.history.len());
         let (state, mut stream) = (self.state.clone(), reply.into_stream());
         tokio::spawn(async move {
             let mut notice = FeedNotice::Refresh;
-            while is_silent || stream.send(proto::encode(&notice)).await.is_ok() {
+            while stream.send(proto::encode(&notice)).await.is_ok() {
                 tokio::select! {
                     _ = changed.changed() => {}
                     () = stream.closed() => break,
                 }
-                notice = FeedNotice::Changed(Revision(state.lock().last_revision));
+                let MockState { history, feeds, .. } = &*state.lock();
+                let new = history.iter().skip(sent).filter(|_| !feeds.is_silent);
+                notice = FeedNotice::Changed(matches(&feeds.subscribers[&id], new));
+                sent = history.len();
             }
-            state.lock().feeds.open -= 1;
+            state.lock().feeds.subscribers.remove(&id);
         });
     }
+}
+
+fn matches<'a>(
+    spans: &BTreeMap<SubscriptionId, Span>,
+    changes: impl Iterator<Item = &'a Change>,
+) -> Vec<(SubscriptionId, Revision)> {
+    let of_change = |change: &'a Change| {
+        let spans = spans
+            .iter()
+            .filter(|(_, span)| span.contains(change.key.as_bytes()));
+        spans.map(|(id, _)| (*id, change.revision))
+    };
+    changes.flat_map(of_change).collect()
 }

@@ -7,6 +7,7 @@ mod compat;
 mod counters;
 mod cross_range_txn;
 mod discovery;
+mod etcd_watches;
 mod exports;
 mod faults;
 mod grpc;

@@ -10,7 +10,7 @@ use holdfast_common::types::limits::{MAX_DEADLINE, MAX_VALUE_BYTES};
 use holdfast_common::types::principal::PrincipalId;
 
 use super::watches::{
-    LONG_IDLE_TIMEOUT_MS, WatchClient, start_with_idle_timeout, wait_for_open_streams,
+    LONG_IDLE_TIMEOUT_MS, WatchClient, start_with_idle_timeout, wait_for_subscriptions,
 };
 use super::*;
 use crate::dispatch::sender::RequestSender;
@@ -20,6 +20,14 @@ use crate::watch::{self, Feeds, Watch, WatchEvent, WatchFilter};
 
 /// Starts two watches of all keys, without HTTP and its socket buffers.
 async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 2] {
+    start_prefix_watches(cluster, budgets.map(|budget| (budget, "", true))).await
+}
+
+/// Starts two watches, each with a budget, a prefix and a choice of previous values.
+async fn start_prefix_watches(
+    cluster: &MockCluster,
+    watches: [(&Budget, &'static str, bool); 2],
+) -> [Watch; 2] {
     let identity = PeerInfo::new(Role::Router, 0, "router-1");
     let client = rpc::Client::new(
         ClientConfig::default(),
@@ -29,19 +37,15 @@ async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 
     let metrics = Arc::new(RouterMetrics::register());
     let routing = Arc::new(RoutingTable::new(vec![client], metrics.clone()));
     routing.apply_map_event(cluster.map());
-    let feeds = Feeds::new(&RequestSender::new(
-        routing,
-        metrics,
-        MAX_DEADLINE,
-        Arc::new(|_, _| {}),
-    ));
-    let start = async |budget: &Budget| {
+    let sender = RequestSender::new(routing, metrics, MAX_DEADLINE, Arc::new(|_, _| {}));
+    let feeds = Feeds::new(&sender, watches[0].0, MAX_DEADLINE);
+    let start = async |(budget, prefix, previous): (&Budget, &'static str, bool)| {
         let projection = Projection {
             keys_only: false,
-            previous: true,
+            previous,
         };
         let filter = WatchFilter {
-            span: Span::everything(),
+            span: Span::prefix(prefix),
             projection,
         };
         let started = watch::start(
@@ -53,14 +57,14 @@ async fn start_watches(cluster: &MockCluster, budgets: [&Budget; 2]) -> [Watch; 
         );
         started.await.expect("watch starts")
     };
-    [start(budgets[0]).await, start(budgets[1]).await]
+    [start(watches[0]).await, start(watches[1]).await]
 }
 
 async fn next_change(watch: &mut Watch) -> Change {
     loop {
         let event = watch.next().await.expect("watch is open");
-        if let WatchEvent::Change { change, .. } = event.expect("no error") {
-            return change;
+        if let WatchEvent::Change { event, .. } = event.expect("no error") {
+            return event.load().await.expect("values");
         }
     }
 }
@@ -91,7 +95,7 @@ async fn watchers_of_one_span_share_subscriptions_and_reads() {
     for watcher in &mut watchers {
         assert_eq!(watcher.changes(1).await, written);
     }
-    wait_for_open_streams(&cluster, 3).await;
+    wait_for_subscriptions(&cluster, 3).await;
     assert_eq!(cluster.state.lock().feeds.requests.len(), 1);
 }
 
@@ -101,7 +105,25 @@ async fn principals_do_not_share_a_feed() {
     let budget = Budget::new(64 << 20);
     let shares = [1, 2].map(|id| budget.share(PrincipalId::Tenant(id)));
     let _watches = start_watches(&cluster, shares.each_ref()).await;
-    wait_for_open_streams(&cluster, 6).await;
+    wait_for_subscriptions(&cluster, 6).await;
+}
+
+#[tokio::test]
+async fn different_filters_share_one_copy_of_a_value() {
+    let (cluster, budget) = (MockCluster::start().await, Budget::new(64 << 20));
+    let [mut wide, mut narrow] =
+        start_prefix_watches(&cluster, [(&budget, "", true), (&budget, "a", false)]).await;
+    for bytes in [2_000, 200_000] {
+        cluster.write("a", &"x".repeat(bytes));
+        let mut changes = [next_change(&mut wide).await, next_change(&mut narrow).await];
+        let [first, second] = changes
+            .each_mut()
+            .map(|it| it.records_mut()[0].take().unwrap());
+        assert_eq!(
+            (first.value.as_ptr(), first.value.len()),
+            (second.value.as_ptr(), bytes)
+        );
+    }
 }
 
 /// Together, the two values exceed the maximum size of an RPC message.
@@ -118,10 +140,11 @@ async fn largest_value_is_delivered_with_its_predecessor() {
         assert!(
             change
                 .records_mut()
+                .into_iter()
+                .flatten()
                 .map(|record| &record.value)
                 .eq([&new, &old])
         );
-        assert!(budget.held() >= budget.limit() / 2);
     }
 }
 
@@ -178,12 +201,13 @@ async fn large_revision_continues_across_range_changes() {
             }
             let event = watch.next().await;
             let Some(Ok(WatchEvent::Change {
-                change,
+                event,
                 ends_revision,
             })) = event
             else {
-                panic!("{event:?} before {key}");
+                panic!("no change to {key}");
             };
+            let change = event.change;
             assert_eq!(change.key.as_bytes(), key);
             assert_eq!(change.previous.expect("requested").value.len(), 1_000);
             assert_eq!(ends_revision, key == "2999");

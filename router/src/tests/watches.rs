@@ -130,10 +130,20 @@ fn to_changes(changes: &[(&str, u64)]) -> Vec<(String, u64)> {
     changes.iter().map(change).collect()
 }
 
-/// Waits until exactly `streams` subscriptions are open.
-pub(super) async fn wait_for_open_streams(cluster: &MockCluster, streams: usize) {
-    while cluster.state.lock().feeds.open != streams {
-        tokio::task::yield_now().await;
+/// Waits until the stores have exactly `count` subscriptions.
+pub(super) async fn wait_for_subscriptions(cluster: &MockCluster, count: usize) {
+    let open = || -> usize {
+        cluster
+            .state
+            .lock()
+            .feeds
+            .subscribers
+            .values()
+            .map(|it| it.len())
+            .sum()
+    };
+    while open() != count {
+        holdfast_common::env::clock::sleep(std::time::Duration::from_millis(1)).await;
     }
 }
 
@@ -175,7 +185,7 @@ async fn changes_after_response_head_are_delivered() {
         json!({"key": "b", "revision": "6", "create_revision": "2", "version": 2})
     );
     drop((watcher, keys));
-    wait_for_open_streams(&cluster, 0).await;
+    wait_for_subscriptions(&cluster, 0).await;
 }
 
 #[tokio::test]
@@ -338,7 +348,7 @@ async fn compacted_history_ends_watch_with_410() {
         );
         assert_eq!(end.data["status"], 410);
         assert_eq!(watcher.next().await, None);
-        wait_for_open_streams(&cluster, 0).await;
+        wait_for_subscriptions(&cluster, 0).await;
     }
 }
 
@@ -366,6 +376,49 @@ async fn idle_watch_progresses_without_notices() {
     assert_eq!(watcher.next().await, Some(SseEvent::progress(0)));
     cluster.write("b", "");
     assert_eq!(watcher.next().await, Some(SseEvent::progress(1)));
+    let written = [cluster.write("a", "")];
+    assert_eq!(watcher.changes(1).await, written);
+}
+
+/// The test router runs no periodic check.
+#[tokio::test]
+async fn rollback_ends_watch_before_any_event_or_progress() {
+    for (loses_mark, next_key) in [(true, "a"), (false, "a"), (true, "b"), (false, "b")] {
+        let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+        let mut watcher = WatchClient::start(&router, "prefix=a", "").await;
+        // A restart alone ends no watch.
+        for process in 1..3 {
+            cluster.state.lock().feeds.process = process;
+            let written = [cluster.write("a", "")];
+            assert_eq!(watcher.changes(1).await, written);
+        }
+
+        cluster.write(next_key, "");
+        {
+            let mut state = cluster.state.lock();
+            state.feeds.process = 3;
+            match loses_mark {
+                true => state.sequencer.mark.timeline += 1,
+                false => state.history[1].key = Key::new("other").unwrap(),
+            }
+        }
+        let end = watcher.next().await.unwrap();
+        assert_eq!(
+            end.data["code"], "compacted",
+            "{loses_mark} {next_key}: {end:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn large_values_are_encoded_in_pieces() {
+    let (cluster, router) = start_with_idle_timeout(LONG_IDLE_TIMEOUT_MS).await;
+    cluster.put(b"a", &[0xff; 90_000]);
+    let mut watcher = WatchClient::start(&router, "prev=true", "").await;
+    let text = "\"\u{20ac}\n".repeat(20_000);
+    cluster.write("a", &text);
+    let data = watcher.event().await.data;
+    assert!(data["value"] == text && data["prev"]["value_base64"] == "/".repeat(120_000));
 }
 
 #[tokio::test]

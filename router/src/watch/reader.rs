@@ -26,7 +26,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::env::{clock, table_limit};
 use holdfast_common::proto::feed::{
     FeedCursor, FeedPage, FeedRequest, FeedResponse, MAX_FEED_PAGE_BYTES, MAX_FEED_RANGES,
-    SubscriptionId,
+    SubscriberId, SubscriptionId,
 };
 use holdfast_common::proto::sequencer::DISCARD_GAP;
 use holdfast_common::proto::{self, method};
@@ -36,9 +36,12 @@ use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::revision::Revision;
+use parking_lot::Mutex;
 
 use super::WatchFilter;
 use super::inbox::{Batch, PAGE_BYTES, UNRESERVED_BYTES, reserve_spare};
+use super::rollback::RollbackDetector;
+use super::values::Values;
 use crate::dispatch::retry::{AttemptFailure, restart_backoff};
 use crate::dispatch::sender::{RequestError, RequestSender, transport_failure};
 use crate::routing::directory::{Destination, ReplicaSelector, RouteKey, remaining_span};
@@ -47,64 +50,100 @@ use crate::routing::directory::{Destination, ReplicaSelector, RouteKey, remainin
 const MAX_IN_FLIGHT: usize = 8;
 
 /// Timeout of a request. It doubles after each timeout of the same keys, at most three times.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Minimum backoff per feed task and watcher, so that the retries of thousands of watches do not
+/// Minimum backoff per reader on this worker, so that the retries of thousands of watches do not
 /// overload the stores during an election.
-const BACKOFF_PER_TASK: Duration = Duration::from_micros(25);
+const BACKOFF_PER_READER: Duration = Duration::from_micros(25);
 
 /// Maximum age of the last check of the compact revision when a page is returned.
 const COMPACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads consecutive pages for one feed or watcher.
-pub(super) struct Reader {
+/// The state that the readers of one worker share.
+pub(super) struct Source {
     pub sender: Arc<RequestSender>,
-    pub budget: Budget,
-    /// Number of ranges that served the last read.
-    pub ranges: u32,
-    filter: WatchFilter,
-    subscription: Option<SubscriptionId>,
-    /// Number of revisions to request while there is a backlog. Without this limit, ranges with few
-    /// changes would read far beyond the end of every page.
-    window: Option<u64>,
-    compact_checked_at: Instant,
+    /// The latest subscriber on each store, by address.
+    pub subscribers: Mutex<BTreeMap<String, SubscriberId>>,
+    pub values: Arc<Values>,
+    pub rollbacks: Arc<RollbackDetector>,
 }
 
-/// Keys that have not been read yet.
-struct Part {
-    span: Span,
-    /// Stores that have failed for these keys.
-    tried: Vec<StoreId>,
-    timeouts: u32,
-}
-
-impl Part {
-    fn new(span: Span) -> Self {
+impl Source {
+    /// Creates the state of a router's first worker, with a cache of `value_bytes`.
+    pub(super) fn new(sender: &RequestSender, value_bytes: usize) -> Self {
         Self {
-            span,
-            tried: Vec::new(),
-            timeouts: 0,
+            sender: Arc::new(sender.clone_handle()),
+            subscribers: Mutex::default(),
+            values: Arc::new(Values::new(value_bytes)),
+            rollbacks: Arc::default(),
+        }
+    }
+
+    /// Returns the state of the worker that uses `sender`.
+    pub(super) fn for_worker(&self, sender: &RequestSender) -> Self {
+        Self {
+            sender: Arc::new(sender.clone_handle()),
+            subscribers: Mutex::default(),
+            values: self.values.clone(),
+            rollbacks: self.rollbacks.clone(),
         }
     }
 }
 
+/// Reads consecutive pages for one feed or watcher.
+pub(super) struct Reader {
+    source: Arc<Source>,
+    budget: Budget,
+    /// Number of ranges that served the last read.
+    pub ranges: u32,
+    filter: Arc<WatchFilter>,
+    /// The feed that this reader serves, if any.
+    pub subscription: Option<SubscriptionId>,
+    /// Number of revisions to request while there is a backlog. Without this limit, ranges with few
+    /// changes would read far beyond the end of every page.
+    window: Option<u64>,
+    /// The time at which the feed last compared its position with the retained revision.
+    pub compact_checked_at: Instant,
+}
+
+/// Keys that have not been read yet.
+#[derive(Clone)]
+pub(super) struct Part {
+    pub span: Span,
+    /// Stores that have failed for these keys.
+    tried: Vec<StoreId>,
+    pub failures: u32,
+    timeouts: u32,
+}
+
+impl Part {
+    pub(super) fn new(span: Span) -> Self {
+        Self {
+            span,
+            tried: Vec::new(),
+            failures: 0,
+            timeouts: 0,
+        }
+    }
+
+    /// Returns the deadline of a request that starts now.
+    pub(super) fn deadline(&self) -> Instant {
+        clock::now() + REQUEST_TIMEOUT * (1 << self.timeouts.min(3))
+    }
+}
+
 /// The parts of one request. Never empty.
-type Group = Vec<(Part, Destination)>;
+pub(super) type Group = Vec<(Part, Destination)>;
 
 impl Reader {
-    /// Creates a reader. The caller has just checked its start against the compact revision.
-    pub(super) fn new(
-        sender: Arc<RequestSender>,
-        filter: WatchFilter,
-        budget: Budget,
-        subscription: Option<SubscriptionId>,
-    ) -> Self {
+    /// Creates a reader without a subscription.
+    pub(super) fn new(source: Arc<Source>, filter: Arc<WatchFilter>, budget: Budget) -> Self {
         Self {
-            sender,
+            source,
             budget,
             ranges: 0,
             filter,
-            subscription,
+            subscription: None,
             window: None,
             compact_checked_at: clock::now(),
         }
@@ -122,6 +161,7 @@ impl Reader {
         end: &FeedCursor,
     ) -> Result<Batch, RequestError> {
         let (after, through) = (start.last_whole(), end.last_started());
+        self.source.sender.check_retained(after)?;
 
         // Pages are large only for a backlog. Without spare memory the read still proceeds, with a
         // small page. Inside a revision, the watchers may hold that memory until they get the rest.
@@ -148,8 +188,8 @@ impl Reader {
         self.ranges = 0;
         while !parts.is_empty() {
             if failures > 1 {
-                let tasks = task_count(&self.sender);
-                let backoff = restart_backoff(failures - 1).max(BACKOFF_PER_TASK * tasks);
+                let readers = Arc::strong_count(&self.source) as u32;
+                let backoff = restart_backoff(failures - 1).max(BACKOFF_PER_READER * readers);
                 clock::sleep(clock::jittered(backoff)).await;
             }
 
@@ -164,8 +204,14 @@ impl Reader {
                 || through.0.saturating_sub(after.0) >= DISCARD_GAP
                 || self.compact_checked_at.elapsed() >= COMPACT_CHECK_INTERVAL
             {
-                self.check_retained(after).await?;
+                let now = clock::now();
+                self.source
+                    .sender
+                    .verified_bounds(now + MAX_DEADLINE)
+                    .await?;
+                self.compact_checked_at = now;
             }
+            self.source.sender.check_retained(after)?;
 
             // Progress resets the backoff. The first retry is immediate, because the rejection has
             // usually corrected the route.
@@ -178,6 +224,8 @@ impl Reader {
 
         let revisions = page.end.last_started().0 - after.0;
         self.window = (page.end < *end).then_some(revisions.saturating_mul(2));
+        let changes = page.changes.into_iter();
+        page.changes = changes.map(|item| self.source.values.share(item)).collect();
         drop(memory);
         Ok(Batch::new(start.clone(), page, &self.budget))
     }
@@ -186,7 +234,7 @@ impl Reader {
     fn page_limit(&self, start: &FeedCursor) -> FeedCursor {
         // A span delete continues in key order, so finish the current range first. All other ranges
         // would read pages that are dropped. A stale route only changes where the page ends.
-        let (routing, key) = (self.sender.routing(), RouteKey::At(&start.key));
+        let (routing, key) = (self.source.sender.routing(), RouteKey::At(&start.key));
         if !start.key.is_empty()
             && let Ok(to) = routing.select(key, ReplicaSelector::Leader, &[])
             && *to.route.span.start() < start.key
@@ -200,16 +248,6 @@ impl Reader {
         FeedCursor::at(Revision(start.revision.0.saturating_add(window)), 0)
     }
 
-    async fn check_retained(&mut self, after: Revision) -> Result<(), RequestError> {
-        let now = clock::now();
-        let bounds = self.sender.revision_bounds(now + MAX_DEADLINE).await?;
-        if after.next() < bounds.retained {
-            return Err(RequestError::compacted(bounds.compact));
-        }
-        self.compact_checked_at = now;
-        Ok(())
-    }
-
     /// Requests each part once, merges the changes into `page` and returns the parts that failed.
     async fn attempt(
         &mut self,
@@ -218,22 +256,24 @@ impl Reader {
         page: &mut FeedPage,
         max_bytes: usize,
     ) -> Result<Vec<Part>, RequestError> {
-        let (sender, end) = (&*self.sender, &page.end.clone());
+        let (source, sender, end) = (&*self.source, &*self.source.sender, &page.end.clone());
         let (projection, subscription) = (self.filter.projection, self.subscription);
         let (groups, mut failed) = route(sender, parts);
         let calls = stream::iter(groups).map(|group: Group| async move {
             let ranges = group
                 .iter()
                 .map(|(part, to)| (to.route.target(), part.span.clone()));
+            let address = group[0].1.connections.address();
+            let subscriber = source.subscribers.lock().get(address).copied();
             let request = FeedRequest {
                 ranges: ranges.collect(),
                 start: start.clone(),
                 end: end.clone(),
                 projection,
                 max_bytes: max_bytes as u32,
-                subscription,
+                subscription: subscriber.zip(subscription),
             };
-            (call(sender, &group, request).await, group)
+            (checked_call(source, &group, request).await, group)
         });
 
         let mut responses = calls.buffer_unordered(MAX_IN_FLIGHT);
@@ -253,9 +293,10 @@ impl Reader {
             }
 
             // Only the failed parts are requested again, so no change is merged twice.
-            for ((part, destination), failure) in group.into_iter().zip(failures) {
+            for ((mut part, destination), failure) in group.into_iter().zip(failures) {
                 if let Some(failure) = failure {
-                    failed.push(prepare_retry(sender, part, &destination, failure)?);
+                    prepare_retry(sender, &mut part, &destination, failure)?;
+                    failed.push(part);
                 } else {
                     sender.routing().confirm_leader(&destination);
                     self.ranges += 1;
@@ -266,13 +307,8 @@ impl Reader {
     }
 }
 
-/// Returns the approximate number of feed tasks and watchers on this worker, which share `sender`.
-pub(super) fn task_count(sender: &Arc<RequestSender>) -> u32 {
-    Arc::strong_count(sender) as u32
-}
-
 /// Divides `parts` at range bounds and groups them by store. Also returns those without a route.
-fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>, Vec<Part>) {
+pub(super) fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>, Vec<Part>) {
     let (mut groups, mut unrouted) = (Vec::new(), Vec::new());
     let mut by_store = BTreeMap::<StoreId, Group>::new();
     while let Some(mut part) = parts.pop() {
@@ -299,15 +335,38 @@ fn route(sender: &RequestSender, mut parts: Vec<Part>) -> (Vec<Group>, Vec<Part>
     (groups, unrouted)
 }
 
-async fn call(
-    sender: &RequestSender,
+/// Sends a request, and checks the response for a rollback.
+async fn checked_call(
+    source: &Source,
     group: &Group,
     request: FeedRequest,
 ) -> Result<FeedResponse, AttemptFailure> {
-    let (part, destination) = &group[0];
+    let (sender, (part, destination)) = (&source.sender, &group[0]);
+    let response = call(sender, destination, request, part.deadline()).await?;
+    let mut served = Vec::from_iter(group.iter().map(|(_, to)| Some(to)));
+    for (index, _) in &response.failures {
+        served[*index] = None;
+    }
+    let (served, changes) = (
+        served.into_iter().flatten().collect(),
+        &response.page.changes,
+    );
+    source
+        .rollbacks
+        .check(sender, response.process, served, changes)
+        .await?;
+    Ok(response)
+}
+
+/// Sends one request and validates the response.
+pub(super) async fn call(
+    sender: &RequestSender,
+    destination: &Destination,
+    request: FeedRequest,
+    deadline: Instant,
+) -> Result<FeedResponse, AttemptFailure> {
     let is_live = request.subscription.is_some() && request.max_bytes as usize <= PAGE_BYTES;
     let lane = if is_live { Lane::Fast } else { Lane::Bulk };
-    let deadline = clock::now() + REQUEST_TIMEOUT * (1 << part.timeouts.min(3));
     let body = sender
         .peer(&destination.connections, lane)
         .call(method::KV_FEED, proto::encode(&request), deadline)
@@ -331,13 +390,14 @@ fn is_valid(request: &FeedRequest, FeedResponse { page, failures, .. }: &FeedRes
 }
 
 /// Records a failure of `part`, or returns the error that ends the read.
-fn prepare_retry(
+pub(super) fn prepare_retry(
     sender: &RequestSender,
-    mut part: Part,
+    part: &mut Part,
     destination: &Destination,
     failure: AttemptFailure,
-) -> Result<Part, RequestError> {
+) -> Result<(), RequestError> {
     use AttemptFailure as F;
+    part.failures = part.failures.saturating_add(1);
     match failure {
         F::Compacted(_) | F::Unsupported | F::InvalidRequest | F::InvalidResponse => {
             return Err(failure.into());
@@ -358,5 +418,5 @@ fn prepare_retry(
     }
     part.timeouts += u32::from(failure == F::ResponseTimeout);
     sender.metrics().retries[failure.retry_reason()].increment(1);
-    Ok(part)
+    Ok(())
 }

@@ -1,37 +1,89 @@
 //! One client's position in the changes to a span.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt, stream};
-use holdfast_common::env::clock;
-use holdfast_common::proto::feed::{FeedChange, FeedCursor, MAX_FEED_PAGE_BYTES};
-use holdfast_common::proto::history::Change;
-use holdfast_common::proto::kv::Consistency;
+use futures::TryFutureExt;
+use futures::future::try_join_all;
+use holdfast_common::env::{clock, table_limit};
+use holdfast_common::proto::feed::{FeedChange, FeedCursor};
 use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_common::types::revision::Revision;
-use tokio_util::task::AbortOnDropHandle;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use super::WatchFilter;
-use super::feed::{Feed, Feeds};
-use super::inbox::{Batch, Inbox, PAGE_BYTES};
+use super::feed::{FeedHandle, Feeds, READ_SLOTS, with_slot};
+use super::inbox::{Batch, Inbox, PAGE_BYTES, UNRESERVED_BYTES, reserve_spare};
 use super::reader::Reader;
+use super::values::{Event, HISTORY_CHANGED, OmittedValue};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
-use crate::dispatch::sender::{RequestError, RequestSender};
-use crate::kv::point::GetOp;
+use crate::dispatch::sender::RequestError;
 
-/// Limits on the concurrent reads of omitted values: their number, and their total size in bytes. A
-/// single read may exceed the size.
-const MAX_VALUE_READS: usize = 128;
-const MAX_VALUE_READ_BYTES: usize = 2 * 1024 * 1024;
+/// Size in bytes up to which the omitted values of consecutive changes are read concurrently.
+const READ_AHEAD_BYTES: usize = 2 * 1024 * 1024;
+
+/// The resources that the watchers of one response stream share. They bound the memory of a stalled
+/// stream, however many watchers it has.
+pub(crate) struct Consumer {
+    feeds: Arc<Feeds>,
+    budget: Budget,
+    /// Memory for the inboxes while `budget` has none to spare.
+    allowance: Budget,
+    /// Limits the watchers that start to read a gap.
+    read_slots: Semaphore,
+    /// The last values read, which the stream's next watcher may need as well.
+    values: Mutex<Vec<Arc<OmittedValue>>>,
+}
+
+impl Consumer {
+    /// Creates the resources of a stream whose pages are charged to `budget`.
+    pub(crate) fn new(feeds: &Arc<Feeds>, budget: Budget) -> Arc<Self> {
+        Arc::new(Self {
+            feeds: feeds.clone(),
+            budget,
+            allowance: Budget::new(2 * UNRESERVED_BYTES),
+            read_slots: Semaphore::new(READ_SLOTS),
+            values: Mutex::default(),
+        })
+    }
+
+    fn reader(&self, filter: &Arc<WatchFilter>) -> Box<Reader> {
+        Box::new(Reader::new(
+            self.feeds.source.clone(),
+            filter.clone(),
+            self.budget.clone(),
+        ))
+    }
+
+    fn event(&self, item: &FeedChange) -> Event {
+        let source = &self.feeds.source;
+        source.values.event(&source.sender, item)
+    }
+
+    /// Reads the omitted values of the first of `items` into the cache. Returns how many it covers.
+    async fn read_ahead(&self, items: &[FeedChange]) -> Result<usize, RequestError> {
+        let (mut values, mut count, mut bytes) = (Vec::new(), 0, 0);
+        while let Some(item) = items.get(count).filter(|_| bytes < READ_AHEAD_BYTES) {
+            values.extend(self.event(item).omitted.into_iter().flatten());
+            (count, bytes) = (count + 1, bytes + full_size(item));
+        }
+        self.values.lock().clone_from(&values);
+        try_join_all(values.iter().map(|it| it.get().map_ok(drop))).await?;
+        Ok(count)
+    }
+}
 
 /// Yields the changes to a span in order.
 pub(crate) struct Watcher {
-    reader: Reader,
-    feed: Arc<Feed>,
+    consumer: Arc<Consumer>,
+    /// Present while the watcher reads a gap.
+    reader: Option<Box<Reader>>,
+    feed: Arc<FeedHandle>,
     inbox: Arc<Inbox>,
     /// Every change before this cursor has been taken.
     cursor: FeedCursor,
@@ -39,30 +91,84 @@ pub(crate) struct Watcher {
     batch: Option<(Arc<Batch>, usize)>,
 }
 
-/// Consecutive changes with their values.
+/// Consecutive changes, possibly none.
 pub(crate) struct Chunk {
-    /// The changes, possibly none.
-    pub changes: Vec<Change>,
-    /// False if the next chunk continues the last revision.
+    /// The revision of the last change.
+    pub revision: Option<Revision>,
+    /// False if the next chunk continues that revision.
     pub ends_revision: bool,
-    /// Memory for a large chunk. It must be released before the next chunk is taken.
-    pub memory: Option<Reservation>,
+    /// Number of changes that remain.
+    pub len: usize,
+    /// The first of them.
+    held: VecDeque<(Arc<Batch>, Range<usize>)>,
+    /// The others, which must be read again because there was no memory to keep them.
+    dropped: Option<(Box<Reader>, Range<FeedCursor>)>,
+    /// Number of the next changes whose omitted values have been read.
+    read_ahead: usize,
+    consumer: Arc<Consumer>,
+}
+
+impl Chunk {
+    /// Returns the next change, which must exist.
+    ///
+    /// # Errors
+    /// The change is no longer retained, or its range is unavailable for a minute.
+    pub(crate) async fn next(&mut self) -> Result<Event, RequestError> {
+        self.len = self.len.checked_sub(1).ok_or(HISTORY_CHANGED)?;
+        let (batch, range) = loop {
+            if let Some(part) = self.held.pop_front() {
+                break part;
+            }
+            let dropped = self.dropped.as_mut().filter(|(_, rest)| !rest.is_empty());
+            let (reader, rest) = dropped.ok_or(HISTORY_CHANGED)?;
+            let batch = within_a_minute(Box::pin(reader.read(&rest.start, &rest.end))).await?;
+            rest.start = batch.page.end.clone();
+            if let len @ 1.. = batch.page.changes.len() {
+                break (Arc::new(batch), 0..len);
+            }
+        };
+
+        let items = &batch.page.changes[range.clone()];
+        if self.read_ahead == 0 && items[0].omitted_bytes != [0; 2] {
+            self.read_ahead = Box::pin(self.consumer.read_ahead(items)).await?;
+        }
+        self.read_ahead = self.read_ahead.saturating_sub(1);
+        let event = self.consumer.event(&items[0]);
+        if range.len() > 1 {
+            self.held.push_front((batch, range.start + 1..range.end));
+        }
+        Ok(event)
+    }
+
+    /// Returns true if the change that `next` has just returned is the last of its `revision`.
+    pub(super) fn has_ended(&self, revision: Revision) -> bool {
+        match self.held.front() {
+            Some((batch, range)) => batch.page.changes[range.start].change.revision > revision,
+            None => self.len == 0 && self.ends_revision,
+        }
+    }
+
+    /// Reserves `bytes` for an encoding of the chunk, if there is spare memory.
+    pub(crate) fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        reserve_spare(&self.consumer.budget, bytes)
+    }
 }
 
 impl Watcher {
     /// Starts after `position`, which may be in the future. The caller has just read the `current`
     /// revision and checked `position` against the compact revision.
     pub(crate) fn new(
-        feeds: &Feeds,
+        consumer: Arc<Consumer>,
         filter: WatchFilter,
         position: Revision,
         current: Revision,
-        budget: Budget,
     ) -> Self {
-        let (feed, inbox) = feeds.join(&filter, current, &budget);
+        let (feeds, budget) = (&consumer.feeds, &consumer.budget);
+        let inbox = Arc::new(Inbox::new(consumer.allowance.clone()));
         Self {
-            reader: Reader::new(feeds.sender.clone(), filter, budget, None),
-            feed,
+            feed: Arc::new(feeds.join(filter, inbox.clone(), position, current, budget)),
+            consumer,
+            reader: None,
             inbox,
             cursor: FeedCursor::after(position),
             batch: None,
@@ -75,7 +181,7 @@ impl Watcher {
     }
 
     /// Returns the feed that supplies new changes.
-    pub(crate) fn feed(&self) -> Arc<Feed> {
+    pub(crate) fn feed(&self) -> Arc<FeedHandle> {
         self.feed.clone()
     }
 
@@ -84,19 +190,23 @@ impl Watcher {
         self.batch.is_some()
     }
 
-    /// Waits until there are changes to take or the cursor has advanced.
+    /// Waits until there are changes to take or the cursor has advanced. The cursor of an idle
+    /// watcher does not advance: see [`FeedHandle::progress`].
     ///
     /// # Errors
     /// The next changes are no longer retained, or the sequencer is unavailable for a minute.
     pub(crate) async fn ready(&mut self) -> Result<(), RequestError> {
-        if self.has_changes() {
-            return Ok(());
+        match self.has_changes() {
+            true => Ok(()),
+            false => self.next_batch(true).await,
         }
+    }
 
+    async fn next_batch(&mut self, needs_slot: bool) -> Result<(), RequestError> {
         let batch = match self.inbox.next(&self.cursor).await {
             Ok(batch) => batch,
             // Boxed, so that an idle watcher uses little memory.
-            Err(gap_end) => Arc::new(Box::pin(self.reader.read(&self.cursor, &gap_end)).await?),
+            Err(end) => Arc::new(Box::pin(self.read_gap(end, needs_slot)).await?),
         };
 
         // A shared batch can start before this watcher's position.
@@ -105,19 +215,32 @@ impl Watcher {
         Ok(())
     }
 
-    /// Takes some of the changes that are ready, up to revision `through`. Divides a revision only
-    /// if it exceeds `max_bytes`. Waits for memory if the chunk is large.
+    async fn read_gap(&mut self, end: FeedCursor, needs_slot: bool) -> Result<Batch, RequestError> {
+        let slot = match needs_slot {
+            true => self.consumer.read_slots.acquire().await.ok(),
+            false => None,
+        };
+        let reader = self
+            .reader
+            .get_or_insert_with(|| self.consumer.reader(&self.feed.filter));
+        let batch = with_slot(slot, Box::pin(reader.read(&self.cursor, &end))).await?;
+        self.reader.take_if(|_| batch.page.end == end);
+        Ok(batch)
+    }
+
+    /// Takes some of the changes that are ready, up to revision `through`, and shows each to
+    /// `visit`. Divides a revision only if it exceeds `max_bytes`.
     ///
     /// # Errors
-    /// An omitted value or the rest of a revision is no longer retained, or its range is
-    /// unavailable for a minute.
+    /// The rest of a revision is no longer retained, or its range is unavailable for a minute.
     pub(crate) async fn take(
         &mut self,
         mut through: Revision,
         max_bytes: usize,
+        mut visit: impl FnMut(&FeedChange),
     ) -> Result<Chunk, RequestError> {
-        let (mut parts, mut memory) = (Vec::new(), None);
-        let (mut bytes, mut unreserved_bytes) = (0, 0);
+        let (mut held, mut dropped_from) = (VecDeque::new(), None);
+        let (mut count, mut bytes) = (0, 0);
         while let Some((batch, index)) = self.batch.clone() {
             let (rest, room) = (
                 &batch.page.changes[index..],
@@ -130,47 +253,37 @@ impl Watcher {
                 break;
             }
             through = rest[len - 1].change.revision;
-            bytes += size;
-            unreserved_bytes += batch.unreserved_bytes();
-            parts.push((batch.clone(), index..index + len));
+            (count, bytes) = (count + len, bytes + size);
+            rest[..len].iter().for_each(&mut visit);
+
+            // Without memory for a large revision, its later pages are only visited for now.
+            let fits = batch.is_retainable && held.len() < table_limit(usize::MAX, 2);
+            if dropped_from.is_none() && (fits || held.is_empty()) {
+                held.push_back((batch.clone(), index..index + len));
+            } else {
+                dropped_from.get_or_insert_with(|| self.cursor.clone());
+            }
             self.seek(batch, index + len);
 
             // If the page ends inside the revision, only a later page shows whether the last change
-            // ends it. That page may also add to the chunk.
+            // ends it. That page may also add to the chunk. The read takes no slot, because the
+            // watchers that hold them are not polled meanwhile.
             while !self.has_changes() && self.position() < through {
-                // Reserve for the largest chunk at once. Watchers that each hold a part and wait
-                // for more could deadlock.
-                if unreserved_bytes > MAX_FEED_PAGE_BYTES && memory.is_none() {
-                    memory = Some(self.reserve(max_bytes).await?);
-                }
-                // Boxed, so that an idle watcher uses little memory.
-                Box::pin(self.continue_revision()).await?;
+                Box::pin(within_a_minute(self.next_batch(false))).await?;
             }
         }
 
-        let (changes, memory) = self.load(parts, bytes, memory).await?;
+        let end = self.cursor.clone().min(FeedCursor::after(through));
         Ok(Chunk {
-            ends_revision: changes
-                .last()
-                .is_none_or(|it| it.revision <= self.position()),
-            changes,
-            memory,
+            revision: (count > 0).then_some(through),
+            ends_revision: count == 0 || through <= self.position(),
+            len: count,
+            held,
+            dropped: dropped_from
+                .map(|start| (self.consumer.reader(&self.feed.filter), start..end)),
+            read_ahead: 0,
+            consumer: self.consumer.clone(),
         })
-    }
-
-    /// Like [`ready`](Self::ready), but fails after a minute, because it blocks the other watches
-    /// of a stream. Counts timeouts, so that the pause of a slow client is only one of them.
-    async fn continue_revision(&mut self) -> Result<(), RequestError> {
-        let mut ready = pin!(self.ready());
-        for _ in 0..MAX_DEADLINE.as_secs() {
-            if let Ok(result) = clock::timeout(Duration::from_secs(1), &mut ready).await {
-                return result;
-            }
-        }
-        Err(RequestError::new(
-            FailureCode::Unavailable,
-            AttemptFailure::ResponseTimeout,
-        ))
     }
 
     fn seek(&mut self, batch: Arc<Batch>, index: usize) {
@@ -179,55 +292,27 @@ impl Watcher {
             None => (batch.page.end.clone(), None),
         };
     }
-
-    /// Waits for `bytes` of memory, but at most half of the budget. Batches can hold the other half
-    /// until this watcher continues, so waiting for more could deadlock.
-    async fn reserve(&self, bytes: usize) -> Result<Reservation, RequestError> {
-        let budget = self.reader.budget.clone();
-        let bytes = bytes.min(budget.limit() / 2);
-        detach(async move { budget.reserve_when_available(bytes).await }).await
-    }
-
-    /// Copies the changes in `parts` and reads their omitted values, once there is memory for their
-    /// total size, `bytes`.
-    async fn load(
-        &self,
-        parts: Vec<(Arc<Batch>, Range<usize>)>,
-        bytes: usize,
-        mut memory: Option<Reservation>,
-    ) -> Result<(Vec<Change>, Option<Reservation>), RequestError> {
-        let items = || {
-            parts
-                .iter()
-                .flat_map(|(batch, range)| &batch.page.changes[range.clone()])
-        };
-        let largest = items().map(|it| it.omitted_bytes).fold(0, usize::max);
-        if memory.is_none() && (bytes > PAGE_BYTES || largest > 0) {
-            memory = Some(self.reserve(bytes).await?);
-        }
-        if largest == 0 {
-            return Ok((items().map(|it| it.change.clone()).collect(), memory));
-        }
-
-        let sender = self.reader.sender.clone();
-        let reads = stream::iter(Vec::from_iter(items().cloned()))
-            .map(move |item| read_values(sender.clone(), item))
-            .buffered((MAX_VALUE_READ_BYTES / largest).clamp(1, MAX_VALUE_READS));
-        Ok((detach(reads.try_collect()).await??, memory))
-    }
 }
 
-/// Runs `work` in a task, so that a client that stops polling neither blocks the budget's other
-/// waiters nor makes reads time out.
-async fn detach<T: Send + 'static>(
-    work: impl Future<Output = T> + Send + 'static,
+/// Fails `read` after a minute, because it blocks the other watches of a stream. Counts timeouts,
+/// so that the pause of a slow client is only one of them.
+async fn within_a_minute<T>(
+    read: impl Future<Output = Result<T, RequestError>>,
 ) -> Result<T, RequestError> {
-    let result = AbortOnDropHandle::new(tokio::spawn(work)).await;
-    result.map_err(|_| RequestError::new(FailureCode::Unavailable, AttemptFailure::ShuttingDown))
+    let mut read = pin!(read);
+    for _ in 0..MAX_DEADLINE.as_secs() {
+        if let Ok(result) = clock::timeout(Duration::from_secs(1), &mut read).await {
+            return result;
+        }
+    }
+    Err(RequestError::new(
+        FailureCode::Unavailable,
+        AttemptFailure::ResponseTimeout,
+    ))
 }
 
 fn full_size(item: &FeedChange) -> usize {
-    item.change.size() + item.omitted_bytes
+    item.change.size() + item.omitted_bytes.iter().sum::<usize>()
 }
 
 /// Returns the number of changes in the first chunk, given their revisions and sizes. The chunk has
@@ -249,32 +334,6 @@ fn chunk_len(changes: impl Iterator<Item = (Revision, usize)>, max_bytes: usize)
         len += 1;
     }
     len
-}
-
-async fn read_values(sender: Arc<RequestSender>, item: FeedChange) -> Result<Change, RequestError> {
-    let mut change = item.change;
-    if item.omitted_bytes == 0 {
-        return Ok(change);
-    }
-    let (key, before) = (change.key.clone(), change.revision.previous());
-    for record in change.records_mut() {
-        // Read the previous record just before the change, because its own revision may be
-        // compacted.
-        let snapshot = Consistency::Snapshot(record.revision.max(before));
-        let mut get = GetOp::new(&sender, key.clone(), snapshot);
-        let found = sender
-            .send(&mut get, clock::now() + MAX_DEADLINE)
-            .await?
-            .record;
-        // Only unsafe recovery changes what a snapshot returns.
-        *record = found
-            .filter(|found| found.revision == record.revision)
-            .ok_or(RequestError::new(
-                FailureCode::Unavailable,
-                AttemptFailure::InvalidResponse,
-            ))?;
-    }
-    Ok(change)
 }
 
 #[cfg(test)]

@@ -5,20 +5,26 @@
 //! some revision. Each replica separately tracks the highest revision that it applied without
 //! publishing, for example as a follower. A read that starts below either goes to disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::{iter, mem};
 
-use bytes::Bytes;
+use holdfast_common::env::clock;
 use holdfast_common::proto::feed::{
-    FeedChange, FeedCursor, FeedNotice, FeedPage, FeedRequest, SubscriptionId,
+    FeedChange, FeedCursor, FeedNotice, FeedPage, FeedRequest, SubscriberId, SubscriptionId,
+    SubscriptionUpdate,
 };
 use holdfast_common::proto::history::Change;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
+use holdfast_common::types::span_index::SpanIndex;
 use tokio::sync::Notify;
 
-/// Maximum number of subscriptions in a block of the index.
-const MAX_BLOCK_LEN: usize = 128;
+/// Maximum number of subscriptions in a notice.
+const MAX_NOTICE_LEN: usize = 4_096;
+
+/// Number of calls to [`Subscriptions::trim`] after which an unused buffer is dropped unread.
+const MAX_BUFFER_AGE: u32 = 30;
 
 /// All subscriptions of a store.
 ///
@@ -35,37 +41,51 @@ const MAX_BLOCK_LEN: usize = 128;
 /// ```
 #[derive(Default)]
 pub(crate) struct Subscriptions {
-    by_id: BTreeMap<SubscriptionId, Subscription>,
-    index: SpanIndex,
+    subscribers: BTreeMap<SubscriberId, Subscriber>,
+    /// Only subscriptions with recent changes have a buffer.
+    buffers: BTreeMap<(SubscriberId, SubscriptionId), Buffer>,
     /// The highest revision published so far, to any subscription.
     published: Revision,
     bytes: usize,
     max_bytes: usize,
+    /// A random ID of this process.
+    pub process: u64,
+}
+
+/// The subscriptions of one router thread.
+#[derive(Default)]
+pub(crate) struct Subscriber {
+    by_id: BTreeMap<SubscriptionId, Subscription>,
+    /// The subscriptions by key.
+    pub index: SpanIndex<SubscriptionId>,
+    /// The subscriptions that have received a change, by [`Subscription::latest`].
+    changed: BTreeSet<(Revision, SubscriptionId)>,
+    /// The other subscriptions, in the same order.
+    added: BTreeSet<(Revision, SubscriptionId)>,
+    /// The changes for which no notice has been sent yet.
+    unsent: BTreeMap<SubscriptionId, Revision>,
+    needs_refresh: bool,
+    signal: Arc<Notify>,
 }
 
 struct Subscription {
     span: Span,
+    /// No published change to the span, even from before the subscription, has a higher revision.
+    latest: Revision,
+}
+
+#[derive(Default)]
+struct Buffer {
     /// Sorted, because a transaction's secondary writes are applied out of revision order.
     changes: BTreeMap<FeedCursor, Arc<Change>>,
     /// `changes` holds every published change from this cursor on.
     start: FeedCursor,
     bytes: usize,
-    /// The notice that has not been sent yet.
-    notice: Option<FeedNotice>,
-    signal: Arc<Notify>,
+    /// Calls to [`Subscriptions::trim`] that the buffer survives unless it is used again.
+    trims_left: u32,
 }
 
-impl Subscription {
-    fn notify(&mut self, notice: FeedNotice) {
-        use FeedNotice::{Changed, Refresh};
-        self.notice = Some(match (self.notice, notice) {
-            (None, _) => notice,
-            (Some(Changed(unsent)), Changed(new)) => Changed(unsent.max(new)),
-            _ => Refresh,
-        });
-        self.signal.notify_one();
-    }
-
+impl Buffer {
     /// Discards the changes before `end` and returns their size in bytes.
     fn discard(&mut self, end: &FeedCursor) -> usize {
         self.start = end.max(&self.start).clone();
@@ -77,101 +97,200 @@ impl Subscription {
     }
 }
 
+impl Subscriber {
+    /// Returns the subscriptions that have received changes and may have one above `revision`, each
+    /// with an upper bound on its revisions.
+    pub(crate) fn changed_after(
+        &self,
+        revision: Revision,
+    ) -> impl Iterator<Item = (SubscriptionId, Revision)> {
+        entries_after(&self.changed, revision)
+    }
+
+    /// Returns the other subscriptions that may have a published change above `revision`, because
+    /// they were added too late to receive it.
+    pub(crate) fn added_after(
+        &self,
+        revision: Revision,
+    ) -> impl Iterator<Item = (SubscriptionId, Revision)> {
+        entries_after(&self.added, revision)
+    }
+
+    fn refresh(&mut self) {
+        self.needs_refresh = true;
+        self.signal.notify_one();
+    }
+
+    fn is_watching(&self, span: &Span) -> bool {
+        self.index.overlapping(span).next().is_some()
+    }
+}
+
+fn entries_after(
+    entries: &BTreeSet<(Revision, SubscriptionId)>,
+    revision: Revision,
+) -> impl Iterator<Item = (SubscriptionId, Revision)> {
+    let later = entries.range((revision.next(), SubscriptionId(0))..);
+    later.map(|&(latest, id)| (id, latest))
+}
+
 impl Subscriptions {
     /// Creates an empty set that buffers at most `max_bytes` in total.
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self {
             max_bytes,
+            process: clock::random_id(),
             ..Self::default()
         }
     }
 
-    /// Returns the buffered bytes and the number of subscriptions.
+    /// Returns the buffered bytes and the number of subscribers.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        (self.bytes, self.by_id.len())
+        (self.bytes, self.subscribers.len())
     }
 
-    /// Adds or replaces a subscription. The returned signal fires when it has a notice.
-    pub(crate) fn add(&mut self, id: SubscriptionId, span: Span) -> Arc<Notify> {
-        let signal = Arc::new(Notify::new());
-        self.forget(id);
-        self.index.insert(span.clone(), id);
-        let mut subscription = Subscription {
-            span,
-            changes: BTreeMap::new(),
-            start: FeedCursor::after(self.published),
-            bytes: 0,
-            notice: None,
-            signal: signal.clone(),
+    /// Adds a subscriber, unless it exists. The returned signal fires when it has a notice.
+    pub(crate) fn open(&mut self, id: SubscriberId) -> Option<Arc<Notify>> {
+        if self.subscribers.contains_key(&id) {
+            return None;
+        }
+        let subscriber = self.subscribers.entry(id).or_default();
+        subscriber.refresh();
+        Some(subscriber.signal.clone())
+    }
+
+    /// Removes a subscriber and returns it, so that the caller can free it outside the lock.
+    pub(crate) fn close(&mut self, id: SubscriberId) -> Option<Subscriber> {
+        self.drop_buffers(id, |_| true);
+        self.subscribers.remove(&id)
+    }
+
+    /// Returns a subscriber, if it exists.
+    pub(crate) fn subscriber(&self, id: SubscriberId) -> Option<&Subscriber> {
+        self.subscribers.get(&id)
+    }
+
+    /// Adds and removes subscriptions. Returns false if the subscriber is unknown.
+    pub(crate) fn update(&mut self, update: &SubscriptionUpdate) -> bool {
+        let Some(subscriber) = self.subscribers.get_mut(&update.subscriber) else {
+            return false;
         };
-        subscription.notify(FeedNotice::Refresh);
-        self.by_id.insert(id, subscription);
-        signal
+        for &(id, ref span) in &update.added {
+            subscriber.by_id.entry(id).or_insert_with(|| {
+                let (span, latest) = (span.copied(), self.published);
+                subscriber.index.insert(span.clone(), id);
+                subscriber.added.insert((latest, id));
+                Subscription { span, latest }
+            });
+        }
+        for &id in &update.removed {
+            if let Some(Subscription { span, latest }) = subscriber.by_id.remove(&id) {
+                subscriber.index.remove(&span, id);
+                subscriber.added.remove(&(latest, id));
+                subscriber.changed.remove(&(latest, id));
+                subscriber.unsent.remove(&id);
+                let buffer = self.buffers.remove(&(update.subscriber, id));
+                self.bytes -= buffer.map_or(0, |it| it.bytes);
+            }
+        }
+        true
     }
 
-    /// Removes the subscription that was added with `signal`, unless it has been replaced.
-    pub(crate) fn remove(&mut self, id: SubscriptionId, signal: &Arc<Notify>) {
-        if self
-            .by_id
-            .get(&id)
-            .is_some_and(|it| Arc::ptr_eq(&it.signal, signal))
-        {
-            self.forget(id);
+    /// Drops a subscriber's unused buffers. No later read acknowledges the last changes of a
+    /// subscription that has become idle.
+    pub(crate) fn trim(&mut self, id: SubscriberId) {
+        self.drop_buffers(id, |buffer| {
+            let left = buffer.trims_left;
+            buffer.trims_left = left.saturating_sub(1);
+            left == 0
+        });
+    }
+
+    fn drop_buffers(&mut self, id: SubscriberId, is_unused: impl Fn(&mut Buffer) -> bool) {
+        let own = (id, SubscriptionId(0))..=(id, SubscriptionId(u64::MAX));
+        let own = self.buffers.range_mut(own);
+        let unused: Vec<_> = own
+            .filter_map(|(key, it)| is_unused(it).then_some(*key))
+            .collect();
+        for key in unused {
+            self.bytes -= self.buffers.remove(&key).map_or(0, |it| it.bytes);
         }
     }
 
-    fn forget(&mut self, id: SubscriptionId) {
-        if let Some(old) = self.by_id.remove(&id) {
-            self.bytes -= old.bytes;
-            self.index.remove(&old.span, id);
+    /// Takes a subscriber's next unsent notice.
+    pub(crate) fn take_notice(&mut self, id: SubscriberId) -> Option<FeedNotice> {
+        let subscriber = self.subscribers.get_mut(&id)?;
+        let notice = if mem::take(&mut subscriber.needs_refresh) {
+            FeedNotice::Refresh
+        } else if subscriber.unsent.is_empty() {
+            return None;
+        } else {
+            let unsent = iter::from_fn(|| subscriber.unsent.pop_first());
+            FeedNotice::Changed(unsent.take(MAX_NOTICE_LEN).collect())
+        };
+        if !subscriber.unsent.is_empty() {
+            subscriber.signal.notify_one();
         }
-    }
-
-    /// Takes a subscription's unsent notice.
-    pub(crate) fn take_notice(&mut self, id: SubscriptionId) -> Option<FeedNotice> {
-        self.by_id.get_mut(&id)?.notice.take()
+        Some(notice)
     }
 
     /// Returns true if any subscription overlaps `span`.
     pub(crate) fn is_watched(&self, span: &Span) -> bool {
-        self.index.overlapping(span).next().is_some()
+        self.subscribers.values().any(|it| it.is_watching(span))
     }
 
     /// Notifies the subscribers of `span` that its leader changed.
     pub(crate) fn refresh(&mut self, span: &Span) {
-        for id in self.index.overlapping(span) {
-            if let Some(subscription) = self.by_id.get_mut(&id) {
-                subscription.notify(FeedNotice::Refresh);
-            }
-        }
+        let subscribers = self.subscribers.values_mut();
+        subscribers
+            .filter(|it| it.is_watching(span))
+            .for_each(Subscriber::refresh);
     }
 
     /// Buffers a change for the subscriptions that contain its key, and notifies them.
     pub(crate) fn publish(&mut self, change: &Change) {
         self.published = self.published.max(change.revision);
-        let equal_share = self.max_bytes / 2 / self.by_id.len().max(1);
+        let equal_share = self.max_bytes / 2 / (self.buffers.len() + 1);
         let mut shared = None;
-        for id in self.index.containing(change.key.as_bytes()) {
-            let Some(subscription) = self.by_id.get_mut(&id) else {
-                continue;
-            };
-            subscription.notify(FeedNotice::Changed(change.revision));
+        for (&owner, subscriber) in &mut self.subscribers {
+            for id in subscriber.index.containing(change.key.as_bytes()) {
+                let Some(Subscription { latest, .. }) = subscriber.by_id.get_mut(&id) else {
+                    continue;
+                };
+                let buffer = self.buffers.entry((owner, id)).or_insert_with(|| Buffer {
+                    start: FeedCursor::after(*latest),
+                    ..Buffer::default()
+                });
+                buffer.trims_left = MAX_BUFFER_AGE;
 
-            // Half of the memory is reserved for subscriptions within their equal share.
-            let limit = match subscription.bytes + change.size() <= equal_share {
-                true => self.max_bytes,
-                false => self.max_bytes / 2,
-            };
-            if self.bytes + change.size() > limit {
-                self.bytes -= subscription.discard(&FeedCursor::after(change.revision));
-            }
+                // Record the change for polls and for the next notice.
+                if !subscriber.changed.remove(&(*latest, id)) {
+                    subscriber.added.remove(&(*latest, id));
+                }
+                *latest = change.revision.max(*latest);
+                subscriber.changed.insert((*latest, id));
+                subscriber.unsent.insert(id, *latest);
+                subscriber.signal.notify_one();
 
-            if change.cursor() >= subscription.start {
-                let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
-                let order = change.cursor();
-                if subscription.changes.insert(order, change.clone()).is_none() {
-                    subscription.bytes += change.size();
-                    self.bytes += change.size();
+                // Half of the memory is reserved for buffers within their equal share.
+                let limit = match buffer.bytes + change.size() <= equal_share {
+                    true => self.max_bytes,
+                    false => self.max_bytes / 2,
+                };
+                if self.bytes + change.size() > limit {
+                    self.bytes -= buffer.discard(&FeedCursor::after(change.revision));
+                }
+
+                if change.cursor() >= buffer.start {
+                    let change = shared.get_or_insert_with(|| Arc::new(change.clone().detached()));
+                    if buffer
+                        .changes
+                        .insert(change.cursor(), change.clone())
+                        .is_none()
+                    {
+                        buffer.bytes += change.size();
+                        self.bytes += change.size();
+                    }
                 }
             }
         }
@@ -180,18 +299,24 @@ impl Subscriptions {
     /// Serves `request` for the sorted, disjoint `spans`. The page ends with the change that
     /// exceeds the size limit. Returns `None` if the buffer may lack published changes.
     pub(crate) fn read(&mut self, request: &FeedRequest, spans: &[&Span]) -> Option<FeedPage> {
-        let subscription = self.by_id.get_mut(&request.subscription?)?;
+        let (owner, id) = request.subscription?;
+        let subscription = self.subscribers.get(&owner)?.by_id.get(&id)?;
+        if !spans.iter().all(|span| subscription.span.covers(span)) {
+            return None;
+        }
+        let Some(buffer) = self.buffers.get_mut(&(owner, id)) else {
+            let is_unchanged = subscription.latest < request.start.revision;
+            return is_unchanged.then(|| FeedPage::empty(request.end.clone()));
+        };
 
         // The router has the changes before `start`, so its request also acknowledges them.
-        self.bytes -= subscription.discard(&request.start);
-        if subscription.start > request.start
-            || !spans.iter().all(|span| subscription.span.covers(span))
-        {
+        self.bytes -= buffer.discard(&request.start);
+        if buffer.start > request.start {
             return None;
         }
 
         let (mut page, mut bytes) = (FeedPage::empty(request.end.clone()), 0);
-        for (cursor, change) in subscription.changes.range(..&request.end) {
+        for (cursor, change) in buffer.changes.range(..&request.end) {
             let key = change.key.as_bytes();
             let started = &spans[..spans.partition_point(|span| span.start() <= key)];
             if started.last().is_some_and(|span| span.contains(key)) {
@@ -204,92 +329,12 @@ impl Subscriptions {
                 page.changes.push(item);
             }
         }
+
+        // The router requests the last page again only if it could not use all of it.
+        let is_last = subscription.latest < page.end.revision;
+        buffer.trims_left = if is_last { 1 } else { MAX_BUFFER_AGE };
         Some(page)
     }
-}
-
-/// Finds subscriptions by key. An update changes one block, and a lookup skips a block with one
-/// comparison.
-#[derive(Default)]
-struct SpanIndex {
-    blocks: Vec<Block>,
-}
-
-struct Block {
-    /// Never empty. Sorted by start key and ID, also across blocks.
-    spans: Vec<(Span, SubscriptionId)>,
-    /// The greatest end key.
-    end: Bytes,
-}
-
-impl SpanIndex {
-    fn insert(&mut self, span: Span, id: SubscriptionId) {
-        let start = span.start().clone();
-        self.update(&start, id, |spans| {
-            let at = spans.partition_point(|other| (other.0.start(), other.1) < (&start, id));
-            spans.insert(at, (span, id));
-        });
-    }
-
-    fn remove(&mut self, span: &Span, id: SubscriptionId) {
-        self.update(span.start(), id, |spans| {
-            spans.retain(|other| other.1 != id)
-        });
-    }
-
-    /// Edits the block for a subscription, and then splits or removes the block if necessary.
-    fn update(
-        &mut self,
-        start: &Bytes,
-        id: SubscriptionId,
-        edit: impl FnOnce(&mut Vec<(Span, SubscriptionId)>),
-    ) {
-        let is_started =
-            |block: &Block| (block.spans[0].0.start(), block.spans[0].1) <= (start, id);
-        let at = self.blocks.partition_point(is_started).saturating_sub(1);
-        let mut spans = match self.blocks.is_empty() {
-            true => Vec::new(),
-            false => self.blocks.remove(at).spans,
-        };
-        edit(&mut spans);
-        let upper = (spans.len() > MAX_BLOCK_LEN).then(|| spans.split_off(MAX_BLOCK_LEN / 2));
-        for spans in upper.into_iter().chain([spans]) {
-            let ends = spans.iter().map(|(span, _)| span.end());
-            if let Some(end) = ends.max_by_key(|end| (end.is_empty(), *end)).cloned() {
-                self.blocks.insert(at, Block { spans, end });
-            }
-        }
-    }
-
-    fn containing(&self, key: &Bytes) -> impl Iterator<Item = SubscriptionId> {
-        self.ending_after(key, move |start| start <= key)
-    }
-
-    fn overlapping(&self, span: &Span) -> impl Iterator<Item = SubscriptionId> {
-        self.ending_after(span.start(), move |start| {
-            !span.is_system() && is_before(start, span.end())
-        })
-    }
-
-    /// Returns the subscriptions whose spans end after `key`, in start key order. Stops at the
-    /// first start key for which `is_started` is false.
-    fn ending_after(
-        &self,
-        key: &Bytes,
-        is_started: impl Fn(&Bytes) -> bool,
-    ) -> impl Iterator<Item = SubscriptionId> {
-        self.blocks
-            .iter()
-            .filter(move |block| is_before(key, &block.end))
-            .flat_map(|block| &block.spans)
-            .take_while(move |(span, _)| is_started(span.start()))
-            .filter(move |(span, _)| is_before(key, span.end()))
-            .map(|(_, id)| *id)
-    }
-}
-
-fn is_before(key: &Bytes, end: &Bytes) -> bool {
-    end.is_empty() || key < end
 }
 
 #[cfg(test)]
@@ -301,6 +346,18 @@ mod tests {
     use super::*;
 
     const ID: SubscriptionId = SubscriptionId(1);
+    const OWNER: SubscriberId = SubscriberId(7);
+
+    impl Subscriptions {
+        fn add(&mut self, id: SubscriptionId, span: Span) {
+            self.open(OWNER);
+            assert!(self.update(&SubscriptionUpdate {
+                subscriber: OWNER,
+                added: vec![(id, span)],
+                removed: Vec::new(),
+            }));
+        }
+    }
 
     fn change(key: &'static str, revision: u64) -> Change {
         Change {
@@ -320,7 +377,7 @@ mod tests {
             end: FeedCursor::after(Revision(100)),
             projection: Projection::default(),
             max_bytes: u32::MAX,
-            subscription: Some(ID),
+            subscription: Some((OWNER, ID)),
         };
         let page = subscriptions.read(&request, &[&Span::prefix("a")])?;
         Some(page.changes.iter().map(|it| it.change.revision.0).collect())
@@ -331,13 +388,13 @@ mod tests {
         let mut subscriptions = Subscriptions::new(1 << 20);
         subscriptions.publish(&change("a", 3));
         subscriptions.add(ID, Span::everything());
-        assert_eq!(subscriptions.take_notice(ID), Some(FeedNotice::Refresh));
+        assert_eq!(subscriptions.take_notice(OWNER), Some(FeedNotice::Refresh));
         for (key, revision) in [("a1", 9), ("a2", 101), ("b", 7), ("a3", 5), ("a4", 2)] {
             subscriptions.publish(&change(key, revision));
         }
         assert_eq!(
-            subscriptions.take_notice(ID),
-            Some(FeedNotice::Changed(Revision(101)))
+            subscriptions.take_notice(OWNER),
+            Some(FeedNotice::Changed(vec![(ID, Revision(101))]))
         );
         assert_eq!(read(&mut subscriptions, 2), None);
         assert_eq!(read(&mut subscriptions, 3), Some(vec![5, 9]));
@@ -361,35 +418,20 @@ mod tests {
     }
 
     #[test]
-    fn replaced_subscription_does_not_remove_its_successor() {
+    fn idle_subscription_frees_its_buffer_and_remembers_its_last_change() {
         let mut subscriptions = Subscriptions::new(1 << 20);
-        let [old, new] = [(); 2].map(|()| subscriptions.add(ID, Span::prefix("a")));
-        subscriptions.remove(ID, &old);
-        subscriptions.publish(&change("a", 1));
-        assert_eq!(read(&mut subscriptions, 0), Some(vec![1]));
-        subscriptions.remove(ID, &new);
+        subscriptions.add(ID, Span::prefix("a"));
+        subscriptions.publish(&change("a", 4));
+        assert_eq!(read(&mut subscriptions, 0), Some(vec![4]));
+        (0..2).for_each(|_| subscriptions.trim(OWNER));
+        assert_eq!(subscriptions.usage(), (0, 1));
+        assert_eq!(read(&mut subscriptions, 3), None);
+        assert_eq!(read(&mut subscriptions, 4), Some(vec![]));
+
+        subscriptions.publish(&change("a", 6));
+        assert_eq!(read(&mut subscriptions, 3), None);
+        subscriptions.close(OWNER);
         assert_eq!(subscriptions.usage(), (0, 0));
         assert!(!subscriptions.is_watched(&Span::everything()));
-    }
-
-    #[test]
-    fn index_agrees_with_a_linear_search() {
-        let span = |n: u8| match n % 70 {
-            69 => Span::new(vec![n], "").unwrap(),
-            _ => Span::new(vec![n], vec![n + 1 + n % 7 * 5]).unwrap(),
-        };
-        let id = |n: u8| SubscriptionId(n.into());
-        let mut index = SpanIndex::default();
-        (0..200).rev().for_each(|n| index.insert(span(n), id(n)));
-        // These have equal start keys and fill several blocks.
-        let removed = (1_000..1_400).map(SubscriptionId);
-        removed.clone().for_each(|id| index.insert(span(69), id));
-        removed.for_each(|id| index.remove(&span(69), id));
-        for probe in (0..220).map(span) {
-            let overlapping = (0..200).filter(|n| span(*n).overlaps(&probe));
-            assert!(index.overlapping(&probe).eq(overlapping.map(id)));
-            let containing = (0..200).filter(|n| span(*n).contains(probe.start()));
-            assert!(index.containing(probe.start()).eq(containing.map(id)));
-        }
     }
 }

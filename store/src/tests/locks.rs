@@ -47,7 +47,12 @@ impl Cluster {
     }
 
     /// Locks `reads` and `writes` for the test transaction. Returns a revision for its commit.
-    async fn lock(&self, target: TargetRange, reads: &[&str], writes: &[&str]) -> Revision {
+    pub(super) async fn lock(
+        &self,
+        target: TargetRange,
+        reads: &[&str],
+        writes: &[&str],
+    ) -> Revision {
         let keys = |names: &[&str]| names.iter().map(|name| key(name)).collect();
         let step = TxnStep::Lock(Box::new(LockKeys {
             txn: TXN,

@@ -3,7 +3,8 @@
 
 use futures::StreamExt;
 use holdfast_common::proto::feed::{
-    FeedCursor, FeedNotice, FeedRequest, FeedResponse, Projection, SubscribeRequest, SubscriptionId,
+    FeedCursor, FeedNotice, FeedRequest, FeedResponse, PollRequest, PollResponse, Projection,
+    SubscriberId, SubscriptionId, SubscriptionUpdate,
 };
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::rpc::ResponseStream;
@@ -15,6 +16,7 @@ use super::split::RIGHT;
 use super::*;
 
 const ID: SubscriptionId = SubscriptionId(1);
+const SUBSCRIBER: SubscriberId = SubscriberId(7);
 
 /// Watches one key, as a router does.
 struct Watcher {
@@ -30,10 +32,7 @@ impl Watcher {
     async fn start(cluster: &Cluster, name: &str) -> Self {
         let (key, mut notices) = (key(name), Vec::new());
         for (_, store) in cluster.running() {
-            let body = proto::encode(&SubscribeRequest {
-                id: ID,
-                span: Span::single(&key),
-            });
+            let body = proto::encode(&SUBSCRIBER);
             let peer = cluster.client.peer(&store.rpc.to_string(), Lane::Fast);
             let mut stream = peer
                 .stream(method::KV_SUBSCRIBE, body, deadline())
@@ -42,6 +41,7 @@ impl Watcher {
             assert_eq!(next_notice(&mut stream).await, FeedNotice::Refresh);
             notices.push(stream);
         }
+        subscribe(cluster, vec![(ID, Span::single(&key))]).await;
         let position = cluster.revision().await;
         Self {
             key,
@@ -75,7 +75,7 @@ impl Watcher {
                 previous: true,
             },
             max_bytes: 300,
-            subscription: Some(ID),
+            subscription: Some((SUBSCRIBER, ID)),
         };
         for (_, store) in cluster.running() {
             let peer = cluster.client.peer(&store.rpc.to_string(), Lane::Fast);
@@ -104,6 +104,45 @@ impl Watcher {
     }
 }
 
+async fn subscribe(cluster: &Cluster, added: Vec<(SubscriptionId, Span)>) {
+    let update = SubscriptionUpdate {
+        subscriber: SUBSCRIBER,
+        added,
+        removed: Vec::new(),
+    };
+    for (_, store) in cluster.running() {
+        let address = store.rpc.to_string();
+        let is_known: bool = cluster
+            .call(&address, method::KV_SUBSCRIPTION_UPDATE, &update)
+            .await
+            .unwrap();
+        assert!(is_known);
+    }
+}
+
+/// Polls the only range from `after` to the current revision, which it stores in `after`. Returns
+/// the reported subscriptions.
+async fn poll(cluster: &Cluster, after: &mut Revision) -> Vec<u64> {
+    let (start, through) = (*after, cluster.revision().await);
+    *after = through;
+    eventually("a complete poll", || async {
+        let (address, target) = cluster.target(&key("a"))?;
+        let request = PollRequest {
+            subscriber: SUBSCRIBER,
+            ranges: vec![(target, Span::everything(), start)],
+            through,
+            wait_ms: 1_000,
+        };
+        let response: Option<PollResponse> = cluster
+            .call(&address, method::KV_FEED_POLL, &request)
+            .await
+            .unwrap();
+        let changed = response.filter(|it| it.ranges == [Ok(through)])?.changed?;
+        Some(changed.iter().map(|(id, _)| id.0).collect())
+    })
+    .await
+}
+
 async fn next_notice(stream: &mut ResponseStream) -> FeedNotice {
     let item = clock::timeout(TIMEOUT, stream.next())
         .await
@@ -122,7 +161,7 @@ async fn buffer_and_disk_return_the_same_changes() {
     let notice = next_notice(&mut watcher.notices[0]).await;
     cluster.write("a", "2").await;
     let live = watcher.read(&cluster).await.unwrap();
-    assert_eq!(notice, FeedNotice::Changed(live[0].revision));
+    assert_eq!(notice, FeedNotice::Changed(vec![(ID, live[0].revision)]));
     assert_eq!(live[1].previous.as_ref().unwrap().value, "1");
 
     watcher.notices.clear();
@@ -261,5 +300,36 @@ async fn watched_range_hibernates_and_still_delivers_events() {
     watcher.expect(&cluster, &["1"]).await;
     assert!(before.iter().all(Option::is_some));
     assert_eq!(hibernate_states(), before, "no replica woke");
+    cluster.stop_all().await;
+}
+
+#[tokio::test]
+async fn poll_reports_only_the_subscriptions_that_may_have_changes() {
+    let cluster = Cluster::with_first_range(3).await;
+    let mut watcher = Watcher::start(&cluster, "a").await;
+    let after = &mut watcher.position;
+    let numbered = |n| (SubscriptionId(n), Span::prefix(format!("k{n}")));
+
+    // Changes that precede many subscriptions, or a single one.
+    cluster.write("k10", "").await;
+    subscribe(&cluster, (10..90).map(numbered).collect()).await;
+    assert_eq!(poll(&cluster, after).await, [10]);
+    cluster.write("k90", "").await;
+    subscribe(&cluster, vec![numbered(90)]).await;
+    assert_eq!(poll(&cluster, after).await, [90]);
+
+    cluster.write("k20", "").await;
+    cluster.write("k3", "unwatched").await;
+    assert_eq!(poll(&cluster, after).await, [20]);
+
+    // The next leader has not published this change.
+    cluster.write("k30", "").await;
+    let next = cluster.others(cluster.await_leader(FIRST).await)[0];
+    cluster.transfer_leader_to(FIRST, next).await;
+    assert_eq!(poll(&cluster, after).await, [30]);
+
+    let (_, target) = cluster.target(&key("a")).unwrap();
+    cluster.lock(target, &["k40"], &["k50"]).await;
+    assert_eq!(poll(&cluster, after).await, [50]);
     cluster.stop_all().await;
 }

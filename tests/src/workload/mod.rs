@@ -35,7 +35,17 @@ use crate::history::{KeySpan, Outcome};
 
 /// The start key, the end key and the rewind probability of each watcher. The first makes the
 /// checkers' timeline complete. The second covers a few ranges and often replays old revisions.
-const WATCHERS: [(&str, &str, f64); 2] = [("", "", 0.0), ("f", "t", 0.4)];
+/// The others share routers and keys with them. The narrow ones are often idle, and then advance
+/// only by the routers' polls. Their number is even, because clients alternate between two routers
+/// and the directed schedules must start on the first.
+const WATCHERS: [(&str, &str, f64); 6] = [
+    ("", "", 0.0),
+    ("f", "t", 0.4),
+    ("f", "t", 0.0),
+    ("p", "p-m", 0.0),
+    ("t-l", "t-s", 0.0),
+    ("t-v", "t-w", 0.0),
+];
 
 /// Maximum time for a scan to complete, or for the watchers to catch up, after all faults.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -81,7 +91,7 @@ impl Workload {
         }
     }
 
-    /// Starts two watchers that observe all later writes. `seed` determines when they drop their
+    /// Starts watchers that observe all later writes. `seed` determines when they drop their
     /// connections.
     pub fn start_watchers(&mut self, seed: u64) {
         for ((from, to, rewind), number) in WATCHERS.into_iter().zip(1..) {

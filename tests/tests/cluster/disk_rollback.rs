@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use futures::TryStreamExt;
 use holdfast_client::{Client, ClientOptions, Scan, TlsOptions, Token};
 use holdfast_tests::disk_snapshot::{DiskSnapshot, was_quarantined};
 use holdfast_tests::{Admin, Cluster, ClusterOptions, TlsCluster};
@@ -296,5 +297,29 @@ async fn surviving_router_follows_a_rollback_of_all_disks() -> anyhow::Result<()
     let mut watch = client.watch(Scan::all()).await?;
     let written = client.put("z", "new").await?.revision;
     ensure!(next_changes(&mut watch).await?[0].revision == written);
+    Ok(())
+}
+
+/// The rollback is usually too short for the sequencer's marks to reveal it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_that_saw_a_lost_write_ends_with_a_compaction_error() -> anyhow::Result<()> {
+    let cluster = start_cluster(ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    })
+    .await?;
+    let client = Client::new(cluster.client().url())?;
+    client.put("z", "kept").await?;
+    let mut watch = client.watch(Scan::all()).await?;
+    let snapshots = snapshot_all(&cluster)?;
+    client.put("z", "lost").await?;
+    next_changes(&mut watch).await?;
+    roll_back_all(&cluster, snapshots).await?;
+
+    let next = tokio::time::timeout(MINUTE, watch.try_next()).await?;
+    ensure!(
+        next.as_ref().is_err_and(|error| error.is_compacted()),
+        "{next:?}"
+    );
     Ok(())
 }

@@ -2,16 +2,17 @@
 //! time and only on demand, so they do not pile up for a slow client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{AbortHandle, Abortable, BoxFuture, abortable};
+use futures::future::{AbortHandle, Abortable, BoxFuture, OptionFuture, abortable};
 use futures::stream::{BoxStream, Fuse, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
 use holdfast_common::env::clock::{self, Instant};
 use holdfast_common::proto::feed::Projection;
-use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::security::budget::Reservation;
@@ -19,16 +20,18 @@ use holdfast_common::types::revision::Revision;
 use holdfast_grpc::etcdserverpb::watch_create_request::FilterType;
 use holdfast_grpc::etcdserverpb::watch_request::RequestUnion;
 use holdfast_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use tokio::sync::watch;
 use tonic::Status;
 
-use super::to_event;
+use super::WatchReply;
+use super::encoder::{Encoder, EventFilter, EventTotals};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 use crate::etcd::call::Call;
 use crate::etcd::{kv, status};
 use crate::metrics::WatchGaugeGuard;
 use crate::problem::Problem;
-use crate::watch::{Feed, WatchFilter, Watcher};
+use crate::watch::{Consumer, FeedHandle, WatchFilter, Watcher};
 
 /// The watch ID in a response that rejects a new watch, and in a progress response for the whole
 /// stream.
@@ -42,9 +45,8 @@ const FRAGMENT_BYTES: usize = 1024 * 1024;
 /// fragments. Go clients always reassemble them.
 const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Interval of progress notifications. With etcd's default of ten minutes, a client would resume an
-/// idle watch at a compacted revision.
-const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of requests that share one call to the sequencer.
+const MAX_BATCH_LEN: usize = 64;
 
 /// Maximum time for which a progress request delays events.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
@@ -56,6 +58,9 @@ type Wait = Abortable<BoxFuture<'static, (i64, Result<Watcher, RequestError>)>>;
 pub(super) struct Multiplexer {
     call: Call,
     requests: Fuse<BoxStream<'static, Result<WatchRequest, Status>>>,
+    /// Requests that have been received and not yet handled.
+    batch: Vec<RequestUnion>,
+    consumer: Arc<Consumer>,
     watches: BTreeMap<i64, WatchState>,
     next_id: i64,
     waiting: FuturesUnordered<Wait>,
@@ -65,25 +70,40 @@ pub(super) struct Multiplexer {
     /// True if a progress request has arrived since the last barrier began.
     is_progress_requested: bool,
     notify_at: Instant,
+    /// The unsent notifications of the current round, by descending revision, with their watch IDs.
+    notifications: Vec<(Revision, i64)>,
+    /// The revision of the last progress response or notification. No later one is lower.
+    last_progress: Revision,
     /// The responses of the last step.
     responses: VecDeque<WatchResponse>,
+    /// The next piece of a response with events, and the encoder of its later pieces.
+    piece: Option<Bytes>,
+    encoder: Option<Box<Encoder>>,
 }
 
 struct WatchState {
     /// Every event up to this revision has been sent.
     position: Revision,
-    /// False while `position` may be in the future.
-    has_started: bool,
+    /// The highest of the start revision and those of the `created` response and the events. As in
+    /// etcd, the watch gets no progress below it.
+    min_progress: Revision,
     /// True if no event has been sent since the last round of notifications.
     is_idle: bool,
     progress_notify: bool,
-    omits_puts: bool,
-    omits_deletes: bool,
+    filter: EventFilter,
     max_response_bytes: usize,
-    feed: Arc<Feed>,
+    feed: Arc<FeedHandle>,
     wait: Option<AbortHandle>,
     _permit: Reservation,
     _gauge: WatchGaugeGuard,
+}
+
+impl WatchState {
+    /// Returns the position, after skipping the revisions that changed none of the watched keys.
+    fn progress(&mut self) -> Revision {
+        self.position = self.feed.progress(self.position);
+        self.position
+    }
 }
 
 /// A pending progress request. The router responds once every watch has sent all events up to
@@ -99,6 +119,8 @@ struct WatchState {
 struct Barrier {
     revision: Revision,
     behind: BTreeSet<i64>,
+    /// Signals that idle watches may have advanced.
+    polled: watch::Receiver<()>,
     /// Watchers whose next events follow the revision.
     paused: BTreeMap<i64, Watcher>,
     /// Time at which the router drops the request and resumes the paused watchers. Set when the
@@ -113,24 +135,33 @@ impl Multiplexer {
         requests: BoxStream<'static, Result<WatchRequest, Status>>,
     ) -> Self {
         Self {
-            call,
             requests: requests.fuse(),
+            batch: Vec::new(),
+            consumer: Consumer::new(call.feeds(), call.memory()),
             watches: BTreeMap::new(),
             next_id: 0,
             waiting: FuturesUnordered::new(),
             fragmenting: None,
             barrier: None,
             is_progress_requested: false,
-            notify_at: clock::now() + NOTIFY_INTERVAL,
+            notify_at: clock::now() + call.feeds().progress_interval,
+            notifications: Vec::new(),
+            last_progress: Revision::ZERO,
             responses: VecDeque::new(),
+            piece: None,
+            encoder: None,
+            call,
         }
     }
 
-    /// Waits for the next response. An error ends the stream.
-    pub(super) async fn next(&mut self) -> Result<WatchResponse, Status> {
+    /// Waits for the next response or piece. An error ends the stream.
+    pub(super) async fn next(&mut self) -> Result<WatchReply, Status> {
         loop {
             if let Some(response) = self.responses.pop_front() {
-                return Ok(response);
+                return Ok(WatchReply::Message(Box::new(response)));
+            }
+            if let Some(piece) = self.piece.take() {
+                return Ok(WatchReply::Piece(piece));
             }
             tokio::task::coop::consume_budget().await;
             self.step().await?;
@@ -138,16 +169,39 @@ impl Multiplexer {
     }
 
     async fn step(&mut self) -> Result<(), Status> {
+        // Inside a message, an error can only end the stream.
+        if let Some(encoder) = self.encoder.take() {
+            return self.encode(encoder).await.map_err(resumable);
+        }
+
         // Clients join consecutive fragments, so finish the revision before anything else.
         if let Some((id, watcher)) = self.fragmenting.take() {
             return self.deliver(id, watcher, true).await;
         }
 
+        if let Some((revision, id)) = self.notifications.pop() {
+            self.report_progress(id, revision);
+            return Ok(());
+        }
+        if !self.batch.is_empty() {
+            return self.handle_batch().await;
+        }
+
+        // Idle watches reach the barrier without becoming ready.
+        while let Some(barrier) = &mut self.barrier
+            && let Some(state) = barrier
+                .behind
+                .first()
+                .and_then(|id| self.watches.get_mut(id))
+            && state.progress() >= barrier.revision
+        {
+            barrier.behind.pop_first();
+        }
+
         let now = clock::now();
         let due = match &self.barrier {
             Some(barrier) if barrier.behind.is_empty() => {
-                self.responses
-                    .push_back(response(&self.call, NO_WATCH, barrier.revision));
+                self.report_progress(NO_WATCH, barrier.revision);
                 self.end_barrier();
                 return Ok(());
             }
@@ -169,38 +223,67 @@ impl Multiplexer {
         }
 
         // Requests come first, so that a busy watch cannot delay its own cancellation.
+        let polled = OptionFuture::from(self.barrier.as_mut().map(|it| it.polled.changed()));
         tokio::select! {
             biased;
-            Some(request) = self.requests.next() => match request?.request_union {
-                Some(RequestUnion::CreateRequest(request)) => self.create(request).await?,
-                Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await?,
-                Some(RequestUnion::ProgressRequest(_)) => self.is_progress_requested = true,
-                None => {}
-            },
+            Some(request) = self.requests.next() => self.receive(request?),
             Some(ready) = self.waiting.next() => match ready {
                 Ok((id, Ok(watcher))) => self.deliver(id, watcher, false).await?,
                 Ok((id, Err(error))) => self.fail(id, error).await?,
                 Err(_canceled) => {}
             },
+            Some(_) = polled => {}
             () = clock::sleep_until(due) => {}
         }
         Ok(())
     }
 
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Status> {
+    fn receive(&mut self, request: WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::ProgressRequest(_)) => self.is_progress_requested = true,
+            request => self.batch.extend(request),
+        }
+    }
+
+    /// Handles the received requests. Those that arrive meanwhile form the next batch, because a
+    /// watch must start at a revision that was read after its request arrived.
+    async fn handle_batch(&mut self) -> Result<(), Status> {
+        let (batch, call) = (mem::take(&mut self.batch), self.call.clone());
+        let mut reading = pin!(bounds(&call));
+        let bounds = loop {
+            tokio::select! {
+                biased;
+                bounds = &mut reading => break bounds?,
+                Some(request) = self.requests.next(), if self.batch.len() < MAX_BATCH_LEN => {
+                    self.receive(request?);
+                }
+            }
+        };
+
+        for request in batch {
+            match request {
+                RequestUnion::CreateRequest(request) => self.create(&request, bounds),
+                RequestUnion::CancelRequest(request) => {
+                    self.cancel(request.watch_id, bounds.current)
+                }
+                RequestUnion::ProgressRequest(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn create(&mut self, request: &WatchCreateRequest, bounds: RevisionBounds) {
         // The start revision is fixed before `created` is sent, so a client that has received it
         // misses no later write.
-        let RevisionBounds {
-            current, compact, ..
-        } = bounds(&self.call).await?;
+        let (current, compact) = (bounds.current, bounds.compact);
         let mut created = response(&self.call, NO_WATCH, current);
         created.created = true;
-        let (id, filter, permit) = match self.admit(&request) {
+        let (id, filter, permit) = match self.admit(request) {
             Ok(admitted) => admitted,
             Err(reason) => {
                 (created.canceled, created.cancel_reason) = (true, reason);
                 self.responses.push_back(created);
-                return Ok(());
+                return;
             }
         };
         created.watch_id = id;
@@ -213,23 +296,19 @@ impl Multiplexer {
         };
         if position.next() < compact {
             self.report_compacted(id, compact);
-            return Ok(());
+            return;
         }
 
-        let watcher = Watcher::new(
-            self.call.feeds(),
-            filter,
-            position,
-            current,
-            self.call.memory(),
-        );
+        let watcher = Watcher::new(self.consumer.clone(), filter, position, current);
         let state = WatchState {
             position,
-            has_started: position <= current,
+            min_progress: current.max(Revision(request.start_revision.cast_unsigned())),
             is_idle: true,
             progress_notify: request.progress_notify,
-            omits_puts: request.filters().any(|it| it == FilterType::Noput),
-            omits_deletes: request.filters().any(|it| it == FilterType::Nodelete),
+            filter: EventFilter {
+                omits_puts: request.filters().any(|it| it == FilterType::Noput),
+                omits_deletes: request.filters().any(|it| it == FilterType::Nodelete),
+            },
             max_response_bytes: if request.fragment {
                 FRAGMENT_BYTES
             } else {
@@ -246,7 +325,6 @@ impl Multiplexer {
         self.is_progress_requested |= self.barrier.is_some();
         self.end_barrier();
         self.wait(id, watcher);
-        Ok(())
     }
 
     /// Validates a new watch and assigns its ID. The error is etcd's reason for canceling it.
@@ -264,7 +342,7 @@ impl Multiplexer {
         let permit = self
             .call
             .authorize_span(AccessAction::Read, Some(&span))
-            .and_then(|()| self.call.reserve_watch())
+            .and_then(|()| self.call.reserve_watch(&span))
             .map_err(Status::from)
             .map_err(|it| format!("rpc error: code = {:?} desc = {}", it.code(), it.message()))?;
 
@@ -289,16 +367,14 @@ impl Multiplexer {
         Ok((id, WatchFilter { span, projection }, permit))
     }
 
-    async fn cancel(&mut self, id: i64) -> Result<(), Status> {
+    fn cancel(&mut self, id: i64, current: Revision) {
         if self.watches.contains_key(&id) {
             self.remove(id);
-            let current = bounds(&self.call).await?.current;
             self.responses.push_back(WatchResponse {
                 canceled: true,
                 ..response(&self.call, id, current)
             });
         }
-        Ok(())
     }
 
     /// Cancels a watch whose history is missing. Any other error ends the stream.
@@ -312,6 +388,11 @@ impl Multiplexer {
         let compact = bounds(&self.call).await?.compact.max(oldest);
         self.report_compacted(id, compact);
         Ok(())
+    }
+
+    fn report_progress(&mut self, id: i64, revision: Revision) {
+        self.last_progress = revision;
+        self.responses.push_back(response(&self.call, id, revision));
     }
 
     fn report_compacted(&mut self, id: i64, compact: Revision) {
@@ -349,49 +430,50 @@ impl Multiplexer {
             .barrier
             .as_ref()
             .map_or(Revision::MAX, |it| it.revision);
-        let chunk = match watcher.take(through, state.max_response_bytes).await {
+        let mut totals = EventTotals {
+            filter: state.filter,
+            ..EventTotals::default()
+        };
+        let taking = watcher.take(through, state.max_response_bytes, |it| totals.add(it));
+        let chunk = match taking.await {
             Ok(chunk) => chunk,
             Err(error) => return self.fail(id, error).await,
         };
-        (state.position, state.has_started) = (watcher.position(), true);
+        state.position = state.position.max(watcher.position());
 
         // Some clients resume after the header's revision, so it must not be ahead of the events.
-        let revision = chunk
-            .changes
-            .last()
-            .map_or(state.position, |it| it.revision);
-        let is_wanted = |change: &Change| match change.kind {
-            ChangeKind::Put(_) => !state.omits_puts,
-            ChangeKind::Deleted | ChangeKind::Expired => !state.omits_deletes,
+        let head = WatchResponse {
+            fragment: !chunk.ends_revision,
+            ..response(&self.call, id, chunk.revision.unwrap_or(state.position))
         };
-        let events: Vec<_> = chunk
-            .changes
-            .into_iter()
-            .filter(is_wanted)
-            .map(to_event)
-            .collect();
 
         // After a fragment, the client waits for the rest, even if the filters have left no events.
-        let is_sent = !events.is_empty() || follows_fragment;
-        if is_sent {
-            state.is_idle = false;
-            self.call.replace_response_memory(chunk.memory);
-            self.call
-                .service
-                .metrics
-                .watch_events
-                .increment(events.len() as u64);
-            self.responses.push_back(WatchResponse {
-                events,
-                fragment: !chunk.ends_revision,
-                ..response(&self.call, id, revision)
-            });
+        let is_sent = totals.count > 0 || follows_fragment;
+        state.min_progress = state
+            .min_progress
+            .max(chunk.revision.filter(|_| is_sent).unwrap_or_default());
+        state.is_idle &= !is_sent;
+        if totals.count > 0 {
+            let encoder = Encoder::new(self.call.protocol(), &head, chunk, &totals);
+            if let Err(error) = self.encode(Box::new(encoder)).await {
+                return self.fail(id, error).await;
+            }
+            let metrics = &self.call.service.metrics;
+            metrics.watch_events.increment(totals.count as u64);
+        } else if is_sent {
+            self.responses.push_back(head.clone());
         }
 
-        match is_sent && !chunk.ends_revision {
+        match is_sent && head.fragment {
             true => self.fragmenting = Some((id, watcher)),
             false => self.wait(id, watcher),
         }
+        Ok(())
+    }
+
+    async fn encode(&mut self, mut encoder: Box<Encoder>) -> Result<(), RequestError> {
+        self.piece = Some(encoder.next_piece().await?);
+        self.encoder = (!encoder.is_done()).then_some(encoder);
         Ok(())
     }
 
@@ -420,19 +502,15 @@ impl Multiplexer {
         // The stream sends nothing while it waits for the sequencer, so it has sent no event above
         // this revision.
         let revision = bounds(&self.call).await?.current;
-        if self.watches.is_empty() || self.watches.values().any(|it| it.position > revision) {
+        if self.watches.is_empty() || self.watches.values().any(|it| it.min_progress > revision) {
             return Ok(());
         }
-        let mut behind = BTreeSet::new();
-        for (id, state) in &self.watches {
-            if state.position < revision {
-                state.feed.advance(revision);
-                behind.insert(*id);
-            }
-        }
+        let behind = Vec::from_iter(self.watches.iter().filter(|(_, it)| it.position < revision));
+        let feeds = behind.iter().map(|(_, state)| &*state.feed);
         self.barrier = Some(Barrier {
             revision,
-            behind,
+            behind: behind.iter().map(|(id, _)| **id).collect(),
+            polled: self.call.feeds().catch_up(feeds, revision),
             paused: BTreeMap::new(),
             expires_at: None,
         });
@@ -446,14 +524,23 @@ impl Multiplexer {
     }
 
     fn notify_idle(&mut self) {
-        self.notify_at = clock::now() + NOTIFY_INTERVAL;
+        self.notify_at = clock::now() + self.call.feeds().progress_interval;
+
+        // Progress must not pass a pending barrier, whose response comes later. Nor does it pass
+        // the polls, so that the other idle watches can follow in the next round.
+        let limit = match &self.barrier {
+            Some(barrier) => barrier.revision,
+            None => self.call.feeds().poll_target().max(self.last_progress),
+        };
         for (id, state) in &mut self.watches {
-            if state.progress_notify && state.is_idle && state.has_started {
-                self.responses
-                    .push_back(response(&self.call, *id, state.position));
+            if mem::replace(&mut state.is_idle, true) && state.progress_notify {
+                let revision = state.progress().min(limit);
+                if revision >= state.min_progress.max(self.last_progress) {
+                    self.notifications.push((revision, *id));
+                }
             }
-            state.is_idle = true;
         }
+        self.notifications.sort_unstable_by(|a, b| b.cmp(a));
     }
 }
 
@@ -467,7 +554,7 @@ fn response(call: &Call, watch_id: i64, revision: Revision) -> WatchResponse {
 
 async fn bounds(call: &Call) -> Result<RevisionBounds, Status> {
     call.sender()
-        .revision_bounds(call.deadline())
+        .verified_bounds(call.deadline())
         .await
         .map_err(resumable)
 }

@@ -4,10 +4,12 @@
 //! revision that has been delivered completely. A line that starts with a colon is a comment.
 
 use holdfast_common::proto::feed::Projection;
-use holdfast_common::proto::history::Change;
+use holdfast_common::proto::history::ChangeKind;
+use holdfast_common::proto::kv::Record;
 use holdfast_common::types::revision::Revision;
 
 use crate::http::codec::json;
+use crate::watch::{Encoding, Event, Output, Side};
 
 /// Keepalive comment. Its HTTP/2 frame must be longer than a PING frame, which does not reset the
 /// connection's idle timeout.
@@ -25,24 +27,37 @@ pub(crate) const EXAMPLE: &str = "event: progress\nid: 41\ndata: {\"revision\":\
 
 /// Appends a change event. Only the event that ends a revision has an ID.
 pub(crate) fn write_change(
-    out: &mut Vec<u8>,
-    change: &Change,
+    out: &mut Output,
+    event: &Event,
     ends_revision: bool,
     projection: Projection,
 ) {
-    let id = ends_revision.then_some(change.revision);
-    write_head(out, json::change_type(&change.kind), id);
+    let change = &event.change;
+    let write_item = |out: &mut Output, side, record: &Record| {
+        json::write_member(out.end(), "key", change.key.as_bytes());
+        out.end().push(b',');
+        if !projection.keys_only {
+            out.value(event, side, &record.value, Encoding::JsonMember);
+            out.end().extend_from_slice(b"\",");
+        }
+        json::write_record_members(out.end(), record, true);
+    };
 
-    out.push(b'{');
-    json::write_change_members(out, change, projection.keys_only);
-    if let Some(record) = &change.previous {
-        out.extend_from_slice(b",\"prev\":{");
-        json::write_item_members(out, &change.key, record, projection.keys_only);
-        out.push(b'}');
-    } else if projection.previous {
-        out.extend_from_slice(b",\"prev\":null");
+    let id = ends_revision.then_some(change.revision);
+    write_head(out.end(), json::change_type(&change.kind), id);
+    out.end().push(b'{');
+    match &change.kind {
+        ChangeKind::Put(record) => write_item(out, Side::New, record),
+        _ => json::write_change_members(out.end(), change, true),
     }
-    out.extend_from_slice(b"}\n\n");
+    if let Some(record) = &change.previous {
+        out.end().extend_from_slice(b",\"prev\":{");
+        write_item(out, Side::Previous, record);
+        out.end().push(b'}');
+    } else if projection.previous {
+        out.end().extend_from_slice(b",\"prev\":null");
+    }
+    out.end().extend_from_slice(b"}\n\n");
 }
 
 /// Appends a progress event.
@@ -72,13 +87,12 @@ fn write_head(out: &mut Vec<u8>, name: &str, id: Option<Revision>) {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::history::ChangeKind;
-    use holdfast_common::proto::kv::Record;
+    use holdfast_common::proto::history::Change;
     use holdfast_common::types::key::Key;
 
     use super::*;
 
-    fn change(key: &'static str, value: Option<&'static [u8]>, expires_ms: u64) -> Change {
+    fn change(key: &'static str, value: Option<&'static [u8]>, expires_ms: u64) -> Event {
         let revision = Revision(42);
         let record = value.map(|value| Record {
             revision,
@@ -95,12 +109,13 @@ mod tests {
             previous: None,
             position: 0,
         }
+        .into()
     }
 
     #[test]
     fn example_matches_the_encoder_output() {
-        let (mut out, projection) = (Vec::new(), Projection::default());
-        write_progress(&mut out, Revision(41));
+        let (mut out, projection) = (Output::default(), Projection::default());
+        write_progress(out.end(), Revision(41));
         write_change(
             &mut out,
             &change("user/1", Some(b"Ada"), 0),
@@ -108,12 +123,12 @@ mod tests {
             projection,
         );
         write_change(&mut out, &change("user/2", None, 0), true, projection);
-        assert_eq!(str::from_utf8(&out), Ok(EXAMPLE));
+        assert_eq!(str::from_utf8(&out.take()), Ok(EXAMPLE));
     }
 
     #[test]
     fn every_change_is_one_json_line() {
-        let (mut out, put) = (Vec::new(), change("a\r\nb", Some(b"\xff\n"), 1_700));
+        let (mut out, put) = (Output::default(), change("a\r\nb", Some(b"\xff\n"), 1_700));
         write_change(&mut out, &put, false, Projection::default());
         let expected = concat!(
             "event: put\n",
@@ -121,6 +136,6 @@ mod tests {
             r#""create_revision":"42","version":1,"expires_ms":1700}"#,
             "\n\n"
         );
-        assert_eq!(str::from_utf8(&out), Ok(expected));
+        assert_eq!(str::from_utf8(&out.take()), Ok(expected));
     }
 }

@@ -27,7 +27,7 @@ use crate::metrics::{RequestOp, WatchGaugeGuard};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::Body;
-use crate::watch::{self, Watch, WatchEvent, WatchFilter};
+use crate::watch::{self, Output, PIECE_BYTES, Watch, WatchEvent, WatchFilter};
 
 const PARAMETERS: [&str; 8] = [
     "key",
@@ -46,11 +46,11 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Header that disables response buffering in nginx.
 const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
-/// Bytes of events encoded before yielding to other requests.
-const CHUNK_BYTES: usize = 64 * 1024;
-
 /// Minimum time between any event and a following progress event.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
+
+/// Minimum interval between progress events, per watcher on this worker.
+const PROGRESS_INTERVAL_PER_WATCHER: Duration = Duration::from_millis(1);
 
 /// Handles a watch request.
 pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
@@ -64,18 +64,20 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let deadline = ctx.started + query.timeout()?;
 
     ctx.authorize_span(AccessAction::Read, Some(&span))?;
-    let permit = ctx.reserve_watch()?;
+    let permit = ctx.reserve_watch(&span)?;
     let filter = WatchFilter { span, projection };
 
     let responder = WatchResponder {
         watch: watch::start(&service.feeds, filter, from, ctx.memory(), deadline).await?,
         projection,
+        output: Output::default(),
         progress: None,
         is_ended: false,
         requester: ctx.requester.clone(),
         shutdown: service.shutdown.child_token(),
         next_keepalive_at: clock::now(),
         next_progress_at: clock::now(),
+        next_check_at: clock::now(),
         _permit: permit,
         _watch_gauge: service.metrics.track_watch(),
     };
@@ -118,6 +120,7 @@ fn start_revision(headers: &HeaderMap, query: &Query<'_>) -> Result<Option<Revis
 struct WatchResponder {
     watch: Watch,
     projection: Projection,
+    output: Output,
     /// The resolved revision, if it is above the last ID sent.
     progress: Option<Revision>,
     is_ended: bool,
@@ -127,6 +130,8 @@ struct WatchResponder {
     next_keepalive_at: Instant,
     /// Earliest time for the next progress event.
     next_progress_at: Instant,
+    /// Time at which an idle watch looks for progress.
+    next_check_at: Instant,
     _permit: Reservation,
     _watch_gauge: WatchGaugeGuard,
 }
@@ -149,49 +154,56 @@ impl WatchResponder {
         if self.is_ended {
             return None;
         }
-        let mut out = Vec::new();
-        let mut result = self.fill(&mut out).await;
+        let was_partial = self.output.is_partial();
+        let mut result = self.fill().await;
+        let (mut out, mut is_partial) = (self.output.take(), self.output.is_partial());
 
         // The credential may have been revoked during the wait. Its client then gets neither the
         // events nor their revision.
         if let Err(problem) = self.requester.revalidate() {
             out.clear();
-            (self.progress, result) = (None, Err(problem));
+            (self.progress, result, is_partial) = (None, Err(problem), was_partial);
         }
 
-        self.is_ended = result.is_err() || self.shutdown.is_cancelled();
+        self.is_ended = result.is_err() || (self.shutdown.is_cancelled() && !is_partial);
         if let Some(revision) = self.progress.take_if(|_| out.is_empty() || self.is_ended) {
             sse::write_progress(&mut out, revision);
         }
         let (now, metrics) = (clock::now(), &self.requester.service.metrics);
         if let Err(problem) = result {
             metrics.record_stream_error(RequestOp::Watch, Some(problem.code.status()));
+            // An `end` event would complete the partial one. The client gets the error on resuming.
+            if is_partial {
+                return None;
+            }
             sse::write_end(&mut out, &problem.to_json(self.requester.id.as_str()));
         }
 
+        let interval = self.progress_interval();
         match out.is_empty() {
             true => out.extend_from_slice(sse::KEEPALIVE),
-            false => self.next_progress_at = now + PROGRESS_DELAY,
+            false => self.next_progress_at = now + PROGRESS_DELAY.min(interval),
         }
         self.next_keepalive_at = now + self.requester.service.keepalive_interval;
+        self.next_check_at = now + interval;
         metrics.response_bytes[RequestOp::Watch].increment(out.len() as u64);
         Some(out.into())
     }
 
-    /// Encodes about `CHUNK_BYTES` of the changes that are ready. If there are none, waits for one,
+    /// Encodes one piece of the changes that are ready. If there are none, waits for one,
     /// or until a progress event or a keepalive is due.
-    async fn fill(&mut self, out: &mut Vec<u8>) -> Result<(), Problem> {
-        while out.len() < CHUNK_BYTES {
-            let event = match out.is_empty() {
+    async fn fill(&mut self) -> Result<(), Problem> {
+        while !self.output.fill(PIECE_BYTES).await? {
+            let event = match self.output.end().is_empty() {
                 true => self.wait_for_event().await,
                 false => self.watch.next().now_or_never().flatten(),
             };
             match event.transpose()? {
                 Some(WatchEvent::Change {
-                    change,
+                    event,
                     ends_revision,
                 }) => {
-                    sse::write_change(out, &change, ends_revision, self.projection);
+                    sse::write_change(&mut self.output, &event, ends_revision, self.projection);
                     self.requester.service.metrics.watch_events.increment(1);
                     self.progress = None;
                 }
@@ -203,19 +215,38 @@ impl WatchResponder {
         Ok(())
     }
 
+    /// Returns the time after which an idle watch looks for progress, unless a keepalive comes
+    /// first. It is short while that is cheap, because an HTTP client cannot request progress.
+    fn progress_interval(&self) -> Duration {
+        let feeds = &self.requester.service.feeds;
+        let interval = PROGRESS_DELAY.max(PROGRESS_INTERVAL_PER_WATCHER * feeds.watchers());
+        interval.min(feeds.progress_interval)
+    }
+
     async fn wait_for_event(&mut self) -> Option<Result<WatchEvent, RequestError>> {
-        let mut due = self.next_keepalive_at;
-        if self.progress.is_some() {
-            due = due.min(self.next_progress_at);
-            if due <= clock::now() {
+        loop {
+            let (now, mut due) = (clock::now(), self.next_keepalive_at.min(self.next_check_at));
+            if self.progress.is_some() {
+                due = due.min(self.next_progress_at);
+                if due <= now {
+                    return None;
+                }
+            }
+            tokio::select! {
+                biased;
+                event = self.watch.next() => return event,
+                () = self.shutdown.cancelled() => {}
+                () = clock::sleep_until(due) => {}
+            }
+
+            self.progress = self.watch.progress().or(self.progress);
+            if self.progress.is_some()
+                || due == self.next_keepalive_at
+                || self.shutdown.is_cancelled()
+            {
                 return None;
             }
-        }
-        tokio::select! {
-            biased;
-            event = self.watch.next() => event,
-            () = self.shutdown.cancelled() => None,
-            () = clock::sleep_until(due) => None,
+            self.next_check_at = clock::now() + self.progress_interval();
         }
     }
 }

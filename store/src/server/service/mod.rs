@@ -250,6 +250,19 @@ impl StoreService {
         }
     }
 
+    fn update_subscriptions(&self, request: &Request, reply: Reply) {
+        if let Some((update, reply)) = decode(request, reply) {
+            let is_known = self.host.ctx.subscriptions.lock().update(&update);
+            reply.send(proto::encode(&is_known));
+        }
+    }
+
+    fn poll_feeds(&self, request: &Request, reply: Reply) {
+        if let Some((poll, reply)) = decode(request, reply) {
+            feed::poll(self.host.clone(), poll, range_not_found, reply);
+        }
+    }
+
     /// Dispatches infrequent methods. Many of them spawn tasks, whose futures are built on the
     /// stack. If this were inlined, it would add 50 KiB to the stack frame of every read, write and
     /// append.
@@ -258,6 +271,8 @@ impl StoreService {
         match request.method {
             method::KV_FEED => self.feed(request, reply),
             method::KV_SUBSCRIBE => self.subscribe(request, reply),
+            method::KV_SUBSCRIPTION_UPDATE => self.update_subscriptions(request, reply),
+            method::KV_FEED_POLL => self.poll_feeds(request, reply),
             method::KV_SCAN => self.scan(request, reply),
             method::KV_COUNT => self.count(request, reply),
             method::KV_KEYS => self.keys(request, reply),
