@@ -97,9 +97,12 @@ LOAD = [
     ),
     chart(
         "Rejected",
-        "Requests and connections rejected by admission control, by the limit that was reached.",
+        "Requests and connections rejected by admission control, by limit, and waits for memory.",
         "reqps",
-        [("{{reason}}", rate("holdfast_router_admission_rejections_total", "reason"))],
+        [
+            ("{{reason}}", rate("holdfast_router_admission_rejections_total", "reason")),
+            ("waited for memory", rate("holdfast_router_memory_waits_total")),
+        ],
     ),
 ]
 

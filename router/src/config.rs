@@ -105,11 +105,12 @@ pub struct Limits {
     /// Maximum number of conditions in a transaction, and of operations in each branch, like etcd's
     /// `--max-txn-ops`. From 1 to 10,000.
     pub max_txn_ops: usize,
-    /// Maximum bytes of request and response bodies held in memory across all requests. Requests
-    /// that exceed it get a 429. A credential without the admin role can use at most half.
+    /// Memory budget, in bytes, for requests, responses and watch events. 0 selects half of the
+    /// memory of the cgroup or machine, from 64 MiB to 4 GiB. Requests wait while it is used up. A
+    /// response can use 5/8 of it, or half as much for a credential without the admin role.
     pub max_body_bytes_in_flight: usize,
-    /// Maximum number of concurrent scans. Further scans get a 429. A credential without the
-    /// admin role can use at most half.
+    /// Maximum number of concurrent scans of each API. Further HTTP scans get a 429, and etcd
+    /// requests wait. A credential without the admin role can use at most half.
     pub max_scans: usize,
     /// Maximum number of concurrent watches. Further watches get a 429. A credential without the
     /// admin role can use at most half. A watch counts once more for each KiB of its bounds.
@@ -150,7 +151,7 @@ impl Default for Limits {
             max_connections: 10_000,
             max_connections_per_principal: 5_000,
             max_value_bytes: MAX_VALUE_BYTES,
-            max_body_bytes_in_flight: 256 << 20,
+            max_body_bytes_in_flight: 0,
             max_txn_ops: 1_024,
             max_scans: 64,
             max_watches: 262_144,
@@ -264,8 +265,8 @@ impl Config {
         check_limit(
             "max_body_bytes_in_flight",
             in_flight,
-            in_flight >= value,
-            || format!("at least {value} (limits.max_value_bytes)"),
+            in_flight == 0 || in_flight >= value,
+            || format!("0, or at least {value} (limits.max_value_bytes)"),
         )?;
 
         let is_valid = (1..=MAX_TXN_OPS).contains(&limits.max_txn_ops);

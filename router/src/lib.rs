@@ -11,6 +11,7 @@
 //! http, etcd           the two APIs: parsing requests and encoding responses
 //! request              request context, authorization, the audit log, resource budgets
 //! transport            request and response bodies, connection timeouts
+//! memory               the memory budget: its pools, waiting, and aborting slow clients
 //! problem, membership  client-facing errors; readiness and heartbeats to the placement driver
 //! lease, watch         client leases; changes from any number of ranges, in revision order
 //! txn                  transactions over any number of ranges (2PC), lock resolution
@@ -42,6 +43,7 @@ mod http;
 mod kv;
 mod lease;
 mod membership;
+mod memory;
 pub mod metrics;
 mod probe;
 mod problem;

@@ -108,6 +108,9 @@ declare_metrics! {
         /// the store.
         cache_lookups: Counter[result: CacheLookup] = "holdfast_router_range_cache_lookups_total",
 
+        /// Times that a request had to wait for the router's memory budget.
+        memory_waits: Counter = "holdfast_router_memory_waits_total",
+
         /// Requests and connections rejected by admission control, by the limit reached:
         /// connections, memory for bodies, scans, watches, cross-range transactions or the quota of
         /// a principal. Each rejected operation of a batch counts.

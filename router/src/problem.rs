@@ -150,13 +150,32 @@ impl Problem {
         Self::new(ProblemCode::UnknownPath, "no endpoint matches this path")
     }
 
-    /// Returns a 429 for a request that does not fit the memory budget for bodies.
+    /// Returns a 429 for a request that cannot wait any longer for memory.
     pub(crate) fn memory_exhausted() -> Self {
         Self::new(
             ProblemCode::Overloaded,
             "router memory for request and response bodies is exhausted \
              (limits.max_body_bytes_in_flight); retry later",
         )
+    }
+
+    /// Returns a 413 for a response that would not fit even on an idle router.
+    pub(crate) fn exceeds_memory() -> Self {
+        Self::new(
+            ProblemCode::ResponseTooLarge,
+            "the response can never fit in the router's memory: set a limit, stream the range, or \
+             raise limits.max_body_bytes_in_flight",
+        )
+    }
+
+    /// Reports a failure after a commit as an unknown outcome, because every other error means "not
+    /// applied".
+    pub(crate) fn results_lost(revision: Revision, reason: &str) -> Self {
+        let detail = format!(
+            "the transaction committed at revision {revision}, but reading its results failed: \
+             {reason}"
+        );
+        Self::new(ProblemCode::OutcomeUnknown, detail)
     }
 
     /// Returns a 412 with the key's current revision, if known.

@@ -22,6 +22,9 @@ METADATA_LIST = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v
 WRITERS = 8
 SAMPLES = 200
 
+# The API server counts each resource every 60 to 132 seconds.
+COUNT_TIMEOUT = 300
+
 
 def add_arguments(parser):
     parser.add_argument("--gib", type=float, default=9, help="total size of the objects")
@@ -115,6 +118,20 @@ class DataSet:
         print(f"{self.failed_creates} creates failed and were retried\n")
 
 
+def check_periodic_count(api, count):
+    """Waits until the API server has counted all objects, and checks that no count has failed."""
+
+    def is_counted():
+        # The API server also has ConfigMaps of its own.
+        return api.counter("apiserver_storage_objects", 'resource="configmaps"') >= count
+
+    wait_for("the periodic count", is_counted, timeout=COUNT_TIMEOUT)
+    operations = 'operation="(?:listWithCount|listOnlyKeys)"'
+    assert api.counter("etcd_requests_total", operations) > 0, "no count was recorded"
+    assert_equal(api.counter("etcd_request_errors_total", operations), 0)
+    log("the periodic count succeeded")
+
+
 def print_row(label, *cells):
     print(f"{label:16}" + "".join(f"{cell:>10}" for cell in cells), flush=True)
 
@@ -137,8 +154,7 @@ def run(sandbox, options):
     assert free > needed, f"{needed >> 30} GiB needed, {free >> 30} free; set --gib or TMPDIR"
 
     cluster = Holdfast(sandbox, stores=5, tls=True)
-    # A list must finish before its revision is compacted.
-    cluster.cli("config", "set", "history_retention_seconds=1h")
+    # Holdfast has its defaults. A list must finish before the API server compacts its revision.
     flags = ["--watch-cache-sizes=configmaps#0", "--etcd-compaction-interval=30m"]
     api = ApiServer(sandbox, cluster, *flags)
     data = DataSet(api, object_bytes)
@@ -149,6 +165,7 @@ def run(sandbox, options):
             data.load(names)
         for name in random.sample(names, min(SAMPLES, count // 10)):
             data.read_and_write(name)
+        check_periodic_count(api, count)
         with data.timed("whole list"):
             data.check_list(names, options.page_size)
     finally:

@@ -1,9 +1,10 @@
-//! Access to the clock, blocking threads, TCP and data directories. The simulation replaces the
-//! first three.
+//! Access to the clock, blocking threads, TCP, data directories and resource limits. The simulation
+//! replaces the first three.
 
 pub mod blocking;
 pub mod clock;
 pub mod data_dir;
+pub mod resources;
 pub mod tcp;
 
 /// Returns the limit of a bounded table: `normal`, except in the simulation runs that use `small`

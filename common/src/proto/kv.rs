@@ -48,6 +48,8 @@ pub struct GetRequest {
     pub consistency: Consistency,
     /// The key.
     pub key: Key,
+    /// If true, the value is omitted.
+    pub keys_only: bool,
 }
 
 /// A stored value.
@@ -452,6 +454,9 @@ pub struct ScanRequest {
     /// Maximum bytes of keys and values, which the page exceeds by at most one row. The store caps
     /// it at [`crate::types::limits::MAX_SCAN_PAGE_BYTES`].
     pub max_bytes: u32,
+    /// If true, an ascending snapshot scan that reaches `limit` also counts the rest of the span,
+    /// which saves a round trip.
+    pub count_rest: bool,
 }
 
 /// A row of a scan.
@@ -473,6 +478,8 @@ pub struct ScanResponse {
     pub resume_key: Option<Bytes>,
     /// As in [`GetResponse`].
     pub staleness_ms: u64,
+    /// The count from `resume_key` on, if [`ScanRequest::count_rest`] applied and it succeeded.
+    pub rest: Option<CountResponse>,
 }
 
 /// Counts the keys that existed at a revision, from the start of a span up to a work limit.

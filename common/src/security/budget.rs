@@ -1,12 +1,14 @@
 //! A bounded resource of one process, such as memory or scan slots, that principals share by the
 //! rule in [`fair_share::available`].
+//!
+//! Waiters are served in order of arrival, and new reservations do not overtake them. A waiting
+//! tenant delays only its own requests, because it may be waiting for its own share.
 
-use std::collections::BTreeMap;
-use std::pin::pin;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::oneshot;
 
 use super::fair_share;
 use crate::types::principal::PrincipalId;
@@ -22,10 +24,6 @@ pub struct Budget {
 struct BudgetState {
     limit: usize,
     usage: Mutex<BudgetUsage>,
-    /// Notified when a reservation is released.
-    freed: Notify,
-    /// Lets only one waiter at a time accumulate released units.
-    waiter_lock: Semaphore,
 }
 
 #[derive(Debug, Default)]
@@ -33,6 +31,56 @@ struct BudgetUsage {
     total: usize,
     /// Has no zero entries.
     held: BTreeMap<PrincipalId, usize>,
+    /// By ticket, which is the order of arrival.
+    waiters: BTreeMap<u64, Waiter>,
+    next_ticket: u64,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    principal: PrincipalId,
+    amount: usize,
+    /// Wakes the waiter when dropped.
+    _wake: oneshot::Sender<()>,
+}
+
+impl BudgetUsage {
+    fn held_by(&self, principal: PrincipalId) -> usize {
+        self.held.get(&principal).copied().unwrap_or(0)
+    }
+
+    fn available(&self, principal: PrincipalId, limit: usize) -> usize {
+        fair_share::available(principal, limit, self.total, self.held_by(principal))
+    }
+
+    /// Returns true if a new reservation fits and would overtake no waiter.
+    fn admits(&self, principal: PrincipalId, amount: usize, limit: usize) -> bool {
+        let is_ahead = |it: &Waiter| it.principal == principal || !it.principal.is_tenant();
+        amount <= self.available(principal, limit) && !self.waiters.values().any(is_ahead)
+    }
+
+    fn charge(&mut self, principal: PrincipalId, amount: usize) {
+        self.total += amount;
+        *self.held.entry(principal).or_default() += amount;
+    }
+
+    /// Charges and wakes the waiters that now fit. The queue thus advances even if one of them is
+    /// not being polled.
+    fn serve_waiters(&mut self, limit: usize) {
+        let (mut next, mut blocked) = (0, BTreeSet::new());
+        while let Some((&ticket, waiter)) = self.waiters.range(next..).next() {
+            let (principal, amount) = (waiter.principal, waiter.amount);
+            next = ticket + 1;
+            if !blocked.contains(&principal) && amount <= self.available(principal, limit) {
+                self.charge(principal, amount);
+                self.waiters.remove(&ticket);
+            } else if principal.is_tenant() {
+                blocked.insert(principal);
+            } else {
+                return;
+            }
+        }
+    }
 }
 
 impl Budget {
@@ -42,8 +90,6 @@ impl Budget {
             state: Arc::new(BudgetState {
                 limit,
                 usage: Mutex::default(),
-                freed: Notify::new(),
-                waiter_lock: Semaphore::new(1),
             }),
             principal: PrincipalId::Anonymous,
         }
@@ -62,17 +108,28 @@ impl Budget {
 
     /// Returns the most that this principal can hold.
     pub fn limit(&self) -> usize {
-        self.available(&BudgetUsage::default())
+        fair_share::available(self.principal, self.state.limit, 0, 0)
     }
 
     /// Returns the amount that this principal holds.
     pub fn held(&self) -> usize {
-        self.held_in(&self.state.usage.lock())
+        self.state.usage.lock().held_by(self.principal)
     }
 
     /// Returns true if this principal could reserve `amount` now.
     pub fn has_capacity_for(&self, amount: usize) -> bool {
-        amount <= self.available(&self.state.usage.lock())
+        let usage = self.state.usage.lock();
+        usage.admits(self.principal, amount, self.state.limit)
+    }
+
+    /// Returns true if the resource is used up, or if this principal's reservations delay a waiter.
+    /// A waiting tenant has no claim against a principal that holds less than it does.
+    pub fn is_contended(&self) -> bool {
+        let usage = self.state.usage.lock();
+        let held = usage.held_by(self.principal);
+        let has_claim =
+            |it: &Waiter| !it.principal.is_tenant() || usage.held_by(it.principal) <= held;
+        usage.total == self.state.limit || usage.waiters.values().any(has_claim)
     }
 
     /// Reserves `amount`, or returns `None` if it is not available.
@@ -84,46 +141,51 @@ impl Budget {
         reservation.grow(amount).then_some(reservation)
     }
 
-    /// Reserves `amount` (at most [`limit`](Self::limit)), waiting if necessary. The waiter keeps
-    /// units as they are released; otherwise smaller requests could starve it. A tenant instead
-    /// waits for the whole amount: only one waiter accumulates at a time, so a tenant at its limit
-    /// would block all others.
+    /// Reserves `amount`, but at most [`limit`](Self::limit), waiting if necessary. Callers that
+    /// wait while they hold a part of the same resource can deadlock.
     pub async fn reserve_when_available(&self, amount: usize) -> Reservation {
-        let mut reservation = Reservation {
-            budget: self.clone(),
-            amount: 0,
-        };
-        if reservation.grow(amount) {
+        let amount = amount.min(self.limit());
+        if let Some(reservation) = self.reserve(amount) {
             return reservation;
         }
-        // The semaphore is never closed. Two waiters with partial reservations could deadlock.
-        let (at_least, _waiter_permit) = match self.principal.is_tenant() {
-            true => (amount, None),
-            false => (1, Some(self.state.waiter_lock.acquire().await)),
+
+        let (_wake, woken) = oneshot::channel();
+        let ticket = {
+            let mut usage = self.state.usage.lock();
+            let (principal, ticket) = (self.principal, usage.next_ticket);
+            usage.next_ticket += 1;
+            usage.waiters.insert(
+                ticket,
+                Waiter {
+                    principal,
+                    amount,
+                    _wake,
+                },
+            );
+            usage.serve_waiters(self.state.limit);
+            ticket
         };
-        loop {
-            let mut freed = pin!(self.state.freed.notified());
-            // Register before checking, so that a release after the check is not missed.
-            freed.as_mut().enable();
-            reservation.grow_between(at_least, amount - reservation.amount);
-            if reservation.amount == amount {
-                return reservation;
-            }
-            freed.await;
+
+        let budget = self.clone();
+        let mut reservation = Reservation { budget, amount };
+        let queued = Queued(ticket, &mut reservation);
+        let _ = woken.await;
+        drop(queued);
+        reservation
+    }
+}
+
+/// A waiter's ticket and its future reservation. Dropping it cancels both unless they were served.
+struct Queued<'a>(u64, &'a mut Reservation);
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let Reservation { budget, amount } = self.1;
+        let mut usage = budget.state.usage.lock();
+        if usage.waiters.remove(&self.0).is_some() {
+            *amount = 0;
+            usage.serve_waiters(budget.state.limit);
         }
-    }
-
-    fn held_in(&self, usage: &BudgetUsage) -> usize {
-        usage.held.get(&self.principal).copied().unwrap_or(0)
-    }
-
-    fn available(&self, usage: &BudgetUsage) -> usize {
-        fair_share::available(
-            self.principal,
-            self.state.limit,
-            usage.total,
-            self.held_in(usage),
-        )
     }
 }
 
@@ -141,44 +203,54 @@ impl Reservation {
     }
 
     /// Reserves `more` units. Returns false and reserves nothing if they are not available.
+    /// Only an empty reservation defers to waiters: any other is released sooner if it may grow.
     #[must_use]
     pub fn grow(&mut self, more: usize) -> bool {
-        more == 0 || self.grow_between(more, more)
+        if more == 0 {
+            return true;
+        }
+        let Budget { state, principal } = &self.budget;
+        let mut usage = state.usage.lock();
+        let fits = match self.amount {
+            0 => usage.admits(*principal, more, state.limit),
+            _ => more <= usage.available(*principal, state.limit),
+        };
+        if fits {
+            usage.charge(*principal, more);
+            self.amount += more;
+        }
+        fits
     }
 
-    /// Reserves up to `max` more units, if at least `min` are available. `min` must not be zero.
-    fn grow_between(&mut self, min: usize, max: usize) -> bool {
-        let mut usage = self.budget.state.usage.lock();
-        let more = self.budget.available(&usage).min(max);
-        if more < min {
-            return false;
+    /// Releases the units above `amount`.
+    pub fn shrink_to(&mut self, amount: usize) {
+        let excess = self.amount.saturating_sub(amount);
+        if excess == 0 {
+            return;
         }
-        usage.total += more;
-        *usage.held.entry(self.budget.principal).or_default() += more;
-        self.amount += more;
-        true
+        self.amount = amount;
+
+        let Budget { state, principal } = &self.budget;
+        let mut usage = state.usage.lock();
+        usage.total -= excess;
+        match usage.held_by(*principal) - excess {
+            0 => usage.held.remove(principal),
+            rest => usage.held.insert(*principal, rest),
+        };
+        usage.serve_waiters(state.limit);
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        if self.amount == 0 {
-            return;
-        }
-        let Budget { state, principal } = &self.budget;
-        let mut usage = state.usage.lock();
-        usage.total -= self.amount;
-        match self.budget.held_in(&usage) - self.amount {
-            0 => usage.held.remove(principal),
-            rest => usage.held.insert(*principal, rest),
-        };
-        drop(usage);
-        state.freed.notify_waiters();
+        self.shrink_to(0);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use futures::FutureExt;
 
     use super::*;
@@ -198,20 +270,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiter_accumulates_released_memory() {
+    async fn waiters_are_served_in_order_without_being_polled() {
         let budget = Budget::new(10);
-        let (first, second) = (budget.reserve(6), budget.reserve(4));
-        let mut waiting = pin!(budget.reserve_when_available(budget.limit()));
-        assert!(futures::poll!(&mut waiting).is_pending());
+        let mut holder = budget.reserve(6).expect("within the limit");
+        let mut waiters = [10, 8, 1].map(|amount| budget.reserve_when_available(amount).boxed());
+        assert!(!budget.is_contended());
+        for waiter in &mut waiters {
+            assert!(futures::poll!(waiter).is_pending());
+        }
+        assert!(budget.is_contended() && budget.reserve(1).is_none() && holder.grow(1));
+        holder.shrink_to(1);
+        assert_eq!(budget.held(), 1);
+
+        // One waiter is cancelled before it is served, and one after.
+        let [first, second, third] = waiters;
         drop(first);
-        assert!(futures::poll!(&mut waiting).is_pending());
-        assert!(!budget.has_capacity_for(1));
-        assert!(
-            budget.reserve_when_available(0).now_or_never().is_some(),
-            "a request that fits does not queue behind the waiter"
-        );
+        assert_eq!(budget.held(), 10);
         drop(second);
-        assert_eq!(waiting.await.amount(), 10);
+        assert_eq!(third.await.amount(), 1);
+        assert_eq!(budget.held(), 1);
     }
 
     #[tokio::test]
@@ -224,6 +301,7 @@ mod tests {
         assert!(futures::poll!(&mut at_share).is_pending());
         assert!(futures::poll!(&mut other).is_pending());
         drop(rest);
+        assert!(tenant.is_contended() && !budget.is_contended());
         assert!(futures::poll!(&mut at_share).is_pending());
         assert!(futures::poll!(&mut other).is_ready());
         drop(own);

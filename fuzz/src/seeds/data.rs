@@ -143,6 +143,7 @@ fn reads() -> Vec<Seed> {
         target: TARGET,
         consistency: Consistency::Linearizable,
         key: key("b"),
+        keys_only: false,
     };
     let response = GetResponse {
         record: Some(record()),
@@ -156,6 +157,7 @@ fn reads() -> Vec<Seed> {
         keys_only: false,
         limit: 1_000,
         max_bytes: 1 << 20,
+        count_rest: false,
     };
     let row = |name| Row {
         key: key(name),
@@ -165,6 +167,7 @@ fn reads() -> Vec<Seed> {
         rows: vec![row("b"), row("c")],
         resume_key: Some(Bytes::from_static(b"c\0")),
         staleness_ms: 40,
+        rest: None,
     };
     let count = kv::CountRequest {
         target: TARGET,
@@ -295,6 +298,7 @@ fn history() -> Vec<Seed> {
         target: TARGET,
         consistency: Consistency::Snapshot(Revision(9)),
         key: key("b"),
+        keys_only: false,
     };
     let request = HistoryRequest {
         target: TARGET,

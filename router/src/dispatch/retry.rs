@@ -35,6 +35,10 @@ const MAX_IMMEDIATE_RETRIES: u32 = 8;
 /// Number of attempts rejected as busy after which the client gets an overload error.
 const MAX_BUSY_ATTEMPTS: u32 = 3;
 
+/// A large write retries a busy store while this much time is left. A later attempt could reach the
+/// deadline and have an unknown outcome.
+const MIN_BUSY_RETRY_TIME: Duration = Duration::from_secs(2);
+
 /// Attempt count from which an invalid response fails the request.
 const MAX_INVALID_RESPONSE_ATTEMPTS: u32 = 3;
 
@@ -310,6 +314,8 @@ pub(crate) struct RetryContext {
     /// Number of attempts rejected because of overload. Waiting for a leader or a lock does not
     /// count.
     pub busy_attempts: u32,
+    /// True for a write on the bulk lane. The router's memory budget bounds their number.
+    pub is_large_write: bool,
     /// Time left until the client's deadline.
     pub time_left: Duration,
     /// Duration of the failed attempt.
@@ -398,6 +404,7 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         attempts,
         attempts_since_backoff,
         busy_attempts,
+        is_large_write,
         time_left,
         attempt_time,
         write_rejection_time,
@@ -482,9 +489,12 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         F::SequenceRetired => retry(Duration::ZERO, RetryAction::NewSequence),
 
         // Retries add to an overload, so the client gets the error early. An ambiguous write
-        // continues, because only the range can report its outcome.
+        // continues, because only the range can report its outcome. So does a large one, because a
+        // short burst of them fills a store's memory for writes.
         F::Busy { .. } | F::StoreQueueFull
-            if !may_be_applied && busy_attempts >= MAX_BUSY_ATTEMPTS =>
+            if !may_be_applied
+                && busy_attempts >= MAX_BUSY_ATTEMPTS
+                && (!is_large_write || time_left < MIN_BUSY_RETRY_TIME) =>
         {
             fail
         }
@@ -595,6 +605,7 @@ mod tests {
             attempts,
             attempts_since_backoff: attempts,
             busy_attempts: attempts,
+            is_large_write: false,
             time_left: ms(10_000),
             attempt_time: ms(0),
             write_rejection_time: None,

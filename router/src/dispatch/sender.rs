@@ -505,6 +505,7 @@ impl RequestSender {
             attempts: retry_state.attempts,
             attempts_since_backoff: retry_state.attempts_since_backoff,
             busy_attempts: retry_state.busy_attempts,
+            is_large_write: O::IS_WRITE && operation.lane() == Lane::Bulk,
             time_left,
             attempt_time,
             write_rejection_time: O::IS_WRITE.then_some(retry_state.not_ready_time),

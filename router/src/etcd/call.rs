@@ -15,14 +15,15 @@ use holdfast_grpc::etcdserverpb::ResponseHeader;
 use http::uri::Authority;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::methods::Method;
-use super::{Protocol, status};
+use super::{Protocol, gateway, status};
 use crate::auth::quota::QuotaGuard;
+use crate::memory;
 use crate::metrics::RequestOp;
 use crate::probe::{DataPath, Verdict};
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::SMALL_BYTES;
 use crate::txn::TxnSender;
@@ -31,6 +32,12 @@ use crate::watch::Feeds;
 /// The term in every response. Ranges have separate terms, and some clients reject an endpoint
 /// whose term is lower than one they have seen.
 pub(super) const RAFT_TERM: u64 = 1;
+
+/// Maximum time that a read without a deadline waits for memory.
+const MAX_MEMORY_WAIT: Duration = Duration::from_secs(300);
+
+/// Approximate memory of a buffered row beyond its key and value.
+const ROW_OVERHEAD_BYTES: usize = 256;
 
 /// An admitted call. Cheap to clone; its quota slot and memory are released with the last clone.
 /// Dereferences to its [`Requester`].
@@ -43,13 +50,15 @@ struct CallState {
     quota_guard: Option<QuotaGuard>,
     authority: Option<Authority>,
     deadline: Instant,
+    /// The client's own deadline.
+    expiry: Option<Instant>,
+    protocol: Protocol,
     /// True if the client sent `hasleader`.
     requires_leader: bool,
     /// See [`RequestContext::waits_for_clients`].
     waits_for_clients: Option<Arc<AtomicBool>>,
-    protocol: Protocol,
-    /// Bytes passed to [`Call::reserve`], and the reservation for those above [`SMALL_BYTES`].
-    memory: Mutex<(usize, Option<Reservation>)>,
+    /// See [`Call::keep_stream_memory`].
+    memory: Mutex<Vec<Reservation>>,
 }
 
 impl Deref for Call {
@@ -65,6 +74,7 @@ impl Call {
     pub(super) fn new(
         ctx: &mut RequestContext<'_>,
         method: &'static Method,
+        protocol: Protocol,
         timeout: Option<Duration>,
     ) -> Self {
         ctx.waits_for_clients = method
@@ -81,10 +91,11 @@ impl Call {
             authority: ctx.head.uri.authority().cloned().or_else(host),
             quota_guard: ctx.quota_guard.take(),
             deadline: ctx.started + timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE),
+            expiry: timeout.and_then(|timeout| ctx.started.checked_add(timeout)),
+            protocol,
             requires_leader: has_leader.is_some_and(|value| value == "true"),
             waits_for_clients: ctx.waits_for_clients.clone(),
             memory: Mutex::default(),
-            protocol: Protocol::of(&ctx.head).unwrap_or(Protocol::Grpc),
         }))
     }
 
@@ -131,6 +142,29 @@ impl Call {
             true => clock::now() + DEFAULT_DEADLINE,
             false => self.0.deadline,
         }
+    }
+
+    /// Returns the client's own deadline.
+    pub(super) fn expiry(&self) -> Option<Instant> {
+        self.0.expiry
+    }
+
+    /// Returns the deadline for the next store call of a read. As in etcd, only the client limits
+    /// the duration of the whole read.
+    pub(super) fn read_deadline(&self) -> Instant {
+        match self.0.expiry {
+            Some(expiry) if !self.0.method.is_long_lived() => {
+                expiry.min(clock::now() + MAX_DEADLINE)
+            }
+            _ => clock::now() + DEFAULT_DEADLINE,
+        }
+    }
+
+    /// Returns the time until which a read may wait for memory.
+    pub(super) fn memory_deadline(&self) -> Instant {
+        self.0
+            .expiry
+            .unwrap_or_else(|| clock::now() + MAX_MEMORY_WAIT)
     }
 
     /// Returns the header of a response at `revision`.
@@ -208,29 +242,81 @@ impl Call {
         self.service.metrics.request_bytes[self.0.method.op].increment(bytes as u64);
     }
 
-    /// Reserves `bytes` more memory until the call ends. The first [`SMALL_BYTES`] are free.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<(), Status> {
-        let (total, reservation) = &mut *self.0.memory.lock();
-        let charged = total.saturating_add(bytes).saturating_sub(SMALL_BYTES);
-        let fits = match reservation {
-            Some(reservation) => reservation.grow(bytes),
-            None if charged == 0 => true,
-            None => {
-                *reservation = self.memory().reserve(charged);
-                reservation.is_some()
-            }
-        };
-        if !fits {
-            return Err(self.reject(Problem::memory_exhausted()));
+    /// Reserves memory for an open stream. A quarter of that pool is left for lease keep-alives.
+    pub(super) fn reserve_stream_memory(&self, bytes: usize) -> Result<Reservation, Status> {
+        let pool = self.share(&self.service.memory.streams);
+        let quarters = usize::from(self.0.method.op != RequestOp::Lease);
+        memory::reserve_leaving(&pool, bytes, quarters).map_err(|problem| self.reject(problem))
+    }
+
+    /// Like [`Self::reserve_stream_memory`], until the call ends. Up to [`SMALL_BYTES`] are free.
+    pub(super) fn keep_stream_memory(&self, bytes: usize) -> Result<(), Status> {
+        if bytes > SMALL_BYTES {
+            self.0
+                .memory
+                .lock()
+                .push(self.reserve_stream_memory(bytes)?);
         }
-        *total += bytes;
         Ok(())
     }
 
-    /// Raises the call's reserved memory to at least `bytes`.
-    pub(super) fn reserve_total(&self, bytes: usize) -> Result<(), Status> {
-        let reserved = self.0.memory.lock().0;
-        self.reserve(bytes.saturating_sub(reserved))
+    /// Waits for the memory to decode a request. Up to [`SMALL_BYTES`] are free.
+    pub(super) async fn reserve_decoding(
+        &self,
+        bytes: usize,
+    ) -> Result<Option<Reservation>, Status> {
+        if bytes <= SMALL_BYTES {
+            return Ok(None);
+        }
+        let pools = &self.service.memory;
+        if bytes > pools.responses.limit() {
+            let detail = "the decoded request can never fit in the router's memory: divide it, or \
+                raise limits.max_body_bytes_in_flight";
+            return Err(Problem::new(ProblemCode::ValueTooLarge, detail).into());
+        }
+        let pool = self.share(&pools.decoding);
+        let reserved = pools.wait(self.deadline(), memory::reserve_capped(&pool, bytes));
+        reserved.await.map(Some).map_err(|it| self.reject(it))
+    }
+
+    /// Returns the memory that a response needs for `rows` with `bytes` of keys and values.
+    pub(super) fn response_bytes(&self, rows: usize, bytes: usize) -> usize {
+        let decoded = bytes + rows * ROW_OVERHEAD_BYTES;
+        match self.0.protocol {
+            Protocol::Grpc => decoded,
+            Protocol::Json => decoded * gateway::EXPANSION + rows * gateway::OBJECT_BYTES,
+        }
+    }
+
+    /// Waits for response memory if the lack of it caused `error`, and otherwise returns `error`.
+    /// The caller must hold no rows and no locks, and then repeats what has failed.
+    pub(super) async fn wait_for_memory(
+        &self,
+        error: Status,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        if error.code() != Code::ResourceExhausted {
+            return Err(error);
+        }
+        match self.response_memory.wait_if_refused(deadline).await {
+            Ok(true) => self.check_credential(),
+            Ok(false) => Err(error),
+            Err(problem) => Err(self.reject(problem)),
+        }
+    }
+
+    /// Releases the memory of a read that is only one step of a long-lived call.
+    pub(super) fn end_read(&self) {
+        if self.0.method.is_long_lived() {
+            self.response_memory.shrink_to(0);
+        }
+    }
+
+    /// Waits for a scan slot, because etcd's clients do not retry a rejection.
+    pub(super) async fn scan_slot(&self) -> Result<Reservation, Status> {
+        let slots = self.share(&self.service.etcd_scans);
+        let slot = clock::timeout_at(self.read_deadline(), slots.reserve_when_available(1)).await;
+        slot.map_err(|_| self.too_many_scans().into())
     }
 
     /// Converts `problem`, and counts it if the memory budget or a quota caused it.

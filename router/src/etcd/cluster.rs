@@ -304,7 +304,7 @@ impl Services {
         request: Request<Streaming<ServerReflectionRequest>>,
     ) -> BoxFuture<'static, Reply<Streaming<ServerReflectionResponse>>> {
         Box::pin(async move {
-            Call::of(&request)?.reserve(REFLECTION_BYTES)?;
+            Call::of(&request)?.keep_stream_memory(REFLECTION_BYTES)?;
             let server = tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(holdfast_grpc::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)

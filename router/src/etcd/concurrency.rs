@@ -326,7 +326,14 @@ fn changes_after(
     let from = Some(Revision(read.unwrap_or_default().revision.cast_unsigned()).next());
     let filter = WatchFilter { span, projection };
     let start = async move {
-        watch::start(call.feeds(), filter, from, call.memory(), call.deadline()).await
+        watch::start(
+            call.feeds(),
+            filter,
+            from,
+            call.watch_memory(),
+            call.deadline(),
+        )
+        .await
     };
     let changes = stream::once(start).try_flatten().filter_map(|event| async {
         let change = match event {

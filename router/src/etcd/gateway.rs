@@ -26,7 +26,7 @@ static LARGE_TRANSLATIONS: Semaphore = Semaphore::const_new(2);
 pub(super) const EXPANSION: usize = 3;
 
 /// Upper bounds on the bytes of memory for a `DynamicMessage` and for an element of a list.
-const OBJECT_BYTES: usize = 1536;
+pub(super) const OBJECT_BYTES: usize = 1536;
 const ELEMENT_BYTES: usize = 256;
 
 /// Returns the part of `path` after the gateway's prefix, if it has one.
@@ -53,10 +53,13 @@ async fn translate<T: Send + 'static>(
 
 /// Translates a request body into at least one protobuf message.
 pub(super) async fn read_requests(call: &Call, body: Bytes) -> Result<Vec<Bytes>, Status> {
-    let call = call.clone();
+    let (method, memory) = (
+        call.method(),
+        call.reserve_decoding(request_memory(&body)?).await?,
+    );
     translate(body, move |body| {
-        call.reserve(request_memory(&body)?)?;
-        parse(call.method(), &body)
+        let _memory = memory;
+        parse(method, &body)
     })
     .await
 }

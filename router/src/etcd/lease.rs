@@ -82,9 +82,9 @@ impl lease_server::Lease for Services {
         let (call, request) = (Call::of(&request)?, request.into_inner());
         let (sender, caller, id) = (call.sender(), call.caller(), lease_id(request.id));
         let result = if request.keys {
-            let _slot = call.reserve_scan()?;
-            let mut memory = call.reserve_memory(0)?;
-            lease::keys(sender, caller, id, &mut memory, call.deadline()).await
+            let _slot = call.scan_slot().await?;
+            let reserve = |bytes| call.response_memory.cover(bytes).is_ok();
+            lease::keys(sender, caller, id, reserve, call.read_deadline()).await
         } else {
             let lease = lease::get(sender, caller, id, call.deadline()).await;
             lease.map(|lease| (lease, Vec::new()))
@@ -115,11 +115,11 @@ impl lease_server::Lease for Services {
         request: Request<LeaseLeasesRequest>,
     ) -> Result<Response<LeaseLeasesResponse>, Status> {
         let call = Call::of(&request)?;
-        let (sender, caller, _slot) = (call.sender(), call.caller(), call.reserve_scan()?);
+        let (sender, caller, _slot) = (call.sender(), call.caller(), call.scan_slot().await?);
         let (mut leases, mut cursor) = (Vec::new(), Some(LeaseId::NONE));
         while let Some(after) = cursor {
             let (page, next) =
-                lease::list(sender, caller, after, LIST_PAGE_LEN, call.deadline()).await?;
+                lease::list(sender, caller, after, LIST_PAGE_LEN, call.read_deadline()).await?;
             let ids = page.iter().map(|lease| lease.id.0.cast_signed());
             leases.extend(ids.map(|id| LeaseStatus { id }));
             cursor = next;

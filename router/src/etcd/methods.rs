@@ -1,5 +1,6 @@
 //! The table of gRPC methods: their paths, gateway routes and handlers.
 
+use std::any::Any;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use super::{Services, wire};
 use crate::metrics::{GrpcMethodMetrics, RequestOp};
 
 /// A response message of any type.
-pub(super) trait Reply: Send {
+pub(super) trait Reply: Any + Send {
     /// Returns the encoded size in bytes.
     fn size(&self) -> usize;
 
@@ -41,7 +42,7 @@ pub(super) trait Reply: Send {
     }
 }
 
-impl<T: Message> Reply for T {
+impl<T: Message + 'static> Reply for T {
     fn size(&self) -> usize {
         self.encoded_len()
     }
@@ -111,6 +112,7 @@ macro_rules! methods {
 
 methods! {
     "/etcdserverpb.KV/Range" ["kv/range"] Read Get unary(Kv::range);
+    "/etcdserverpb.KV/RangeStream" [] Read Get server_stream(Kv::range_stream);
     "/etcdserverpb.KV/Put" ["kv/put"] Write Put unary(Kv::put);
     "/etcdserverpb.KV/Txn" ["kv/txn"] Write Txn unary(Kv::txn);
     "/etcdserverpb.KV/DeleteRange" ["kv/deleterange"] Write DeleteRange unary(Kv::delete_range);

@@ -19,6 +19,7 @@ pub(super) mod testing;
 mod watch;
 mod wire;
 
+use std::any::Any;
 use std::mem;
 use std::sync::{Arc, OnceLock};
 
@@ -26,7 +27,8 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::types::limits::DEFAULT_DEADLINE;
+use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_SCAN_PAGE_BYTES};
+use holdfast_grpc::etcdserverpb::RangeResponse;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
 use http::{Extensions, HeaderMap, HeaderValue, Response, Version};
@@ -39,8 +41,9 @@ use self::streams::{Frames, ResponseStream, Supervisor};
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
 use crate::request::{RequestBody, RequestContext};
-use crate::transport::body::{Body, ReceivedBody};
+use crate::transport::body::Body;
 use crate::transport::timeout_io::ConnState;
+use crate::transport::upload::ReceivedBody;
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
 
@@ -49,10 +52,6 @@ const ENVELOPE_BYTES: usize = 1 << 20;
 
 /// Maximum size in bytes of a request that needs no credential.
 const MAX_PUBLIC_BYTES: usize = 1024;
-
-/// Maximum size in bytes of a write's response that the router sends even if the memory budget is
-/// exhausted.
-const MAX_UNRESERVED_RESULT_BYTES: usize = 1024 * 1024;
 
 /// Implements all services. Their state is in the [`Call`] of each request.
 struct Services;
@@ -201,9 +200,9 @@ async fn serve(
         service.foreground_load.record_request(ctx.started);
     }
 
-    let call = Call::new(ctx, method, timeout);
+    let call = Call::new(ctx, method, protocol, timeout);
     call.check_leader()?;
-    let expiry = timeout.and_then(|timeout| ctx.started.checked_add(timeout));
+    let expiry = call.expiry();
     match method.handler {
         Handler::Unary(handler) => {
             let received = read_body(ctx, &call, protocol).await?;
@@ -215,19 +214,28 @@ async fn serve(
             };
 
             // A decoded message can be much larger than its encoding, so reserve the memory first.
-            call.reserve(wire::decoded_bytes(method, &message)?)?;
-            let replying = handler(request(ctx, &call, message));
-            let reply = match method.is_long_lived() {
-                true => {
-                    Supervisor::new(&call, conn_state, expiry)?
-                        .run(replying)
-                        .await?
-                }
-                false => replying.await?,
-            };
+            let _decoded = call
+                .reserve_decoding(wire::decoded_bytes(method, &message)?)
+                .await?;
+            if method.is_long_lived() {
+                let replying = handler(request(ctx, &call, message));
+                let reply = Supervisor::new(&call, conn_state, expiry)?
+                    .run(replying)
+                    .await?;
+                return unary_response(&call, protocol, reply).await;
+            }
 
-            let body = unary_body(call, protocol, reply).await?;
-            Ok(protocol.response(body, Trailers::default()))
+            // A read can outlast the idle timeout. It starts again if it has to wait for memory.
+            let _exemption = conn_state.exempt_from_idle_timeout();
+            loop {
+                let replying = handler(request(ctx, &call, message.clone()));
+                match async { unary_response(&call, protocol, replying.await?).await }.await {
+                    Err(error) if method.kind == Kind::Read => {
+                        call.wait_for_memory(error, call.memory_deadline()).await?;
+                    }
+                    result => return result,
+                }
+            }
         }
         Handler::Stream(handler) => {
             let mut supervisor = Supervisor::new(&call, conn_state, expiry)?;
@@ -239,9 +247,13 @@ async fn serve(
                 code: outcome.code.take(),
                 ..*outcome
             };
-            ResponseStream::new(call, protocol, replies, supervisor, outcome)
-                .into_response()
-                .await
+            let stream = ResponseStream::new(call, protocol, replies, supervisor, outcome);
+            let mut response = stream.into_response().await?;
+            if !method.is_long_lived() {
+                let held = ctx.response_memory.held_resource(MAX_SCAN_PAGE_BYTES);
+                response.extensions_mut().insert(held);
+            }
+            Ok(response)
         }
     }
 }
@@ -298,11 +310,17 @@ async fn read_body(
     };
 
     let received = ctx.receive(bytes).await;
-    let received = received.map_err(|problem| call.reject(problem))?;
+    let mut received = received.map_err(|problem| call.reject(problem))?;
     call.charge_bytes(received.bytes.len());
     // The credential may have been revoked while the body was arriving.
     if method.kind != Kind::Public {
         call.check_credential()?;
+    }
+
+    // Other uploads must not wait for a call without a time limit.
+    if method.is_long_lived() {
+        call.keep_stream_memory(received.bytes.len())?;
+        received.reservation.clear();
     }
     Ok(received)
 }
@@ -326,19 +344,44 @@ async fn request_frames(
     Ok(streams::throttle(call.clone(), frames))
 }
 
-async fn unary_body(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result<Body, Status> {
-    // After a write, the client would take the memory error to mean that nothing was applied.
-    let reserve = |bytes| match call.reserve_total(bytes) {
-        Err(status) if call.method().kind == Kind::Read => Err(status),
-        Err(_) if bytes > MAX_UNRESERVED_RESULT_BYTES => Err(status::timed_out()),
+async fn unary_response(
+    call: &Call,
+    protocol: Protocol,
+    mut reply: Box<dyn Reply>,
+) -> Result<Response<Body>, Status> {
+    // After a write, the client would take the memory error to mean that nothing was applied. Its
+    // rows are already charged, so only the headers of its operations can exceed the budget.
+    let (method, memory, size) = (call.method(), &call.response_memory, reply.size());
+    let cover = |bytes| match memory.cover(bytes) {
+        Err(problem) if method.kind == Kind::Read => Err(problem),
         _ => Ok(()),
     };
-    reserve(reply.size())?;
+    cover(size)?;
+
+    // A large range is encoded while it is sent, so that it is not in memory twice and does not
+    // block the thread.
+    if protocol == Protocol::Grpc
+        && size > kv::CHUNK_BYTES
+        && let Some(range) = (&mut *reply as &mut dyn Any).downcast_mut::<RangeResponse>()
+    {
+        let sent = wire::PREFIX_BYTES + size;
+        call.charge_bytes(sent);
+        call.service.metrics.response_bytes[method.op].increment(sent as u64);
+        memory.shrink_to(call.response_bytes(range.kvs.len(), size));
+
+        let chunks = wire::frame_in_parts(size, kv::split(mem::take(range)));
+        let body = Body::stream(stream::iter(chunks)).with_guard(call.clone());
+        let mut response = protocol.response(body, Trailers::default());
+        response.extensions_mut().insert(memory.held_resource(size));
+        return Ok(response);
+    }
+
     let mut bytes: Bytes = reply.into_frame();
     if protocol == Protocol::Json {
-        reserve(gateway::response_memory(call.method(), &bytes))?;
-        bytes = gateway::write_response(call.method(), bytes).await?;
+        cover(gateway::response_memory(method, &bytes))?;
+        bytes = gateway::write_response(method, bytes).await?;
     }
     call.charge_bytes(bytes.len());
-    Ok(Body::full(bytes).with_guard(call))
+    let body = Body::full(bytes).with_guard(call.clone());
+    Ok(protocol.response(body, Trailers::default()))
 }

@@ -35,11 +35,6 @@ const QUEUED_FRAMES: usize = 4;
 /// The requests of a stream, one complete frame each.
 pub(super) type Frames = BoxStream<'static, Result<Bytes, Status>>;
 
-fn reserve(call: &Call, bytes: usize) -> Result<Reservation, Status> {
-    let reservation = call.memory().reserve(bytes);
-    reservation.ok_or_else(|| call.reject(Problem::memory_exhausted()))
-}
-
 /// Ends a long-lived call at shutdown, at its `grpc-timeout`, when its credential is revoked, or
 /// when it requires a leader and there is none.
 pub(super) struct Supervisor {
@@ -55,7 +50,7 @@ impl Supervisor {
         expiry: Option<Instant>,
     ) -> Result<Self, Status> {
         Ok(Self {
-            _memory: reserve(call, CALL_BYTES)?,
+            _memory: call.reserve_stream_memory(CALL_BYTES)?,
             interrupted: interruption(call.clone(), expiry).boxed(),
             _exemption: conn_state.exempt_from_idle_timeout(),
         })
@@ -116,14 +111,14 @@ async fn forward_frames(
     mut body: IncomingBody,
     sender: &mpsc::Sender<Result<Bytes, Status>>,
 ) -> Result<(), Status> {
-    let (mut backlog, mut memory) = (BytesMut::new(), reserve(call, 0)?);
+    let (mut backlog, mut memory) = (BytesMut::new(), None::<Reservation>);
     let (mut next, mut is_open) = (None, true);
     loop {
         if next.is_none() {
             next = wire::split_frame(&mut backlog)?;
         }
-        if backlog.is_empty() && memory.amount() > 0 {
-            (backlog, memory) = (BytesMut::new(), reserve(call, 0)?);
+        if backlog.is_empty() && memory.is_some() {
+            (backlog, memory) = (BytesMut::new(), None);
         }
 
         let chunk = tokio::select! {
@@ -142,11 +137,13 @@ async fn forward_frames(
 
         call.record_received(chunk.len());
         backlog.extend_from_slice(&chunk);
-        let uncharged = backlog
-            .capacity()
-            .saturating_sub(SMALL_BYTES + memory.amount());
-        if backlog.len() > MAX_BACKLOG_BYTES || !memory.grow(uncharged) {
+        if backlog.len() > MAX_BACKLOG_BYTES {
             return Err(status::too_many_requests());
+        }
+        let needed = backlog.capacity().saturating_sub(SMALL_BYTES);
+        if needed > memory.as_ref().map_or(0, Reservation::amount) {
+            drop(memory);
+            memory = Some(call.reserve_stream_memory(needed)?);
         }
     }
 
@@ -189,11 +186,17 @@ impl ResponseStream {
         outcome: Outcome,
     ) -> Self {
         let owner = call.clone();
-        let messages = replies.and_then(move |reply| encode(owner.clone(), protocol, reply));
+        let messages = match call.method().is_long_lived() {
+            true => replies
+                .and_then(move |reply| encode(owner.clone(), protocol, reply))
+                .boxed(),
+            // The handler of a read has charged its rows.
+            false => replies.map_ok(Reply::into_frame).boxed(),
+        };
         Self {
             call,
             protocol,
-            messages: messages.boxed().peekable(),
+            messages: messages.peekable(),
             supervisor,
             outcome,
         }
@@ -231,8 +234,10 @@ impl ResponseStream {
             self.outcome.code = Some(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
             return result;
         };
-        // Some JSON clients need exactly one message per chunk.
-        if self.protocol == Protocol::Grpc && chunk.len() < SMALL_BYTES {
+        // Some JSON clients need exactly one message per chunk. A read must not start its next
+        // page here, because it would hold a scan slot while the client is not reading.
+        let may_batch = self.protocol == Protocol::Grpc && self.call.method().is_long_lived();
+        if may_batch && chunk.len() < SMALL_BYTES {
             chunk = self.append_ready(chunk.into()).await.freeze();
         }
         self.call.charge_bytes(chunk.len());
@@ -268,7 +273,7 @@ async fn encode(call: Call, protocol: Protocol, reply: Box<dyn Reply>) -> Result
     if needed > SMALL_BYTES {
         // The wait has a timeout, because this stream's own handler may hold the memory. Clients
         // resume their streams after `Unavailable`.
-        let memory = call.memory();
+        let memory = call.watch_memory();
         let reserving = memory.reserve_when_available(needed.min(memory.limit() / 4));
         let reserved = clock::timeout(DEFAULT_DEADLINE, reserving).await;
         reservation =

@@ -6,6 +6,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 use prost_reflect::{Kind, MessageDescriptor};
 use tonic::Status;
@@ -55,9 +56,28 @@ pub(super) fn timeout(value: &[u8]) -> Result<Duration, Status> {
 /// Returns the start of a frame, with room for a message of `len` bytes.
 pub(super) fn begin_frame(len: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(PREFIX_BYTES + len);
-    frame.push(0);
-    frame.extend(u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes());
+    frame.extend(prefix(len));
     frame
+}
+
+fn prefix(len: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = u32::try_from(len).unwrap_or(u32::MAX).to_be_bytes();
+    [0, a, b, c, d]
+}
+
+/// Encodes one frame from `parts` of `len` bytes in total. Concatenated protobuf messages decode as
+/// their merge.
+pub(super) fn frame_in_parts(
+    len: usize,
+    parts: impl Iterator<Item = impl Message>,
+) -> impl Iterator<Item = Bytes> {
+    let mut prefix = Some(prefix(len));
+    parts.map(move |part| {
+        let mut chunk = Vec::with_capacity(PREFIX_BYTES + part.encoded_len());
+        chunk.extend(prefix.take().into_iter().flatten());
+        part.encode_raw(&mut chunk);
+        chunk.into()
+    })
 }
 
 pub(super) fn frame(message: &[u8]) -> Bytes {

@@ -269,7 +269,7 @@ async fn execute_put(
         // An unconditional put has no other outcome; the sender enforces this.
         _ => Revision::ZERO,
     };
-    let body = kv::write_result_body(ctx, pair_json(&key, &value, revision, 0));
+    let body = Body::full(pair_json(&key, &value, revision, 0));
     Ok(body.respond(JSON))
 }
 
@@ -299,6 +299,10 @@ async fn read_json_body<T: DeserializeOwned>(
     expected: &str,
 ) -> Result<T, Problem> {
     let received = ctx.read_body().await?;
+
+    // The response to a put repeats the value, and cannot be refused after the write.
+    let (bytes, deadline) = (received.bytes.len(), clock::now() + DEFAULT_DEADLINE);
+    ctx.response_memory.reserve(bytes, deadline).await?;
     serde_json::from_slice(&received.bytes)
         .map_err(|error| operations::invalid(format!("expected {expected}: {error}")))
 }

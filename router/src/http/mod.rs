@@ -12,11 +12,12 @@ mod openapi;
 pub(crate) mod resource;
 pub(crate) mod v1;
 
+use holdfast_common::types::limits::DEFAULT_DEADLINE;
 use http::header::{IF_MATCH, IF_NONE_MATCH};
 use http::{Method, Response};
 
 use self::resource::Resource;
-use crate::problem::Problem;
+use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
 use crate::transport::body::Body;
 use crate::transport::timeout_io::ConnState;
@@ -34,8 +35,9 @@ pub(crate) async fn handle(
     ctx.metrics_guard.op = resource.op(&ctx.head.method);
     ctx.check_origin()?;
     if !resource.is_public() {
-        ctx.timeout = codec::query::admission_timeout(ctx.head.uri.query());
-        ctx.admit(conn_state, ctx.timeout).await?;
+        ctx.timeout = codec::query::requested_timeout(ctx.head.uri.query());
+        ctx.admit(conn_state, ctx.timeout.min(DEFAULT_DEADLINE))
+            .await?;
     }
     ctx.check_host()?;
 
@@ -55,6 +57,24 @@ pub(crate) async fn handle(
     let _in_flight = ctx.reserve_in_flight(&ctx.service.operations, operations)?;
     resource.check_method(&ctx.head.method)?;
 
+    // A read whose response does not fit in memory starts again once it does.
+    loop {
+        let problem = match call_handler(ctx, resource).await {
+            Err(it) if it.code == ProblemCode::Overloaded && ctx.head.method.is_safe() => it,
+            result => return result,
+        };
+        let deadline = ctx.started + ctx.timeout;
+        if !ctx.response_memory.wait_if_refused(deadline).await? {
+            return Err(problem);
+        }
+        ctx.revalidate()?;
+    }
+}
+
+async fn call_handler(
+    ctx: &mut RequestContext<'_>,
+    resource: Resource,
+) -> Result<Response<Body>, Problem> {
     // The other async handlers are boxed to keep the future of single-key requests small.
     match resource {
         Resource::Key(key_offset) => v1::kv::handle(ctx, key_offset).await,

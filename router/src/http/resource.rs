@@ -10,6 +10,7 @@ use crate::problem::Problem;
 use crate::transport::body::Body;
 
 /// The resource that a path addresses.
+#[derive(Clone, Copy)]
 pub(crate) enum Resource {
     /// A single key. Holds the offset of the still encoded key in the path.
     Key(usize),

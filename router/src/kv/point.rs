@@ -81,9 +81,16 @@ impl GetOp {
                 target,
                 consistency,
                 key,
+                keys_only: false,
             },
             selector: sender.selector_for(consistency),
         }
+    }
+
+    /// Omits the value if `keys_only` is true.
+    pub(crate) fn with_keys_only(mut self, keys_only: bool) -> Self {
+        self.request.keys_only = keys_only;
+        self
     }
 
     /// Turns this into a linearizable read on the leader. Used when a replica was too stale.

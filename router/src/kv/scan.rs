@@ -56,6 +56,8 @@ pub(crate) struct Scanner {
     probe_width: usize,
     /// Maximum staleness of any page so far, in milliseconds.
     staleness_ms: u64,
+    /// Number of keys beyond the limit that a store has counted, if the caller wants that.
+    counted: Option<u64>,
 }
 
 impl Scanner {
@@ -66,8 +68,20 @@ impl Scanner {
             rows_left: options.limit,
             probe_width: 1,
             staleness_ms: 0,
+            counted: None,
             options,
         }
+    }
+
+    /// Lets the store that returns the last row count the keys after it. The cursor skips them.
+    pub(crate) fn with_count(mut self) -> Self {
+        self.counted = Some(0);
+        self
+    }
+
+    /// Returns the number of keys between the last row and the cursor.
+    pub(crate) fn counted(&self) -> u64 {
+        self.counted.unwrap_or(0)
     }
 
     /// Reads the next page, of at most about `max_bytes`.
@@ -151,6 +165,9 @@ impl Scanner {
             }
         }
 
+        if let Some(rest) = response.rest.take() {
+            (self.counted, response.resume_key) = (Some(rest.count.into()), rest.resume_key);
+        }
         self.staleness_ms = self.staleness_ms.max(response.staleness_ms);
         self.remaining = page.remaining_after(&response);
         self.rows_left -= response.rows.len().min(self.rows_left);
@@ -176,6 +193,9 @@ impl Scanner {
             selector: sender.selector_for(consistency),
             limit: self.rows_left.min(MAX_SCAN_PAGE_ROWS) as u32,
             max_bytes: max_bytes.min(MAX_SCAN_PAGE_BYTES) as u32,
+            count_rest: self.counted.is_some()
+                && !self.options.reverse
+                && self.rows_left <= MAX_SCAN_PAGE_ROWS,
         }
     }
 
@@ -219,6 +239,7 @@ impl Scanner {
             let mut probe = ScanPageOp {
                 keys_only: true,
                 limit: 1,
+                count_rest: false,
                 ..self.page_op(
                     sender,
                     part,
@@ -271,6 +292,7 @@ struct ScanPageOp {
     selector: ReplicaSelector,
     limit: u32,
     max_bytes: u32,
+    count_rest: bool,
 }
 
 impl ScanPageOp {
@@ -371,6 +393,7 @@ impl Operation for ScanPageOp {
             keys_only: self.keys_only,
             limit: self.limit,
             max_bytes: self.max_bytes,
+            count_rest: self.count_rest,
         })
     }
 
@@ -383,15 +406,20 @@ impl Operation for ScanPageOp {
                 a.key < b.key
             }
         });
+        let is_valid_resume = |key: &Option<Bytes>| {
+            key.as_ref()
+                .is_none_or(|key| self.is_valid_resume_key(rows, key))
+        };
+        let may_count = self.count_rest && rows.len() == self.limit as usize;
+        let mut outermost = rows.first().into_iter().chain(rows.last());
         rows.len() <= self.limit as usize
             && ordered
-            && rows
-                .iter()
-                .all(|row| self.requested.contains(row.key.as_bytes()))
+            && outermost.all(|row| self.requested.contains(row.key.as_bytes()))
+            && is_valid_resume(&response.resume_key)
             && response
-                .resume_key
+                .rest
                 .as_ref()
-                .is_none_or(|resume| self.is_valid_resume_key(rows, resume))
+                .is_none_or(|rest| may_count && is_valid_resume(&rest.resume_key))
     }
 }
 
@@ -418,6 +446,7 @@ mod tests {
             selector,
             limit: 3,
             max_bytes: 100,
+            count_rest: false,
         }
     }
 
@@ -438,6 +467,7 @@ mod tests {
             rows: keys.iter().map(row).collect(),
             resume_key: resume.map(Bytes::from),
             staleness_ms: 0,
+            rest: None,
         }
     }
 

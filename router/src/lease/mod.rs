@@ -15,7 +15,6 @@ use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::{Lease, LeaseState, Op};
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId;
@@ -140,13 +139,13 @@ pub(crate) async fn get(
     require_open(sender, call.lease(Op::Get).await?, deadline).await
 }
 
-/// Returns a lease and its keys in order, which are charged to `memory`. As in etcd, a key that is
-/// attached or detached during the call may or may not be listed.
+/// Returns a lease and its keys in order, if `reserve` accepts their total size. As in etcd, a key
+/// that is attached or detached during the call may or may not be listed.
 pub(crate) async fn keys(
     sender: &TxnSender,
     caller: PrincipalId,
     id: LeaseId,
-    memory: &mut Reservation,
+    reserve: impl Fn(usize) -> bool,
     deadline: Instant,
 ) -> Result<(Lease, Vec<Key>), RequestError> {
     let call = LeaseCall::new(sender, Some(caller), id, deadline);
@@ -161,12 +160,14 @@ pub(crate) async fn keys(
         Vec::new(),
         KeyLister::new(&response.spans, id, Some(revision)),
     );
+    let mut bytes = 0;
     while let Some((page, _)) = lister.next_page(sender, deadline).await? {
         let sizes = page
             .keys
             .iter()
             .map(|(key, _)| KEY_OVERHEAD_BYTES + key.as_bytes().len());
-        if !memory.grow(sizes.sum()) {
+        bytes += sizes.sum::<usize>();
+        if !reserve(bytes) {
             return Err(AttemptFailure::RouterOverloaded.into());
         }
         keys.extend(page.keys.into_iter().map(|(key, _)| key));

@@ -19,11 +19,13 @@ use crate::auth::authorizer::AuthError;
 use crate::auth::quota::QuotaGuard;
 use crate::diagnostics::Recording;
 use crate::dispatch::progress;
+use crate::memory::ResponseMemory;
 use crate::metrics::RequestMetricsGuard;
 use crate::problem::{Problem, ProblemCode};
-use crate::transport::body::{self, Body, BodyReadLimits, ReceivedBody, SMALL_BYTES};
+use crate::transport::body::{Body, SMALL_BYTES};
 use crate::transport::incoming_body::IncomingBody;
 use crate::transport::timeout_io::ConnState;
+use crate::transport::upload::{BodyReadLimits, ReceivedBody, Upload};
 
 /// State of one in-flight request. Dereferences to its [`Requester`].
 pub(crate) struct RequestContext<'a> {
@@ -99,6 +101,10 @@ impl<'a> RequestContext<'a> {
                 grpc_path: None,
                 remote_addr: conn_state.client().addr,
                 id: service.request_ids.id_for(&head.headers),
+                response_memory: Arc::new(ResponseMemory::new(
+                    service.memory.clone(),
+                    conn_state.memory_queue.clone(),
+                )),
             },
             recording: service.membership.diagnostics.begin(&head.headers, started),
             head,
@@ -139,6 +145,7 @@ impl<'a> RequestContext<'a> {
                     self.close_connection = true;
                     return Err(AuthError::from(exceeded).into());
                 }
+                self.response_memory.assign(principal.id());
                 (self.requester.principal, self.quota_guard) = (principal, quota_guard);
                 Ok(())
             }
@@ -194,9 +201,13 @@ impl<'a> RequestContext<'a> {
         let RequestBody::Unread(body) = &mut self.body else {
             return Ok(ReceivedBody::default());
         };
-        let (limits, memory) = (self.service.read_limits, self.requester.memory());
+        let limits = BodyReadLimits {
+            bytes,
+            ..self.service.read_limits
+        };
+        let upload = Upload::new(&self.service.memory, self.requester.principal.id(), limits);
         self.received = None;
-        let received = body::read(body, BodyReadLimits { bytes, ..limits }, &memory).await;
+        let received = upload.read(body, self.timeout).await;
         let received = received.inspect_err(|_| self.body = RequestBody::Failed)?;
 
         // The client determines how long its body takes to arrive.
@@ -221,8 +232,9 @@ impl<'a> RequestContext<'a> {
             && !self.head.headers.contains_key(EXPECT)
         {
             let (received, started) = (self.received.take(), clock::now());
-            let read = body::read(body, self.service.read_limits, &self.service.budget);
-            if read.await.is_ok() {
+            let (service, principal) = (self.service, self.requester.principal.id());
+            let upload = Upload::new(&service.memory, principal, service.read_limits);
+            if upload.read(body, self.timeout).await.is_ok() {
                 self.body = RequestBody::Read;
             }
             self.received = received;
@@ -267,6 +279,16 @@ impl<'a> RequestContext<'a> {
         }
         let bytes = response.body().known_len().unwrap_or(0);
         self.service.metrics.response_bytes[self.metrics_guard.op].increment(bytes as u64);
+
+        // A large body keeps its memory until the client has read it.
+        if bytes > SMALL_BYTES {
+            let memory = self.response_memory.clone();
+            memory.shrink_to(bytes);
+            response
+                .extensions_mut()
+                .insert(memory.held_resource(bytes));
+            response = response.map(|body| body.with_guard(memory));
+        }
         match self.quota_guard.take() {
             Some(quota_guard) => response.map(|body| body.with_quota(quota_guard)),
             None => response,

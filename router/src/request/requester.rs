@@ -16,6 +16,7 @@ use http::Method;
 use super::Service;
 use super::id::RequestId;
 use crate::auth::authorizer::AuthError;
+use crate::memory::ResponseMemory;
 use crate::metrics::RejectionReason;
 use crate::problem::{Problem, ProblemCode};
 
@@ -37,6 +38,7 @@ pub(crate) struct Requester {
     pub grpc_path: Option<&'static str>,
     pub remote_addr: SocketAddr,
     pub id: RequestId,
+    pub response_memory: Arc<ResponseMemory>,
 }
 
 impl Requester {
@@ -45,22 +47,21 @@ impl Requester {
         budget.share(self.principal.id())
     }
 
-    /// Returns the principal's share of the memory for bodies.
-    pub(crate) fn memory(&self) -> Budget {
-        self.share(&self.service.budget)
-    }
-
-    /// Reserves `bytes` of [`Self::memory`].
-    pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<Reservation, Problem> {
-        let reservation = self.memory().reserve(bytes);
-        reservation.ok_or_else(Problem::memory_exhausted)
+    /// Returns the principal's share of the memory for watch events.
+    pub(crate) fn watch_memory(&self) -> Budget {
+        self.share(&self.service.memory.watches)
     }
 
     /// Reserves one of the principal's slots for concurrent scans.
     pub(crate) fn reserve_scan(&self) -> Result<Reservation, Problem> {
-        let detail = "too many concurrent scans (limits.max_scans); retry later";
         let slot = self.share(&self.service.scans).reserve(1);
-        slot.ok_or_else(|| self.overloaded(RejectionReason::Scans, detail))
+        slot.ok_or_else(|| self.too_many_scans())
+    }
+
+    /// Counts and returns the rejection of a request that got no scan slot.
+    pub(crate) fn too_many_scans(&self) -> Problem {
+        let detail = "too many concurrent scans (limits.max_scans); retry later";
+        self.overloaded(RejectionReason::Scans, detail)
     }
 
     /// Reserves one of the principal's slots for concurrent exports.

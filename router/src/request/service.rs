@@ -15,12 +15,12 @@ use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::config::Limits;
 use crate::dispatch::progress;
-use crate::kv::count::RemainingCountCache;
 use crate::membership::Membership;
+use crate::memory::MemoryPools;
 use crate::metrics::{RejectionReason, RenderMetrics, RouterMetrics};
 use crate::problem::{Problem, ProblemCode};
 use crate::routing::directory::RoutingTable;
-use crate::transport::body::BodyReadLimits;
+use crate::transport::upload::BodyReadLimits;
 use crate::txn::MAX_IN_FLIGHT_TXNS;
 use crate::txn::TxnSender;
 use crate::watch::Feeds;
@@ -45,13 +45,13 @@ pub(crate) struct Service {
     pub conn_quota: Arc<ConnQuota>,
     pub request_ids: RequestIdGenerator,
     pub read_limits: BodyReadLimits,
-    /// Memory for request and response bodies. The router rejects a request that does not fit
-    /// instead of queuing it. Only watches and other gRPC response streams wait for memory.
-    pub budget: Budget,
+    pub memory: Arc<MemoryPools>,
     pub operations: Budget,
     pub txns: Budget,
     pub scans: Budget,
-    pub remaining_counts: Arc<RemainingCountCache>,
+    /// Slots for the scans of etcd calls. Unlike `scans`, they are held only during store calls, so
+    /// a wait for one never depends on a client or on memory.
+    pub etcd_scans: Budget,
     pub foreground_load: Arc<ForegroundLoad>,
     pub exports: Budget,
     pub watches: Budget,
@@ -74,10 +74,13 @@ impl Service {
         limits: &Limits,
         membership: Arc<Membership>,
     ) -> Self {
-        let budget = Budget::new(limits.max_body_bytes_in_flight);
+        let memory = MemoryPools::new(
+            limits.max_body_bytes_in_flight,
+            metrics.memory_waits.clone(),
+        );
         let progress_interval = Duration::from_millis(limits.watch_progress_interval_ms);
         Self {
-            feeds: Feeds::new(&sender, &budget, progress_interval),
+            feeds: Feeds::new(&sender, &memory.watches, progress_interval),
             sender,
             routing,
             metrics,
@@ -93,11 +96,11 @@ impl Service {
                 idle: Duration::from_millis(limits.body_idle_timeout_ms),
                 total: Duration::from_millis(limits.body_timeout_ms),
             },
-            budget,
+            memory: Arc::new(memory),
             operations: Budget::new(MAX_IN_FLIGHT_OPS),
             txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
             scans: Budget::new(limits.max_scans),
-            remaining_counts: Arc::default(),
+            etcd_scans: Budget::new(limits.max_scans),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(MAX_EXPORTS),
             watches: Budget::new(limits.max_watches),
@@ -124,11 +127,11 @@ impl Service {
             conn_quota: self.conn_quota.clone(),
             request_ids: RequestIdGenerator::new(),
             read_limits: self.read_limits,
-            budget: self.budget.clone(),
+            memory: Arc::new(MemoryPools::clone(&self.memory)),
             operations: self.operations.clone(),
             txns: self.txns.clone(),
             scans: self.scans.clone(),
-            remaining_counts: self.remaining_counts.clone(),
+            etcd_scans: self.etcd_scans.clone(),
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),
@@ -152,7 +155,7 @@ impl Service {
 
     /// Counts `problem` as a rejection if the memory budget or a quota caused it.
     pub(crate) fn record_rejection(&self, problem: &Problem) {
-        if *problem == Problem::memory_exhausted() {
+        if [Problem::memory_exhausted(), Problem::exceeds_memory()].contains(problem) {
             self.metrics.rejections[RejectionReason::Memory].increment(1);
         } else if problem.code == ProblemCode::LimitExceeded {
             self.metrics.rejections[RejectionReason::Quota].increment(1);

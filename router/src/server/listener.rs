@@ -22,6 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{handler, http2};
 use crate::auth::conn_quota::ConnOwner;
+use crate::memory::HeldResource;
 use crate::metrics::RejectionReason;
 use crate::request::Service;
 use crate::transport::incoming_body::IncomingBody;
@@ -222,7 +223,12 @@ async fn serve_http1(
             conn_state,
             clock::now(),
         );
-        serving.map(Ok::<_, Infallible>)
+        serving.map(|mut response| {
+            if let Some(held) = response.extensions_mut().remove::<HeldResource>() {
+                response = response.map(|body| body.with_guard(conn_state.enforce_pace(held)));
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
 
     // Do not enable `pipeline_flush`: with it, hyper 1.12 never writes the response to headers that

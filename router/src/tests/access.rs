@@ -639,14 +639,10 @@ async fn tenant_cannot_use_all_body_memory() {
     let (cluster, router, _client) = start_with_auth_and_limits(limits).await;
     let value = vec![b'v'; 60_000];
     cluster.put(b"k", &value);
-    for (method, path, body) in [
-        ("PUT", "/v1/kv/k", &value[..]),
-        ("GET", "/v1/kv/k", b""),
-        ("GET", "/v1/kv", b""),
-    ] {
-        for token in ["writer", "admin"] {
-            let response = send_as(&mut router.client().await, token, method, path, body).await;
-            assert_eq!(response.status == 429, token == "writer", "{token} {path}");
+    for path in ["/v1/kv/k", "/v1/kv"] {
+        for (token, status) in [("writer", 413), ("admin", 200)] {
+            let response = send_as(&mut router.client().await, token, "GET", path, b"").await;
+            assert_eq!(response.status, status, "{token} {path}");
         }
     }
 }

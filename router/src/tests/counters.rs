@@ -25,11 +25,9 @@ async fn responses_over_the_memory_budget_are_counted() {
     ];
     for (count, (method, path, body)) in (1..).zip(requests) {
         let response = client.send(method, path, &[], body.as_bytes()).await;
-        assert!(response.text().contains("overloaded"), "{path}");
+        assert!(response.text().contains("can never fit"), "{path}");
         let rejected = counters.get("admission_rejections_total memory");
-        let failed = ["read", "write", "scan"]
-            .map(|kind| counters.get(&format!("operations_total {kind} failed")));
-        assert_eq!((rejected, failed.iter().sum()), (count, count), "{path}");
+        assert_eq!(rejected, count, "{path}");
     }
 }
 

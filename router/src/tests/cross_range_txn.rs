@@ -232,7 +232,7 @@ async fn lock_wait_ends_when_client_disconnects() {
 async fn reads_count_against_memory_budget() {
     let limits = Limits {
         max_value_bytes: 100_000,
-        max_body_bytes_in_flight: 150_000,
+        max_body_bytes_in_flight: 240_000,
         ..Limits::default()
     };
     let (cluster, _router, mut client) = start_split_at(&["m"], limits).await;
@@ -245,7 +245,7 @@ async fn reads_count_against_memory_budget() {
         let rejected = post(&mut client, "/v1/txn", &[], &read("z")).await;
         assert_eq!(
             (rejected.status, rejected.problem_code().as_str()),
-            (429, "overloaded")
+            (413, "response_too_large")
         );
         wait_until(&cluster, |state| state.transactions.locks.is_empty()).await;
         for _ in 0..2 {

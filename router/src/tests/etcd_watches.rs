@@ -98,7 +98,7 @@ fn notifying(key: &str, start_revision: i64) -> WatchCreateRequest {
 async fn start_small() -> (MockCluster, TestRouter) {
     let limits = Limits {
         watch_progress_interval_ms: 100,
-        max_body_bytes_in_flight: 8 << 20,
+        max_body_bytes_in_flight: 64 << 20,
         ..Limits::default()
     };
     let (cluster, router, _) = start_with(limits).await;

@@ -344,6 +344,13 @@ async fn overload_is_reported_after_few_retries() {
 }
 
 #[tokio::test]
+async fn large_write_waits_for_a_busy_store() {
+    let (cluster, _router, mut client) = start().await;
+    cluster.fail_next((0..5).map(|_| Fault::Reject(kv::Error::Busy { retry_after_ms: 1 })));
+    assert_eq!(client.put("/v1/kv/a", &[b'v'; 100_000]).await.status, 201);
+}
+
+#[tokio::test]
 async fn disk_full_is_reported_without_retry() {
     let (cluster, _router, mut client) = start().await;
     cluster.fail_next([Fault::Reject(kv::Error::DiskFull)]);

@@ -1,5 +1,6 @@
 //! Tests of the gRPC transport with raw HTTP/2 frames: invalid input, limits and idle connections.
 
+use bytes::Buf;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use holdfast_common::env::clock;
@@ -12,23 +13,23 @@ use tonic::{Code, Status};
 use super::slow_readers::connect_with_window;
 use super::*;
 
-const PUT: &str = "etcdserverpb.KV/Put";
-const TXN: &str = "etcdserverpb.KV/Txn";
+pub(super) const PUT: &str = "etcdserverpb.KV/Put";
+pub(super) const TXN: &str = "etcdserverpb.KV/Txn";
 const CHECK: &str = "grpc.health.v1.Health/Check";
-const HEALTH_WATCH: &str = "grpc.health.v1.Health/Watch";
+pub(super) const HEALTH_WATCH: &str = "grpc.health.v1.Health/Watch";
 const REFLECT: &str = "grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
 
 /// A reflection request for the list of services.
 const LIST_SERVICES: &[u8] = b"\x3a\0";
 
-type Client = SendRequest<Bytes>;
+pub(super) type Client = SendRequest<Bytes>;
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
 pub(super) fn frame(message: &[u8]) -> Vec<u8> {
     [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat()
 }
 
-fn put(value_bytes: usize) -> Vec<u8> {
+pub(super) fn put(value_bytes: usize) -> Vec<u8> {
     let request = PutRequest {
         key: "k".into(),
         value: vec![b'v'; value_bytes].into(),
@@ -74,7 +75,7 @@ async fn try_send(
     response.await
 }
 
-async fn send(
+pub(super) async fn send(
     client: &Client,
     path: &str,
     headers: Headers<'_>,
@@ -85,27 +86,39 @@ async fn send(
         .expect("receive a response")
 }
 
-/// Reads a response to its end.
-async fn status_of(response: http::Response<RecvStream>) -> Status {
+/// Reads a response to its end, and returns its messages and its status.
+pub(super) async fn messages_of<T: Message + Default>(
+    response: http::Response<RecvStream>,
+) -> (Vec<T>, Status) {
     let (head, mut body) = response.into_parts();
     assert_eq!(head.status, 200);
     if let Some(status) = Status::from_header_map(&head.headers) {
-        return status;
+        return (Vec::new(), status);
     }
+    let mut received = Vec::new();
     while let Some(data) = body.data().await {
-        let len = data.expect("receive data").len();
+        let data = data.expect("receive data");
+        received.extend_from_slice(&data);
         body.flow_control()
-            .release_capacity(len)
+            .release_capacity(data.len())
             .expect("release capacity");
     }
+
+    let (mut rest, mut messages) = (Bytes::from(received), Vec::new());
+    while !rest.is_empty() {
+        let len = rest.get_uint(5) as usize;
+        messages.push(T::decode(rest.split_to(len)).expect("valid message"));
+    }
     let trailers = body.trailers().await.expect("receive trailers");
-    trailers
-        .as_ref()
-        .and_then(Status::from_header_map)
-        .expect("a status")
+    let status = trailers.as_ref().and_then(Status::from_header_map);
+    (messages, status.expect("a status"))
 }
 
-async fn call(client: &Client, path: &str, headers: Headers<'_>, body: Vec<u8>) -> Code {
+pub(super) async fn status_of(response: http::Response<RecvStream>) -> Status {
+    messages_of::<()>(response).await.1
+}
+
+pub(super) async fn call(client: &Client, path: &str, headers: Headers<'_>, body: Vec<u8>) -> Code {
     status_of(send(client, path, headers, body).await)
         .await
         .code()
@@ -113,7 +126,7 @@ async fn call(client: &Client, path: &str, headers: Headers<'_>, body: Vec<u8>) 
 
 #[tokio::test]
 async fn invalid_calls_get_a_status_and_change_nothing() {
-    use Code::{InvalidArgument, ResourceExhausted, Unimplemented};
+    use Code::{InvalidArgument, Unimplemented};
     let limits = Limits {
         max_value_bytes: 1_000,
         max_body_bytes_in_flight: 4 << 20,
@@ -150,8 +163,8 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
         (
             TXN,
             operations(30_000),
-            ResourceExhausted,
-            "too many requests",
+            InvalidArgument,
+            "request is too large",
         ),
         (TXN, nested_txn(33), InvalidArgument, "too many operations"),
         (

@@ -444,7 +444,12 @@ impl MockStoreService {
             request.consistency,
         )?;
         let rows = state.rows_in(&Span::single(&request.key), request.consistency)?;
-        let record = rows.into_values().next();
+        let mut record = rows.into_values().next();
+        if request.keys_only
+            && let Some(record) = &mut record
+        {
+            record.value.clear();
+        }
         let staleness_ms = if request.consistency == Consistency::Stale {
             5
         } else {
@@ -552,6 +557,23 @@ impl MockStoreService {
                 [&last[..], &[0]].concat().into()
             }
         });
+        let rest = match (resume.clone(), request.consistency) {
+            (Some(start), Consistency::Snapshot(revision))
+                if request.count_rest && rows.len() == request.limit as usize =>
+            {
+                let span = Span::new(start, request.span.end().clone()).expect("valid span");
+                let target = request.target;
+                Some(self.count(
+                    state,
+                    kv::CountRequest {
+                        target,
+                        revision,
+                        span,
+                    },
+                )?)
+            }
+            _ => None,
+        };
         Ok(ScanResponse {
             rows,
             resume_key: resume,
@@ -559,6 +581,7 @@ impl MockStoreService {
                 Consistency::Stale => state.scan_staleness_ms[self.id.0 as usize - 1],
                 _ => 0,
             },
+            rest,
         })
     }
 }

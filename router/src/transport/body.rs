@@ -1,187 +1,20 @@
-//! HTTP bodies: reading request bodies within size, time and memory limits, and the response body
-//! type.
+//! The body of a response.
 
-use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
-use holdfast_common::env::clock;
-use holdfast_common::env::clock::Instant;
-use holdfast_common::security::budget::{Budget, Reservation};
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
 
-use super::incoming_body::IncomingBody;
 use crate::auth::quota::QuotaGuard;
-use crate::problem::{Problem, ProblemCode};
-
-/// Bodies up to this many bytes are not charged to the memory budget. The connection limit bounds
-/// their total.
-pub(crate) const SMALL_BYTES: usize = 16 * 1024;
+pub(crate) use crate::memory::SMALL_BYTES;
 
 /// Content type of JSON bodies.
 pub(crate) const JSON: &str = "application/json";
-
-/// Limits for reading a request body.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct BodyReadLimits {
-    /// Maximum size in bytes.
-    pub bytes: usize,
-    /// Maximum wait for the next byte.
-    pub idle: Duration,
-    /// Maximum time for the whole body.
-    pub total: Duration,
-}
-
-/// A request body and its memory reservation.
-#[derive(Debug, Default)]
-pub(crate) struct ReceivedBody {
-    /// Contents of the body.
-    pub bytes: Bytes,
-    /// Held while the request is served. `None` for small bodies.
-    pub reservation: Option<Reservation>,
-}
-
-/// Reads a request body. If the declared length exceeds the size limit or the free memory budget,
-/// the request is rejected before any byte is read or, with `Expect: 100-continue`, requested. A
-/// body of unknown length is rejected as soon as it exceeds either. A truncated body is an error.
-pub(crate) async fn read(
-    body: &mut IncomingBody,
-    limits: BodyReadLimits,
-    budget: &Budget,
-) -> Result<ReceivedBody, Problem> {
-    let declared_len = body
-        .declared_len
-        .map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-    if declared_len == Some(0) || body.is_end_stream() {
-        return Ok(ReceivedBody::default());
-    }
-    if declared_len.is_some_and(|bytes| bytes > limits.bytes) {
-        return Err(too_large(limits.bytes));
-    }
-    if declared_len.is_some_and(|bytes| bytes > SMALL_BYTES && !budget.has_capacity_for(bytes)) {
-        return Err(Problem::memory_exhausted());
-    }
-
-    let mut buffer = BodyBuffer {
-        received: Vec::new(),
-        reservation: None,
-        max_len: declared_len.unwrap_or(limits.bytes),
-        limits,
-        budget,
-    };
-    let total_deadline = clock::now() + limits.total;
-    while let Some(data) = next_data(body, limits.idle, total_deadline).await? {
-        // Fast path: a typical body is small and arrives in one chunk, which is used without
-        // copying.
-        if buffer.received.is_empty() && body.is_end_stream() && data.len() <= limits.bytes {
-            buffer.reserve(data.len())?;
-            return Ok(ReceivedBody {
-                bytes: data,
-                reservation: buffer.reservation,
-            });
-        }
-        buffer.append(&data)?;
-    }
-
-    if declared_len.is_some_and(|bytes| bytes != buffer.received.len()) {
-        return Err(Problem::new(
-            ProblemCode::InvalidBody,
-            "request body is truncated",
-        ));
-    }
-    Ok(ReceivedBody {
-        bytes: buffer.received.into(),
-        reservation: buffer.reservation,
-    })
-}
-
-async fn next_data(
-    body: &mut IncomingBody,
-    idle: Duration,
-    deadline: Instant,
-) -> Result<Option<Bytes>, Problem> {
-    let deadline = deadline.min(clock::now() + idle);
-    let result = clock::timeout_at(deadline, poll_fn(|context| body.poll_next(context))).await;
-    let chunk_result = result.map_err(|_| {
-        Problem::new(
-            ProblemCode::RequestTimeout,
-            "timed out reading the request body",
-        )
-    })?;
-    chunk_result.map_err(|error| {
-        Problem::new(
-            ProblemCode::InvalidBody,
-            format!("cannot read request body: {error}"),
-        )
-    })
-}
-
-fn too_large(limit: usize) -> Problem {
-    Problem::new(
-        ProblemCode::ValueTooLarge,
-        format!("request body exceeds the limit of {limit} bytes"),
-    )
-}
-
-/// Buffer for a body that arrives in several chunks. Memory is reserved for the bytes received, not
-/// for the declared length. Otherwise a few clients that declare a lot and send little could
-/// exhaust the budget.
-struct BodyBuffer<'a> {
-    received: Vec<u8>,
-    reservation: Option<Reservation>,
-    /// Upper bound on the body length.
-    max_len: usize,
-    limits: BodyReadLimits,
-    budget: &'a Budget,
-}
-
-impl BodyBuffer<'_> {
-    fn append(&mut self, data: &[u8]) -> Result<(), Problem> {
-        let len = self.received.len() + data.len();
-        if len > self.limits.bytes {
-            return Err(too_large(self.limits.bytes));
-        }
-        self.reserve(len)?;
-        if let Some(reservation) = &self.reservation {
-            // Allocate exactly the reserved amount.
-            self.received
-                .reserve_exact(reservation.amount() - self.received.len());
-        }
-        self.received.extend_from_slice(data);
-        Ok(())
-    }
-
-    /// Ensures that the reservation covers `len` bytes. Doubles it if the budget allows, so that a
-    /// large body needs few steps.
-    fn reserve(&mut self, len: usize) -> Result<(), Problem> {
-        let reserved = self.reservation.as_ref().map_or(0, Reservation::amount);
-        if len <= SMALL_BYTES.max(reserved) {
-            return Ok(());
-        }
-        let doubled = (2 * reserved.max(SMALL_BYTES)).min(self.max_len).max(len);
-        let has_grown = self.grow(doubled - reserved) || self.grow(len - reserved);
-        has_grown
-            .then_some(())
-            .ok_or_else(Problem::memory_exhausted)
-    }
-
-    /// Reserves `more` additional bytes. Returns false if the budget is exhausted.
-    fn grow(&mut self, more: usize) -> bool {
-        match &mut self.reservation {
-            Some(reservation) => reservation.grow(more),
-            None => {
-                self.reservation = self.budget.reserve(more);
-                self.reservation.is_some()
-            }
-        }
-    }
-}
 
 /// A response body.
 pub(crate) enum Body {
@@ -208,11 +41,6 @@ impl Body {
         } else {
             Self::Full(Some(bytes))
         }
-    }
-
-    /// Creates a complete body that holds `reservation` until its last byte is written.
-    pub(crate) fn with_reservation(bytes: Bytes, reservation: Reservation) -> Self {
-        Self::full(attach_guard(bytes, reservation))
     }
 
     /// Keeps `guard` alive until the last byte of the body is written. A small body is written
@@ -319,38 +147,5 @@ impl HttpBody for Body {
     fn size_hint(&self) -> SizeHint {
         self.known_len()
             .map_or_else(SizeHint::new, |len| SizeHint::with_exact(len as u64))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn buffer_capacity_stays_within_the_reservation() {
-        const MAX_LEN: usize = 100_000;
-        let budget = Budget::new(MAX_LEN);
-        let mut buffer = BodyBuffer {
-            received: Vec::new(),
-            reservation: None,
-            max_len: MAX_LEN,
-            limits: BodyReadLimits {
-                bytes: MAX_LEN,
-                idle: Duration::ZERO,
-                total: Duration::ZERO,
-            },
-            budget: &budget,
-        };
-        buffer.append(b"tiny").expect("within the limit");
-        assert!(buffer.reservation.is_none() && buffer.received.capacity() < 100);
-        while buffer.received.len() + 10_000 <= MAX_LEN {
-            buffer.append(&[b'x'; 10_000]).expect("within the limit");
-            let reserved = buffer
-                .reservation
-                .as_ref()
-                .map_or(SMALL_BYTES, Reservation::amount);
-            assert!(buffer.received.capacity() <= reserved, "{reserved}");
-        }
-        assert!(buffer.append(&[b'x'; 10_000]).is_err());
     }
 }

@@ -2,13 +2,56 @@
 
 use std::error::Error;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use h2::RecvStream;
+use holdfast_common::security::budget::{Budget, Reservation};
 use http::HeaderMap;
 use http::header::CONTENT_LENGTH;
 use hyper::body::{Body, Incoming};
+
+use crate::memory;
+use crate::problem::Problem;
+
+/// HTTP/2 flow-control windows in bytes for request bodies: per stream and per connection.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
+
+/// Number of paused bodies that leave enough of a connection's window for its other streams.
+const FREE_PAUSES: u32 = 3;
+
+/// The receive window of an HTTP/2 connection. It grows by the unread data of the bodies that wait
+/// for memory. They would otherwise block all streams, including those that they are waiting for.
+#[derive(Clone, Default)]
+pub(crate) struct ConnWindow {
+    paused: Arc<AtomicU32>,
+}
+
+impl ConnWindow {
+    /// Returns the size in bytes that the window must have now.
+    pub(crate) fn bytes(&self) -> u32 {
+        let extra = self
+            .paused
+            .load(Ordering::Relaxed)
+            .saturating_sub(FREE_PAUSES);
+        CONNECTION_WINDOW_BYTES + extra * STREAM_WINDOW_BYTES
+    }
+}
+
+/// Extends a [`ConnWindow`] until dropped.
+pub(super) struct PausedBody {
+    window: ConnWindow,
+    _memory: Option<Reservation>,
+}
+
+impl Drop for PausedBody {
+    fn drop(&mut self) {
+        self.window.paused.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// The next chunk of a body, `None` at its end, or the error that interrupted it.
 pub(crate) type ChunkResult = Result<Option<Bytes>, Box<dyn Error + Send + Sync>>;
@@ -22,7 +65,7 @@ pub(crate) struct IncomingBody {
 
 enum BodySource {
     Http1(Incoming),
-    Http2(RecvStream),
+    Http2(RecvStream, ConnWindow),
 }
 
 impl IncomingBody {
@@ -36,11 +79,15 @@ impl IncomingBody {
 
     /// Wraps the body of an HTTP/2 request. Returns `None` if it is empty. `h2` has already
     /// rejected a non-numeric `Content-Length` and enforces a numeric one.
-    pub(crate) fn from_http2(stream: RecvStream, headers: &HeaderMap) -> Option<Self> {
+    pub(crate) fn from_http2(
+        stream: RecvStream,
+        headers: &HeaderMap,
+        window: &ConnWindow,
+    ) -> Option<Self> {
         let declared_len = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         (!stream.is_end_stream()).then(|| Self {
             declared_len: declared_len(),
-            source: BodySource::Http2(stream),
+            source: BodySource::Http2(stream, window.clone()),
         })
     }
 
@@ -48,8 +95,26 @@ impl IncomingBody {
     pub(crate) fn is_end_stream(&self) -> bool {
         match &self.source {
             BodySource::Http1(body) => body.is_end_stream(),
-            BodySource::Http2(stream) => stream.is_end_stream(),
+            BodySource::Http2(stream, _) => stream.is_end_stream(),
         }
+    }
+
+    /// Prepares to leave the body unread, and charges data that may still arrive to a pool.
+    ///
+    /// # Errors
+    /// Too many bodies are paused. They leave half of each pool for its other users.
+    pub(super) fn pause(&self, pools: [Budget; 2]) -> Result<Option<PausedBody>, Problem> {
+        let BodySource::Http2(_, window) = &self.source else {
+            return Ok(None);
+        };
+        let reserve = |pool| memory::reserve_leaving(pool, STREAM_WINDOW_BYTES as usize, 2);
+        let _memory = match window.paused.load(Ordering::Relaxed) {
+            ..FREE_PAUSES => None,
+            _ => Some(reserve(&pools[0]).or_else(|_| reserve(&pools[1]))?),
+        };
+        window.paused.fetch_add(1, Ordering::Relaxed);
+        let window = window.clone();
+        Ok(Some(PausedBody { window, _memory }))
     }
 
     /// Polls for the next chunk. Trailers only mark the end of the body.
@@ -61,7 +126,7 @@ impl IncomingBody {
             }
             // A stream reset is an error even with `NO_ERROR`, which some proxies send to cancel an
             // upload after their client has disconnected.
-            BodySource::Http2(stream) => {
+            BodySource::Http2(stream, _) => {
                 let data = ready!(stream.poll_data(context)).transpose()?;
                 if let Some(data) = &data {
                     stream.flow_control().release_capacity(data.len())?;

@@ -4,6 +4,7 @@ pub(crate) mod body;
 pub(crate) mod gzip;
 pub(crate) mod incoming_body;
 pub(crate) mod timeout_io;
+pub(crate) mod upload;
 
 /// Maximum size in bytes of a request line plus headers; larger ones get a 431. A percent-encoded
 /// key can take 3 x 4 KiB, a scan's bounds twice that, and its cursor as much again.

@@ -10,8 +10,8 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,11 +20,13 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::security::tls::socket::Socket;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::auth::conn_quota::ConnOwner;
+use crate::memory::{ConnQueue, HeldResource, Pace};
 
 /// Timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
@@ -73,6 +75,9 @@ pub(crate) struct ConnState {
     /// Cancelled to close the connection gracefully. Each connection has its own token, because
     /// waiting on a token takes its lock, which workers should not share.
     close_token: CancellationToken,
+    pub memory_queue: ConnQueue,
+    /// HTTP/1 only: the pace of the response that is being written.
+    pace: Mutex<Weak<Mutex<Pace>>>,
 }
 
 impl ConnState {
@@ -91,6 +96,8 @@ impl ConnState {
             exemptions: AtomicU64::new(0),
             has_unread_body: AtomicBool::new(false),
             close_token,
+            memory_queue: ConnQueue::default(),
+            pace: Mutex::default(),
         }
     }
 
@@ -115,6 +122,14 @@ impl ConnState {
     pub(crate) fn exempt_from_idle_timeout(self: &Arc<Self>) -> IdleExemption {
         self.exemptions.fetch_add(1, Ordering::Relaxed);
         IdleExemption(self.clone())
+    }
+
+    /// Until the result is dropped, closes the connection if its client reads too slowly to keep
+    /// `held`. HTTP/1 has no other way to abort a response.
+    pub(crate) fn enforce_pace(&self, held: HeldResource) -> Arc<Mutex<Pace>> {
+        let pace = Arc::new(Mutex::new(Pace::new(Some(held))));
+        *self.pace.lock() = Arc::downgrade(&pace);
+        pace
     }
 
     /// Records that a response is sent although its request was not read completely.
@@ -343,13 +358,20 @@ impl TimeoutSocket {
         context: &mut Context<'_>,
         written: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
+        let pace = self.conn_state.pace.lock().upgrade();
         match written {
             Poll::Ready(result) => {
+                if let (Some(pace), Ok(bytes)) = (pace, &result) {
+                    pace.lock().record(*bytes);
+                }
                 self.write_blocked_since = None;
                 self.record_progress(false, *result.as_ref().unwrap_or(&0));
                 Poll::Ready(result)
             }
             Poll::Pending => {
+                if pace.is_some_and(|pace| pace.lock().poll_too_slow(context).is_ready()) {
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                }
                 self.write_blocked_since.get_or_insert_with(clock::now);
                 match self.poll_timeouts(context) {
                     Ok(()) => Poll::Pending,

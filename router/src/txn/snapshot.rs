@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Condition, Consistency, Record};
+use holdfast_common::proto::kv::{Condition, Consistency, Operand, Record};
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
@@ -28,10 +28,12 @@ pub(super) async fn evaluate_conditions(
         by_key.entry(key.clone()).or_default().push(condition);
     }
 
+    let keys_only = !ctx.txn.conditions.iter().any(|(_, it)| tests_value(it));
     let (mut succeeded, mut has_overdue) = (true, false);
     let mut records = read_at(
         sender,
         by_key.keys().cloned().collect(),
+        keys_only,
         revision,
         ctx.deadline,
     );
@@ -62,7 +64,13 @@ pub(super) async fn read_branch(
     reserve_reads: &mut ReserveReadBytes,
 ) -> Result<TxnOutcome, RequestError> {
     let (TxnContext { txn, deadline, .. }, revision) = (ctx, outcome.revision);
-    let mut records = read_at(sender, outcome.missing_reads(txn), revision, *deadline);
+    let mut records = read_at(
+        sender,
+        outcome.missing_reads(txn),
+        false,
+        revision,
+        *deadline,
+    );
     let mut read_bytes = 0;
     while let Some((key, record)) = records.try_next().await? {
         read_bytes += record.as_ref().map_or(0, |record| record.value.len());
@@ -87,7 +95,7 @@ pub(super) async fn repeat_missing_reads(
     if keys.is_empty() {
         return Ok(());
     }
-    let records = read_at(sender, keys, revision, ctx.deadline).try_collect::<Vec<_>>();
+    let records = read_at(sender, keys, false, revision, ctx.deadline).try_collect::<Vec<_>>();
     let records = records.await.map_err(|error| RequestError {
         code: FailureCode::OutcomeUnknown,
         failure: AttemptFailure::RereadFailed(revision),
@@ -101,11 +109,13 @@ pub(super) async fn repeat_missing_reads(
 fn read_at(
     sender: &RequestSender,
     keys: Vec<Key>,
+    keys_only: bool,
     revision: Revision,
     deadline: Instant,
 ) -> impl Stream<Item = Result<(Key, Option<Record>), RequestError>> + Unpin {
     let read = move |key: Key| async move {
-        let mut get = GetOp::new(sender, key.clone(), Consistency::Snapshot(revision));
+        let mut get = GetOp::new(sender, key.clone(), Consistency::Snapshot(revision))
+            .with_keys_only(keys_only);
         match sender.send(&mut get, deadline).await {
             Ok(response) => Ok((key, response.record)),
             // The client did not choose the revision, so its retry can succeed.
@@ -119,6 +129,13 @@ fn read_at(
     stream::iter(keys)
         .map(read)
         .buffer_unordered(MAX_CONCURRENT_READS)
+}
+
+fn tests_value(condition: &Condition) -> bool {
+    matches!(
+        condition,
+        Condition::Value(_) | Condition::Compare(_, Operand::Value(_))
+    )
 }
 
 /// Evaluates a client's condition on a key's record.

@@ -32,6 +32,7 @@ impl Replica {
             target: TargetRange { range, bounds },
             consistency: Consistency::Linearizable,
             key: Key::new(first.to_vec()).ok()?,
+            keys_only: false,
         };
         match self.get_from_leader(&request, timeout).await? {
             // The leader checks the bounds before it checks locks.
@@ -55,6 +56,7 @@ impl Replica {
             },
             consistency: Consistency::Linearizable,
             key,
+            keys_only: false,
         };
         let response = self.get_from_leader(&request, timeout).await;
         matches!(response, Some(Err(kv::Error::StaleEpoch { .. })))

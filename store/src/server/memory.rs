@@ -4,12 +4,9 @@
 //! with load: caches, memtables and pending writes. The fixed footprint and the per-replica
 //! overhead come on top.
 
-use std::fs;
-use std::path::Path;
-
+use holdfast_common::env::resources;
 use holdfast_raft::log;
 
-use crate::placement::utilization::cgroup_dirs;
 use crate::storage::engine;
 
 const MIB: u64 = 1 << 20;
@@ -84,32 +81,13 @@ pub(crate) fn configure_huge_pages(total: u64) {
 /// available. The caps are half of the cgroup limit, which must also cover the page cache and
 /// memory outside the budget, and a quarter of the machine, which other processes share.
 pub(crate) fn default_budget() -> u64 {
-    let machine = fs::read_to_string("/proc/meminfo")
-        .ok()
-        .and_then(|info| parse_mem_total(&info));
-    let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let cgroup_limit = cgroup_dirs(&cgroups, "memory")
-        .iter()
-        .map(|dir| Path::new("/").join(dir))
-        .flat_map(|dir| [dir.join("memory.max"), dir.join("memory.limit_in_bytes")])
-        .filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok())
-        .min();
-    clamp_budget(cgroup_limit, machine)
+    clamp_budget(resources::cgroup_memory(), resources::machine_memory())
 }
 
 fn clamp_budget(cgroup_limit: Option<u64>, machine: Option<u64>) -> u64 {
     let cgroup_limit = cgroup_limit.map_or(DEFAULT_BYTES, |bytes: u64| bytes / 2);
     let machine = machine.map_or(DEFAULT_BYTES, |bytes| bytes / 4);
     DEFAULT_BYTES.min(cgroup_limit).min(machine).max(MIN_BYTES)
-}
-
-/// Parses the machine's total memory, in bytes, from the contents of `/proc/meminfo`.
-fn parse_mem_total(meminfo: &str) -> Option<u64> {
-    let line = meminfo
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.trim().strip_suffix(" kB")?.trim().parse().ok()?;
-    kib.checked_mul(1024)
 }
 
 #[cfg(test)]
@@ -152,14 +130,5 @@ mod tests {
         );
         assert_eq!(clamp_budget(None, Some(2048 * MIB)), 512 * MIB);
         assert_eq!(clamp_budget(Some(1), None), MIN_BYTES);
-    }
-
-    #[test]
-    fn parses_mem_total() {
-        assert_eq!(
-            parse_mem_total("MemFree: 1 kB\nMemTotal:       24612345 kB\n"),
-            Some(24_612_345 * 1024)
-        );
-        assert_eq!(parse_mem_total("MemTotal: much"), None);
     }
 }

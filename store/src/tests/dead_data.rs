@@ -20,6 +20,7 @@ async fn pages(cluster: &Cluster, reverse: bool, at: Revision) -> (Vec<Vec<Key>>
         keys_only: true,
         limit: 10,
         max_bytes: 1_000,
+        count_rest: false,
     };
     let (mut pages, mut polls) = (Vec::new(), 0);
     loop {

@@ -26,6 +26,7 @@ impl Cluster {
                 keys_only: false,
                 limit,
                 max_bytes,
+                count_rest: false,
             };
             let page = scan::scan(&replica, &request, 0).await.ok()?;
             for (revision, expected) in [(then, 1), (now, 0)] {

@@ -134,6 +134,7 @@ impl Cluster {
             keys_only: false,
             limit: 10,
             max_bytes: 1_000,
+            count_rest: false,
         };
         let address = self.address(1);
         let response: Result<ScanResponse, Error> = self

@@ -554,6 +554,7 @@ impl Cluster {
             target,
             consistency,
             key: key(name),
+            keys_only: false,
         };
         let unreachable = Err(Error::NotReady("unreachable".to_owned()));
         self.call(address, method::KV_GET, &request)

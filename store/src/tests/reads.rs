@@ -189,6 +189,7 @@ async fn scan_is_paginated() {
                 keys_only: false,
                 limit: 2,
                 max_bytes: 1_000,
+                count_rest: false,
             };
             let response: Result<ScanResponse, Error> = cluster
                 .call(&address, method::KV_SCAN, &request)

@@ -27,6 +27,7 @@ async fn unfinished_scan(
         keys_only: true,
         limit: 10,
         max_bytes: 1_000,
+        count_rest: false,
     };
     let rows = async move { Ok(scan::scan(&replica, &request, 0).await?.rows.len()) };
     let mut rows = tokio::task::unconstrained(rows).boxed_local();

@@ -97,6 +97,9 @@ class Comparison:
                     revoked = server.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease.ID))
                     assert not isinstance(revoked, Error), revoked
         self.compare(request, expected, actual)
+        if method == "Range":
+            streamed = holdfast.call("RangeStream", self.revisions.to_holdfast(request))
+            self.compare(request, expected, streamed)
         self.results[method, expected.text if isinstance(expected, Error) else "ok"] += 1
         self.generator.observe(expected)
         return expected

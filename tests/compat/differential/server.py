@@ -8,6 +8,7 @@ import time
 
 import grpc
 from aetcd import rpc
+from google.protobuf.wrappers_pb2 import BytesValue
 from harness import TIMEOUT
 
 Error = collections.namedtuple("Error", "code text")
@@ -20,6 +21,13 @@ class Server:
         options = [("grpc.max_receive_message_length", -1)]
         channel = sandbox.enter_context(grpc.insecure_channel(endpoint, options))
         self.methods = vars(rpc.KVStub(channel)) | vars(rpc.LeaseStub(channel))
+        # aetcd predates this call. BytesValue also has one length-delimited field, numbered 1.
+        self.range_stream = channel.unary_stream(
+            "/etcdserverpb.KV/RangeStream",
+            rpc.RangeRequest.SerializeToString,
+            lambda data: rpc.RangeResponse.FromString(BytesValue.FromString(data).value),
+        )
+        self.methods["RangeStream"] = self._merge_range_stream
         self.keep_alives = Stream(self.methods["LeaseKeepAlive"])
         self.watches = WatchStream(rpc.WatchStub(channel).Watch)
 
@@ -35,6 +43,14 @@ class Server:
             return self.methods[method](request, timeout=TIMEOUT)
         except grpc.RpcError as error:
             return Error(error.code().name, error.details())
+
+    def _merge_range_stream(self, request, timeout):
+        merged = rpc.RangeResponse()
+        for part in self.range_stream(request, timeout=timeout):
+            is_complete = merged.HasField("header") or merged.more or merged.count
+            assert not is_complete, f"a message follows the last one: {request}"
+            merged.MergeFrom(part)
+        return merged
 
     def revision(self):
         return self.call("Range", rpc.RangeRequest(key=b"a")).header.revision

@@ -12,6 +12,8 @@
 //! range a..z   all keys at 10
 //! ```
 
+use std::mem;
+
 use holdfast_common::env::{clock, table_limit};
 use holdfast_common::proto::kv::{Action, ActionKind, Operand, Record};
 use holdfast_common::types::ids::LeaseId;
@@ -82,6 +84,20 @@ impl Evaluation {
             listed_bytes: 0,
             responses: Vec::new(),
             first_change: None,
+        }
+    }
+
+    /// Drops all rows of a transaction that took effect at `revision`, and keeps only its branches.
+    /// [`Self::respond`] then reads the same results from the history.
+    pub(super) fn without_rows(self, reader: Reader, revision: Revision) -> Self {
+        let before = match self.initial {
+            InitialState::At(before) => before,
+            InitialState::Locked(_) if self.first_change.is_some() => revision.previous(),
+            InitialState::Locked(_) => revision,
+        };
+        Self {
+            succeeded: self.succeeded,
+            ..Self::new(reader, InitialState::At(before))
         }
     }
 
@@ -245,10 +261,16 @@ impl Evaluation {
     /// Serves the range reads of a transaction that took effect at `revision`, and returns its
     /// response.
     pub(super) async fn respond(
-        mut self,
+        &mut self,
         txn: &Transaction,
         revision: Revision,
     ) -> Result<TxnResponse, Status> {
+        // The writes are committed. They are evaluated here only for `prev_kv` and `deleted`, which
+        // describe the state just before the commit.
+        if self.responses.is_empty() {
+            self.evaluate_writes(txn).await?;
+        }
+
         let ops = self.ops(txn);
         let written = Vec::from_iter(ops.iter().map(|op| op.written_span()));
         for (index, response) in self.responses.iter_mut().enumerate() {
@@ -279,8 +301,12 @@ impl Evaluation {
             header.get_or_insert_default().revision = current.0.cast_signed();
         }
 
-        let mut responses = self.responses.into_iter().flatten();
-        Ok(nest(txn, &mut self.succeeded.into_iter(), &mut responses))
+        let mut responses = mem::take(&mut self.responses).into_iter().flatten();
+        Ok(nest(
+            txn,
+            &mut self.succeeded.iter().copied(),
+            &mut responses,
+        ))
     }
 }
 

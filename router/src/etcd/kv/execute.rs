@@ -10,6 +10,7 @@ use holdfast_common::proto;
 use holdfast_common::proto::kv::{Action, ActionKind, Condition, Txn};
 use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction::{Read, Write};
+use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
@@ -21,13 +22,14 @@ use tonic::Status;
 
 use super::check_revision;
 use super::evaluate::{Evaluation, InitialState, put_action};
-use super::reader::{Memory, Reader};
+use super::reader::Reader;
 use super::request::{Comparison, Op, Put, Transaction, single_key};
 use crate::dispatch::sender::RequestError;
 use crate::etcd::call::Call;
 use crate::lease;
+use crate::memory::SMALL_BYTES;
 use crate::metrics::{OperationKind, RequestOp};
-use crate::problem::{Problem, ProblemCode, check_value_limit};
+use crate::problem::{Problem, check_value_limit};
 use crate::txn::{self, ActionResult, SpanTxn};
 
 /// Checks the principal's rights and the value limit for all branches, whichever will run.
@@ -64,24 +66,32 @@ pub(super) fn admit_put(call: &Call, put: &Put) -> Result<(), Problem> {
 /// Nothing was applied, unless the error is that of an unknown outcome.
 pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, Status> {
     let (txn, deadline) = (Arc::new(txn), call.deadline());
-    let (revision, evaluation) = if !has_writes(txn.all_ops()) {
-        let (bounds, mut evaluation) = select_on_snapshot(call, &txn, deadline).await?;
-        plan(&mut evaluation, &txn, Some(bounds)).await?;
-        (bounds.current, evaluation)
-    } else if let Some(native) = native_txn(&txn) {
-        commit_native(call, &txn, native, deadline).await?
-    } else {
-        // Boxed to keep the future of a native transaction small.
-        Box::pin(lock_if_needed(call, txn.clone(), deadline)).await?
+
+    // An attempt whose reads do not fit in memory applies nothing, and releases its locks.
+    let (revision, mut evaluation) = loop {
+        match commit(call, &txn, deadline).await {
+            Ok(committed) => break committed,
+            Err(error) => call.wait_for_memory(error, deadline).await?,
+        }
     };
 
-    // Range reads come last. If one fails, the writes have already been committed.
+    // Range reads come last. The writes are committed, so only the reads may be repeated.
     let ops = evaluation.ops(&txn);
     let writes = ops.iter().filter_map(|op| op.written_span()).count();
-    let response = match evaluation.respond(&txn, revision).await {
-        Err(error) if writes > 0 => return Err(outcome_unknown(revision, &error)),
-        response => response?,
+    let response = loop {
+        let error = match evaluation.respond(&txn, revision).await {
+            Ok(response) => break response,
+            Err(error) => error,
+        };
+        evaluation = evaluation.without_rows(Reader::new(call), revision);
+        match call.wait_for_memory(error, call.memory_deadline()).await {
+            Err(error) if writes > 0 => {
+                return Err(Problem::results_lost(revision, error.message()).into());
+            }
+            waited => waited?,
+        }
     };
+    call.end_read();
 
     // The transport counts a Put as one write.
     if call.method().op != RequestOp::Put {
@@ -92,6 +102,24 @@ pub(super) async fn run(call: &Call, txn: Transaction) -> Result<TxnResponse, St
     }
     let header = call.header(revision);
     Ok(TxnResponse { header, ..response })
+}
+
+/// Selects the branches and commits their writes, if any, in the cheapest way.
+async fn commit(
+    call: &Call,
+    txn: &Arc<Transaction>,
+    deadline: Instant,
+) -> Result<(Revision, Evaluation), Status> {
+    if !has_writes(txn.all_ops()) {
+        let (bounds, mut evaluation) = select_on_snapshot(call, txn, deadline).await?;
+        plan(&mut evaluation, txn, Some(bounds)).await?;
+        Ok((bounds.current, evaluation))
+    } else if let Some(native) = native_txn(txn) {
+        commit_native(call, native, deadline).await
+    } else {
+        // Boxed to keep the future of a native transaction small.
+        Box::pin(lock_if_needed(call, txn.clone(), deadline)).await
+    }
 }
 
 fn has_writes<'a>(ops: impl IntoIterator<Item = &'a Op>) -> bool {
@@ -106,7 +134,7 @@ async fn select_on_snapshot(
 ) -> Result<(RevisionBounds, Evaluation), Status> {
     let bounds = call.sender().revision_bounds(deadline).await?;
     let initial = InitialState::At(bounds.current);
-    let mut evaluation = Evaluation::new(Reader::new(call, deadline), initial);
+    let mut evaluation = Evaluation::new(Reader::new(call), initial);
     evaluation.select_branches(txn).await?;
     Ok((bounds, evaluation))
 }
@@ -216,15 +244,13 @@ fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Acti
 
 async fn commit_native(
     call: &Call,
-    txn: &Transaction,
     native: Txn,
     deadline: Instant,
 ) -> Result<(Revision, Evaluation), Status> {
-    let (mut read_memory, mut write_memory) = (Memory::new(call), Memory::new(call));
-    // The router writes the secondaries after the call has released its memory, so they need their
-    // own reservation. Until then the bytes are charged twice, so a failure to reserve them does
-    // not reject the request.
-    write_memory.reserve_total(proto::encoded_len(&native));
+    let (read_memory, write_memory) = (
+        call.response_memory.clone(),
+        reserve_writes(call, proto::encoded_len(&native)),
+    );
     let result = txn::execute(
         call.sender(),
         native.clone(),
@@ -232,25 +258,21 @@ async fn commit_native(
         None,
         deadline,
         (call.reserve_txn()?, write_memory),
-        move |bytes| read_memory.reserve_total(bytes),
+        move |bytes| read_memory.cover(bytes).is_ok(),
     )
     .await?;
 
     // The commit reads only keys that the branch does not write, so these records are valid both
     // before and after it.
-    let (revision, mut reader) = (result.revision, Reader::new(call, deadline));
+    let (revision, mut reader) = (result.revision, Reader::new(call));
     for (action, result) in native.branch(result.succeeded).iter().zip(result.results) {
         if let ActionResult::Read(record) = result {
             reader.known.insert(action.key.clone(), record);
         }
     }
 
-    // The writes are committed. They are evaluated here only for `prev_kv` and `deleted`, which
-    // describe the state just before the commit.
     let mut evaluation = Evaluation::new(reader, InitialState::At(revision.previous()));
     evaluation.succeeded.push(result.succeeded);
-    let evaluated = evaluation.evaluate_writes(txn).await;
-    evaluated.map_err(|error| outcome_unknown(revision, &error))?;
     Ok((revision, evaluation))
 }
 
@@ -308,7 +330,7 @@ async fn commit_locked(
 
     // The closure lives until all writes are applied. It keeps the tenant's transaction slot and
     // the memory of the writes, but not the call, whose quota slot the client's next request needs.
-    let held = Arc::new((call.reserve_txn()?, Mutex::new(Memory::new(call))));
+    let held = Arc::new((call.reserve_txn()?, Mutex::new(None)));
     let request = Arc::new((call.clone(), txn));
     let weak_request = Arc::downgrade(&request);
     let attempt = move |locked| {
@@ -323,22 +345,20 @@ async fn commit_locked(
 
             // Each attempt evaluates again, because the data can change while the locks are
             // released.
-            let reader = Reader::new(call, deadline);
+            let reader = Reader::new(call);
             let mut evaluation = Evaluation::new(reader, InitialState::Locked(locked));
-            evaluation.reader.holds_locks = true;
+            evaluation.reader.locked_until = Some(deadline);
             let selected = evaluation.select_branches(txn).await;
             selected.map_err(|status| Failure::of_plan(status, &[]))?;
             let planned = plan(&mut evaluation, txn, bounds).await;
             planned.map_err(|status| Failure::of_plan(status, &evaluation.writes))?;
-            evaluation.reader.holds_locks = false;
+            evaluation.reader.locked_until = None;
 
             let written = evaluation.ops(txn).into_iter().filter_map(Op::written_span);
             for span in written.filter(|span| single_key(span).is_none()) {
                 call.audit_range_delete(&span);
             }
-            held.1
-                .lock()
-                .reserve_total(proto::encoded_len(&evaluation.writes));
+            *held.1.lock() = reserve_writes(call, proto::encoded_len(&evaluation.writes));
             Ok((mem::take(&mut evaluation.writes), evaluation))
         }
     };
@@ -361,12 +381,8 @@ pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<()
     Ok(())
 }
 
-/// Reports a failure after the commit as an unknown outcome, because every other error means "not
-/// applied".
-fn outcome_unknown(revision: Revision, error: &Status) -> Status {
-    let detail = format!(
-        "the transaction committed at revision {revision}, but reading its results failed: {}",
-        error.message()
-    );
-    Problem::new(ProblemCode::OutcomeUnknown, detail).into()
+/// Reserves memory for writes that the router finishes after the call has released its request.
+/// Until then the bytes are charged twice, so a failure to reserve them does not reject the call.
+fn reserve_writes(call: &Call, bytes: usize) -> Option<Reservation> {
+    (bytes > SMALL_BYTES).then(|| call.share(&call.service.memory.uploads).reserve(bytes))?
 }

@@ -3,6 +3,7 @@
 //! * `request` validates requests, and `selection` filters, sorts and limits the rows of a range.
 //!   They perform no I/O.
 //! * `reader` reads snapshots within the memory budget.
+//! * `stream` returns a range in several messages.
 //! * `evaluate` computes a transaction's branches, writes and responses from those reads.
 //! * `execute` authorizes a transaction and commits it in the cheapest way.
 
@@ -11,7 +12,9 @@ mod execute;
 mod reader;
 mod request;
 mod selection;
+mod stream;
 
+use futures::stream::BoxStream;
 use holdfast_common::proto::kv::{Condition, Mutation, Operand, Record, Relation, WriteOutcome};
 use holdfast_common::proto::sequencer::RevisionBounds;
 use holdfast_common::security::acl::AccessAction;
@@ -21,7 +24,8 @@ use holdfast_grpc::etcdserverpb::kv_server::Kv;
 use holdfast_grpc::etcdserverpb::response_op::Response as OpResponse;
 use holdfast_grpc::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest,
+    TxnResponse,
 };
 use holdfast_grpc::mvccpb::KeyValue;
 use tonic::{Request, Response, Status};
@@ -29,6 +33,7 @@ use tonic::{Request, Response, Status};
 use self::reader::Reader;
 pub(super) use self::request::span;
 use self::request::{Comparison, Delete, Op, Put, Range, Transaction, single_key};
+pub(super) use self::stream::{CHUNK_BYTES, split};
 use super::call::Call;
 use super::{Services, status};
 use crate::dispatch::sender::RequestError;
@@ -36,12 +41,24 @@ use crate::kv::point::WriteOp;
 
 #[tonic::async_trait]
 impl Kv for Services {
+    type RangeStreamStream = BoxStream<'static, Result<RangeStreamResponse, Status>>;
+
     async fn range(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
         let call = Call::of(&request)?;
         range(&call, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn range_stream(
+        &self,
+        request: Request<RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let call = Call::of(&request)?;
+        stream::start(call, request.into_inner())
+            .await
+            .map(Response::new)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -88,19 +105,36 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<RangeRes
     let range = Range::new(request)?;
     call.authorize_span(AccessAction::Read, range.span.as_ref())?;
 
+    let response = read_range(call, &range).await;
+    call.end_read();
+    response
+}
+
+/// Reads all of an authorized range into memory.
+async fn read_range(call: &Call, range: &Range) -> Result<RangeResponse, Status> {
+    loop {
+        let (revision, header) = snapshot(call, range).await?;
+        let parts = Vec::from_iter(range.span.clone().map(|span| (span, revision)));
+        match Reader::new(call).range(range, parts).await {
+            Ok(response) => return Ok(RangeResponse { header, ..response }),
+            Err(error) => call.wait_for_memory(error, call.memory_deadline()).await?,
+        }
+    }
+}
+
+/// Returns the revision at which to read `range`, and the header of the response.
+async fn snapshot(
+    call: &Call,
+    range: &Range,
+) -> Result<(Revision, Option<ResponseHeader>), Status> {
     // All ranges are read at one revision from the sequencer, which is at least that of every
     // acknowledged write. The header has the current revision even for a read of the past.
-    let mut reader = Reader::new(call, call.deadline());
-    let bounds = call.sender().revision_bounds(call.deadline()).await?;
+    let bounds = call.sender().revision_bounds(call.read_deadline()).await?;
     if range.revision().is_some() {
         check_revision(bounds, range.options.revision)?;
     }
     let revision = range.revision().unwrap_or(bounds.current);
-    let part = range.span.clone().map(|span| (span, revision));
-    Ok(RangeResponse {
-        header: call.header(bounds.current),
-        ..reader.range(&range, Vec::from_iter(part)).await?
-    })
+    Ok((revision, call.header(bounds.current)))
 }
 
 /// Validates, authorizes and serves a Put request.

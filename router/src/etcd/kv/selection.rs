@@ -1,43 +1,34 @@
 //! Filters, sorts and limits the rows of a Range request. Performs no I/O.
 
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::mem;
 
 use bytes::Bytes;
 use holdfast_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
 use holdfast_grpc::etcdserverpb::{RangeRequest, RangeResponse};
 use holdfast_grpc::mvccpb::KeyValue;
 
-/// Approximate memory of a buffered row beyond its key and value.
-pub(super) const ROW_OVERHEAD_BYTES: usize = 256;
-
-/// The sorted field of a row, as a number or as bytes.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    Ascending((i64, Bytes)),
-    Descending(Reverse<(i64, Bytes)>),
-}
-
-/// The rows that sort first among those offered so far, up to the request's limit.
-pub(super) struct Selection<'a> {
-    request: &'a RangeRequest,
+/// The rows that can still be in the result, among those offered so far.
+#[derive(Clone)]
+pub(super) struct Selection {
+    request: RangeRequest,
     limit: usize,
-    /// Rows by rank, and then in scan order.
-    rows: BTreeMap<(Rank, usize), KeyValue>,
+    /// Rows that sort equally are in scan order.
+    rows: Vec<KeyValue>,
     /// Number of rows that have passed the filters.
     matched: usize,
+    /// Size of the keys and values in `rows`.
     bytes: usize,
 }
 
-impl<'a> Selection<'a> {
-    pub(super) fn new(request: &'a RangeRequest) -> Self {
+impl Selection {
+    pub(super) fn new(request: &RangeRequest) -> Self {
         let limit = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0);
         Self {
-            request,
+            request: request.clone(),
             limit: limit.unwrap_or(usize::MAX),
-            rows: BTreeMap::new(),
+            rows: Vec::new(),
             matched: 0,
             bytes: 0,
         }
@@ -50,7 +41,8 @@ impl<'a> Selection<'a> {
     }
 
     pub(super) fn needs_values(&self) -> bool {
-        !self.request.keys_only || self.request.sort_target() == SortTarget::Value
+        let request = &self.request;
+        !request.count_only && (!request.keys_only || request.sort_target() == SortTarget::Value)
     }
 
     /// Returns the maximum number of further rows that can affect the result.
@@ -67,51 +59,69 @@ impl<'a> Selection<'a> {
         wanted.saturating_sub(self.matched)
     }
 
-    /// Returns the approximate memory of the selected rows.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    /// Returns the number of buffered rows, and the bytes of their keys and values.
+    pub(super) fn size(&self) -> (usize, usize) {
+        (self.rows.len(), self.bytes)
     }
 
-    /// Offers the next row in scan order.
-    pub(super) fn offer(&mut self, row: KeyValue) {
-        let mut filters = self
-            .filters()
-            .into_iter()
-            .zip([row.mod_revision, row.create_revision]);
-        if filters.any(|((min, max), revision)| revision < min || (max != 0 && revision > max)) {
-            return;
+    /// Offers the next rows in scan order.
+    pub(super) fn offer(&mut self, rows: impl ExactSizeIterator<Item = KeyValue>) {
+        let is_sorted = self.request.sort_target() == SortTarget::Key;
+        let [modified, created] = self.filters();
+        let passes = |(min, max), revision| revision >= min && (max == 0 || revision <= max);
+
+        if !self.has_filters() {
+            self.rows.reserve(rows.len());
         }
-        let field = match self.request.sort_target() {
-            SortTarget::Key => (0, Bytes::new()),
-            SortTarget::Version => (row.version, Bytes::new()),
-            SortTarget::Create => (row.create_revision, Bytes::new()),
-            SortTarget::Mod => (row.mod_revision, Bytes::new()),
-            SortTarget::Value => (0, row.value.clone()),
-        };
-        let rank = match self.request.sort_order() {
-            SortOrder::None | SortOrder::Ascend => Rank::Ascending(field),
-            SortOrder::Descend => Rank::Descending(Reverse(field)),
-        };
-        let size = |row: &KeyValue| ROW_OVERHEAD_BYTES + row.key.len() + row.value.len();
-        self.matched += 1;
-        self.bytes += size(&row);
-        self.rows.insert((rank, self.matched), row);
-        if self.rows.len() > self.limit
-            && let Some((_, worst)) = self.rows.pop_last()
-        {
-            self.bytes -= size(&worst);
+        for row in rows {
+            if passes(modified, row.mod_revision) && passes(created, row.create_revision) {
+                self.matched += 1;
+                if !is_sorted || self.matched <= self.limit {
+                    self.bytes += row_bytes(&row);
+                    self.rows.push(row);
+                }
+            }
         }
+
+        // Allowing some excess rows amortizes the cost of sorting.
+        if self.rows.len().saturating_sub(self.limit) > self.limit / 4 {
+            self.sort_and_truncate();
+        }
+    }
+
+    /// Removes the buffered rows. If the order is by key, they are the next rows of the result.
+    pub(super) fn take_rows(&mut self) -> Vec<KeyValue> {
+        self.bytes = 0;
+        mem::take(&mut self.rows)
+    }
+
+    fn sort_and_truncate(&mut self) {
+        let compare: fn(&KeyValue, &KeyValue) -> _ = match self.request.sort_target() {
+            SortTarget::Key => return,
+            SortTarget::Version => |a, b| a.version.cmp(&b.version),
+            SortTarget::Create => |a, b| a.create_revision.cmp(&b.create_revision),
+            SortTarget::Mod => |a, b| a.mod_revision.cmp(&b.mod_revision),
+            SortTarget::Value => |a, b| a.value.cmp(&b.value),
+        };
+        match self.request.sort_order() {
+            SortOrder::None | SortOrder::Ascend => self.rows.sort_by(compare),
+            SortOrder::Descend => self.rows.sort_by(|a, b| compare(b, a)),
+        }
+        self.rows.truncate(self.limit);
+        self.rows.shrink_to(2 * self.rows.len());
+        self.bytes = self.rows.iter().map(row_bytes).sum();
     }
 
     /// Returns the response, without a header, for a span that has `count` keys.
-    pub(super) fn finish(self, count: u64) -> RangeResponse {
+    pub(super) fn finish(mut self, count: u64) -> RangeResponse {
         let matched = if self.has_filters() {
             self.matched as u64
         } else {
             count
         };
-        let mut kvs = Vec::from_iter(self.rows.into_values());
-        if self.request.keys_only {
+        self.sort_and_truncate();
+        let mut kvs = self.take_rows();
+        if self.request.keys_only && self.needs_values() {
             kvs.iter_mut().for_each(|row| row.value = Bytes::new());
         }
         RangeResponse {
@@ -124,7 +134,7 @@ impl<'a> Selection<'a> {
 
     /// Returns the inclusive bounds on the mod and create revisions. Zero is no bound.
     fn filters(&self) -> [(i64, i64); 2] {
-        let request = self.request;
+        let request = &self.request;
         [
             (request.min_mod_revision, request.max_mod_revision),
             (request.min_create_revision, request.max_create_revision),
@@ -134,6 +144,10 @@ impl<'a> Selection<'a> {
     fn has_filters(&self) -> bool {
         self.filters() != [(0, 0); 2]
     }
+}
+
+fn row_bytes(row: &KeyValue) -> usize {
+    row.key.len() + row.value.len()
 }
 
 #[cfg(test)]
@@ -170,12 +184,12 @@ mod tests {
                 rows.reverse();
             }
             while let Some((key, create_revision)) = rows.pop_if(|_| selection.rows_wanted() > 0) {
-                selection.offer(KeyValue {
+                selection.offer(std::iter::once(KeyValue {
                     key: key.into(),
                     create_revision,
                     ..Default::default()
-                });
-                assert!(selection.bytes() <= 2 * (ROW_OVERHEAD_BYTES + 1));
+                }));
+                assert!(selection.size() <= (2, 2));
             }
             let response = selection.finish(5);
             let found = String::from_iter(response.kvs.iter().map(|row| char::from(row.key[0])));

@@ -137,7 +137,7 @@ impl Multiplexer {
         Self {
             requests: requests.fuse(),
             batch: Vec::new(),
-            consumer: Consumer::new(call.feeds(), call.memory()),
+            consumer: Consumer::new(call.feeds(), call.watch_memory()),
             watches: BTreeMap::new(),
             next_id: 0,
             waiting: FuturesUnordered::new(),

@@ -121,9 +121,8 @@ pub(crate) fn raw_value<'a>(raw: Option<&'a str>, name: &str) -> Option<&'a str>
     pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Returns how long a request may wait for admission: its `timeout_ms`, capped at the default
-/// timeout.
-pub(crate) fn admission_timeout(raw: Option<&str>) -> Duration {
+/// Returns the `timeout_ms` of a query that has not been validated, or else the default timeout.
+pub(crate) fn requested_timeout(raw: Option<&str>) -> Duration {
     // The other parameters are not known yet, so parse each candidate on its own. A client may
     // percent-encode the name too.
     let is_candidate = |(name, _): (&str, &str)| name == "timeout_ms" || name.contains('%');
@@ -136,7 +135,7 @@ pub(crate) fn admission_timeout(raw: Option<&str>) -> Duration {
                 .timeout()
                 .ok()
         });
-    requested.unwrap_or(DEFAULT_DEADLINE).min(DEFAULT_DEADLINE)
+    requested.unwrap_or(DEFAULT_DEADLINE)
 }
 
 /// Returns an `invalid_parameter` problem.
@@ -210,17 +209,17 @@ mod tests {
     }
 
     #[test]
-    fn admission_timeout_is_read_without_full_parsing() {
+    fn requested_timeout_is_read_without_full_parsing() {
         let ms = Duration::from_millis;
         for (raw, expected) in [
             (None, DEFAULT_DEADLINE),
             (Some("limit=1&timeout_ms=30&nope"), ms(30)),
             (Some("timeout_ms=%31"), ms(1)),
-            (Some("timeout_ms=60000"), DEFAULT_DEADLINE),
+            (Some("timeout_ms=60000"), MAX_DEADLINE),
             (Some("timeout_ms=x"), DEFAULT_DEADLINE),
             (Some("my_timeout_ms=30&timeout_ms"), DEFAULT_DEADLINE),
         ] {
-            assert_eq!(admission_timeout(raw), expected, "{raw:?}");
+            assert_eq!(requested_timeout(raw), expected, "{raw:?}");
         }
     }
 

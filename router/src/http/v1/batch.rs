@@ -3,6 +3,9 @@
 //! together into few log entries.
 
 use std::collections::HashMap;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -11,15 +14,14 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{Consistency, IdempotencyKey, Mutation, Record, WriteOutcome};
 use holdfast_common::security::acl::AccessAction;
-use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_BATCH_OPS;
 use holdfast_common::types::revision::Revision;
 use http::Response;
 use serde::Deserialize;
+use tokio::sync::OnceCell;
 
 use super::operations::{self, Operation, ValidatedOp};
-use crate::dispatch::sender::RequestSender;
 use crate::http::codec::idempotency;
 use crate::http::codec::json;
 use crate::http::codec::query::Query;
@@ -27,7 +29,7 @@ use crate::kv::point::{GetOp, WriteOp};
 use crate::metrics::OperationKind;
 use crate::problem::{Problem, ProblemCode, check_value_limit};
 use crate::request::RequestContext;
-use crate::transport::body::{Body, JSON};
+use crate::transport::body::{Body, JSON, SMALL_BYTES};
 
 /// Maximum number of in-flight operations per batch.
 pub(crate) const CONCURRENCY: usize = 64;
@@ -81,16 +83,11 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         deadline: clock::now() + timeout,
         min_write_time: MIN_WRITE_TIME.min(timeout / 4),
         outcomes: (0..validated.len()).map(|_| None).collect(),
-        reservation: ctx.reserve_memory(0)?,
         has_failed: false,
     };
     let permitted = executor.authorize(ctx, validated);
     executor.execute_all(ctx, permitted).await;
-    let BatchExecutor {
-        outcomes,
-        mut reservation,
-        ..
-    } = executor;
+    let outcomes = executor.outcomes;
 
     let mut out = Vec::with_capacity(64 * outcomes.len());
     out.extend_from_slice(b"{\"results\":[");
@@ -106,9 +103,9 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     out.extend_from_slice(b"]}\n");
 
     // The response is already built and the client must learn what was applied, so send it even if
-    // it exceeds the memory budget.
-    let _ = reservation.grow(out.len().saturating_sub(reservation.amount()));
-    Ok(Body::with_reservation(out.into(), reservation).respond(JSON))
+    // its encoding exceeds the memory that was reserved for the values.
+    let _ = ctx.response_memory.cover(out.len());
+    Ok(Body::full(out).respond(JSON))
 }
 
 /// State of a running batch.
@@ -119,8 +116,6 @@ struct BatchExecutor {
     min_write_time: Duration,
     /// One entry per operation, in request order.
     outcomes: Vec<Option<BatchOpResult>>,
-    /// Memory reserved for the values read.
-    reservation: Reservation,
     /// True once an operation has failed in a way that a retry may change.
     has_failed: bool,
 }
@@ -152,6 +147,7 @@ impl BatchExecutor {
         ctx: &RequestContext<'_>,
         operations: Vec<(usize, ValidatedOp)>,
     ) {
+        let memory = &ReadMemory::default();
         let mut waiting = group_by_key(operations).into_iter();
         let mut in_flight = FuturesUnordered::new();
         let (idempotency_key, deadline) = (self.idempotency_key.clone(), self.deadline);
@@ -182,7 +178,7 @@ impl BatchExecutor {
                 // recorded result of each.
                 let idempotency_key = idempotency_key
                     .map(|idempotency_key| idempotency::for_operation(&idempotency_key, index));
-                let outcome = execute_op(ctx, operation, idempotency_key, deadline).await;
+                let outcome = execute_op(ctx, memory, operation, idempotency_key, deadline).await;
                 queue.is_blocked |= is_write && outcome.may_change_on_retry();
                 (queue, Some((index, kind, outcome)))
             }
@@ -195,7 +191,6 @@ impl BatchExecutor {
         while let Some((queue, outcome)) = in_flight.next().await {
             match outcome {
                 Some((index, kind, outcome)) => {
-                    let outcome = self.reserve_result(outcome);
                     self.record(ctx, kind, &outcome);
                     self.outcomes[index] = Some(outcome);
                     in_flight.push(next(queue));
@@ -223,25 +218,14 @@ impl BatchExecutor {
             metrics.record_batch_error(status);
         }
     }
+}
 
-    /// Reserves memory for a read result, or replaces it with an error if it exceeds the response
-    /// size limit or the memory budget.
-    fn reserve_result(&mut self, outcome: BatchOpResult) -> BatchOpResult {
-        let BatchOpResult::Read(record) = &outcome else {
-            return outcome;
-        };
-        let bytes = record.value.len();
-        if self.reservation.amount() + bytes > MAX_RESPONSE_BYTES {
-            return BatchOpResult::Failed(Problem::new(
-                ProblemCode::ResponseTooLarge,
-                "batch response exceeds the size limit: read this key in a separate request",
-            ));
-        }
-        if !self.reservation.grow(bytes) {
-            return BatchOpResult::Failed(Problem::memory_exhausted());
-        }
-        outcome
-    }
+/// The memory for the values that a batch reads. A batch cannot start again, so it reserves the
+/// maximum as soon as its response is no longer small.
+#[derive(Default)]
+struct ReadMemory {
+    used_bytes: AtomicUsize,
+    reserved: OnceCell<Result<(), Problem>>,
 }
 
 /// The operations on one key, in request order.
@@ -302,13 +286,17 @@ fn group_by_key(operations: Vec<(usize, ValidatedOp)>) -> Vec<KeyQueue> {
 
 async fn execute_op(
     ctx: &RequestContext<'_>,
+    memory: &ReadMemory,
     operation: ValidatedOp,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
 ) -> BatchOpResult {
     let sender = &ctx.service.sender;
     let (key, condition, mutation) = match operation {
-        ValidatedOp::Get(key) => return read(sender, key, deadline).await,
+        ValidatedOp::Get(key) => {
+            let result = read(ctx, memory, key, deadline).await;
+            return result.map_or_else(BatchOpResult::Failed, BatchOpResult::Read);
+        }
         ValidatedOp::Put {
             key,
             value,
@@ -348,14 +336,42 @@ async fn execute_op(
     }
 }
 
-async fn read(sender: &RequestSender, key: Key, deadline: Instant) -> BatchOpResult {
+async fn read(
+    ctx: &RequestContext<'_>,
+    memory: &ReadMemory,
+    key: Key,
+    deadline: Instant,
+) -> Result<Record, Problem> {
+    let (sender, response) = (&ctx.service.sender, &ctx.response_memory);
     let mut get = GetOp::new(sender, key, Consistency::Linearizable);
-    match sender.send(&mut get, deadline).await {
-        Ok(response) => match response.record {
-            Some(record) => BatchOpResult::Read(record),
-            None => BatchOpResult::Failed(Problem::new(ProblemCode::NotFound, "key not found")),
-        },
-        Err(error) => BatchOpResult::Failed(error.into()),
+    loop {
+        let record = sender.send(&mut get, deadline).await?.record;
+        let record = record.ok_or_else(|| Problem::new(ProblemCode::NotFound, "key not found"))?;
+        let total = memory.used_bytes.load(Ordering::Relaxed) + record.value.len();
+        if total > MAX_RESPONSE_BYTES {
+            return Err(Problem::new(
+                ProblemCode::ResponseTooLarge,
+                "batch response exceeds the size limit: read this key in a separate request",
+            ));
+        }
+
+        if total > SMALL_BYTES {
+            let max_bytes = MAX_RESPONSE_BYTES.min(response.limit());
+            if total > max_bytes {
+                return Err(Problem::exceeds_memory());
+            }
+            let reserve = || response.reserve(max_bytes, deadline);
+            let mut reserving = pin!(memory.reserved.get_or_init(reserve));
+            let Poll::Ready(reserved) = futures::poll!(&mut reserving) else {
+                // The value is not charged, so it must not stay in memory during the wait.
+                drop(record);
+                reserving.await.clone()?;
+                continue;
+            };
+            reserved.clone()?;
+        }
+        memory.used_bytes.store(total, Ordering::Relaxed);
+        return Ok(record);
     }
 }
 

@@ -26,7 +26,8 @@ use crate::http::codec::{etag, query};
 use crate::kv::point::{GetOp, ReadConsistency, WriteOp};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
-use crate::transport::body::{Body, ReceivedBody, SMALL_BYTES};
+use crate::transport::body::Body;
+use crate::transport::upload::ReceivedBody;
 
 /// Header with the record's expiry time in milliseconds since the Unix epoch. Absent if the record
 /// has no TTL.
@@ -310,20 +311,8 @@ pub(crate) fn value_response(
 /// Returns a body for a value. A large one is charged to the memory budget until the client has
 /// read it.
 pub(crate) fn value_body(ctx: &RequestContext<'_>, value: Bytes) -> Result<Body, Problem> {
-    if value.len() <= SMALL_BYTES {
-        return Ok(Body::full(value));
-    }
-    let reservation = ctx.reserve_memory(value.len())?;
-    Ok(Body::with_reservation(value, reservation))
-}
-
-/// Returns a body for the result of a write. It is sent even if the memory budget is exhausted,
-/// because the client must learn what was applied.
-pub(crate) fn write_result_body(ctx: &RequestContext<'_>, bytes: Bytes) -> Body {
-    match ctx.memory().reserve(bytes.len()) {
-        Some(reservation) => Body::with_reservation(bytes, reservation),
-        None => Body::full(bytes),
-    }
+    ctx.response_memory.cover(value.len())?;
+    Ok(Body::full(value))
 }
 
 /// Returns the key of a request: the raw path from `key_offset` on or, if that is empty, the `key`

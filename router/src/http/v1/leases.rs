@@ -137,8 +137,8 @@ async fn get(ctx: &RequestContext<'_>, id: LeaseId) -> Result<Response<Body>, Pr
         return json_response(ctx, encode(&lease, None));
     }
     let _scan = ctx.reserve_scan()?;
-    let mut memory = ctx.reserve_memory(0)?;
-    let (lease, mut keys) = lease::keys(sender, caller, id, &mut memory, deadline).await?;
+    let reserve = |bytes| ctx.response_memory.cover(bytes).is_ok();
+    let (lease, mut keys) = lease::keys(sender, caller, id, reserve, deadline).await?;
     keys.retain(|key| ctx.may_read(key.as_bytes()));
     json_response(ctx, encode(&lease, Some(&keys)))
 }

@@ -300,7 +300,7 @@ pub(super) fn validate_each<T, U>(
 /// The body is too large, arrives too slowly, or does not match `T`.
 pub(crate) async fn read_json_body<T: DeserializeOwned>(
     ctx: &mut RequestContext<'_>,
-) -> Result<(T, Option<Reservation>), Problem> {
+) -> Result<(T, Vec<Reservation>), Problem> {
     let received = ctx.read_body_up_to(MAX_BODY_BYTES).await?;
     Ok((parse(&received.bytes)?, received.reservation))
 }

@@ -28,9 +28,10 @@ use crate::http::codec::query::{Query, invalid};
 use crate::kv::point::ReadConsistency;
 use crate::kv::scan::{ScanOptions, Scanner};
 use crate::kv::scan_cursor::ScanCursor;
+use crate::memory::HeldResource;
 use crate::metrics::RequestOp;
 use crate::problem::{Problem, ProblemCode};
-use crate::request::page_size::PageSizer;
+use crate::request::page_size::{LARGE_PAGE_BYTES, PageSizer};
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::{Body, BodyAborted};
 use crate::transport::gzip;
@@ -292,7 +293,6 @@ impl ScanResponder {
     /// be bounded because the client receives nothing until then, and idle connections are closed.
     async fn respond_buffered(mut self, deadline: Instant) -> Result<Response<Body>, Problem> {
         let mut out = Vec::new();
-        let mut reservation = self.requester.reserve_memory(0)?;
         while !self.scanner.is_finished() && out.len() < MAX_RESPONSE_BYTES {
             let page = self.next_page(MAX_RESPONSE_BYTES - out.len(), deadline);
             let rows = match page.await {
@@ -312,15 +312,13 @@ impl ScanResponder {
                 self.listing.write_rows(&mut out, chunk);
                 tokio::task::yield_now().await;
             }
-            if !reservation.grow(out.len() - reservation.amount()) {
-                return Err(Problem::memory_exhausted());
-            }
+            self.requester.response_memory.cover(out.len())?;
         }
 
         self.write_end(&mut out);
         let is_compressed = self.gzip.is_some();
         let (_, out) = gzip::compress(self.gzip.take(), out.into(), true).await;
-        Ok(self.response(Body::with_reservation(out, reservation), is_compressed))
+        Ok(self.response(Body::full(out), is_compressed))
     }
 
     /// Responds with a stream. The first page is read before the response starts, so that an early
@@ -328,7 +326,13 @@ impl ScanResponder {
     pub(crate) async fn respond_streamed(mut self) -> Result<Response<Body>, Problem> {
         let first = self.next_chunk().await;
         let first = first.inspect_err(|_| self.release_hold())?;
-        let response = self.response(Body::Empty, self.gzip.is_some());
+        let mut response = self.response(Body::Empty, self.gzip.is_some());
+        if !self.listing.is_export() {
+            response.extensions_mut().insert(HeldResource {
+                budget: self.requester.share(&self.requester.service.scans),
+                bytes: LARGE_PAGE_BYTES,
+            });
+        }
 
         let chunks = stream::try_unfold((self, Some(first)), |(mut scan, first)| async move {
             let chunk = match first {

@@ -5,9 +5,10 @@
 //! using 2PC if its keys span several ranges.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use holdfast_common::env::clock::{self, Instant};
-use holdfast_common::proto::kv::{Action, ActionKind, Condition, IdempotencyKey, Txn};
+use holdfast_common::proto::kv::{Action, ActionKind, Condition, Consistency, IdempotencyKey, Txn};
 use holdfast_common::security::acl::AccessAction::{Read, Write};
 use holdfast_common::security::budget::Reservation;
 use holdfast_common::types::limits::{MAX_TXN_BYTES, MAX_TXN_OPS};
@@ -15,14 +16,14 @@ use holdfast_common::types::revision::Revision;
 use http::Response;
 use serde::Deserialize;
 
-use super::kv::{value_body, write_result_body};
 use super::operations::{self, Operation, TxnCondition, ValidatedOp, at_most, invalid};
 use crate::http::codec::query::Query;
 use crate::http::codec::{idempotency, json};
-use crate::metrics::{OperationKind, RejectionReason};
+use crate::kv::point::GetOp;
+use crate::metrics::OperationKind;
 use crate::problem::{Problem, ProblemCode, check_value_limit};
 use crate::request::RequestContext;
-use crate::transport::body::{Body, JSON, SMALL_BYTES};
+use crate::transport::body::{Body, JSON};
 use crate::txn::{ActionResult, TxnResult, execute};
 
 /// An atomic transaction: `then` is executed if all conditions in `if` hold, otherwise `else`.
@@ -86,12 +87,18 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 
     let deadline = clock::now() + timeout;
     let conditions = txn.conditions.len();
-    let txn_result = run(ctx, txn, idempotency_key, deadline, reservation).await?;
+    let txn_result = run(ctx, &txn, idempotency_key, deadline, reservation).await?;
 
     let is_get = |result: &&ActionResult| matches!(result, ActionResult::Read(_));
     let gets = txn_result.results.iter().filter(is_get).count();
     let writes = txn_result.results.len() - gets;
-    let response = txn_response(ctx, txn_result)?;
+    let revision = txn_result.revision;
+    let body = match encode_within_memory(ctx, &txn, txn_result, deadline).await {
+        Err(problem) if writes > 0 => return Err(Problem::results_lost(revision, &problem.detail)),
+        body => body?,
+    };
+
+    let response = Body::full(body).respond(JSON);
     let (metrics, status) = (&ctx.service.metrics, response.status().as_u16());
     metrics.record_operations(OperationKind::Read, status, conditions + gets);
     metrics.record_operations(OperationKind::Write, status, writes);
@@ -102,35 +109,65 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
 /// slots and memory. `reservation` is the memory for the values that it writes.
 async fn run(
     ctx: &RequestContext<'_>,
-    txn: Txn,
+    txn: &Txn,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
-    reservation: Option<Reservation>,
+    reservation: Vec<Reservation>,
 ) -> Result<TxnResult, Problem> {
-    let service = ctx.service;
-    let in_flight = ctx.reserve_txn()?;
-    let mut read_reservation = ctx.reserve_memory(0)?;
-    let metrics = service.metrics.clone();
-    // As with bodies, small results are not charged to the memory budget.
-    let reserve_reads = move |bytes: usize| {
-        let reserved = SMALL_BYTES.max(read_reservation.amount());
-        let fits = bytes <= reserved || read_reservation.grow(bytes - read_reservation.amount());
-        if !fits {
-            metrics.rejections[RejectionReason::Memory].increment(1);
+    let reservation = Arc::new(reservation);
+    loop {
+        let memory = ctx.response_memory.clone();
+        let result = execute(
+            &ctx.service.sender,
+            txn.clone(),
+            ctx.principal.id(),
+            idempotency_key.clone(),
+            deadline,
+            (reservation.clone(), ctx.reserve_txn()?),
+            move |bytes| memory.cover(bytes).is_ok(),
+        );
+
+        // With this error, nothing was applied and the locks are being released.
+        let problem = match result.await.map_err(Problem::from) {
+            Err(problem) if problem.code == ProblemCode::Overloaded => problem,
+            result => return result,
+        };
+        if !ctx.response_memory.wait_if_refused(deadline).await? {
+            return Err(problem);
         }
-        fits
+        ctx.revalidate()?;
+    }
+}
+
+/// Encodes the result of `txn`. If it does not fit in memory, drops the records, waits, and reads
+/// them again at the transaction's revision. A branch does not write the keys that it reads.
+async fn encode_within_memory(
+    ctx: &RequestContext<'_>,
+    txn: &Txn,
+    mut result: TxnResult,
+    deadline: Instant,
+) -> Result<Vec<u8>, Problem> {
+    let bytes = match encode(&result) {
+        out if ctx.response_memory.cover(out.len()).is_ok() => return Ok(out),
+        out => out.len(),
     };
 
-    let result = execute(
-        &service.sender,
-        txn,
-        ctx.principal.id(),
-        idempotency_key,
-        deadline,
-        (reservation, in_flight),
-        reserve_reads,
-    );
-    Ok(result.await?)
+    let mut dropped = Vec::new();
+    for (action, result) in txn.branch(result.succeeded).iter().zip(&mut result.results) {
+        if let ActionResult::Read(record) = result
+            && record.take().is_some()
+        {
+            dropped.push((action.key.clone(), record));
+        }
+    }
+    ctx.response_memory.reserve(bytes, deadline).await?;
+
+    let sender = &ctx.service.sender;
+    for (key, record) in dropped {
+        let mut get = GetOp::new(sender, key, Consistency::Snapshot(result.revision));
+        *record = sender.send(&mut get, deadline).await?.record;
+    }
+    Ok(encode(&result))
 }
 
 pub(crate) fn validate(request: TxnRequest) -> Result<Txn, Problem> {
@@ -204,10 +241,7 @@ fn payload_bytes(txn: &Txn) -> usize {
     conditions.chain(txn.actions().map(Action::size)).sum()
 }
 
-fn txn_response(
-    ctx: &RequestContext<'_>,
-    txn_result: TxnResult,
-) -> Result<Response<Body>, Problem> {
+fn encode(txn_result: &TxnResult) -> Vec<u8> {
     let mut out = format!("{{\"succeeded\":{}", txn_result.succeeded).into_bytes();
     out.push(b',');
     json::write_revision(&mut out, "revision", txn_result.revision);
@@ -219,15 +253,7 @@ fn txn_response(
         write_result(&mut out, result, txn_result.revision);
     }
     out.extend_from_slice(b"]}\n");
-    let is_read_only = txn_result
-        .results
-        .iter()
-        .all(|result| matches!(result, ActionResult::Read(_)));
-    let body = match is_read_only {
-        true => value_body(ctx, out.into())?,
-        false => write_result_body(ctx, out.into()),
-    };
-    Ok(body.respond(JSON))
+    out
 }
 
 fn write_result(out: &mut Vec<u8>, result: &ActionResult, revision: Revision) {

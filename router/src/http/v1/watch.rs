@@ -68,7 +68,7 @@ pub(crate) async fn handle(ctx: &RequestContext<'_>) -> Result<Response<Body>, P
     let filter = WatchFilter { span, projection };
 
     let responder = WatchResponder {
-        watch: watch::start(&service.feeds, filter, from, ctx.memory(), deadline).await?,
+        watch: watch::start(&service.feeds, filter, from, ctx.watch_memory(), deadline).await?,
         projection,
         output: Output::default(),
         progress: None,

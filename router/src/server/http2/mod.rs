@@ -3,6 +3,7 @@
 //! It uses `h2` directly, because hyper cannot report when a response has been written or reset a
 //! stalled stream ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)).
 
+mod batching;
 mod date;
 mod response;
 
@@ -22,10 +23,11 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use http::Request;
 
+use self::batching::BatchingSocket;
 use super::handler;
 use crate::request::Service;
 use crate::request::id::X_REQUEST_ID;
-use crate::transport::incoming_body::IncomingBody;
+use crate::transport::incoming_body::{ConnWindow, IncomingBody, STREAM_WINDOW_BYTES};
 use crate::transport::timeout_io::{ConnState, TimeoutSocket};
 use crate::transport::{ConnError, MAX_HEAD_BYTES};
 
@@ -40,10 +42,6 @@ const DATA_FRAME_BUDGET_BYTES: usize = 8 << 20;
 /// Maximum number of request futures per connection, including those that the client has reset.
 /// `h2` no longer counts reset streams, and their futures end only when next polled.
 const MAX_PENDING_REQUESTS: usize = 2 * MAX_STREAMS as usize;
-
-/// Flow-control windows in bytes for request bodies: per stream and per connection.
-const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
-const CONNECTION_WINDOW_BYTES: u32 = 1024 * 1024;
 
 /// State shared by the requests of one connection.
 pub(crate) struct Http2Connection<'a> {
@@ -62,15 +60,17 @@ impl Http2Connection<'_> {
     /// # Errors
     /// The socket failed, or the client violated the protocol.
     pub(crate) async fn serve(&self, socket: TimeoutSocket) -> Result<(), ConnError> {
+        let window = ConnWindow::default();
+        let mut window_bytes = window.bytes();
         let mut connection = Builder::new()
             .max_concurrent_streams(MAX_STREAMS)
             // A gRPC client cancels many calls at once when their common deadline expires.
             .max_pending_accept_reset_streams(MAX_STREAMS as usize)
             .data_frame_budget(DATA_FRAME_BUDGET_BYTES)
             .initial_window_size(STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .initial_connection_window_size(window_bytes)
             .max_header_list_size(MAX_HEAD_BYTES as u32)
-            .handshake(socket)
+            .handshake(BatchingSocket::new(socket))
             .await?;
 
         let mut close_requested = pin!(self.conn_state.close_requested().fuse());
@@ -92,6 +92,7 @@ impl Http2Connection<'_> {
                         requests.push(self.serve_stream(
                             request,
                             reply,
+                            &window,
                             received_at,
                             mem::take(&mut is_first),
                         ));
@@ -107,6 +108,10 @@ impl Http2Connection<'_> {
             }
 
             while let Poll::Ready(Some(())) = requests.poll_next_unpin(context) {}
+            if window_bytes != window.bytes() {
+                window_bytes = window.bytes();
+                connection.set_target_window_size(window_bytes);
+            }
             Poll::Pending
         })
         .await
@@ -118,11 +123,12 @@ impl Http2Connection<'_> {
         &self,
         request: Request<RecvStream>,
         mut reply: SendResponse<Bytes>,
+        window: &ConnWindow,
         received_at: Instant,
         is_first: bool,
     ) -> impl Future<Output = ()> {
         let (head, body) = request.into_parts();
-        let body = IncomingBody::from_http2(body, &head.headers);
+        let body = IncomingBody::from_http2(body, &head.headers, window);
         let serving = handler::serve(self.service, head, body, self.conn_state, received_at);
         let mut serving = Box::pin(serving);
         async move {

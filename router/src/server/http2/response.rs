@@ -22,6 +22,7 @@ use tokio::sync::oneshot;
 
 use super::date;
 use crate::etcd::Trailers;
+use crate::memory::Pace;
 use crate::transport::body;
 use crate::transport::body::{Body, BodyAborted};
 
@@ -32,6 +33,10 @@ use crate::transport::body::{Body, BodyAborted};
 /// when many responses share a slow link, because the write timeout applies per chunk: 128 chunks
 /// take 34 seconds at 1 Mbit/s.
 const CHUNK_BYTES: usize = 32 * 1024;
+
+/// Chunks double up to this many bytes while each is written within [`FAST_WRITE`].
+const FAST_CHUNK_BYTES: usize = 256 * 1024;
+const FAST_WRITE: Duration = Duration::from_millis(20);
 
 /// Reason why a response was not sent completely.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +62,7 @@ pub(super) async fn send(
     let (length, is_long) = (body.known_len(), body.is_long());
     head.headers.insert(DATE, date::now());
     let trailers = head.extensions.remove::<Trailers>();
+    let held = head.extensions.remove();
     if let (Some(length @ 1..), None) = (length, &trailers) {
         head.headers.insert(CONTENT_LENGTH, length.into());
     }
@@ -66,8 +72,9 @@ pub(super) async fn send(
         _ if length == Some(0) => return Ok(()),
         Body::Full(Some(bytes)) if !is_long => stream.send_data(bytes, trailers.is_none())?,
         long => {
+            let pace = Pace::new(held);
             // Boxed to keep the future of short responses small.
-            let result = Box::pin(send_long(long, &mut stream, write_timeout)).await;
+            let result = Box::pin(send_long(long, &mut stream, pace, write_timeout)).await;
             result.inspect_err(|error| match error {
                 SendResponseError::Stream(_) => {}
                 // An etcd client does not resume its watches after `CANCEL`.
@@ -91,9 +98,10 @@ pub(super) async fn send(
 async fn send_long(
     body: Body,
     stream: &mut SendStream<Bytes>,
+    mut pace: Pace,
     write_timeout: Duration,
 ) -> Result<(), SendResponseError> {
-    let mut parts = body.into_data_stream();
+    let (mut parts, mut chunk_bytes) = (body.into_data_stream(), CHUNK_BYTES);
     loop {
         let part = tokio::select! {
             biased;
@@ -108,11 +116,19 @@ async fn send_long(
         while !part.is_empty() {
             // `h2` drops a chunk once it is written or never will be, which closes the channel.
             let (drop_guard, written) = oneshot::channel::<Infallible>();
-            let chunk = part.split_to(part.len().min(CHUNK_BYTES));
-            stream.send_data(body::attach_guard(chunk, drop_guard), false)?;
-            if clock::timeout(write_timeout, written).await.is_err() {
+            let (len, started) = (part.len().min(chunk_bytes), clock::now());
+            stream.send_data(body::attach_guard(part.split_to(len), drop_guard), false)?;
+            if pace.run(started + write_timeout, written).await.is_none() {
                 return Err(SendResponseError::WriteTimeout);
             }
+            pace.record(len);
+
+            let is_fast = clock::now() - started < FAST_WRITE;
+            chunk_bytes = if is_fast {
+                FAST_CHUNK_BYTES.min(2 * chunk_bytes)
+            } else {
+                CHUNK_BYTES
+            };
         }
     }
 }

@@ -3,7 +3,9 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use holdfast_common::env::resources::cgroup_dirs;
 
 /// One reading of a CPU pool.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -45,23 +47,6 @@ impl CpuPool {
         let pools = cpus.into_iter().chain(quotas.rev());
         pools.min_by(|a, b| a.cores.total_cmp(&b.cores))
     }
-}
-
-/// Returns the directories, relative to `/`, of each cgroup (v1 or v2) in `/proc/self/cgroup` that
-/// may have `controller`, followed by its ancestors. A container often sees its own cgroup as the
-/// root.
-pub(crate) fn cgroup_dirs(cgroups: &str, controller: &str) -> Vec<PathBuf> {
-    let parse_line = |line: &str| {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let hierarchy = match fields.next()? {
-            "" => "",
-            names => names.split(',').find(|name| *name == controller)?,
-        };
-        let mount = Path::new("sys/fs/cgroup").join(hierarchy);
-        let path = Path::new(fields.next()?.trim_start_matches('/'));
-        Some(Vec::from_iter(path.ancestors().map(|dir| mount.join(dir))))
-    };
-    cgroups.lines().filter_map(parse_line).flatten().collect()
 }
 
 fn quota_cores(dir: &Path) -> Option<f64> {

@@ -11,7 +11,6 @@ use holdfast_common::types::load::{read_units, write_units};
 use rustix::time::{ClockId, clock_gettime};
 
 use self::cpu_pool::CpuPool;
-pub(crate) use self::cpu_pool::cgroup_dirs;
 use crate::host::Host;
 
 /// Minimum time between two readings. It spans several periods of a cgroup quota.

@@ -43,7 +43,7 @@ pub(crate) fn start(replica: Arc<Replica>, request: CountRequest, deadline: Inst
     });
 }
 
-async fn count(
+pub(super) async fn count(
     replica: &Arc<Replica>,
     request: CountRequest,
     deadline: Instant,

@@ -112,6 +112,7 @@ mod tests {
             keys_only: false,
             limit,
             max_bytes,
+            count_rest: false,
         }
     }
 

@@ -37,7 +37,7 @@ pub(crate) fn serve_with_lease(
     match result.and_then(Result::transpose) {
         Some(result) => {
             let timing = read_timing(replica, ReadPath::Lease, &reply, started);
-            respond(replica, &request, &result, timing, reply);
+            respond(replica, &request, result, timing, reply);
         }
         None => spawn(replica.clone(), request, reply),
     }
@@ -58,7 +58,7 @@ pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
         if result.is_ok() {
             METRICS.op_duration[Op::Get].record(arrived.elapsed());
         }
-        respond(&replica, &request, &result, timing, reply);
+        respond(&replica, &request, result, timing, reply);
     });
 }
 
@@ -79,12 +79,18 @@ fn read_timing(replica: &Replica, path: ReadPath, reply: &Reply, started: Instan
 fn respond(
     replica: &Replica,
     request: &GetRequest,
-    result: &Result<GetResponse, Error>,
+    mut result: Result<GetResponse, Error>,
     timing: StoreTiming,
     reply: Reply,
 ) {
+    if request.keys_only
+        && let Ok(response) = &mut result
+        && let Some(record) = &mut response.record
+    {
+        record.value.clear();
+    }
     record_result(replica, request, result.as_ref());
-    failpoint::send_response(reply, timing.encode_after(result));
+    failpoint::send_response(reply, timing.encode_after(&result));
 }
 
 fn record_result(replica: &Replica, request: &GetRequest, result: Result<&GetResponse, &Error>) {

@@ -17,13 +17,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::proto::kv::{Consistency, Error, Row, ScanRequest, ScanResponse};
+use holdfast_common::proto::kv::{
+    Consistency, CountRequest, CountResponse, Error, Row, ScanRequest, ScanResponse,
+};
 use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::storage::lsm::ScannedKey;
 
+use super::count;
 use super::history::{open_view, range_row, read_failed};
 use super::page::{ScanPage, span_before};
 use super::stale::UNKNOWN_STALENESS_MS;
@@ -44,15 +47,19 @@ const MAX_PAGE_COST: usize = 200_000;
 /// Maximum wait for a cursor. It keeps the queue from filling with scans that have timed out.
 const CURSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum time for which a page stays in memory while its count waits behind other counts.
+const COUNT_TIMEOUT: Duration = Duration::from_millis(50);
+
 /// Starts serving a scan. `staleness_ms` is how far the replica is behind, for a stale scan.
 pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: u64, reply: Reply) {
     let replica = replica.clone();
     tokio::spawn(async move {
         reply.wait_for_capacity().await;
         let started = clock::now();
-        let result = scan(&replica, &request, staleness_ms).await;
-        match &result {
+        let mut result = scan(&replica, &request, staleness_ms).await;
+        match &mut result {
             Ok(response) => {
+                response.rest = count_rest(&replica, &request, response).await;
                 METRICS.ops[Op::Scan][OpResult::Ok].increment(1);
                 METRICS.op_duration[Op::Scan].record(started.elapsed());
                 record_load(&replica, &request, response);
@@ -65,6 +72,25 @@ pub(crate) fn start(replica: &Arc<Replica>, request: ScanRequest, staleness_ms: 
         let timing = StoreTiming::scan(reply.arrived());
         reply.send(timing.encode_after(&result));
     });
+}
+
+/// Serves [`ScanRequest::count_rest`]. After a failure, the router sends a separate count.
+async fn count_rest(
+    replica: &Arc<Replica>,
+    scan: &ScanRequest,
+    page: &ScanResponse,
+) -> Option<CountResponse> {
+    let is_wanted = scan.count_rest && !scan.reverse && page.rows.len() == scan.limit as usize;
+    let (true, Consistency::Snapshot(revision)) = (is_wanted, scan.consistency) else {
+        return None;
+    };
+    let request = CountRequest {
+        target: scan.target,
+        revision,
+        span: Span::new(page.resume_key.clone()?, scan.span.end().clone()).ok()?,
+    };
+    let deadline = clock::now() + COUNT_TIMEOUT;
+    count::count(replica, request, deadline).await.ok()
 }
 
 /// Records the load for the keys on the page rather than for the whole requested span.
@@ -118,6 +144,7 @@ pub(crate) async fn scan(
         rows,
         resume_key,
         staleness_ms,
+        rest: None,
     })
 }
 

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
+use holdfast_common::types::limits::MAX_DEADLINE;
 use holdfast_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use holdfast_grpc::etcdserverpb::kv_client::KvClient;
 use holdfast_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -117,6 +118,7 @@ async fn kv_service_follows_etcd_across_ranges() -> Result<()> {
         .context("inserts")?;
     paged_list(kv, &cluster).await.context("paged list")?;
     large_ranges(kv).await.context("large ranges")?;
+    waits_for_memory(kv).await.context("memory")?;
     compaction(kv).await.context("compaction")?;
     cluster.assert_no_errors()
 }
@@ -365,6 +367,41 @@ async fn large_ranges(kv: &mut Kv) -> Result<()> {
             );
         }
         kv.delete_range(delete("large/", "large/15", false)).await?;
+    }
+    Ok(())
+}
+
+/// Runs transactions under span locks whose results do not fit in memory together. Each reads one
+/// value before its commit and three after it.
+async fn waits_for_memory(kv: &Kv) -> Result<()> {
+    let deletes = (20..28).map(async |number| {
+        let request = DeleteRangeRequest {
+            key: format!("large/{number}").into(),
+            range_end: format!("large/{number}0").into(),
+            prev_kv: true,
+        };
+        let ops = [
+            RequestDeleteRange(request),
+            RequestRange(range("large/15", "large/18")),
+        ];
+        let mut request = tonic::Request::new(always(ops));
+        request.set_timeout(MAX_DEADLINE);
+        kv.clone()
+            .max_decoding_message_size(usize::MAX)
+            .txn(request)
+            .await
+    });
+    for response in try_join_all(deletes).await? {
+        let rows = response
+            .into_inner()
+            .responses
+            .into_iter()
+            .map(|op| match op.response {
+                Some(Response::ResponseDeleteRange(deleted)) => deleted.prev_kvs.len(),
+                Some(Response::ResponseRange(range)) => range.kvs.len(),
+                _ => 0,
+            });
+        assert_eq!(Vec::from_iter(rows), [1, 3]);
     }
     Ok(())
 }

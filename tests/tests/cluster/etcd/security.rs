@@ -85,6 +85,9 @@ async fn certificates_and_tokens_have_the_same_rights_as_over_http() -> Result<(
         kv.put(with("token", &token, put("b/1", "v")))
             .await
             .map(drop),
+        kv.range_stream(with("token", &token, range("a/", "\0")))
+            .await
+            .map(drop),
         kv.range(with("token", &token, range("a/", "\0")))
             .await
             .map(drop),
