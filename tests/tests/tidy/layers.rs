@@ -40,7 +40,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "router",
         "config metrics < routing auth < diagnostics < dispatch < kv probe < txn < lease watch \
-         < problem membership < transport < request < http etcd < server testing",
+         < problem membership < memory < transport < request < http etcd < server testing",
     ),
     (
         "placement",
