@@ -218,6 +218,17 @@ impl SequencerClient {
         self.transport.call(request, deadline).await
     }
 
+    /// Like [`compact`](Self::compact), but keeps the history of the retention time.
+    pub async fn expire(
+        &self,
+        revision: Revision,
+        deadline: Instant,
+    ) -> Result<RevisionBounds, Error> {
+        self.transport
+            .call(Request::Expire(revision), deadline)
+            .await
+    }
+
     /// Like [`compact`](Self::compact), but ignores the minimum retention. The part that a hold
     /// prevents takes effect when the hold ends. Fails with [`Error::Future`].
     pub async fn compact_now(

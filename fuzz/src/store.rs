@@ -67,11 +67,16 @@ fn command(bytes: &Bytes) {
 }
 
 fn stored_record(bytes: &Bytes) {
-    let Ok(record) = record::decode(bytes) else {
+    let Ok(stored) = record::StoredRecord::decode(bytes.clone()) else {
         return;
     };
-    let (header, _) = record::Header::read(bytes).expect("record decodes");
-    assert_eq!(record::decode(&header.encode(&record.value)), Ok(record));
+    let value = stored.value().unwrap_or_default();
+    let encoded = record::StoredRecord::new(stored.header, &value, stored.header.revision);
+    let decoded = record::StoredRecord::decode(encoded.into_bytes()).expect("record decodes");
+    assert_eq!(
+        (decoded.header, decoded.value()),
+        (stored.header, Some(value))
+    );
 }
 
 fn transactions(lock: Option<(Bytes, Bytes)>, decision: Option<(Bytes, Bytes)>) {

@@ -123,7 +123,7 @@ impl Scenario {
         let _ = admin.configure(json!({"split_load_after_ms": 1_000})).await;
         if self.options.collects_history {
             admin
-                .configure(json!({"history_retention_seconds": 10}))
+                .configure(json!({"history_retention_seconds": 10, "history_retention_bytes": 0}))
                 .await?;
         }
         let mut coordination = Coordination::open(&SimCluster::router_urls(), seed, 1).await?;

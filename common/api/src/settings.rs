@@ -40,8 +40,11 @@ pub struct Settings {
     /// Per-store rate limit for sending data of moving replicas, in bytes per second: 64 KiB to 1
     /// TiB.
     pub move_bytes_per_second: u64,
-    /// Time for which past revisions stay available to reads and watches, 10 s to 30 days.
+    /// Minimum time for which past revisions stay available to reads and watches, 10 s to 30 days.
     pub history_retention_seconds: u64,
+    /// Size of the history that each store keeps even if it is older than
+    /// `history_retention_seconds`. With 0, all history is discarded after that time.
+    pub history_retention_bytes: u64,
     /// Store labels such as `zone=a`, most preferred first. A range's leader is placed on a store
     /// with the first label that matches any of its voters.
     pub leader_preference: Vec<String>,
@@ -100,6 +103,7 @@ impl Default for Settings {
             split_load_after_ms: 10_000,
             move_bytes_per_second: 64 << 20,
             history_retention_seconds: 600,
+            history_retention_bytes: 512 << 20,
             leader_preference: Vec::new(),
             schedulers: Schedulers {
                 repair: true,

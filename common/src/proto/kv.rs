@@ -602,8 +602,8 @@ pub enum Error {
     /// The transaction's keys are not all in one range.
     #[error("transaction keys span multiple ranges")]
     CrossRange,
-    /// The values that the transaction reads or replaces exceed a size limit.
-    #[error("the values that the transaction reads or replaces are too large")]
+    /// The values that the transaction reads or compares exceed a size limit.
+    #[error("the values that the transaction reads or compares are too large")]
     ResponseTooLarge,
     /// The key is locked by an unfinished transaction.
     #[error("key is locked by an unfinished transaction")]

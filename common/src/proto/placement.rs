@@ -370,6 +370,8 @@ pub struct StoreHeartbeatResponse {
     pub move_bytes_per_second: u64,
     /// Time for which the sequencer keeps past revisions readable, in seconds. 0 means no change.
     pub history_retention_seconds: u64,
+    /// Bytes of history that the store keeps regardless of its age.
+    pub history_retention_bytes: u64,
     /// The allocated IDs, for the store to retain.
     pub ids: IdWatermarks,
     /// A backup for the store to retain, if its own is out of date.

@@ -150,6 +150,8 @@ pub enum Request {
     BeginRestore(Revision),
     /// If ingest writes are allowed, disallows them and discards all history in one step.
     EndRestore,
+    /// Advances the compact revision toward this one, as far as holds and the retention time allow.
+    Expire(Revision),
 }
 
 impl Request {

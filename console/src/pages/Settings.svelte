@@ -19,7 +19,8 @@
     merge_after_ms: 'Time since the last split or merge before two ranges can be merged.',
     split_load_after_ms: 'Time that a store or range must be busy before its load is spread.',
     move_bytes_per_second: 'Per-store rate limit for sending the data of moving replicas.',
-    history_retention_seconds: 'Time for which past revisions can be read and watched.',
+    history_retention_seconds: 'Minimum time for which past revisions can be read and watched.',
+    history_retention_bytes: 'History per store that is kept even after the retention time.',
     leader_preference: 'Comma-separated store labels for leaders, most preferred first.',
     heartbeat_interval_ms: 'Interval between store heartbeats.',
     store_suspect_after_ms:

@@ -380,6 +380,7 @@ fn steps() -> Vec<Seed> {
         sample_threshold: 1_000,
         move_bytes_per_second: 64 << 20,
         history_retention_seconds: 600,
+        history_retention_bytes: 512 << 20,
         ids: Default::default(),
         config: None,
     };

@@ -24,7 +24,7 @@ use holdfast_store::fsm::range_row::RangeRow;
 use holdfast_store::fsm::sessions::{SessionMeta, SessionTable, WriteId};
 use holdfast_store::fsm::state::MergeState;
 use holdfast_store::storage::keys;
-use holdfast_store::storage::record::Header;
+use holdfast_store::storage::record::{Header, StoredRecord};
 
 use super::Seed;
 use super::cluster::{credential, heartbeat, join, register};
@@ -237,7 +237,6 @@ pub(super) fn range_row() -> RangeRow {
 }
 
 fn record() -> Bytes {
-    let mut record = BytesMut::new();
     let header = Header {
         revision: NOW,
         create_revision: Revision(7),
@@ -245,9 +244,7 @@ fn record() -> Bytes {
         expires_ms: NOW_MS + 60_000,
         lease: LeaseId::NONE,
     };
-    header.put(&mut record);
-    record.put_slice(b"value");
-    record.freeze()
+    StoredRecord::new(header, b"value", NOW).into_bytes()
 }
 
 /// Returns the encoded outcomes of two writes.

@@ -244,6 +244,11 @@ impl LeaderState {
             } else {
                 settings.history_retention_seconds
             },
+            history_retention_bytes: if state.awaits_settings() {
+                u64::MAX
+            } else {
+                settings.history_retention_bytes
+            },
             ids: state.next_ids.watermarks(),
             config: needs_backup.then(|| member.backup_key.sign(version, &state.config())),
         };

@@ -102,7 +102,7 @@ struct MemberFields {
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
-    const FORMAT: u32 = 5;
+    const FORMAT: u32 = 6;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.

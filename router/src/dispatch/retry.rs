@@ -129,7 +129,7 @@ pub(crate) enum AttemptFailure {
     #[error("the transaction's keys span several ranges")]
     CrossRange,
     /// The transaction's reads are too large. Not applied.
-    #[error("the values that the transaction reads or replaces are too large: use fewer keys")]
+    #[error("the values that the transaction reads or compares are too large: use fewer keys")]
     ResponseTooLarge,
     /// An earlier attempt committed the transaction at this revision, and the router could not
     /// repeat its reads.

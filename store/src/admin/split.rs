@@ -171,11 +171,11 @@ fn split_point(
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use tempfile::TempDir;
 
     use super::*;
     use crate::storage::engine::{Engine, Options, WriteBatch};
+    use crate::storage::record::StoredRecord;
 
     #[tokio::test]
     async fn long_split_key_is_shortened() {
@@ -184,7 +184,10 @@ mod tests {
         let mut rows = WriteBatch::default();
         for first in ["a1", "b1", "b2", "c1"] {
             let key = first.to_owned() + &"k".repeat(4_000);
-            rows.put(keys::record(key.as_bytes()), Bytes::from_static(b"v"));
+            rows.put(
+                keys::record(key.as_bytes()),
+                StoredRecord::created_at(1, b"v").into_bytes(),
+            );
         }
         engine.write(rows);
         let (view, everything) = (engine.snapshot().await.unwrap(), Span::everything());

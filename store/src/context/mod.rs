@@ -67,6 +67,8 @@ pub(crate) struct StoreContext {
     /// The history retention from the last heartbeat response, or 0 once the sequencer service has
     /// taken it.
     pub received_retention_seconds: AtomicU64,
+    /// Bytes of history to keep regardless of its age. Unlimited until the first heartbeat.
+    pub retention_bytes: AtomicU64,
     /// Addresses of the other stores.
     pub addresses: Arc<StoreAddresses>,
     /// Key spans owned by local replicas.

@@ -22,7 +22,7 @@ use super::databases::Databases;
 use super::error::Error;
 use crate::storage::engine::{Engine, EngineSnapshot, WriteBatch};
 use crate::storage::keys::Interval;
-use crate::storage::{engine, keys, record_index};
+use crate::storage::{engine, history, keys, record_index};
 
 /// Maximum number of rows deleted per chunk. Bounds the size of the write batch.
 const CHUNK_ROWS: usize = 4096;
@@ -67,9 +67,11 @@ async fn finish_destroy(
     if let Some(span) = span {
         delete_interval(&db.engine, keys::range_row_interval(range)).await?;
         delete_interval(&db.engine, keys::all_outcomes(range)).await?;
-        // The engine deletes the index entry of each undo row with it.
+        // A value row is deleted with its owner, and an index entry with its undo row.
         for interval in keys::SPAN_INTERVALS.map(|rows| rows(&span)) {
-            delete_interval(&db.engine, interval).await?;
+            if interval != keys::value_rows(&span) {
+                delete_interval(&db.engine, interval).await?;
+            }
         }
         // Make the deletions durable before dropping the log: a replica must never have rows
         // without a log.
@@ -108,6 +110,9 @@ fn next_delete_batch(
         bytes += key.len() + value.len();
         for index_key in record_index::keys_for_row(&key, &value) {
             batch.delete(index_key);
+        }
+        if let Some((value_key, _)) = history::owned_value(&key, &value) {
+            batch.delete(value_key);
         }
         // Copy the key so that it does not pin its whole block in memory.
         batch.delete(Bytes::copy_from_slice(&key));

@@ -121,7 +121,6 @@ pub(crate) struct Replica {
     writes: Mutex<WriteState>,
     /// Notified when a sealed batch gets its revisions or ends, and when the leadership ends.
     write_progress: Notify,
-    counts: Mutex<read::count::CountCache>,
     /// Last term whose lease this replica revoked for a leadership transfer. 0 means none.
     revoked_term: AtomicU64,
     /// Request counters and key sample.
@@ -168,7 +167,6 @@ impl Replica {
             merge_changed: Notify::new(),
             writes: Mutex::new(WriteState::new(ctx.queue_limits)),
             write_progress: Notify::new(),
-            counts: Mutex::default(),
             revoked_term: AtomicU64::new(0),
             load: LoadMeter::default(),
             freshness: StalenessCache::default(),

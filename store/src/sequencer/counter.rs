@@ -175,7 +175,7 @@ impl Counter {
         let interval_ms = (state.retention_ms / 60)
             .min(state.clock_ms.saturating_sub(self.base_ms))
             .clamp(SAMPLE_INTERVAL_MS, MAX_IDLE_INTERVAL_MS);
-        let can_expire = state.retained < self.current || state.holds() > 0;
+        let can_expire = state.waits_for_clock(self.current);
         let is_due = needs_sample || (can_expire && since(state.clock_ms) >= interval_ms);
         is_due.then(|| SequencerOp::Tick(self.sample(wall_ms)))
     }
@@ -235,6 +235,10 @@ mod tests {
             self.counter.current
         }
 
+        fn expired(&self) -> Revision {
+            self.state.expired(self.counter.clock_ms)
+        }
+
         fn advance(&mut self, duration: Duration) {
             self.now += duration;
             self.counter.refresh(&self.state, self.now);
@@ -269,10 +273,10 @@ mod tests {
         let mut leader = Leader::start(SequencerState::new(0));
         let old = leader.allocate(1);
         leader.idle(10_000);
-        assert!(leader.entries < 70, "{}", leader.entries);
+        assert!(leader.entries < 80, "{}", leader.entries);
         let new = leader.allocate(1);
         leader.idle(599);
-        assert_eq!(leader.state.compact, old);
+        assert_eq!(leader.expired(), old);
         let at = |ms| {
             leader
                 .counter
@@ -283,8 +287,9 @@ mod tests {
             [9_999_999, 10_000_000, 11_000_000].map(at),
             [Ok(old), Ok(new), Err(Error::Future(new))]
         );
-        leader.idle(11);
-        assert_eq!(leader.state.compact, new);
+        leader.idle(61);
+        assert_eq!(leader.expired(), new);
+        assert!(leader.state.compact < old, "no store has asked to compact");
     }
 
     #[test]
@@ -308,10 +313,10 @@ mod tests {
         let mut leader = Leader::start(SequencerState::new(0));
         let written = leader.allocate(1);
         for elapsed in (0..1_200).step_by(3) {
-            assert!(elapsed >= 600 || leader.state.compact < written);
+            assert!(elapsed >= 600 || leader.expired() < written);
             leader = Leader::start(leader.state);
             leader.idle(3);
         }
-        assert!(leader.state.compact >= written);
+        assert!(leader.expired() >= written);
     }
 }

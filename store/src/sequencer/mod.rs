@@ -177,9 +177,12 @@ impl Sequencer {
                 SequencerOp::Hold(hold)
             }
             Request::Release(id) => SequencerOp::Release(id),
-            Request::Compact(target) => {
-                // Stores repeat this request for as long as their disks are full.
+            Request::Compact(mut target) | Request::Expire(mut target) => {
+                // Stores repeat these requests for as long as they have too much history.
                 let has_effect = leader.with_counter(|counter, state| {
+                    if matches!(request, Request::Expire(_)) {
+                        target = target.min(state.expired(counter.clock_ms));
+                    }
                     state.compactable(target, counter.clock_ms) > state.retained
                 })?;
                 if !has_effect {

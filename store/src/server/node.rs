@@ -197,6 +197,7 @@ impl Store {
             client: client.clone(),
             sequencer: SequencerClient::with_locator(client.clone(), sequencer.clone()),
             received_retention_seconds: Default::default(),
+            retention_bytes: u64::MAX.into(),
             addresses,
             ranges: RangeIndex::default(),
             staging: staging.clone(),

@@ -34,7 +34,7 @@ use crate::lifecycle::{self, startup};
 use crate::storage::engine::{Engine, EngineSnapshot};
 use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::keys::Interval;
-use crate::storage::record::Header;
+use crate::storage::record::{Header, StoredRecord};
 use crate::storage::{engine, history, keys};
 
 /// Maximum number of corruptions described in the report. The rest are only counted.
@@ -260,6 +260,8 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
         let spans: Vec<Span> = spans.into_iter().map(|(span, _)| span).collect();
         self.verify_user_rows(snapshot, &spans);
         self.verify_history(snapshot, &spans);
+        let values = self.verify_value_rows(snapshot);
+        self.report.ok_or_record(values);
 
         let leases = keys::lease_rows(&Span::system());
         self.for_each_row(snapshot, &leases, |_, key, value| {
@@ -308,7 +310,7 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             report.records += 1;
             let key = &key[1..];
             report.count_if_orphan(spans, key);
-            Header::read(value)
+            StoredRecord::decode(value.clone())
                 .map_err(|error| format!("record {:?}: {error}", key.escape_ascii().to_string()))?;
             Ok(())
         });
@@ -352,7 +354,39 @@ impl<P: FnMut(&VerifyReport)> Verifier<P> {
             result.map_err(|error| format!("change to {key} at revision {revision}: {error}"))
         });
         self.report
-            .ok_or_record(history::retained_bytes(snapshot, &[all]));
+            .ok_or_record(history::HistorySize::measure(snapshot, &[all]));
+    }
+
+    /// Checks that each separate value is stored in full, and that no value row lacks an owner.
+    fn verify_value_rows(&mut self, snapshot: &EngineSnapshot) -> Result<(), engine::Error> {
+        let (all, mut owned) = (Span::everything(), 0);
+        let owners = [keys::records(&all), keys::undo_rows(&all)];
+        for row in owners.iter().flat_map(|interval| snapshot.rows(interval)) {
+            let (key, value) = row?;
+            let Some((key, len)) = format::owned_value(&key, &value) else {
+                continue;
+            };
+            let stored_len = snapshot.get(&key)?.map(|value| value.len());
+            owned += u64::from(stored_len.is_some());
+            if stored_len != Some(len) {
+                let key = key[1..].escape_ascii();
+                self.report.add_corruption(format!(
+                    "value row \"{key}\" is missing or does not have {len} bytes"
+                ));
+            }
+        }
+
+        let mut stored = 0;
+        for row in snapshot.rows(&keys::value_rows(&all)) {
+            let (key, value) = row?;
+            self.report.bytes += (key.len() + value.len()) as u64;
+            stored += 1;
+        }
+        if stored != owned {
+            self.report
+                .add_corruption(format!("{stored} value rows have {owned} owners"));
+        }
+        Ok(())
     }
 
     /// Visits every row of an interval, stopping at the first read error.

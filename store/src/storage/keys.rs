@@ -9,6 +9,7 @@
 //! | `0x05` | user key | [lock](crate::fsm::transactions) of a cross-range (2PC) transaction |
 //! | `0x06` | escaped anchor key, transaction ID (8 + 8 bytes, big endian) | [decision](crate::fsm::transactions): remaining writes of a committed transaction |
 //! | `0x08`, `0x09` | | [client leases](crate::fsm::leases), in the system range |
+//! | `0x0a` | escaped user key, revision (8 bytes, big endian) | a [large value](crate::storage::record) |
 //! | `0x10` to `0x13` | | [MVCC history](crate::storage::history) |
 //! | `0xf0` | expiry time (8 bytes, big endian), user key | none: the expiry index |
 //! | `0xf1` | lease ID (8 bytes, big endian), user key | none: the lease index |
@@ -23,6 +24,7 @@ use bytes::Bytes;
 use holdfast_common::proto::txn::{TxnId, TxnTimestamp};
 use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Span;
+use holdfast_common::types::revision::Revision;
 use smallvec::SmallVec;
 
 /// Tag of range rows.
@@ -44,6 +46,9 @@ pub const LEASE_COUNTERS: u8 = 0x08;
 /// Tag of client leases.
 pub const LEASE: u8 = 0x09;
 
+/// Tag of value rows.
+pub const VALUE: u8 = 0x0a;
+
 /// Tag of undo rows.
 pub const UNDO: u8 = 0x10;
 /// Tag of the size samples of undo rows.
@@ -54,12 +59,13 @@ pub const REVISION_INDEX: u8 = 0x12;
 pub const GC_REVISION: &[u8] = &[0x13];
 
 /// The intervals that a range owns through its span, in key order.
-pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 7] = [
+pub const SPAN_INTERVALS: [fn(&Span) -> Interval; 8] = [
     records,
     idempotency_keys,
     locks,
     decisions,
     lease_rows,
+    value_rows,
     undo_rows,
     size_samples,
 ];
@@ -72,10 +78,19 @@ pub const LEASED_KEY: u8 = 0xf1;
 /// Returns true for rows that are read only through [engine
 /// snapshots](crate::storage::engine::EngineSnapshot), never by point reads. These are all the
 /// metadata rows that a range writes when it applies entries, except decisions, and its history.
+/// It is also true for value rows, because a record includes its value until both are committed.
 pub fn bypasses_overlay(tag: u8) -> bool {
     matches!(
         tag,
-        RANGE | OUTCOMES | IDEMPOTENCY_KEY | LOCK | EXPIRY | LEASED_KEY | UNDO | SIZE_SAMPLE
+        RANGE
+            | OUTCOMES
+            | IDEMPOTENCY_KEY
+            | LOCK
+            | EXPIRY
+            | LEASED_KEY
+            | VALUE
+            | UNDO
+            | SIZE_SAMPLE
     )
 }
 
@@ -236,6 +251,16 @@ pub fn decode_decision_key(key: &[u8]) -> Option<(Bytes, TxnId)> {
         router: id as u64,
     };
     Some((anchor, txn))
+}
+
+/// Returns the key of the value row that the write at `revision` added for `user_key`.
+pub fn value_row(user_key: &[u8], revision: Revision) -> Bytes {
+    escape_with_suffix(VALUE, user_key, &revision.0.to_be_bytes())
+}
+
+/// Returns the interval of the value rows of the keys in `span`.
+pub fn value_rows(span: &Span) -> Interval {
+    escaped_span_interval(VALUE, span)
 }
 
 /// Returns the interval of the undo rows of the keys in `span`.

@@ -6,6 +6,7 @@ use holdfast_common::types::key::{Key, Span};
 use super::corruption::Corruption;
 use super::engine::{EngineSnapshot, Error};
 use super::keys;
+use super::record::StoredRecord;
 
 /// Maximum number of candidate split keys held during the scan.
 const MAX_SAMPLES: usize = 2048;
@@ -114,7 +115,7 @@ pub(crate) fn span_size(view: &EngineSnapshot, span: &Span) -> Result<(u64, u64)
 fn key_and_size((stored, value): (Bytes, Bytes)) -> Result<(Key, u64), Error> {
     let user_key = keys::user_key(&stored).and_then(|key| Key::new(key).ok());
     let user_key = user_key.ok_or_else(|| Corruption::new("record", "invalid key"))?;
-    let size = (user_key.as_bytes().len() + value.len()) as u64;
+    let size = StoredRecord::decode(value)?.size(user_key.as_bytes()) as u64;
     Ok((user_key, size))
 }
 

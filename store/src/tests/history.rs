@@ -10,6 +10,11 @@ use super::*;
 use crate::replica::read::{history, scan};
 use crate::storage::keys;
 
+/// Returns a value that is stored in a value row.
+fn large(text: &str) -> String {
+    text.repeat(400)
+}
+
 impl Cluster {
     /// Checks the history of a key that was "old" at `then`, and was replaced and deleted later.
     async fn check_history(&self, range: RangeId, name: &'static str, then: Revision) {
@@ -56,11 +61,13 @@ impl Cluster {
         .await;
         assert_eq!(
             Vec::from_iter(page.rows.into_iter().map(|row| text(row.record))),
-            ["old"]
+            [large("old")]
         );
         assert_eq!(versions.changes.len(), 3);
-        let record = history::get_at(&replica, &key(name), then).await.unwrap();
-        assert_eq!(text(record.unwrap()), "old");
+        let record = history::get_at(&replica, &key(name), then, false)
+            .await
+            .unwrap();
+        assert_eq!(text(record.unwrap()), large("old"));
         let projection = Projection {
             keys_only: false,
             previous: true,
@@ -73,13 +80,13 @@ impl Cluster {
             .changes
             .into_iter()
             .map(|item| text(item.change.previous.unwrap()));
-        assert_eq!(Vec::from_iter(previous), ["old", "new"]);
+        assert_eq!(Vec::from_iter(previous), [&large("old"), "new"]);
         assert_eq!(page.end.last_whole(), now);
     }
 
     async fn history_rows(&self, store: usize) -> usize {
         let view = self.store(store).host.ctx.engine.snapshot().await.unwrap();
-        view.range(&[keys::UNDO], keys::GC_REVISION).count()
+        view.range(&[keys::VALUE], keys::GC_REVISION).count()
     }
 }
 
@@ -95,8 +102,8 @@ async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
             },
         )
         .await;
-    for (name, value) in [("a", &*"v".repeat(200_000)), ("a", "old"), ("z", "old")] {
-        cluster.write(name, value).await;
+    for (name, value) in [("a", "oldest"), ("a", "old"), ("z", "old")] {
+        cluster.write(name, &large(value)).await;
     }
     let then = cluster.revision().await;
     for name in ["a", "z"] {
@@ -160,9 +167,18 @@ async fn history_survives_a_move_a_split_a_merge_and_a_restart() {
     // The Raft snapshot carried the sender's GC revision.
     let replica = cluster.store(2).host.replica(FIRST).unwrap();
     assert_eq!(
-        history::get_at(&replica, &key("a"), Revision(then.0 - 2)).await,
+        history::get_at(&replica, &key("a"), Revision(then.0 - 2), false).await,
         Err(Error::Compacted(then))
     );
+
+    // Whichever store deleted the oldest value, it is not left without an owner.
+    replica.ctx.engine.collect_values().await.unwrap();
+    let values = keys::value_rows(&Span::everything());
+    let count = replica
+        .ctx
+        .engine
+        .read(move |view| Ok(view.rows(&values).count()));
+    assert_eq!(count.await.unwrap(), 2);
     cluster.stop_all().await;
 }
 

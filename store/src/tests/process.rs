@@ -107,6 +107,7 @@ impl Service for MockPlacement {
                     sample_threshold: u64::MAX,
                     move_bytes_per_second: 64 << 20,
                     history_retention_seconds: 600,
+                    history_retention_bytes: 512 << 20,
                     ids: Default::default(),
                     config: None,
                 };

@@ -24,10 +24,10 @@ async fn unfinished_scan(
         consistency: Consistency::Stale,
         span: Span::everything(),
         reverse: false,
-        keys_only: true,
+        keys_only: false,
         limit: 10,
-        max_bytes: 1_000,
         count_rest: false,
+        max_bytes: 1 << 20,
     };
     let rows = async move { Ok(scan::scan(&replica, &request, 0).await?.rows.len()) };
     let mut rows = tokio::task::unconstrained(rows).boxed_local();
@@ -42,9 +42,9 @@ async fn unfinished_scan(
 #[tokio::test]
 async fn scan_is_rejected_while_all_cursors_are_open() {
     let cluster = Cluster::with_first_range(1).await;
-    // A scan yields once for each of these values.
+    // A scan yields between these values.
     for name in ["a", "b", "c"] {
-        cluster.write(name, &"v".repeat(512 << 10)).await;
+        cluster.write(name, &"v".repeat(256 << 10)).await;
     }
     let mut open = Vec::new();
     for _ in 0..SCAN_CURSORS_PER_WORKER {

@@ -94,12 +94,31 @@ async fn corrupt_rows_are_reported_and_the_rest_is_read() {
 #[tokio::test]
 async fn corrupt_history_is_reported() {
     let cluster = stopped_store_with_rows(3).await;
-    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), 0, UndoKind::Put);
+    let undo = |name: &[u8]| undo_key(name, Revision(1 << 60), 0, UndoKind::Put, false);
     // The second row claims that an existing key was absent.
     let rows: [(Bytes, &[u8]); 2] = [(undo(b"k000"), b"garbage"), (undo(b"k001"), b"")];
     inject_rows(cluster.members[0].dir.path(), &rows).await;
     let report = verify_store(&cluster).await;
     assert_eq!((report.changes, report.corrupt), (5, 2), "{report:?}");
+}
+
+#[tokio::test]
+async fn damaged_and_unowned_value_rows_are_reported() {
+    let (mut cluster, mut rows) = (Cluster::with_first_range(1).await, Vec::new());
+    for _ in 0..2 {
+        cluster.write("a", &"v".repeat(2_000)).await;
+        rows.push((
+            keys::value_row(b"a", cluster.revision().await),
+            &b"short"[..],
+        ));
+    }
+    cluster.stop(1).await;
+    assert_eq!(verify_store(&cluster).await.corrupt, 0);
+
+    rows.push((keys::value_row(b"b", Revision(1)), b"no owner"));
+    inject_rows(cluster.members[0].dir.path(), &rows).await;
+    let report = verify_store(&cluster).await;
+    assert_eq!(report.corrupt, 3, "{report:?}");
 }
 
 #[tokio::test]

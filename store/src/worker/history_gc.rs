@@ -1,10 +1,12 @@
 //! History GC: follows the cluster's retained revision, measures the history that remains, and asks
-//! the sequencer to compact early when the disk runs low.
+//! the sequencer to compact when that exceeds `history_retention_bytes` or the disk runs low.
 //!
-//! The worker deletes nothing and wakes no range. Compactions drop the rows below the GC revision,
-//! and a [full compaction](super::full_compaction) starts when they take much space.
+//! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows below
+//! the GC revision, and a [full compaction](super::full_compaction) starts when they take much
+//! space.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
@@ -15,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use crate::host::Host;
 use crate::metrics::METRICS;
 use crate::storage::engine::Error;
-use crate::storage::history;
+use crate::storage::history::HistorySize;
 
 /// Pause between two rounds, and the timeout of a request to the sequencer.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -36,31 +38,38 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
 
 async fn run_rounds(host: &Host) -> Result<(), Error> {
     let (engine, sequencer) = (&host.ctx.engine, &host.ctx.sequencer);
-    let (mut retained, mut history_bytes) = (Revision::ZERO, 0);
+    let (mut retained, mut size) = (Revision::ZERO, HistorySize::default());
     let (mut measured, mut next_measurement) = (None, clock::now());
     loop {
         // This revision is one round old, so reads that were admitted just above it can finish.
         engine.advance_gc_revision(retained).await?;
+        engine.collect_values().await?;
 
         let (state, started) = (
             Some((engine.gc_revision(), engine.stats().entries)),
             clock::now(),
         );
         if state != measured && started >= next_measurement {
-            history_bytes = measure(host).await?;
+            size = measure(host).await?;
             measured = state;
             next_measurement =
                 started + (MEASUREMENT_PAUSE_FACTOR * started.elapsed()).min(5 * INTERVAL);
         }
-        METRICS.history_bytes.set(history_bytes as f64);
+        METRICS.history_bytes.set(size.total() as f64);
         METRICS.gc_revision.set(engine.gc_revision().0 as f64);
 
         // While the sequencer is unavailable, nothing is written and the history is kept.
         if let Ok(bounds) = sequencer.current(clock::now() + INTERVAL).await {
             retained = bounds.retained;
+            let budget = host.ctx.retention_bytes.load(Ordering::Relaxed);
+            if let Some(target) = expiry_target(bounds, &size, budget) {
+                // The next round repeats a failed request.
+                let _ = sequencer.expire(target, clock::now() + INTERVAL).await;
+            }
+
             let available = host.ctx.disk.capacity().available;
             if state == measured
-                && let Some(target) = early_compaction(bounds, history_bytes, available)
+                && let Some(target) = early_compaction(bounds, size.total(), available)
                 && sequencer
                     .compact(target, clock::now() + INTERVAL)
                     .await
@@ -73,8 +82,8 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
     }
 }
 
-/// Updates the history size of every replica. Returns the total, in bytes.
-async fn measure(host: &Host) -> Result<u64, Error> {
+/// Updates the history size of every replica.
+async fn measure(host: &Host) -> Result<HistorySize, Error> {
     let mut replicas: Vec<_> = host
         .replicas()
         .iter()
@@ -84,12 +93,26 @@ async fn measure(host: &Host) -> Result<u64, Error> {
     replicas.sort_by(|a, b| a.0.start().cmp(b.0.start()));
     let (spans, states): (Vec<_>, Vec<_>) = replicas.into_iter().unzip();
     let engine = &host.ctx.engine;
-    let sizes = engine.read(move |view| history::retained_bytes(view, &spans));
+    let sizes = engine.read(move |view| HistorySize::measure(view, &spans));
     let sizes = sizes.await?;
-    for (state, bytes) in states.iter().zip(&sizes) {
+    for (state, bytes) in states.iter().zip(&sizes.by_span) {
         state.set_history_bytes(*bytes);
     }
-    Ok(sizes.iter().sum())
+    Ok(sizes)
+}
+
+/// Returns the revision below which history should be discarded once it is older than the retention
+/// time. The history may outgrow its `budget` by a quarter, so that compactions are infrequent.
+fn expiry_target(bounds: RevisionBounds, size: &HistorySize, budget: u64) -> Option<Revision> {
+    // A small history has no samples, so its size cannot show that it is empty.
+    let target = match budget {
+        0 => bounds.current,
+        _ if size.oldest_within(budget.saturating_add(budget / 4)) <= bounds.retained => {
+            return None;
+        }
+        _ => size.oldest_within(budget),
+    };
+    (target > bounds.retained).then_some(target)
 }
 
 /// Returns the revision to compact to, if the history exceeds the bytes that are `available` until
@@ -113,6 +136,29 @@ fn early_compaction(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn history_expires_only_beyond_its_budget() {
+        let size = HistorySize {
+            by_span: vec![1_000],
+            by_revision: (1..=100).map(|revision| (Revision(revision), 10)).collect(),
+        };
+        for (budget, retained, target) in [
+            (u64::MAX, 1, None),
+            (800, 1, None),
+            (700, 1, Some(31)),
+            (700, 25, None),
+            (0, 150, Some(200)),
+            (0, 200, None),
+        ] {
+            let bounds = RevisionBounds {
+                current: Revision(200),
+                retained: Revision(retained),
+                ..RevisionBounds::default()
+            };
+            assert_eq!(expiry_target(bounds, &size, budget), target.map(Revision));
+        }
+    }
 
     #[test]
     fn retention_is_shortened_only_if_history_takes_the_missing_space() {

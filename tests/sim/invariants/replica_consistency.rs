@@ -1,6 +1,9 @@
 //! Replica consistency: all replicas of a range have the same records and the same history, except
 //! for history that one of their stores may have collected. The clients have stopped, and the rows
-//! on disk are compared one by one.
+//! on disk are compared one by one. Each value row must have one owner, and old ones must be
+//! deleted.
+
+use std::collections::BTreeMap;
 
 use anyhow::Context;
 use bytes::Bytes;
@@ -46,15 +49,32 @@ fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyh
         let machine = &cluster.machines[machine.context("a voter is on an unknown store")?];
         let volume = cluster.world.volumes().for_dir(&machine.dir().join("data"));
         let disk = volume.lock().rows("data");
-        if let Some(stored) = disk.get(keys::GC_REVISION) {
-            gc_revision = gc_revision.max(u64::from_le_bytes(stored[..].try_into()?));
+        let stored = disk
+            .get(keys::GC_REVISION)
+            .map(|stored| stored[..].try_into());
+        let own_gc_revision = Revision(stored.transpose()?.map_or(0, u64::from_le_bytes));
+        gc_revision = gc_revision.max(own_gc_revision.0);
+
+        let within = |interval: keys::Interval| disk.range(interval.start..interval.end);
+        let mut values = BTreeMap::from_iter(within(keys::value_rows(&span)));
+        let mut rows: Vec<(Bytes, Bytes)> = Vec::new();
+        for (key, row) in within(keys::records(&span)).chain(within(keys::undo_rows(&span))) {
+            rows.push((key.clone(), row.clone()));
+            if let Some((value_key, _)) = history::owned_value(key, row) {
+                let value = values.remove(&value_key);
+                let value = value.with_context(|| format!("store {store} lost {value_key:?}"))?;
+                anyhow::ensure!(
+                    !history::is_below(key, own_gc_revision),
+                    "store {store} has not collected {value_key:?}"
+                );
+                rows.push((key.clone(), value.clone()));
+            }
         }
-        let rows = [keys::records(&span), keys::undo_rows(&span)]
-            .into_iter()
-            .flat_map(|interval| disk.range(interval.start..interval.end));
-        let rows: Vec<(Bytes, Bytes)> = rows
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect();
+        anyhow::ensure!(
+            values.is_empty(),
+            "store {store} has {} value rows without an owner",
+            values.len()
+        );
         replicas.push(rows);
     }
     for rows in &mut replicas {

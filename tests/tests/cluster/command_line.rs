@@ -217,7 +217,11 @@ async fn commands_read_a_revision_until_it_is_compacted() -> Result<()> {
             <= revision
     );
 
-    run(&cluster, "config set history_retention_seconds=10", 0)?;
+    run(
+        &cluster,
+        "config set history_retention_seconds=10 history_retention_bytes=0",
+        0,
+    )?;
     let is_compacted = async || Ok(client.revision().await?.compact > revision);
     cluster
         .admin()

@@ -39,7 +39,7 @@ async fn manual_compaction_frees_the_space_of_deleted_keys() -> anyhow::Result<(
     ensure!(run(&["kv", "put", "later", ""])?.status.success());
     let admin = cluster.admin();
     admin
-        .configure(json!({"history_retention_seconds": 10}))
+        .configure(json!({"history_retention_seconds": 10, "history_retention_bytes": 0}))
         .await?;
     let is_freed = async || Ok(compact()? < full / 2);
     admin

@@ -78,7 +78,10 @@ impl Round<'_> {
     ) -> anyhow::Result<()> {
         // In every second round, history GC runs while the clients read old revisions.
         let retention = [600, 10][self.number as usize % 2];
-        let settings = serde_json::json!({"history_retention_seconds": retention});
+        let settings = serde_json::json!({
+            "history_retention_seconds": retention,
+            "history_retention_bytes": 0,
+        });
         cluster.admin().configure(settings).await?;
         let mut workload = Workload::start(
             cluster.router_urls(),

@@ -32,6 +32,9 @@ use crate::metrics::{OperationKind, RequestOp};
 use crate::problem::{Problem, check_value_limit};
 use crate::txn::{self, ActionResult, SpanTxn};
 
+/// Maximum number of keys that the commit of a native transaction reads, per branch.
+const MAX_READS_IN_COMMIT: usize = 2;
+
 /// Checks the principal's rights and the value limit for all branches, whichever will run.
 pub(super) fn admit(call: &Call, txn: &Transaction) -> Result<(), Problem> {
     for span in txn.compared_spans() {
@@ -234,8 +237,10 @@ fn native_branch(ops: &[Op], conditions: &[(Key, Condition)]) -> Option<Vec<Acti
         }
     }
     // Reading a compared key in the commit saves a round trip. Other keys are read after the
-    // commit, because including them could require more locks.
-    for (key, _) in conditions.iter().filter(|(key, _)| reads.contains(key)) {
+    // commit, because including them could require more locks, or exceed the size limit for the
+    // results of a commit.
+    let compared = conditions.iter().filter(|(key, _)| reads.contains(key));
+    for (key, _) in compared.take(MAX_READS_IN_COMMIT) {
         let (key, kind) = (key.clone(), ActionKind::Get);
         add(Action { key, kind });
     }

@@ -10,11 +10,11 @@ use holdfast_common::proto::txn::{FinishKeys, TxnId};
 use holdfast_common::types::key::Span;
 use holdfast_common::types::revision::Revision;
 
-use super::record_buffer::StoredRecord;
+use super::ApplyError;
 use super::txn::WriteResult;
 use super::writes::{ApplyContext, MAX_APPLY_BYTES, stale_epoch};
-use super::{ApplyError, RowReader};
 use crate::fsm::state::RangeState;
+use crate::storage::record::StoredRecord;
 
 /// The locked keys that one entry finishes.
 pub(super) struct Chunk<'a> {
@@ -32,15 +32,16 @@ impl ApplyContext<'_> {
         &mut self,
         state: &mut RangeState,
         FinishKeys { txn, span, writes }: &FinishKeys,
-        reader: &impl RowReader,
     ) -> Result<WriteResult, ApplyError> {
         // After a split, success would make the router skip the keys of the other half.
         if !self.descriptor.span.covers(span) {
             return Ok(Err(stale_epoch(&self.descriptor)));
         }
 
-        let chunk = self.read_chunk(state, *txn, span, &writes.actions, reader)?;
-        let finished = chunk.map(|chunk| self.apply_chunk(state, chunk, writes.revision));
+        let chunk = self.read_chunk(state, *txn, span, &writes.actions)?;
+        let finished = chunk
+            .map(|chunk| self.apply_chunk(state, chunk, writes.revision))
+            .transpose()?;
         Ok(match finished.as_ref() == Some(span) {
             true => Ok(WriteOutcome::WasAbsent),
             false => Err(kv::Error::Deferred(Vec::new())),
@@ -55,7 +56,6 @@ impl ApplyContext<'_> {
         txn: TxnId,
         span: &Span,
         actions: &'a [(u32, Action)],
-        reader: &impl RowReader,
     ) -> Result<Option<Chunk<'a>>, ApplyError> {
         let (mut len, mut writes, mut bytes) = (0, Vec::new(), 0);
         while let Some(item @ (_, action)) = actions.get(len)
@@ -67,8 +67,8 @@ impl ApplyContext<'_> {
 
             // The transaction saw the record before it expired, so its expiry time is ignored.
             if action.kind.is_write() && state.transactions.is_locked_by(txn, &action.key) {
-                let previous = self.lookup(&action.key, reader)?;
-                bytes += action.size() + previous.as_ref().map_or(0, |it| it.bytes.len());
+                let previous = self.rows.current(&action.key)?;
+                bytes += action.size() + previous.as_ref().map_or(0, StoredRecord::value_len);
                 writes.push((item, previous));
             }
         }
@@ -92,14 +92,14 @@ impl ApplyContext<'_> {
         state: &mut RangeState,
         chunk: Chunk<'_>,
         committed: Revision,
-    ) -> Span {
+    ) -> Result<Span, ApplyError> {
         // All writes of a transaction have its revision, so a snapshot sees all or none.
         for ((position, action), previous) in chunk.writes {
-            self.apply_action(state, action, previous.as_ref(), (committed, *position));
+            self.apply_action(state, action, previous.as_ref(), (committed, *position))?;
         }
         state
             .transactions
             .release(chunk.txn, &chunk.span, &mut self.metadata_rows);
-        chunk.span
+        Ok(chunk.span)
     }
 }

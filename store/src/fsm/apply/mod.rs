@@ -87,16 +87,17 @@ pub fn apply(
     command: &Command,
     reader: &impl RowReader,
 ) -> Result<ApplyOutput, ApplyError> {
-    apply_with_changes(state, log_id, command, reader, None)
+    apply_with_changes(state, log_id, command, reader, &mut None)
 }
 
-/// Like [`apply`], and appends the entry's changes to `changes`, if given.
+/// Like [`apply`], and appends the entry's changes to `changes`, if that is a list. Resets it to
+/// `None` if they are too large to hold in memory.
 pub(crate) fn apply_with_changes(
     state: &mut RangeState,
     log_id: LogId,
     command: &Command,
     reader: &impl RowReader,
-    changes: Option<&mut Vec<Change>>,
+    changes: &mut Option<Vec<Change>>,
 ) -> Result<ApplyOutput, ApplyError> {
     let index = log_id.index;
     match command {

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
 use holdfast_common::proto::history::{Change, ChangeKind};
 use holdfast_common::proto::kv::Record;
 use holdfast_common::types::key::Key;
@@ -12,80 +11,61 @@ use super::{ApplyError, RowReader};
 use crate::storage::engine::WriteBatch;
 use crate::storage::history::{self, UndoKind};
 use crate::storage::keys::RecordKey;
-use crate::storage::record::Header;
+use crate::storage::record::StoredRecord;
 use crate::storage::record_index;
+
+/// Length of the replaced values above which watches must read an entry's changes from disk. Only a
+/// transaction reaches it, because it cannot be divided between entries.
+const MAX_PUBLISHED_BYTES: usize = 32 << 20;
 
 /// The revision of a change and its [position](Change::position) within that revision.
 pub(super) type ChangeOrder = (Revision, u32);
-
-/// A record in its stored form, with the header decoded.
-pub(super) struct StoredRecord {
-    pub(super) header: Header,
-    header_len: usize,
-    pub(super) bytes: Bytes,
-}
-
-impl StoredRecord {
-    pub(super) fn new(header: Header, value: &[u8]) -> Self {
-        let bytes = header.encode(value);
-        Self {
-            header,
-            header_len: bytes.len() - value.len(),
-            bytes,
-        }
-    }
-
-    pub(super) fn value(&self) -> &[u8] {
-        &self.bytes[self.header_len..]
-    }
-
-    pub(super) fn to_record(&self) -> Record {
-        self.header.with_value(self.bytes.slice(self.header_len..))
-    }
-}
 
 /// Collects an entry's records, so that each of its writes sees the writes before it.
 ///
 /// Every record is copied into its own allocation. A slice would keep the whole entry in memory for
 /// as long as the record stays in a cache or a memtable.
 pub(super) struct RecordBuffer<'a> {
+    /// The rows of earlier entries.
+    pub(super) reader: &'a dyn RowReader,
     batch: WriteBatch,
     /// The position in `batch` of the newest row of each user key.
     newest: HashMap<Key, usize>,
+    /// Total length of the separate values that the entry has replaced.
+    replaced_bytes: usize,
     /// Receives the entry's changes if the range is watched.
-    changes: Option<&'a mut Vec<Change>>,
+    changes: &'a mut Option<Vec<Change>>,
 }
 
 impl<'a> RecordBuffer<'a> {
     /// Reserves space for `writes` records, their history rows and the metadata rows.
-    pub(super) fn new(writes: usize, changes: Option<&'a mut Vec<Change>>) -> Self {
+    pub(super) fn new(
+        reader: &'a dyn RowReader,
+        writes: usize,
+        changes: &'a mut Option<Vec<Change>>,
+    ) -> Self {
         Self {
+            reader,
             batch: WriteBatch::with_capacity(2 * writes + 4),
             newest: HashMap::with_capacity(writes),
+            replaced_bytes: 0,
             changes,
         }
     }
 
     /// Returns the stored record of a key, including the entry's writes so far.
-    pub(super) fn current(
-        &self,
-        key: &Key,
-        reader: &impl RowReader,
-    ) -> Result<Option<StoredRecord>, ApplyError> {
+    pub(super) fn current(&self, key: &Key) -> Result<Option<StoredRecord>, ApplyError> {
         let key: &[u8] = key.as_ref();
         let stored = match self.newest.get(key) {
             Some(&position) => self.batch.rows()[position].value.clone(),
-            None => reader.get(RecordKey::new(key).as_ref())?,
+            None => self.reader.get(RecordKey::new(key).as_ref())?,
         };
-        let Some(bytes) = stored else {
-            return Ok(None);
-        };
-        let (header, header_len) = Header::read(&bytes)?;
-        Ok(Some(StoredRecord {
-            header,
-            header_len,
-            bytes,
-        }))
+        Ok(stored.map(StoredRecord::decode).transpose()?)
+    }
+
+    /// Like [`current`](Self::current), but also reads a separate value.
+    pub(super) fn read(&self, key: &Key) -> Result<Option<Record>, ApplyError> {
+        load(key, self.current(key)?.as_ref(), self.reader)
     }
 
     /// Replaces the `previous` record of a key, and updates the history and the indexes.
@@ -96,23 +76,30 @@ impl<'a> RecordBuffer<'a> {
         kind: UndoKind,
         previous: Option<&StoredRecord>,
         new: Option<StoredRecord>,
-    ) {
-        if let Some(changes) = &mut self.changes {
+    ) -> Result<(), ApplyError> {
+        let separate = previous.filter(|previous| previous.is_separate());
+        self.replaced_bytes += separate.map_or(0, StoredRecord::value_len);
+        if self.replaced_bytes > MAX_PUBLISHED_BYTES {
+            *self.changes = None;
+        }
+
+        if let Some(changes) = self.changes {
             changes.push(Change {
                 key: key.clone(),
                 revision,
                 position,
-                kind: match (&new, kind) {
-                    (Some(new), _) => ChangeKind::Put(new.to_record()),
+                kind: match (load(key, new.as_ref(), self.reader)?, kind) {
+                    (Some(new), _) => ChangeKind::Put(new),
                     (None, UndoKind::Expire) => ChangeKind::Expired,
                     (None, _) => ChangeKind::Deleted,
                 },
-                previous: previous.map(StoredRecord::to_record),
+                previous: load(key, previous, self.reader)?,
             });
         }
-        let undo = previous.map(|previous| &previous.bytes);
-        history::record_change(&mut self.batch, key, revision, position, kind, undo);
+
+        history::record_change(&mut self.batch, key, revision, position, kind, previous);
         self.replace(key, previous, new);
+        Ok(())
     }
 
     /// Replaces the `previous` record of a key and updates the indexes, without any history.
@@ -124,21 +111,38 @@ impl<'a> RecordBuffer<'a> {
     ) {
         let [old_header, new_header] = [previous, new.as_ref()].map(|it| it.map(|it| it.header));
         record_index::update(&mut self.batch, key.as_ref(), old_header, new_header);
+        if let Some(new) = &new
+            && let Some(value_key) = new.value_key(key.as_ref())
+            && let Some(value) = new.value()
+        {
+            self.batch.put(value_key, value);
+        }
+
         self.newest.insert(key.clone(), self.batch.rows().len());
         let key: &[u8] = key.as_ref();
         match new {
-            Some(new) => self.batch.put(RecordKey::new(key), new.bytes),
+            Some(new) => self.batch.put(RecordKey::new(key), new.into_bytes()),
             None => self.batch.delete(RecordKey::new(key)),
         }
     }
 
-    /// Returns the size of the rows so far, in bytes.
+    /// Returns the size of the rows so far, in bytes. It includes the replaced values, which
+    /// a watched range holds in memory.
     pub(super) fn bytes(&self) -> usize {
-        self.batch.bytes()
+        self.batch.bytes() + self.replaced_bytes
     }
 
     pub(super) fn into_batch(mut self) -> WriteBatch {
         history::mark_runs(&mut self.batch);
         self.batch
     }
+}
+
+fn load(
+    key: &Key,
+    stored: Option<&StoredRecord>,
+    reader: &dyn RowReader,
+) -> Result<Option<Record>, ApplyError> {
+    let record = stored.map(|stored| stored.load(key.as_ref(), |row| reader.get(row)));
+    Ok(record.transpose()?)
 }

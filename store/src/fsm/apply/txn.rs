@@ -15,12 +15,13 @@ use holdfast_common::proto::txn::PreparedTxn;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
 
-use super::record_buffer::{ChangeOrder, StoredRecord};
-use super::writes::{ApplyContext, condition_holds};
-use super::{ApplyError, RowReader};
+use super::ApplyError;
+use super::record_buffer::ChangeOrder;
+use super::writes::ApplyContext;
 use crate::fsm::command::Write;
 use crate::fsm::state::RangeState;
 use crate::storage::history::UndoKind;
+use crate::storage::record::StoredRecord;
 
 pub(super) type WriteResult = Result<WriteOutcome, kv::Error>;
 
@@ -31,7 +32,6 @@ impl ApplyContext<'_> {
         state: &mut RangeState,
         write: &Write,
         txn: &Txn,
-        reader: &impl RowReader,
     ) -> Result<WriteResult, ApplyError> {
         let prepared = match &write.condition {
             Condition::Prepared(prepared) => Some(&**prepared),
@@ -41,7 +41,7 @@ impl ApplyContext<'_> {
             return Ok(Err(rejection));
         }
         let local = txn.keys().filter(|key| is_local(write, key)).collect();
-        if let Err(rejection) = self.check_records(state, &local, reader)? {
+        if let Err(rejection) = self.check_records(state, &local, &txn.conditions)? {
             return Ok(Err(rejection));
         }
 
@@ -53,9 +53,10 @@ impl ApplyContext<'_> {
             .iter()
             .filter(|(key, _)| is_local(write, key))
         {
-            conditions_met &= condition_holds(condition, self.lookup(key, reader)?.as_ref());
+            conditions_met &=
+                self.condition_holds(key, condition, self.rows.current(key)?.as_ref())?;
         }
-        let records = match self.read_branch(write, txn, conditions_met, reader)? {
+        let records = match self.read_branch(write, txn, conditions_met)? {
             Ok(records) => records,
             Err(error) => return Ok(Err(error)),
         };
@@ -74,7 +75,7 @@ impl ApplyContext<'_> {
                 .span
                 .starting_at(prepared.first_locked_key.as_bytes())
         {
-            chunk = self.read_chunk(state, prepared.txn, &span, &locked, reader)?;
+            chunk = self.read_chunk(state, prepared.txn, &span, &locked)?;
         }
         let remaining = &locked[chunk.as_ref().map_or(0, |chunk| chunk.len)..];
         if let Err(error) = state
@@ -88,11 +89,13 @@ impl ApplyContext<'_> {
         let revision = self.revision;
         for (position, action) in (0..).zip(txn.branch(conditions_met)) {
             if action.kind.is_write() && is_local(write, &action.key) {
-                let previous = self.lookup(&action.key, reader)?;
-                self.apply_action(state, action, previous.as_ref(), (revision, position));
+                let previous = self.rows.current(&action.key)?;
+                self.apply_action(state, action, previous.as_ref(), (revision, position))?;
             }
         }
-        let finished = chunk.map(|chunk| self.apply_chunk(state, chunk, revision));
+        let finished = chunk
+            .map(|chunk| self.apply_chunk(state, chunk, revision))
+            .transpose()?;
 
         // The decision is in the same batch as the writes, so a router that resolves a lock gets an
         // answer that agrees with them.
@@ -122,7 +125,7 @@ impl ApplyContext<'_> {
         Action { key, kind }: &Action,
         previous: Option<&StoredRecord>,
         order: ChangeOrder,
-    ) {
+    ) -> Result<(), ApplyError> {
         match (kind, previous) {
             (
                 ActionKind::Put {
@@ -133,12 +136,12 @@ impl ApplyContext<'_> {
                 _,
             ) => self.put(state, key, previous, order, value, (*ttl_ms, *lease)),
             (ActionKind::Delete, Some(previous)) => {
-                self.remove(state, key, previous, order, UndoKind::Delete);
+                self.remove(state, key, previous, order, UndoKind::Delete)
             }
             (ActionKind::Expire, Some(previous)) => {
-                self.remove(state, key, previous, order, UndoKind::Expire);
+                self.remove(state, key, previous, order, UndoKind::Expire)
             }
-            (ActionKind::Get | ActionKind::DeleteSpan { .. }, _) | (_, None) => {}
+            (ActionKind::Get | ActionKind::DeleteSpan { .. }, _) | (_, None) => Ok(()),
         }
     }
 
@@ -179,14 +182,11 @@ impl ApplyContext<'_> {
         write: &Write,
         txn: &Txn,
         conditions_met: bool,
-        reader: &impl RowReader,
     ) -> Result<Result<Vec<Option<Record>>, kv::Error>, ApplyError> {
         let (mut records, mut bytes) = (Vec::new(), 0);
         let local = txn.local_actions(&write.condition, conditions_met);
         for action in local.filter(|action| !action.kind.is_write()) {
-            let record = self
-                .lookup(&action.key, reader)?
-                .map(|stored| stored.to_record());
+            let record = self.rows.read(&action.key)?;
             bytes += record.as_ref().map_or(0, |record| record.value.len());
             if bytes > MAX_TXN_BYTES {
                 return Ok(Err(kv::Error::ResponseTooLarge));

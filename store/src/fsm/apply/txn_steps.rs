@@ -11,7 +11,7 @@ use holdfast_common::types::limits::MAX_TXN_BYTES;
 use holdfast_common::types::revision::Revision;
 
 use super::txn::WriteResult;
-use super::writes::{ApplyContext, condition_holds, stale_epoch};
+use super::writes::{ApplyContext, stale_epoch};
 use super::{ApplyError, RowReader};
 use crate::fsm::state::RangeState;
 use crate::fsm::transactions::{Lock, format};
@@ -25,14 +25,13 @@ impl ApplyContext<'_> {
         state: &mut RangeState,
         near: &Key,
         request: &LockKeys,
-        reader: &impl RowReader,
     ) -> Result<WriteResult, ApplyError> {
         let keys: BTreeSet<&Key> = request.keys().collect();
         let locks = requested_locks(request, &keys, self.revision);
         if let Err(rejection) = self.check_lock(state, near, request, &locks) {
             return Ok(Err(rejection));
         }
-        if let Err(rejection) = self.check_records(state, &keys, reader)? {
+        if let Err(rejection) = self.check_records(state, &keys, &request.conditions)? {
             return Ok(Err(rejection));
         }
 
@@ -41,11 +40,12 @@ impl ApplyContext<'_> {
         // on that.
         let mut conditions_met = true;
         for (key, condition) in &request.conditions {
-            conditions_met &= condition_holds(condition, self.lookup(key, reader)?.as_ref());
+            conditions_met &=
+                self.condition_holds(key, condition, self.rows.current(key)?.as_ref())?;
         }
         let (mut records, mut bytes) = (Vec::with_capacity(request.reads.len()), 0);
         for key in &request.reads {
-            let record = self.lookup(key, reader)?.map(|stored| stored.to_record());
+            let record = self.rows.read(key)?;
             bytes += record.as_ref().map_or(0, |record| record.value.len());
             if bytes > MAX_TXN_BYTES {
                 return Ok(Err(kv::Error::ResponseTooLarge));
@@ -118,7 +118,7 @@ pub(super) fn decide(
     state: &mut RangeState,
     anchor: &Key,
     txn: TxnId,
-    reader: &impl RowReader,
+    reader: &dyn RowReader,
 ) -> Result<WriteResult, ApplyError> {
     if state.transactions.decision(anchor, txn).is_none() {
         state.transactions.abort(txn);

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_common::proto::history::Change;
-use holdfast_common::proto::kv::{self, Condition, IdempotencyKey, Mutation, WriteOutcome};
+use holdfast_common::proto::kv::{
+    self, Condition, IdempotencyKey, Mutation, Operand, WriteOutcome,
+};
 use holdfast_common::proto::txn::TxnStep;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
@@ -12,7 +14,7 @@ use holdfast_common::types::range::Descriptor;
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::types::LogId;
 
-use super::record_buffer::{ChangeOrder, RecordBuffer, StoredRecord};
+use super::record_buffer::{ChangeOrder, RecordBuffer};
 use super::txn_steps::decide;
 use super::{ApplyError, ApplyOutput, CommandResult, RowReader, WriteResults};
 use crate::fsm::command::{BatchHeader, Write};
@@ -22,15 +24,14 @@ use crate::fsm::state::{MergeState, RangeState};
 use crate::storage::engine::WriteBatch;
 use crate::storage::history::UndoKind;
 use crate::storage::keys;
-use crate::storage::record::Header;
+use crate::storage::record::{Header, StoredRecord};
 
 /// Size of an entry's rows at which its remaining writes are deferred to a later entry. The entry's
-/// own size is no bound, because a small delete can copy a large value into the history.
+/// own size is no bound, because a small delete can read a large value for a watch.
 pub(super) const MAX_APPLY_BYTES: usize = 8 << 20;
 
-/// Maximum total size of the existing records of a transaction's keys in one range, in bytes. A
-/// transaction cannot be divided between entries.
-const MAX_TXN_STORED_BYTES: usize = 64 << 20;
+/// Maximum total length of the stored values that a transaction compares in one range, in bytes.
+const MAX_COMPARED_BYTES: usize = 64 << 20;
 
 /// Applies the writes of the entry `log_id`.
 pub(super) fn apply(
@@ -39,7 +40,7 @@ pub(super) fn apply(
     header: &BatchHeader,
     writes: &[Write],
     reader: &impl RowReader,
-    changes: Option<&mut Vec<Change>>,
+    changes: &mut Option<Vec<Change>>,
 ) -> Result<ApplyOutput, ApplyError> {
     if let Err(error) = check_header(state, log_id, header) {
         return Ok(CommandResult::Writes(vec![Err(error); writes.len()]).into());
@@ -51,7 +52,7 @@ pub(super) fn apply(
         now_ms: header.time_ms,
         clock_ms: header.clock_ms,
         revision: header.first_revision,
-        rows: RecordBuffer::new(writes.len(), changes),
+        rows: RecordBuffer::new(reader, writes.len(), changes),
         released: Vec::new(),
         metadata_rows: WriteBatch::default(),
         descriptor: state.descriptor.clone(),
@@ -67,7 +68,7 @@ pub(super) fn apply(
             results.resize(writes.len(), Err(kv::Error::Deferred(Vec::new())));
             break;
         }
-        results.push(ctx.apply_write(state, write, reader)?);
+        results.push(ctx.apply_write(state, write)?);
         state.last_revision = state.last_revision.max(ctx.revision);
         ctx.revision = ctx.revision.next();
     }
@@ -132,7 +133,7 @@ pub(super) struct ApplyContext<'a> {
     clock_ms: u64,
     /// The revision of the write being applied.
     pub(super) revision: Revision,
-    rows: RecordBuffer<'a>,
+    pub(super) rows: RecordBuffer<'a>,
     /// Log indexes of entries with no live outcomes left, whose outcome rows must be deleted.
     released: Vec<u64>,
     /// Rows of idempotency keys, locks and decisions. A key can be locked and unlocked in one
@@ -146,7 +147,6 @@ impl ApplyContext<'_> {
         &mut self,
         state: &mut RangeState,
         write: &Write,
-        reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         // A split may have been applied while the write was queued. The batch was then sealed under
         // the new bounds, so its header does not reveal that.
@@ -174,10 +174,8 @@ impl ApplyContext<'_> {
         }
 
         let result = match &write.idempotency_key {
-            None => self.execute(state, write, reader)?,
-            Some(idempotency_key) => {
-                self.apply_idempotent(state, write, idempotency_key, reader)?
-            }
+            None => self.execute(state, write)?,
+            Some(idempotency_key) => self.apply_idempotent(state, write, idempotency_key)?,
         };
 
         // An error means that the write was not applied, so a retry is evaluated again.
@@ -196,7 +194,6 @@ impl ApplyContext<'_> {
         state: &mut RangeState,
         write: &Write,
         idempotency_key: &IdempotencyKey,
-        reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         let (key, fingerprint) = (write.key.as_bytes(), write.fingerprint());
         match state.idempotency.admit(
@@ -223,7 +220,7 @@ impl ApplyContext<'_> {
             IdempotencyAdmission::New => {}
         }
 
-        let result = self.execute(state, write, reader)?;
+        let result = self.execute(state, write)?;
         if let Ok(outcome) = &result {
             state.idempotency.record(
                 key,
@@ -241,16 +238,17 @@ impl ApplyContext<'_> {
         &mut self,
         state: &mut RangeState,
         write: &Write,
-        reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         match &write.mutation {
             Mutation::Put { .. } | Mutation::Delete | Mutation::Expire | Mutation::Ingest(_) => {
-                self.apply_single_key(state, write, reader)
+                self.apply_single_key(state, write)
             }
-            Mutation::Txn(txn) => self.apply_txn(state, write, txn, reader),
-            Mutation::Step(TxnStep::Lock(lock)) => self.lock(state, &write.key, lock, reader),
-            Mutation::Step(TxnStep::Finish(finish)) => self.finish(state, finish, reader),
-            Mutation::Step(TxnStep::Decide(txn)) => decide(state, &write.key, *txn, reader),
+            Mutation::Txn(txn) => self.apply_txn(state, write, txn),
+            Mutation::Step(TxnStep::Lock(lock)) => self.lock(state, &write.key, lock),
+            Mutation::Step(TxnStep::Finish(finish)) => self.finish(state, finish),
+            Mutation::Step(TxnStep::Decide(txn)) => {
+                decide(state, &write.key, *txn, self.rows.reader)
+            }
             Mutation::Step(TxnStep::Forget(txn)) => {
                 state
                     .transactions
@@ -265,10 +263,9 @@ impl ApplyContext<'_> {
         &mut self,
         state: &mut RangeState,
         write: &Write,
-        reader: &impl RowReader,
     ) -> Result<Result<WriteOutcome, kv::Error>, ApplyError> {
         let key = &write.key;
-        let current = self.lookup(key, reader)?;
+        let current = self.rows.current(key)?;
         let current = current.as_ref();
         let failed = WriteOutcome::ConditionFailed(current.map(|current| current.header.revision));
         let is_overdue = current.is_some_and(|current| current.header.is_expired(self.now_ms));
@@ -285,7 +282,7 @@ impl ApplyContext<'_> {
             return Ok(Err(kv::Error::Deferred(vec![key.clone()])));
         }
 
-        if !condition_holds(&write.condition, current) {
+        if !self.condition_holds(key, &write.condition, current)? {
             return Ok(Ok(failed));
         }
         if let Some((lease, refusal)) = write.refused_leases.first_key_value() {
@@ -302,7 +299,7 @@ impl ApplyContext<'_> {
                 },
                 _,
             ) => {
-                self.put(state, key, current, order, value, (*ttl_ms, *lease));
+                self.put(state, key, current, order, value, (*ttl_ms, *lease))?;
                 if current.is_some() {
                     WriteOutcome::Replaced(revision)
                 } else {
@@ -312,17 +309,17 @@ impl ApplyContext<'_> {
             // The key's next change must have a higher revision than its record.
             (Mutation::Ingest(record), None) if record.revision >= revision => failed,
             (Mutation::Ingest(record), None) => {
-                let new = StoredRecord::new(Header::of(record), &record.value);
+                let new = StoredRecord::new(Header::of(record), &record.value, revision);
                 add_size(state, key, &new);
                 self.rows.replace(key, None, Some(new));
                 WriteOutcome::Created(revision)
             }
             (Mutation::Delete, Some(current)) => {
-                self.remove(state, key, current, order, UndoKind::Delete);
+                self.remove(state, key, current, order, UndoKind::Delete)?;
                 WriteOutcome::Deleted(revision)
             }
             (Mutation::Expire, Some(current)) if is_overdue => {
-                self.remove(state, key, current, order, UndoKind::Expire);
+                self.remove(state, key, current, order, UndoKind::Expire)?;
                 WriteOutcome::Deleted(revision)
             }
             // The record is unchanged.
@@ -330,31 +327,58 @@ impl ApplyContext<'_> {
         }))
     }
 
-    /// Looks up the current record of `key`, including earlier writes in this entry.
-    pub(super) fn lookup(
+    /// Evaluates a condition against the `current` record of `key`. Conditions on transaction state
+    /// are checked elsewhere and count as true.
+    pub(super) fn condition_holds(
         &self,
         key: &Key,
-        reader: &impl RowReader,
-    ) -> Result<Option<StoredRecord>, ApplyError> {
-        self.rows.current(key, reader)
+        condition: &Condition,
+        current: Option<&StoredRecord>,
+    ) -> Result<bool, ApplyError> {
+        Ok(match condition {
+            Condition::None | Condition::Prepared(_) => true,
+            Condition::Absent => current.is_none(),
+            Condition::Exists => current.is_some(),
+            Condition::Revision(revision) => {
+                current.is_some_and(|current| current.header.revision == *revision)
+            }
+            Condition::Value(value) => self.rows.read(key)?.is_some_and(|it| it.value == *value),
+            Condition::Compare(relation, operand) => {
+                let record = match operand {
+                    Operand::Value(_) => self.rows.read(key)?,
+                    _ => current.map(StoredRecord::without_value),
+                };
+                relation.holds(operand, record.as_ref())
+            }
+        })
     }
 
     /// Returns `Deferred` with those of `keys` that are past their expiry time, if any. Returns
     /// `Locked` instead if a lock prevents the deletion of one of them, and `ResponseTooLarge` if
-    /// their records exceed [`MAX_TXN_STORED_BYTES`].
+    /// `conditions` compare more than [`MAX_COMPARED_BYTES`] of their values.
     pub(super) fn check_records(
         &self,
         state: &RangeState,
         keys: &BTreeSet<&Key>,
-        reader: &impl RowReader,
+        conditions: &[(Key, Condition)],
     ) -> Result<Result<(), kv::Error>, ApplyError> {
-        let (mut overdue, mut bytes) = (Vec::new(), 0);
-        for &key in keys {
-            let current = self.lookup(key, reader)?;
-            bytes += current.as_ref().map_or(0, |current| current.value().len());
-            if bytes > MAX_TXN_STORED_BYTES {
-                return Ok(Err(kv::Error::ResponseTooLarge));
+        let mut bytes = 0;
+        for (key, condition) in conditions {
+            if matches!(
+                condition,
+                Condition::Value(_) | Condition::Compare(_, Operand::Value(_))
+            ) && keys.contains(key)
+            {
+                bytes += self.rows.current(key)?.map_or(0, |it| it.value_len());
             }
+        }
+        if bytes > MAX_COMPARED_BYTES {
+            return Ok(Err(kv::Error::ResponseTooLarge));
+        }
+
+        let mut overdue = Vec::new();
+        for &key in keys {
+            let current = self.rows.current(key)?;
             if current.is_some_and(|current| current.header.is_expired(self.now_ms)) {
                 overdue.push(key.clone());
             }
@@ -374,7 +398,7 @@ impl ApplyContext<'_> {
         order: ChangeOrder,
         value: &[u8],
         (ttl_ms, lease): (u64, LeaseId),
-    ) {
+    ) -> Result<(), ApplyError> {
         let (revision, _) = order;
         let mut header = Header {
             revision,
@@ -393,10 +417,10 @@ impl ApplyContext<'_> {
             subtract_size(state, key, previous);
         }
 
-        let new = StoredRecord::new(header, value);
+        let new = StoredRecord::new(header, value, revision);
         add_size(state, key, &new);
         self.rows
-            .change(key, order, UndoKind::Put, previous, Some(new));
+            .change(key, order, UndoKind::Put, previous, Some(new))
     }
 
     pub(super) fn remove(
@@ -406,41 +430,24 @@ impl ApplyContext<'_> {
         previous: &StoredRecord,
         order: ChangeOrder,
         kind: UndoKind,
-    ) {
+    ) -> Result<(), ApplyError> {
         subtract_size(state, key, previous);
-        self.rows.change(key, order, kind, Some(previous), None);
+        self.rows.change(key, order, kind, Some(previous), None)
     }
 }
 
 /// Adds a record to the range's size and key count.
 fn add_size(state: &mut RangeState, key: &Key, record: &StoredRecord) {
-    let bytes = (key.as_bytes().len() + record.bytes.len()) as u64;
+    let bytes = record.size(key.as_bytes()) as u64;
     state.size_bytes = state.size_bytes.saturating_add(bytes);
     state.keys = state.keys.saturating_add(1);
 }
 
 /// Subtracts a record from the range's size and key count.
 fn subtract_size(state: &mut RangeState, key: &Key, record: &StoredRecord) {
-    let bytes = (key.as_bytes().len() + record.bytes.len()) as u64;
+    let bytes = record.size(key.as_bytes()) as u64;
     state.size_bytes = state.size_bytes.saturating_sub(bytes);
     state.keys = state.keys.saturating_sub(1);
-}
-
-/// Evaluates a condition against the current record. Conditions on transaction state are checked
-/// elsewhere and count as true.
-pub(super) fn condition_holds(condition: &Condition, current: Option<&StoredRecord>) -> bool {
-    match condition {
-        Condition::None | Condition::Prepared(_) => true,
-        Condition::Absent => current.is_none(),
-        Condition::Exists => current.is_some(),
-        Condition::Revision(revision) => {
-            current.is_some_and(|current| current.header.revision == *revision)
-        }
-        Condition::Value(value) => current.is_some_and(|current| current.value() == &value[..]),
-        Condition::Compare(relation, operand) => {
-            relation.holds(operand, current.map(StoredRecord::to_record).as_ref())
-        }
-    }
 }
 
 /// Returns the form of an outcome that is cached: without read results.

@@ -34,11 +34,15 @@ const MAX_TENANT_EXTENSION_MS: u64 = 3_600_000;
 
 const MIN_RETENTION_MS: u64 = MIN_RETENTION_SECONDS * 1_000;
 
+/// Number of steps per retention time in which history expires, as in etcd's periodic compaction.
+const EXPIRY_STEPS: u64 = 10;
+
 /// Stores keep history younger than this even after [`SequencerOp::CompactNow`], so that lagging
 /// watches can continue.
 const WATCH_GRACE_MS: u64 = 60_000;
 
-/// A change to the sequencer's state. Every command also expires holds and compacts history.
+/// A change to the sequencer's state. Every command also expires holds, and continues a requested
+/// compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SequencerCommand {
     /// The sequencer clock when the leader proposed the command.
@@ -146,12 +150,11 @@ impl SequencerState {
 
         // Stores keep history for lagging watches after reads have lost access to it, so `retained`
         // can trail `compact`. Neither advances past a hold.
-        let expired = self.index.revision_before(now_ms, self.retention_ms);
         let requested = self
             .index
-            .revision_before(now_ms, WATCH_GRACE_MS)
+            .revision_before(now_ms, WATCH_GRACE_MS.min(self.retention_ms))
             .min(self.requested_compact);
-        self.retained = self.compactable(expired.max(requested), now_ms);
+        self.retained = self.compactable(requested, now_ms);
         let held = self.holds.values().map(|hold| hold.revision);
         self.compact = self
             .compact
@@ -159,6 +162,22 @@ impl SequencerState {
             .max(held.fold(self.requested_compact, Ord::min));
         self.index.truncate(self.retained);
         result
+    }
+
+    /// Returns the revision below which history is older than the retention time. It moves in steps,
+    /// so that a client can resume at the compact revision that an error has named.
+    pub(crate) fn expired(&self, now_ms: u64) -> Revision {
+        let step_ms = (self.retention_ms / EXPIRY_STEPS).max(1);
+        self.index
+            .revision_before(now_ms - now_ms % step_ms, self.retention_ms)
+    }
+
+    /// Returns true if the clock must advance before a hold can end, a requested compaction can
+    /// finish, or the history up to `current` can expire.
+    pub(crate) fn waits_for_clock(&self, current: Revision) -> bool {
+        !self.holds.is_empty()
+            || self.retained < self.requested_compact
+            || self.retained.max(self.expired(self.clock_ms)) < current
     }
 
     /// Returns the retained revision that a request to compact up to `target` would produce.

@@ -25,7 +25,8 @@ fn apply(state: &mut SequencerState, second: u64, op: SequencerOp) -> Result<u64
 }
 
 fn compact_at(state: &mut SequencerState, second: u64) -> u64 {
-    apply(state, second, SequencerOp::Release(u64::MAX)).unwrap()
+    let expired = state.expired(second * 1_000);
+    apply(state, second, SequencerOp::Compact(expired)).unwrap()
 }
 
 fn written_for(seconds: u64, offset_ms: impl Fn(u64) -> u64) -> SequencerState {
@@ -60,9 +61,17 @@ fn wrong_wall_clock_affects_neither_retention_nor_later_lookups() {
             let found = state.index.revision_at(time, &sample(30, WALL_MS));
             assert_eq!(found, (second > 0).then_some(Revision(second)));
         }
-        let compact = [601, 615, 99_999].map(|second| compact_at(&mut state, second));
-        assert_eq!(compact, [1, 15, 30]);
+        let compact = [659, 660].map(|second| compact_at(&mut state, second));
+        assert_eq!(compact, [1, 30]);
     }
+}
+
+#[test]
+fn history_expires_on_request_and_in_steps() {
+    let mut state = written_for(700, |_| WALL_MS);
+    assert_eq!(state.compact, Revision(1));
+    let compact = [700, 719, 720, 779].map(|second| compact_at(&mut state, second));
+    assert_eq!(compact, [60, 60, 120, 120]);
 }
 
 #[test]
@@ -142,7 +151,8 @@ fn only_admins_hold_history_indefinitely() {
         apply(&mut state, second, hold(2, ADMIN, 9)).unwrap();
     }
     assert!(apply(&mut state, 5_000, hold(1, tenant, 5)).is_err());
-    assert_eq!(apply(&mut state, 5_000, hold(2, ADMIN, 9)), Ok(9));
+    apply(&mut state, 5_000, hold(2, ADMIN, 9)).unwrap();
+    assert_eq!(compact_at(&mut state, 5_000), 9);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Takes Raft snapshots on request from openraft, and writes their files from an engine snapshot.
 
+use std::cell::Cell;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -85,11 +86,16 @@ impl SnapshotSpooler {
     fn write(&self, path: &Path) -> Result<u64, Error> {
         let gc_revision = self.view.gc_revision();
         let mut file = SnapshotWriter::create(path, self.range, gc_revision, &self.row)?;
+
+        // Every value row needs its owner and that row's index entry, even below the GC revision.
+        let oldest = Cell::new(gc_revision);
         let mut append = |interval: &Interval| -> Result<(), Error> {
             for row in self.view.rows(interval) {
                 let (key, value) = row.map_err(io::Error::from)?;
-                if !format::is_below(&key, gc_revision) {
+                if !format::is_garbage(&key, gc_revision) {
                     file.append_row(&key, &value)?;
+                    let revision = format::revision_of(&key).unwrap_or(gc_revision);
+                    oldest.set(oldest.get().min(revision));
                 }
             }
             Ok(())
@@ -98,8 +104,9 @@ impl SnapshotSpooler {
         intervals.extend(keys::SPAN_INTERVALS.map(|rows| rows(&self.span)));
         intervals.sort_by(|a, b| a.start.cmp(&b.start));
         intervals.iter().try_for_each(&mut append)?;
+
         let through = RangeRow::decode(self.row.clone())?.last_revision;
-        let mut after = gc_revision.previous();
+        let mut after = oldest.get().previous();
         while let Some(last) =
             history::next_bucket(&self.view, after, through).map_err(io::Error::from)?
         {

@@ -332,7 +332,12 @@ impl RangeStateMachine {
                 .keys()
                 .map(|key| keys::record(key.as_bytes()))
                 .collect();
-            self.engine.prefetch(keys).await;
+            // Watches are the usual reason to read the value that a write replaces.
+            let span = &initialized(self.state.as_mut(), self.identity)?
+                .descriptor
+                .span;
+            let with_values = is_proposer && self.host.is_watched(span);
+            self.engine.prefetch(keys, with_values).await;
             // Other ranges may have filled the overlay during the prefetch.
             self.engine.admit().await;
         }
@@ -341,9 +346,8 @@ impl RangeStateMachine {
         let state = initialized(self.state.as_mut(), self.identity)?;
         let is_watched = is_proposer && self.host.is_watched(&state.descriptor.span);
         let mut changes = is_watched.then(Vec::new);
-        let applied =
-            apply::apply_with_changes(state, log_id, command, &self.engine, changes.as_mut())
-                .map_err(io::Error::other)?;
+        let applied = apply::apply_with_changes(state, log_id, command, &self.engine, &mut changes)
+            .map_err(io::Error::other)?;
 
         // Do this before updating the applied state. Otherwise a watch could resolve these
         // revisions and read a buffer that lacks their changes.

@@ -8,6 +8,7 @@
 //!
 //! Undo rows follow, from the revision that the check names: below it, each store collects garbage
 //! on its own schedule. Index entries and size samples are derived data and are not hashed.
+//! A value row follows the record or undo row that owns it.
 
 use holdfast_common::proto::consistency_check::ReplicaChecksum;
 use holdfast_common::proto::raft::LogId;
@@ -109,7 +110,15 @@ impl RangeHasher {
                 match format::revision_of(&key) {
                     Some(revision) if revision < self.history_from => {}
                     Some(_) if value == DISCARDED => return Err(ChecksumError::HistoryDropped),
-                    _ => self.hash_row(&key, &value),
+                    _ => {
+                        self.hash_row(&key, &value);
+                        if let Some((key, _)) = format::owned_value(&key, &value)
+                            && let Some(value) = self.view.get(&key)?
+                        {
+                            self.hash_row(&key, &value);
+                            visited += value.len() as u64;
+                        }
+                    }
                 }
                 visited += (key.len() + value.len()) as u64;
                 if visited >= bytes {
@@ -147,6 +156,7 @@ mod tests {
     use crate::fsm::state::MergeState;
     use crate::fsm::transactions::TxnWatermarks;
     use crate::storage::engine::{Engine, Options, WriteBatch};
+    use crate::storage::record::StoredRecord;
 
     const RANGE: RangeId = RangeId(3);
 
@@ -185,7 +195,7 @@ mod tests {
     }
 
     fn undo(key: &[u8], revision: u64) -> Bytes {
-        format::undo_key(key, Revision(revision), 0, format::UndoKind::Put)
+        format::undo_key(key, Revision(revision), 0, format::UndoKind::Put, false)
     }
 
     fn rows_of(replica: u64) -> Vec<(Bytes, Bytes)> {
@@ -260,6 +270,25 @@ mod tests {
             (keys::decision(b"a", TXN), value),
         ]);
         assert_eq!(checksum(&rows, u64::MAX).await.0, baseline);
+    }
+
+    #[tokio::test]
+    async fn value_rows_count_only_while_their_owners_do() {
+        let owner =
+            |revision| format::undo_key(b"f", Revision(revision), 0, format::UndoKind::Put, true);
+        for (owner, is_hashed) in [(record("f"), true), (owner(50), true), (owner(49), false)] {
+            let mut sums = Vec::new();
+            for value in [vec![1; 2_000], vec![2; 2_000]] {
+                let mut rows = rows_of(1);
+                rows.push((
+                    owner.clone(),
+                    StoredRecord::created_at(9, &value).disk_form(),
+                ));
+                rows.push((keys::value_row(b"f", Revision(9)), value.into()));
+                sums.push(checksum(&rows, u64::MAX).await.0);
+            }
+            assert_eq!(sums[0] != sums[1], is_hashed);
+        }
     }
 
     #[tokio::test]

@@ -250,6 +250,8 @@ impl Heartbeater {
             .set_bytes_per_second(response.move_bytes_per_second);
         let retention = &self.host.ctx.received_retention_seconds;
         retention.store(response.history_retention_seconds, Ordering::Relaxed);
+        let retention = &self.host.ctx.retention_bytes;
+        retention.store(response.history_retention_bytes, Ordering::Relaxed);
         if response.needs_full {
             self.delta.force_full();
             self.host.ctx.dirty_ranges.mark_all();

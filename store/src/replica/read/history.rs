@@ -12,6 +12,7 @@ use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::revision::Revision;
+use serde::Serialize;
 
 use crate::fsm::range_row::RangeRow;
 use crate::metrics::{METRICS, Op, OpResult};
@@ -20,7 +21,7 @@ use crate::replica::write::stopping_error;
 use crate::storage::engine::EngineSnapshot;
 use crate::storage::history::{self, ReadError};
 use crate::storage::keys::{self, RecordKey};
-use crate::storage::record;
+use crate::storage::record::StoredRecord;
 
 /// Returns the record of `key` at `revision`. The caller must have waited for the writes up to that
 /// revision, and must check the range's bounds afterwards.
@@ -28,6 +29,7 @@ pub(crate) async fn get_at(
     replica: &Replica,
     key: &Key,
     revision: Revision,
+    keys_only: bool,
 ) -> Result<Option<Record>, Error> {
     let engine = &replica.ctx.engine;
     if revision.next() < engine.gc_revision() {
@@ -35,16 +37,13 @@ pub(crate) async fn get_at(
     }
 
     // An unchanged record needs no engine snapshot, which would force a commit.
-    let newest = engine.get(RecordKey::new(key.as_bytes()).as_ref());
-    if let Some(stored) = newest.map_err(|error| replica.engine_failed(error))? {
-        let record = record::decode(&stored).map_err(|error| replica.engine_failed(error))?;
-        if record.revision <= revision {
-            return Ok(Some(record));
-        }
+    if let Some(record) = record_if_unchanged(replica, key, revision, keys_only)? {
+        return Ok(Some(record));
     }
 
     let (span, key) = (Span::single(key), key.clone());
-    let read = move |view: &EngineSnapshot| history::record_at(view, key.as_bytes(), revision);
+    let read =
+        move |view: &EngineSnapshot| history::record_at(view, key.as_bytes(), revision, keys_only);
     // History rows are not prefetched, and a disk read on this thread would stall other ranges.
     if engine.is_slow() {
         return read_blocking(replica, &span, read).await;
@@ -52,6 +51,51 @@ pub(crate) async fn get_at(
     let view = open_view(replica).await?;
     range_row(replica, &view, |owned| owned.covers(&span))?;
     read(&view).map_err(|error| read_failed(replica, error))
+}
+
+/// Returns the newest record of `key` if it was written by `revision`. Opens no engine snapshot.
+pub(super) fn record_if_unchanged(
+    replica: &Replica,
+    key: &Key,
+    revision: Revision,
+    keys_only: bool,
+) -> Result<Option<Record>, Error> {
+    let (engine, row) = (&replica.ctx.engine, RecordKey::new(key.as_bytes()));
+    let get = || {
+        engine
+            .get(row.as_ref())
+            .map_err(|error| replica.engine_failed(error))
+    };
+    let Some(stored) = get()? else {
+        return Ok(None);
+    };
+    let stored = StoredRecord::decode(stored).map_err(|error| replica.engine_failed(error))?;
+    if stored.header.revision > revision {
+        return Ok(None);
+    }
+    if keys_only {
+        return Ok(Some(stored.without_value()));
+    }
+
+    let load = || stored.load(key.as_bytes(), |row| engine.get(row));
+    if let Ok(record) = load() {
+        return Ok(Some(record));
+    }
+
+    // The two lookups are not atomic: a commit or an ingestion may have been adding or deleting
+    // both rows. Only a second failure between two reads of the same record is corruption.
+    let check_unchanged = || match get()? == Some(stored.disk_form()) {
+        true => Ok(()),
+        false => Err(Error::NotReady(
+            "the record changed during the read".to_owned(),
+        )),
+    };
+    check_unchanged()?;
+    let record = load();
+    check_unchanged()?;
+    record
+        .map(Some)
+        .map_err(|error| replica.engine_failed(error))
 }
 
 /// Returns one page of [`history::changes`], under the same conditions as [`get_at`].
@@ -80,17 +124,7 @@ pub(crate) async fn changes(
 /// Starts serving a request for a key's versions.
 pub(crate) fn start(replica: &Arc<Replica>, request: HistoryRequest, reply: Reply) {
     let replica = replica.clone();
-    tokio::spawn(async move {
-        reply.wait_for_capacity().await;
-        let result = key_history(&replica, request).await;
-        let outcome = result
-            .as_ref()
-            .map_or_else(OpResult::from_error, |_| OpResult::Ok);
-        METRICS.ops[Op::Scan][outcome].increment(1);
-        reply.wait_for_capacity().await;
-        let timing = StoreTiming::scan(reply.arrived());
-        reply.send(timing.encode_after(&result));
-    });
+    spawn_read(reply, async move { key_history(&replica, request).await });
 }
 
 async fn key_history(
@@ -105,6 +139,25 @@ async fn key_history(
         history::key_history(view, &request)
     })
     .await
+}
+
+/// Runs `read` on a new task, and sends its result. It counts as a scan in the metrics.
+pub(super) fn spawn_read<T: Serialize + Send>(
+    reply: Reply,
+    read: impl Future<Output = Result<T, Error>> + Send + 'static,
+) {
+    tokio::spawn(async move {
+        reply.wait_for_capacity().await;
+        let result = read.await;
+        let outcome = result
+            .as_ref()
+            .map_or_else(OpResult::from_error, |_| OpResult::Ok);
+        METRICS.ops[Op::Scan][outcome].increment(1);
+
+        reply.wait_for_capacity().await;
+        let timing = StoreTiming::scan(reply.arrived());
+        reply.send(timing.encode_after(&result));
+    });
 }
 
 /// Runs `read` on a blocking thread, with an engine snapshot in which the replica owns `span`.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use holdfast_common::env::table_limit;
 use holdfast_common::proto::kv::{Error, KeysRequest, KeysResponse};
-use holdfast_common::proto::timing::StoreTiming;
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::ids::LeaseId;
@@ -15,15 +14,14 @@ use holdfast_common::types::limits::{MAX_ENTRY_BYTES, MAX_ENTRY_WRITES};
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::storage::lsm::BYTES_PER_COST;
 
-use super::history::read_blocking;
+use super::history::{read_blocking, spawn_read};
 use crate::fsm::transactions::LockTable;
-use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{Cursor, EngineSnapshot};
 use crate::storage::history::ReadError;
 use crate::storage::keys::{self, RecordKey};
-use crate::storage::record::Header;
+use crate::storage::record::StoredRecord;
 use crate::storage::record_index::LEASE_INDEX;
 
 /// Scan cost at which a page ends: this many tombstones, or 8 MiB of records.
@@ -34,16 +32,7 @@ const MAX_LOCK_WAITS: usize = 3;
 
 /// Starts serving a request.
 pub(crate) fn start(replica: Arc<Replica>, request: KeysRequest, reply: Reply) {
-    tokio::spawn(async move {
-        reply.wait_for_capacity().await;
-        let result = list(&replica, &request).await;
-        let outcome = result
-            .as_ref()
-            .map_or_else(OpResult::from_error, |_| OpResult::Ok);
-        METRICS.ops[Op::Scan][outcome].increment(1);
-        let timing = StoreTiming::scan(reply.arrived());
-        reply.send(timing.encode_after(&result));
-    });
+    spawn_read(reply, async move { list(&replica, &request).await });
 }
 
 async fn list(replica: &Arc<Replica>, request: &KeysRequest) -> Result<KeysResponse, Error> {
@@ -112,14 +101,16 @@ fn read_page(
 
         if lease.is_some() && row.value.is_some() {
             row.value = view.get(RecordKey::new(&key).as_ref())?;
-            row.cost += row.value.as_ref().map_or(0, Bytes::len) / BYTES_PER_COST;
         }
         cost += row.cost;
         if let Some(stored) = row.value {
+            // Values count although they are not read, so that one entry can delete the page.
+            let stored = StoredRecord::decode(stored)?;
+            cost += stored.value_len() / BYTES_PER_COST;
             key_bytes += key.len();
             let key =
                 Key::new(key).map_err(|error| Corruption::new("record key", error.to_string()))?;
-            page.keys.push((key, Header::read(&stored)?.0.revision));
+            page.keys.push((key, stored.header.revision));
         }
     }
     Ok(page)

@@ -6,7 +6,9 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 
 use crate::storage::corruption::Corruption;
-use crate::storage::{keys, record};
+use crate::storage::engine::Error;
+use crate::storage::keys;
+use crate::storage::record::StoredRecord;
 
 /// A scan page under construction.
 #[derive(Debug)]
@@ -35,22 +37,30 @@ impl ScanPage {
     }
 
     /// Offers the next stored row of the span. Returns false, without adding it, if the page is
-    /// already full.
+    /// already full. Calls `get` to read a value row.
     ///
     /// # Errors
-    /// Fails if the row is corrupt.
-    pub(crate) fn offer(&mut self, key: Bytes, stored: &Bytes) -> Result<bool, Corruption> {
+    /// Fails if the row is corrupt, or if `get` fails.
+    pub(crate) fn offer(
+        &mut self,
+        key: Bytes,
+        stored: Bytes,
+        get: impl FnOnce(&[u8]) -> Result<Option<Bytes>, Error>,
+    ) -> Result<bool, Error> {
         if self.is_full() {
             self.end_before(&key);
             return Ok(false);
         }
-        let mut record = record::decode(stored)?;
+        let stored = StoredRecord::decode(stored)?;
         let mut key =
             Key::new(key).map_err(|error| Corruption::new("record key", error.to_string()))?;
-        if self.keys_only {
+        let record = if self.keys_only {
             // A slice of an SST block would keep the value in memory, outside the page's limit.
-            (key, record.value) = (key.copied(), Bytes::new());
-        }
+            key = key.copied();
+            stored.without_value()
+        } else {
+            stored.load(key.as_bytes(), get)?
+        };
         self.bytes += key.as_bytes().len() + record.value.len();
         self.rows.push(Row { key, record });
         Ok(true)
@@ -92,7 +102,6 @@ pub(super) fn resume_key(key: &Bytes, reverse: bool) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use bytes::BytesMut;
     use holdfast_common::proto::kv::{Consistency, TargetRange};
     use holdfast_common::types::ids::{LeaseId, RangeId};
     use holdfast_common::types::revision::Revision;
@@ -117,17 +126,14 @@ mod tests {
     }
 
     fn stored(value: &str, expires_ms: u64) -> Bytes {
-        let mut buffer = BytesMut::new();
-        Header {
+        let header = Header {
             revision: Revision(1),
             create_revision: Revision(1),
             version: 1,
             expires_ms,
             lease: LeaseId::NONE,
-        }
-        .put(&mut buffer);
-        buffer.extend_from_slice(value.as_bytes());
-        buffer.freeze()
+        };
+        StoredRecord::new(header, value.as_bytes(), header.revision).into_bytes()
     }
 
     /// Scans `keys` page by page and returns the keys of each page.
@@ -144,7 +150,9 @@ mod tests {
                 .filter(|(key, _)| current.contains(key.as_bytes()))
             {
                 if !page
-                    .offer(Bytes::from_static(key.as_bytes()), stored)
+                    .offer(Bytes::from_static(key.as_bytes()), stored.clone(), |_| {
+                        Ok(None)
+                    })
                     .unwrap()
                 {
                     break;
@@ -217,8 +225,13 @@ mod tests {
             keys_only: true,
             ..request(10, 100, false)
         });
-        page.offer(Bytes::from_static(b"a"), &stored("value", 0))
-            .unwrap();
+        let stored = StoredRecord::decode(stored(&"v".repeat(5_000), 0))
+            .unwrap()
+            .disk_form();
+        page.offer(Bytes::from_static(b"a"), stored, |_| {
+            panic!("the value row was read")
+        })
+        .unwrap();
         assert!(page.finish().0[0].record.value.is_empty());
     }
 
@@ -229,7 +242,10 @@ mod tests {
             ..request(10, 100, false)
         });
         let block = Bytes::from([&b"a"[..], &stored("value", 0)[..]].concat());
-        assert!(page.offer(block.slice(..1), &block.slice(1..)).unwrap());
+        assert!(
+            page.offer(block.slice(..1), block.slice(1..), |_| Ok(None))
+                .unwrap()
+        );
         assert!(block.is_unique());
         assert_eq!(page.finish().0[0].key, Key::new("a").unwrap());
     }

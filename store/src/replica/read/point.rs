@@ -9,7 +9,6 @@ use holdfast_common::proto::kv::{
 use holdfast_common::proto::timing::{StoreTiming, micros};
 use holdfast_common::proto::txn::LockInfo;
 use holdfast_common::rpc::Reply;
-use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
 use super::history;
@@ -19,8 +18,6 @@ use crate::failpoint;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
 use crate::replica::write::stopping_error;
-use crate::storage::keys::RecordKey;
-use crate::storage::record;
 
 /// Maximum number of times that one read tries to delete an expired record.
 const MAX_EXPIRY_ATTEMPTS: usize = 3;
@@ -37,7 +34,7 @@ pub(crate) fn serve_with_lease(
     match result.and_then(Result::transpose) {
         Some(result) => {
             let timing = read_timing(replica, ReadPath::Lease, &reply, started);
-            respond(replica, &request, result, timing, reply);
+            respond(replica, &request, &result, timing, reply);
         }
         None => spawn(replica.clone(), request, reply),
     }
@@ -58,7 +55,7 @@ pub(crate) fn spawn(replica: Arc<Replica>, request: GetRequest, reply: Reply) {
         if result.is_ok() {
             METRICS.op_duration[Op::Get].record(arrived.elapsed());
         }
-        respond(&replica, &request, result, timing, reply);
+        respond(&replica, &request, &result, timing, reply);
     });
 }
 
@@ -79,18 +76,12 @@ fn read_timing(replica: &Replica, path: ReadPath, reply: &Reply, started: Instan
 fn respond(
     replica: &Replica,
     request: &GetRequest,
-    mut result: Result<GetResponse, Error>,
+    result: &Result<GetResponse, Error>,
     timing: StoreTiming,
     reply: Reply,
 ) {
-    if request.keys_only
-        && let Ok(response) = &mut result
-        && let Some(record) = &mut response.record
-    {
-        record.value.clear();
-    }
     record_result(replica, request, result.as_ref());
-    failpoint::send_response(reply, timing.encode_after(&result));
+    failpoint::send_response(reply, timing.encode_after(result));
 }
 
 fn record_result(replica: &Replica, request: &GetRequest, result: Result<&GetResponse, &Error>) {
@@ -123,7 +114,7 @@ fn try_get(replica: &Replica, request: &GetRequest) -> Result<Option<GetResponse
     }
 
     // An expired record needs a committed delete, which the slow path waits for.
-    let record = latest_record(replica, &request.key)?;
+    let record = latest_record(replica, request)?;
     let is_live = !record.as_ref().is_some_and(is_overdue);
     Ok(is_live.then_some(GetResponse {
         record,
@@ -197,9 +188,9 @@ async fn get_on_leader(
     reply.wait_for_capacity().await;
     let started = clock::now();
     let record = match revision {
-        Revision::MAX => latest_record(replica, key)?,
+        Revision::MAX => latest_record(replica, request)?,
         _ => {
-            let record = history::get_at(replica, key, revision).await?;
+            let record = history::get_at(replica, key, revision, request.keys_only).await?;
             reply.wait_for_capacity().await;
             record
         }
@@ -233,7 +224,7 @@ async fn get_stale(
     if blocking_lock(replica, request, Revision::MAX)?.is_some() {
         staleness_ms = UNKNOWN_STALENESS_MS;
     }
-    let record = latest_record(replica, &request.key)?;
+    let record = latest_record(replica, request)?;
     let response = GetResponse {
         record,
         staleness_ms,
@@ -259,18 +250,11 @@ fn blocking_lock(
         .map(|lock| lock.holder(key)))
 }
 
-fn latest_record(replica: &Replica, key: &Key) -> Result<Option<Record>, Error> {
-    let stored = replica
-        .ctx
-        .engine
-        .get(RecordKey::new(key.as_ref()).as_ref());
-    match stored.map_err(|error| replica.engine_failed(error))? {
+fn latest_record(replica: &Replica, request: &GetRequest) -> Result<Option<Record>, Error> {
+    match history::record_if_unchanged(replica, &request.key, Revision::MAX, request.keys_only)? {
         // A stopped replica's rows may have been deleted.
         None if replica.is_stopped() => Err(stopping_error()),
-        None => Ok(None),
-        Some(stored) => record::decode(&stored)
-            .map(Some)
-            .map_err(|corruption| replica.engine_failed(corruption)),
+        record => Ok(record),
     }
 }
 

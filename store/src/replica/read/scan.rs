@@ -12,6 +12,7 @@
 //! page would be empty, the scan waits for that lock. A stale scan ignores locks, and then reports
 //! unknown staleness.
 
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ use super::page::{ScanPage, span_before};
 use super::stale::UNKNOWN_STALENESS_MS;
 use crate::metrics::{METRICS, Op, OpResult};
 use crate::replica::Replica;
-use crate::storage::engine::EngineSnapshot;
+use crate::storage::engine::{EngineSnapshot, ValueReader};
 use crate::storage::history::{DeletedKeys, ReadError, RevisionCursor};
 
 /// Cost between two yields.
@@ -210,9 +211,9 @@ async fn read_page(
         let failed = |error| read_failed(replica, error);
         let records =
             RevisionCursor::new(&view, span, request.reverse, revision, deleted).map_err(failed)?;
-        drop(view);
+        let values = ValueReader::new(view, span, request.reverse);
         let mut page = ScanPage::new(request);
-        if fill(&mut page, records, long_scan_guard.is_some())
+        if fill(&mut page, records, values, long_scan_guard.is_some())
             .await
             .map_err(failed)?
         {
@@ -245,12 +246,13 @@ pub(super) fn deleted_keys(
 async fn fill(
     page: &mut ScanPage,
     records: RevisionCursor,
+    mut values: ValueReader,
     holds_long_scan_mutex: bool,
 ) -> Result<bool, ReadError> {
     let (mut budget, mut run_cost) = (PageBudget::default(), 0);
     for record in records {
         let ScannedKey { key, value, cost } = record?;
-        if !budget.spend(cost).await {
+        if !budget.spend(cost + mem::take(&mut values.cost)).await {
             page.end_before(&key);
             break;
         }
@@ -259,7 +261,7 @@ async fn fill(
             return Ok(false);
         }
         if let Some(stored) = value
-            && !page.offer(key, &stored)?
+            && !page.offer(key, stored, |row| values.get(row))?
         {
             break;
         }

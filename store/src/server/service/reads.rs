@@ -34,7 +34,7 @@ pub(super) fn serve_gets(reads: Vec<PendingGet>) {
     if !cold.is_empty() {
         // Leadership, lease and bounds are checked after the fetch.
         tokio::spawn(async move {
-            engine.prefetch(keys).await;
+            engine.prefetch(keys, true).await;
             serve_batch(cold, arrived);
         });
     }

@@ -31,7 +31,7 @@ use super::read_pool::{ReadLatency, ReadPool};
 use super::snapshot::EngineSnapshot;
 use super::{DATA, Options, Reply};
 use crate::metrics::{METRICS, StallCause};
-use crate::storage::keys;
+use crate::storage::{keys, record};
 
 /// Pending bytes that start a commit before the batching interval ends. Larger commits save CPU,
 /// but occupy a core for longer and raise tail latency.
@@ -305,11 +305,16 @@ impl CommitWorker {
         let mut puts = vec![MARKER_KEY.into()];
         let mut derived = Vec::new();
         for row in coalesced.rows() {
-            // Empty spans never cover history, so `puts` omits it.
-            if row.key.first() == Some(&keys::UNDO) {
-                shared.history.prepare_undo_row(row, &mut derived);
-            } else if row.value.is_some() {
-                puts.push(row.key[..].into());
+            // Empty spans never cover history or value rows, so `puts` omits them.
+            match (row.key.first(), &mut row.value) {
+                (Some(&keys::UNDO), _) => shared.history.prepare_undo_row(row, &mut derived),
+                (Some(&keys::VALUE), _) | (_, None) => {}
+                (tag, Some(value)) => {
+                    if tag == Some(&keys::RECORD) {
+                        record::strip_separate_value(value);
+                    }
+                    puts.push(row.key[..].into());
+                }
             }
             bytes += row.key.len() + row.value.as_ref().map_or(0, Bytes::len);
             deleted_records +=

@@ -13,7 +13,7 @@ use crate::storage::keys::{self, Interval};
 const MIN_RUN_COST: usize = 4 * SEEK_COST;
 
 /// Iterator over all rows of an interval, and over the deleted keys that it visits between them.
-/// Not for history rows, whose puts the empty spans do not track.
+/// Not for history or value rows, whose puts the empty spans do not track.
 pub(crate) struct Cursor {
     snapshot: EngineSnapshot,
     keys: Scan,

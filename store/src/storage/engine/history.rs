@@ -9,13 +9,15 @@ use holdfast_common::types::revision::Revision;
 use holdfast_raft::storage::lsm::{GarbageFilter, KeyspaceWrite};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::value_gc::ValueGc;
 use super::{DATA, Engine, Error, Row, WriteBatch};
 use crate::metrics::METRICS;
-use crate::storage::history::format::{self, DISCARDED, UndoKey, UndoKind};
+use crate::storage::history::format::{self, DISCARDED, UndoKey};
 use crate::storage::history::recent_deletes::RecentDeletes;
 use crate::storage::keys;
 
-/// Previous records up to this size are never discarded, because that would save little.
+/// Previous records up to this size are never discarded, because that would save little. This
+/// includes all records that own a value row.
 const SMALL_RECORD_BYTES: u64 = 64;
 
 /// History state that the engine handles, the data thread and the compaction filter share.
@@ -27,6 +29,7 @@ pub(super) struct HistoryState {
     /// See [`Engine::set_history_budget`].
     budget_bytes: AtomicU64,
     recent_deletes: Mutex<RecentDeletes>,
+    pub(super) value_gc: ValueGc,
 }
 
 impl HistoryState {
@@ -36,6 +39,7 @@ impl HistoryState {
             advancing: tokio::sync::Mutex::default(),
             budget_bytes: AtomicU64::new(u64::MAX),
             recent_deletes: Mutex::default(),
+            value_gc: ValueGc::default(),
         })
     }
 
@@ -49,7 +53,7 @@ impl HistoryState {
     }
 
     pub(super) fn garbage_filter(self: Arc<Self>) -> GarbageFilter {
-        Arc::new(move |key| format::is_below(key, self.gc_revision()))
+        Arc::new(move |key| format::is_garbage(key, self.gc_revision()))
     }
 
     /// Prepares the put or delete of an undo row for its commit, and adds the rows that follow from
@@ -78,11 +82,12 @@ impl HistoryState {
             *value = Bytes::from_static(DISCARDED);
             METRICS.discarded_values.increment(1);
         }
+        self.value_gc.record_put(&row.key);
         if let Some((key, weight)) = format::size_sample(&row.key, value) {
             add(key, Some(weight));
         }
 
-        if row.key.last() != Some(&(UndoKind::Put as u8))
+        if format::is_delete(&row.key)
             && let Ok(undo) = UndoKey::decode(&row.key)
         {
             self.recent_deletes
@@ -130,7 +135,7 @@ impl Engine {
                 .range(&[keys::UNDO], keys::GC_REVISION)
             {
                 let (key, _) = row?;
-                if format::is_below(&key, revision) {
+                if format::is_garbage(&key, revision) {
                     garbage.delete(key);
                 }
             }

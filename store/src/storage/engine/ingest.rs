@@ -38,11 +38,16 @@ pub struct IngestRequest {
 
 /// Writes the SSTs on a blocking thread. The data thread is paused only for the final step.
 pub(super) async fn run(engine: &Engine, request: IngestRequest) -> Result<(), Error> {
+    let ingestions = engine.0.shared.history.value_gc.ingestions.clone();
+    let guard = ingestions.read_owned().await;
     let snapshot = engine.snapshot().await?;
     let engine = engine.clone();
     // The thread drops its engine handle before it returns, so that closing the engine next unlocks
     // the directory.
-    let result = blocking::run(move || write(&engine, snapshot, request));
+    let result = blocking::run(move || {
+        let _guard = guard;
+        write(&engine, snapshot, request)
+    });
     result.await.unwrap_or(Err(Error::Closed))
 }
 
@@ -53,6 +58,7 @@ fn write(engine: &Engine, snapshot: EngineSnapshot, request: IngestRequest) -> R
     let mut rows = merge_rows(&snapshot, request)?;
     for row in &mut rows {
         let (key, value) = row?;
+        shared.history.value_gc.record_put(&key);
         ingestion.write(&key, value)?;
     }
 

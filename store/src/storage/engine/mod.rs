@@ -25,6 +25,8 @@ mod overlay;
 mod pending;
 mod read_pool;
 mod snapshot;
+mod value_gc;
+mod value_reader;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -42,6 +44,7 @@ use holdfast_raft::storage::stats::CompactionBacklog;
 pub use ingest::IngestRequest;
 pub use snapshot::{EngineSnapshot, RowIter};
 use tokio::sync::{oneshot, watch};
+pub(crate) use value_reader::ValueReader;
 
 use crate::metrics::{Cache, Lookup, METRICS};
 use crate::storage::record_index;
@@ -239,7 +242,9 @@ impl Engine {
     /// rewriting every SST. Returns false if there is no space for a copy of the live rows, or if
     /// the engine has failed. Dropping the future cancels the compaction.
     pub(crate) async fn reclaim_space(&self) -> bool {
-        self.persist().await.is_ok() && self.0.shared.db.compact_fully().await.unwrap_or(false)
+        self.collect_values().await.is_ok()
+            && self.persist().await.is_ok()
+            && self.0.shared.db.compact_fully().await.unwrap_or(false)
     }
 
     /// Adds the SST and block cache activity since the last call to the metrics.

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 
 use super::{DATA, Engine};
 use crate::metrics::METRICS;
+use crate::storage::history::format;
 
 /// Mean lookup latency above which reads count as slow. It corresponds to about one lookup in four
 /// taking the 300 µs of a good disk.
@@ -72,6 +73,7 @@ struct PrefetchQueue {
 /// A row to prefetch. The caller wakes when the last task of its request is dropped.
 struct PrefetchTask {
     key: Bytes,
+    with_value: bool,
     _done: Arc<oneshot::Sender<()>>,
 }
 
@@ -107,9 +109,9 @@ impl Engine {
         self.0.shared.pending.read().get(key).is_none()
     }
 
-    /// Loads the rows for these keys into the block cache concurrently. Errors are ignored here;
-    /// they recur, and are reported, when the row is read.
-    pub(crate) async fn prefetch(&self, keys: Vec<Bytes>) {
+    /// Loads the rows for these keys into the block cache concurrently, and optionally the value
+    /// rows that they own. Errors are ignored here; they recur when the row is read.
+    pub(crate) async fn prefetch(&self, keys: Vec<Bytes>, with_values: bool) {
         let keys: Vec<Bytes> = keys
             .into_iter()
             .filter(|key| self.needs_lookup(key))
@@ -122,6 +124,7 @@ impl Engine {
         let done = Arc::new(done);
         let tasks = keys.into_iter().map(|key| PrefetchTask {
             key,
+            with_value: with_values,
             _done: done.clone(),
         });
         for _ in 0..self.0.shared.read_pool.add(tasks) {
@@ -129,7 +132,12 @@ impl Engine {
             blocking::spawn(move || {
                 while let Some(task) = shared.read_pool.next() {
                     let started = clock::now();
-                    let _ = shared.db.get(DATA, &task.key);
+                    if let Ok(Some(stored)) = shared.db.get(DATA, &task.key)
+                        && task.with_value
+                        && let Some((key, _)) = format::owned_value(&task.key, &stored)
+                    {
+                        let _ = shared.db.get(DATA, &key);
+                    }
                     shared.read_latency.record(started.elapsed());
                 }
             });
@@ -206,6 +214,7 @@ mod tests {
     fn tasks(count: usize) -> impl Iterator<Item = PrefetchTask> {
         let done = Arc::new(oneshot::channel().0);
         (0..count).map(move |key| PrefetchTask {
+            with_value: false,
             key: Bytes::from(key.to_string()),
             _done: done.clone(),
         })

@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use holdfast_common::proto::kv::Record;
 use holdfast_common::types::revision::Revision;
 use holdfast_raft::storage::lsm;
 use holdfast_raft::storage::lsm::Snapshot;
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 use super::empty_spans::{EmptySpanCache, EmptySpans};
 use super::error::Error;
 use crate::storage::keys::Interval;
+use crate::storage::record::StoredRecord;
 
 /// A point-in-time view of the database. It contains only whole batches, including every batch
 /// written before it was requested.
@@ -66,6 +68,20 @@ impl EngineSnapshot {
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let stored = self.inner.get(key);
         stored.map_err(|error| super::record_failure(&self.failure, error.into()))
+    }
+
+    /// Decodes a record of `user_key` from this snapshot, and reads its value unless `keys_only`.
+    pub(crate) fn load(
+        &self,
+        user_key: &[u8],
+        stored: Bytes,
+        keys_only: bool,
+    ) -> Result<Record, Error> {
+        let stored = StoredRecord::decode(stored)?;
+        match keys_only {
+            true => Ok(stored.without_value()),
+            false => stored.load(user_key, |key| self.get(key)),
+        }
     }
 
     /// Returns a double-ended iterator over the rows of an interval.

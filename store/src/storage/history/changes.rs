@@ -15,7 +15,6 @@ use super::read::{self, ReadError};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{self, EngineSnapshot};
 use crate::storage::keys::{self, Interval};
-use crate::storage::record;
 
 /// Number of buckets and runs after which a call starts no other bucket.
 const MAX_VISITS: usize = 1024;
@@ -37,11 +36,12 @@ pub(crate) fn changes(
         if bytes > max_bytes {
             return Ok(false);
         }
-        let mut change = read::read_change(view, undo_key)?;
+        let mut change = read::read_change(view, undo_key, projection.keys_only)?;
         if projection.previous
             && let Some(stored) = read::previous(undo_key, value)?
         {
-            change.previous = Some(read::detach(record::decode(&stored)?));
+            let previous = view.load(change.key.as_bytes(), stored, projection.keys_only)?;
+            change.previous = Some(read::detach(previous));
         }
         bytes += change.size();
         changes.push(FeedChange::new(change, projection));
@@ -100,8 +100,8 @@ pub(crate) fn next_bucket(
     if after >= through {
         return Ok(None);
     }
-    let end = format::run_end(through, u32::MAX);
-    let Some(entry) = view.range(&format::index_prefix(after.next()), &end).next() else {
+    let entries = format::index_interval(after.next(), through);
+    let Some(entry) = view.rows(&entries).next() else {
         return Ok(None);
     };
     let found = order(&entry?.0)?.0.max(after.next());

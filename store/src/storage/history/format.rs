@@ -10,7 +10,8 @@
 //! ```
 //!
 //! All keys end with the suffix, so the compaction filter needs no value. The highest bit of the
-//! kind is set if the change is in a [run](super::mark_runs).
+//! kind is set if the change is in a [run](super::mark_runs). The next bit is set if the previous
+//! record has a value row, which the undo row then *owns*.
 
 use bytes::Bytes;
 use holdfast_common::types::key::{Key, Span};
@@ -18,7 +19,8 @@ use holdfast_common::types::revision::Revision;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::storage::corruption::Corruption;
-use crate::storage::keys::{self, Interval, REVISION_INDEX, SIZE_SAMPLE, UNDO};
+use crate::storage::keys::{self, Interval, RECORD, REVISION_INDEX, SIZE_SAMPLE, UNDO};
+use crate::storage::record::StoredRecord;
 
 /// Revisions per bucket of the index. A reader seeks once per bucket and sorts its entries.
 pub(super) const BUCKET_REVISIONS: u64 = 1024;
@@ -31,6 +33,11 @@ const RUNS: u8 = 0x20;
 
 /// The bit of the kind that marks a change in a run.
 pub(super) const IN_RUN: u8 = 0x80;
+
+/// The bit of the kind that marks an undo row that owns a value row.
+const OWNS_VALUE: u8 = 0x40;
+
+const FLAGS: u8 = IN_RUN | OWNS_VALUE;
 
 /// Length of the revision, the position and the kind at the end of every key.
 const SUFFIX_BYTES: usize = 13;
@@ -69,7 +76,7 @@ impl UndoKey {
                 key: Key::new(key).ok()?,
                 revision: Revision(u64::from_be_bytes(*revision)),
                 position: u32::from_be_bytes(*position),
-                kind: match <[u8; 1]>::try_from(kind).ok()?[0] & !IN_RUN {
+                kind: match <[u8; 1]>::try_from(kind).ok()?[0] & !FLAGS {
                     1 => UndoKind::Put,
                     2 => UndoKind::Delete,
                     3 => UndoKind::Expire,
@@ -94,8 +101,37 @@ pub(crate) fn undo_key(
     revision: Revision,
     position: u32,
     kind: UndoKind,
+    owns_value: bool,
 ) -> Bytes {
-    encode_key(user_key, revision, position, kind as u8)
+    let flags = if owns_value { OWNS_VALUE } else { 0 };
+    encode_key(user_key, revision, position, kind as u8 | flags)
+}
+
+/// Returns true if the undo row with this key reverts a delete or an expiry.
+pub(crate) fn is_delete(undo_key: &[u8]) -> bool {
+    let kind = undo_key.last().map(|kind| kind & !FLAGS);
+    kind != Some(UndoKind::Put as u8)
+}
+
+/// Returns true for the key of an undo row that owns a value row, and for that of its index entry.
+pub(crate) fn owns_value(key: &[u8]) -> bool {
+    matches!(key, [UNDO | REVISION_INDEX, .., kind] if kind & OWNS_VALUE != 0)
+}
+
+/// Returns the key of the value row that a stored row owns, and the length of that value. Every
+/// value row has exactly one owner: a record, or the undo row of the change that replaced it.
+///
+/// Returns `None` for any other row, and for one that is corrupt.
+pub fn owned_value(key: &[u8], value: &Bytes) -> Option<(Bytes, usize)> {
+    let owned = |user_key: &[u8]| {
+        let record = StoredRecord::decode(value.clone()).ok()?;
+        Some((record.value_key(user_key)?, record.value_len()))
+    };
+    match key {
+        [RECORD, user_key @ ..] => owned(user_key),
+        [UNDO, ..] if owns_value(key) => owned(&keys::unescape(UNDO, key)?.0),
+        _ => None,
+    }
 }
 
 /// Returns the interval of a key's undo rows from revision `first` to `last`, inclusive.
@@ -126,6 +162,12 @@ pub fn is_below(key: &[u8], revision: Revision) -> bool {
     revision_of(key).is_some_and(|own| own < revision)
 }
 
+/// Returns true for a row that a compaction may drop. One that owns a value row must stay until
+/// both are deleted together.
+pub(crate) fn is_garbage(key: &[u8], gc_revision: Revision) -> bool {
+    is_below(key, gc_revision) && !owns_value(key)
+}
+
 /// Returns the start of the index keys in the bucket that contains `revision`.
 pub(super) fn index_prefix(revision: Revision) -> [u8; INDEX_PREFIX_BYTES] {
     let mut prefix = [REVISION_INDEX; INDEX_PREFIX_BYTES];
@@ -139,6 +181,22 @@ pub(crate) fn index_key(undo_key: &[u8], revision: Revision) -> Bytes {
     match order_of(undo_key).filter(|_| is_in_run) {
         Some((_, position)) => [&run_prefix(revision, position), undo_key].concat().into(),
         None => [&index_prefix(revision), undo_key].concat().into(),
+    }
+}
+
+/// Reverses [`index_key`].
+pub(crate) fn indexed_undo_key(index_key: &[u8]) -> Option<&[u8]> {
+    match index_key.get(INDEX_PREFIX_BYTES..)? {
+        [RUNS, rest @ ..] => rest.get(size_of::<u64>() + size_of::<u32>()..),
+        undo_key => Some(undo_key),
+    }
+}
+
+/// Returns an interval that contains all index entries from revision `first` to `last`, inclusive.
+pub(crate) fn index_interval(first: Revision, last: Revision) -> Interval {
+    Interval {
+        start: Bytes::copy_from_slice(&index_prefix(first)),
+        end: run_end(last, u32::MAX).into(),
     }
 }
 
@@ -161,8 +219,9 @@ pub(super) fn index_entries(span: &Span, revision: Revision) -> Interval {
 
 /// Returns the size sample of an undo row, if it has one. As in FoundationDB's byte sample, the
 /// probability is proportional to the size, so the weights add up to an estimate of all rows.
-pub(crate) fn size_sample(undo_key: &[u8], value: &[u8]) -> Option<(Bytes, Bytes)> {
-    let bytes = (2 * undo_key.len() + INDEX_PREFIX_BYTES + value.len()) as u64;
+pub(crate) fn size_sample(undo_key: &[u8], value: &Bytes) -> Option<(Bytes, Bytes)> {
+    let owned = owned_value(undo_key, value).map_or(0, |(key, len)| key.len() + len);
+    let bytes = (2 * undo_key.len() + INDEX_PREFIX_BYTES + value.len() + owned) as u64;
     (xxh3_64(undo_key) % SAMPLE_BYTES < bytes).then(|| {
         let key = [&[SIZE_SAMPLE], undo_key].concat();
         (key.into(), encode_u64(bytes.max(SAMPLE_BYTES)))

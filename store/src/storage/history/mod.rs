@@ -3,7 +3,8 @@
 //! A key's newest version stays in its record. Each change also writes an *undo row* with the
 //! record that it replaced. The data thread derives two more rows from an undo row: its entry in
 //! the *revision index* and, for a few, a *size sample*. Compactions drop all three once they are
-//! below the store's *GC revision*.
+//! below the store's *GC revision*. A large value is not copied: the undo row takes over the
+//! record's value row, and the engine deletes the two together.
 //!
 //! # Example
 //! Key `k` is set to "a" at revision 10 and to "b" at 20, deleted at 1030, and set to "c" at 1040:
@@ -28,6 +29,7 @@ pub(crate) mod format;
 mod read;
 pub(super) mod recent_deletes;
 mod scan;
+mod size;
 #[cfg(test)]
 mod tests;
 
@@ -37,13 +39,12 @@ use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
 
 pub(crate) use self::changes::{bucket_intervals, changes, next_bucket};
-pub use self::format::{UndoKind, is_below};
-pub(crate) use self::read::{ReadError, key_history, record_at, retained_bytes};
+pub use self::format::{UndoKind, is_below, owned_value};
+pub(crate) use self::read::{ReadError, key_history, record_at};
 pub(crate) use self::scan::{DeletedKeys, RevisionCursor};
+pub(crate) use self::size::HistorySize;
 use super::engine::WriteBatch;
-
-/// Records below this size are copied, because they may be slices that pin a whole SST block.
-const COPY_BELOW_BYTES: usize = 4096;
+use super::record::StoredRecord;
 
 /// Minimum number of deletes in a batch that form a run. Each run costs all readers of its revision
 /// two seeks, whatever their spans.
@@ -57,16 +58,14 @@ pub fn record_change(
     revision: Revision,
     position: u32,
     kind: UndoKind,
-    previous: Option<&Bytes>,
+    previous: Option<&StoredRecord>,
 ) {
-    let value = match previous {
-        None => Bytes::new(),
-        Some(stored) if stored.len() < COPY_BELOW_BYTES => Bytes::copy_from_slice(stored),
-        Some(stored) => stored.clone(),
-    };
+    // Copied, because a slice would pin a whole SST block or a separate value.
+    let value = previous.map(|record| Bytes::copy_from_slice(&record.disk_form()));
+    let owns_value = previous.is_some_and(StoredRecord::is_separate);
     rows.put(
-        format::undo_key(key.as_bytes(), revision, position, kind),
-        value,
+        format::undo_key(key.as_bytes(), revision, position, kind, owns_value),
+        value.unwrap_or_default(),
     );
 }
 
@@ -78,8 +77,8 @@ pub fn record_change(
 pub(crate) fn mark_runs(batch: &mut WriteBatch) {
     let keys = batch.rows_mut().iter_mut().map(|row| &mut row.key);
     let mut deletes: Vec<_> = keys
+        .filter(|key| format::is_delete(key))
         .filter_map(|key| Some((format::order_of(key)?, key.last_mut()?)))
-        .filter(|(_, kind)| **kind != UndoKind::Put as u8)
         .collect();
     for run in deletes.chunk_by_mut(|a, b| a.0 == b.0) {
         if run.len() >= table_limit(MIN_RUN_LEN, 1) {

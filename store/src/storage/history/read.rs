@@ -3,15 +3,14 @@
 use bytes::Bytes;
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest, HistoryResponse};
 use holdfast_common::proto::kv::Record;
-use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_SCAN_PAGE_BYTES, MAX_SCAN_PAGE_ROWS};
 use holdfast_common::types::revision::Revision;
 
 use super::format::{self, DISCARDED, UndoKey, UndoKind};
 use crate::storage::corruption::Corruption;
 use crate::storage::engine::{self, EngineSnapshot};
-use crate::storage::keys::{self, RecordKey};
-use crate::storage::record::{self, Header};
+use crate::storage::keys::RecordKey;
+use crate::storage::record::Header;
 
 /// A failed read of history.
 #[derive(Debug, thiserror::Error)]
@@ -36,11 +35,12 @@ pub(super) fn check_retained(view: &EngineSnapshot, revision: Revision) -> Resul
     Ok(())
 }
 
-/// Returns the record of `key` at `revision`, with one lookup and at most one seek.
+/// Returns the record of `key` at `revision`, with at most two lookups and one seek.
 pub(crate) fn record_at(
     view: &EngineSnapshot,
     key: &[u8],
     revision: Revision,
+    keys_only: bool,
 ) -> Result<Option<Record>, ReadError> {
     // Only later changes are needed. A watch reads the record before a change at the GC revision.
     check_retained(view, revision.next())?;
@@ -48,7 +48,9 @@ pub(crate) fn record_at(
         Some(newest) if Header::read(&newest)?.0.revision <= revision => Some(newest),
         _ => replaced_after(view, key, revision)?,
     };
-    Ok(stored.as_ref().map(record::decode).transpose()?)
+    Ok(stored
+        .map(|stored| view.load(key, stored, keys_only))
+        .transpose()?)
 }
 
 /// Returns the stored record that the key's first change after `revision` replaced, if any.
@@ -83,7 +85,11 @@ pub(super) fn detach(record: Record) -> Record {
 }
 
 /// Returns the change that an undo row reverts, without the previous record.
-pub(super) fn read_change(view: &EngineSnapshot, undo_key: &[u8]) -> Result<Change, ReadError> {
+pub(super) fn read_change(
+    view: &EngineSnapshot,
+    undo_key: &[u8],
+    keys_only: bool,
+) -> Result<Change, ReadError> {
     let UndoKey {
         key,
         revision,
@@ -94,7 +100,7 @@ pub(super) fn read_change(view: &EngineSnapshot, undo_key: &[u8]) -> Result<Chan
         UndoKind::Delete => ChangeKind::Deleted,
         UndoKind::Expire => ChangeKind::Expired,
         // The record is missing only while its replica is being destroyed.
-        UndoKind::Put => match record_at(view, key.as_bytes(), revision)? {
+        UndoKind::Put => match record_at(view, key.as_bytes(), revision, keys_only)? {
             Some(record) => ChangeKind::Put(detach(record)),
             None => return Err(ReadError::Compacted(revision.next())),
         },
@@ -120,12 +126,13 @@ pub(crate) fn key_history(
     }
 
     let rows = view.rows(&format::versions(key, compact, request.through));
-    let retained = rows.rev().map(|row| read_change(view, &row?.0));
+    let retained = rows.rev().map(|row| read_change(view, &row?.0, false));
 
     // The version that was current at the compact revision is still readable, although the change
     // that wrote it is not retained.
     let oldest = std::iter::once_with(|| -> Result<_, ReadError> {
-        let record = record_at(view, key, compact)?.filter(|record| record.revision < compact);
+        let record =
+            record_at(view, key, compact, false)?.filter(|record| record.revision < compact);
         Ok(record.map(|record| Change {
             key: request.key.clone(),
             revision: record.revision,
@@ -148,28 +155,4 @@ pub(crate) fn key_history(
         changes.push(change);
     }
     Ok(HistoryResponse { changes, resume })
-}
-
-/// Estimates the uncompressed bytes of history in each of the sorted, disjoint `spans`, from the GC
-/// revision on. Blocks.
-pub(crate) fn retained_bytes(
-    view: &EngineSnapshot,
-    spans: &[Span],
-) -> Result<Vec<u64>, engine::Error> {
-    let mut sizes = vec![0; spans.len()];
-    for row in view.rows(&keys::size_samples(&Span::everything())) {
-        let (key, weight) = row?;
-        if format::is_below(&key, view.gc_revision()) {
-            continue;
-        }
-        let key = UndoKey::decode(&key[1..])?.key.into_bytes();
-        if let Some(index) = spans
-            .partition_point(|span| *span.start() <= key)
-            .checked_sub(1)
-            && spans[index].contains(&key)
-        {
-            sizes[index] += format::decode_u64(&weight, "size sample")?;
-        }
-    }
-    Ok(sizes)
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use holdfast_common::proto::feed::{FeedChange, FeedCursor, Projection};
 use holdfast_common::proto::history::{Change, ChangeKind, HistoryRequest};
 use holdfast_common::proto::kv::{Record, TargetRange};
-use holdfast_common::types::ids::{LeaseId, RangeId};
+use holdfast_common::types::ids::RangeId;
 use holdfast_common::types::key::Span;
 use holdfast_raft::storage::lsm::SEEK_COST;
 use rand::prelude::*;
@@ -14,9 +14,9 @@ use tempfile::TempDir;
 
 use super::recent_deletes::RecentDeletes;
 use super::*;
-use crate::storage::engine::{Engine, EngineSnapshot, Options};
+use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, Options, ValueReader};
 use crate::storage::keys;
-use crate::storage::record::{self, Header};
+use crate::storage::record::{self};
 
 const PREVIOUS: Projection = Projection {
     keys_only: false,
@@ -52,6 +52,7 @@ impl Model {
     fn write(&mut self, name: &str, revision: u64, kind: UndoKind, value: &[u8]) {
         let (key, row, revision) = (key(name), keys::record(name.as_bytes()), Revision(revision));
         let (previous, mut batch) = (self.engine.get(&row).unwrap(), WriteBatch::default());
+        let previous = previous.map(|stored| StoredRecord::decode(stored).unwrap());
         let position = u32::MAX - self.changes.len() as u32;
         record_change(
             &mut batch,
@@ -61,14 +62,11 @@ impl Model {
             kind,
             previous.as_ref(),
         );
-        let stored = Header {
-            revision,
-            create_revision: revision,
-            version: 1,
-            expires_ms: 0,
-            lease: LeaseId::NONE,
+        let stored = StoredRecord::created_at(revision.0, value);
+        if let (UndoKind::Put, Some(value_key)) = (kind, stored.value_key(key.as_bytes())) {
+            batch.put(value_key, Bytes::copy_from_slice(value));
         }
-        .encode(value);
+        let stored = stored.into_bytes();
         let kind = match kind {
             UndoKind::Put => ChangeKind::Put(record::decode(&stored).unwrap()),
             _ if previous.is_none() => return,
@@ -80,7 +78,11 @@ impl Model {
             _ => batch.delete(row),
         }
         self.engine.write(batch);
-        let previous = previous.map(|stored| record::decode(&stored).unwrap());
+        let previous = previous.map(|stored| {
+            stored
+                .load(key.as_bytes(), |row| self.engine.get(row))
+                .unwrap()
+        });
         self.changes.insert(
             (revision, key.clone()),
             Change {
@@ -123,6 +125,11 @@ impl Model {
         assert!(self.engine.reclaim_space().await);
     }
 
+    async fn value_rows(&self) -> usize {
+        let all = keys::value_rows(&Span::everything());
+        self.view().await.rows(&all).count()
+    }
+
     fn records_at(&self, revision: Revision) -> BTreeMap<Bytes, Record> {
         let mut records = BTreeMap::new();
         for change in self
@@ -147,9 +154,12 @@ impl Model {
             let listed = self.engine.recent_deletes().after(revision, span).unwrap();
             for deleted in [DeletedKeys::Listed(listed), DeletedKeys::Unknown] {
                 let rows = RevisionCursor::new(view, span, reverse, revision, deleted).unwrap();
-                let rows = rows
-                    .map(Result::unwrap)
-                    .filter_map(|row| Some((row.key, record::decode(&row.value?).unwrap())));
+                let mut values = ValueReader::new(view.clone(), span, reverse);
+                let rows = rows.map(Result::unwrap).filter_map(|row| {
+                    let stored = StoredRecord::decode(row.value?).unwrap();
+                    let record = stored.load(&row.key, |key| values.get(key)).unwrap();
+                    Some((row.key, record))
+                });
                 assert_eq!(Vec::from_iter(rows), expected, "{span} at {revision}");
             }
             expected.reverse();
@@ -188,7 +198,10 @@ impl Model {
 
     fn check_key(&self, view: &EngineSnapshot, key: Key, compact: Revision, through: Revision) {
         let oldest = self.records_at(compact).remove(key.as_bytes());
-        assert_eq!(record_at(view, key.as_bytes(), compact).unwrap(), oldest);
+        assert_eq!(
+            record_at(view, key.as_bytes(), compact, false).unwrap(),
+            oldest
+        );
         let revisions = oldest.map_or(compact, |record| record.revision)..=through;
         let all = self.changes.values().rev().cloned();
         let expected: Vec<_> = all
@@ -250,7 +263,12 @@ async fn reads_match_the_model() {
             }
             for (name, revision) in writes {
                 let kind = *[Put, Put, Put, Delete, Expire].choose(rng).unwrap();
-                model.write(name, revision, kind, &vec![7; rng.random_range(0..3)]);
+                model.write(
+                    name,
+                    revision,
+                    kind,
+                    &vec![rng.random(); *[0, 2, 1_100].choose(rng).unwrap()],
+                );
             }
             if round == 2 {
                 readable.drain(..201);
@@ -295,9 +313,13 @@ async fn gc_is_durable_and_keeps_rows_at_its_revision() {
     let view = model.view().await;
     assert_eq!(view.range(&[keys::UNDO], keys::GC_REVISION).count(), 3);
     model.check_changes(&view, &all, Revision(4), Revision(9), 1);
-    assert!(record_at(&view, b"a", Revision(4)).unwrap().is_some());
+    assert!(
+        record_at(&view, b"a", Revision(4), false)
+            .unwrap()
+            .is_some()
+    );
     for error in [
-        record_at(&view, b"a", Revision(3)).err(),
+        record_at(&view, b"a", Revision(3), false).err(),
         changes(&view, &all, between(3, 9), 1, PREVIOUS).err(),
         RevisionCursor::new(&view, &all, false, Revision(4), DeletedKeys::Unknown).err(),
     ] {
@@ -306,6 +328,66 @@ async fn gc_is_durable_and_keeps_rows_at_its_revision() {
             "{error:?}"
         );
     }
+}
+
+#[tokio::test]
+async fn large_value_is_stored_once_and_apart_from_its_record() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    for revision in 1..=100 {
+        // One key has too many versions for the value reader to skip.
+        let number = if revision < 60 { revision } else { 30 };
+        model.write(
+            &format!("{number:02}"),
+            revision,
+            UndoKind::Put,
+            &[revision as u8; 4_000],
+        );
+    }
+    let view = model.view().await;
+    let bytes = |rows| {
+        view.rows(&rows)
+            .map(|row| row.unwrap().1.len())
+            .sum::<usize>()
+    };
+    assert_eq!(bytes(keys::value_rows(&all)), 400_000);
+    assert!(bytes(keys::records(&all)) + bytes(keys::undo_rows(&all)) < 4_000);
+    for revision in [40, 80, 100] {
+        model.check_scans(&view, &all, Revision(revision));
+    }
+}
+
+#[tokio::test]
+async fn value_is_deleted_once_its_replacement_is_below_the_gc_revision() {
+    let (mut model, all) = (Model::new(), Span::everything());
+    for (name, revision) in [("a", 1), ("b", 2), ("c", 3), ("a", 4), ("b", 9_000)] {
+        model.write(name, revision, UndoKind::Put, &[revision as u8; 2_000]);
+    }
+    model.collect_garbage(9_000).await;
+    assert_eq!(model.value_rows().await, 4);
+    model.check_changes(
+        &model.view().await,
+        &all,
+        Revision(8_999),
+        Revision(9_000),
+        1,
+    );
+
+    // A replica that catches up applies changes below the GC revision.
+    model.write("c", 5, UndoKind::Delete, b"");
+    let late = model.view().await;
+    model.collect_garbage(9_000).await;
+    assert_eq!(model.value_rows().await, 3);
+
+    // A Raft snapshot can contain such changes too.
+    let request = IngestRequest {
+        intervals: keys::SPAN_INTERVALS.map(|rows| rows(&all)).into(),
+        rows: Box::new(late.range(&[keys::RECORD], keys::GC_REVISION)),
+    };
+    model.engine.ingest(request).await.unwrap();
+    assert_eq!(model.value_rows().await, 4);
+    model.collect_garbage(9_000).await;
+    assert_eq!(model.value_rows().await, 3);
+    model.check_scans(&model.view().await, &all, Revision(9_000));
 }
 
 #[tokio::test]
@@ -374,7 +456,8 @@ async fn page_inside_a_run_reads_only_the_entries_of_its_keys() {
     let mut batch = WriteBatch::default();
     for name in [b"010", b"090"] {
         for kind in [0, format::IN_RUN] {
-            let mut undo_key = format::undo_key(name, Revision(5), 0, UndoKind::Delete).to_vec();
+            let mut undo_key =
+                format::undo_key(name, Revision(5), 0, UndoKind::Delete, false).to_vec();
             *undo_key.last_mut().unwrap() = kind;
             batch.put(format::index_key(&undo_key, Revision(5)), Bytes::new());
         }
@@ -401,7 +484,7 @@ async fn discarded_value_fails_only_the_reads_that_need_it() {
     assert!(changes(&view, &all, between(2, 3), 1, Projection::default()).is_ok());
     let scan = RevisionCursor::new(&view, &all, false, Revision(1), DeletedKeys::Unknown);
     for error in [
-        record_at(&view, b"b", Revision(2)).err(),
+        record_at(&view, b"b", Revision(2), false).err(),
         changes(&view, &all, between(2, 3), 1, PREVIOUS).err(),
         scan.unwrap().find_map(Result::err),
     ] {
@@ -421,7 +504,9 @@ async fn samples_estimate_the_retained_bytes_of_each_span() {
             .advance_gc_revision(Revision(gc_revision))
             .await
             .unwrap();
-        let sizes = retained_bytes(&model.view().await, &["a", "b"].map(Span::prefix)).unwrap();
+        let sizes = HistorySize::measure(&model.view().await, &["a", "b"].map(Span::prefix))
+            .unwrap()
+            .by_span;
         assert!(
             sizes[0] == 0 && sizes[1].abs_diff(expected) <= expected / 4,
             "{sizes:?}"

@@ -85,7 +85,13 @@ impl TestRange {
                 "{row:?} is marked as a first write, but the key exists"
             );
             match &row.value {
-                Some(value) => drop(rows.insert(Bytes::copy_from_slice(&row.key), value.clone())),
+                Some(value) => {
+                    let mut value = value.clone();
+                    if row.key[0] == keys::RECORD {
+                        record::strip_separate_value(&mut value);
+                    }
+                    rows.insert(Bytes::copy_from_slice(&row.key), value);
+                }
                 None => drop(rows.remove(&row.key[..])),
             }
         }
@@ -156,7 +162,12 @@ impl TestRange {
             .rows
             .get(keys::RecordKey::new(key.as_bytes()).as_ref())
             .unwrap()?;
-        Some(record::decode(&stored).unwrap())
+        let stored = record::StoredRecord::decode(stored).unwrap();
+        Some(
+            stored
+                .load(key.as_bytes(), |row| self.rows.get(row))
+                .unwrap(),
+        )
     }
 
     fn records(&self) -> BTreeMap<Bytes, Bytes> {
@@ -276,6 +287,47 @@ fn ingest_keeps_metadata_and_never_replaces_a_record() {
     assert_eq!(range.write(7, ingest), Ok(ConditionFailed(Some(at(6, 0)))));
     let updated = range.record("k").unwrap();
     assert_eq!((updated.create_revision, updated.version), (at(1, 0), 5));
+}
+
+#[test]
+fn separate_value_is_read_only_for_a_comparison_of_values() {
+    use kv::{Operand, Relation};
+    let (mut range, value) = (TestRange::new(Span::everything()), "v".repeat(2_000));
+    let delete_if = |operand| {
+        sessionless(
+            "k",
+            Condition::Compare(Relation::Equal, operand),
+            Mutation::Delete,
+        )
+    };
+    range.write(1, put("k", &value)).unwrap();
+    let outcome = range.write(2, delete_if(Operand::Value(value.clone().into())));
+    assert_eq!(outcome, Ok(WriteOutcome::Deleted(at(2, 0))));
+
+    range.write(3, put("k", &value)).unwrap();
+    range
+        .rows
+        .0
+        .borrow_mut()
+        .remove(&keys::value_row(b"k", at(3, 0)))
+        .unwrap();
+    let outcome = range.write(4, delete_if(Operand::Version(1)));
+    assert_eq!(outcome, Ok(WriteOutcome::Deleted(at(4, 0))));
+    assert_eq!(range.state.size_bytes, 0);
+}
+
+#[test]
+fn record_that_is_ingested_again_gets_another_value_row() {
+    let stored = record::StoredRecord::created_at(1, &[7; 2_000]);
+    let record = Box::new(record::decode(&stored.into_bytes()).unwrap());
+    let ingest = sessionless("k", Condition::Absent, Mutation::Ingest(record));
+    let delete = sessionless("k", Condition::None, Mutation::Delete);
+    let mut range = TestRange::new(Span::everything());
+    range.writes(5, vec![ingest.clone(), delete, ingest]);
+
+    // The first one is deleted with the history.
+    let rows = range.rows.0.borrow();
+    assert_eq!(rows.keys().filter(|key| key[0] == keys::VALUE).count(), 2);
 }
 
 #[test]

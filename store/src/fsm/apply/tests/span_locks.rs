@@ -267,17 +267,18 @@ fn changes_have_the_positions_of_their_actions() {
         header: range.header(7),
         writes,
     };
-    let (log_id, mut changes) = (LogId::new_term_index(1, 20), Vec::new());
+    let (log_id, mut changes) = (LogId::new_term_index(1, 20), Some(Vec::new()));
     apply_with_changes(
         &mut range.state,
         log_id,
         &command,
         &range.rows,
-        Some(&mut changes),
+        &mut changes,
     )
     .unwrap();
     let changes = changes
         .iter()
+        .flatten()
         .map(|it| (it.revision, it.position, it.kind == ChangeKind::Expired));
     assert_eq!(
         Vec::from_iter(changes),

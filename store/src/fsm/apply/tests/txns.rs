@@ -330,8 +330,23 @@ fn deletes_of_large_values_are_bounded_per_entry() {
     for name in names {
         range.write(1, put(name, &value)).unwrap();
     }
-    let atomic = txn(&[], names.map(delete_key).into(), Vec::new());
-    assert_eq!(range.write(2, atomic), Err(kv::Error::ResponseTooLarge));
+    let comparing = txn(
+        &names.map(|name| (name, Condition::Value("v".into()))),
+        vec![delete_key("a")],
+        Vec::new(),
+    );
+    assert_eq!(range.write(2, comparing), Err(kv::Error::ResponseTooLarge));
+
+    // A transaction is applied as a whole, but is not published to watches.
+    let atomic = Command::Writes {
+        header: range.header(2),
+        writes: vec![txn(&[], names.map(delete_key).into(), Vec::new())],
+    };
+    let (mut state, mut changes) = (range.state.clone(), Some(Vec::new()));
+    let log_id = LogId::new_term_index(1, 99);
+    apply_with_changes(&mut state, log_id, &atomic, &range.rows, &mut changes).unwrap();
+    assert!(state.keys == 0 && changes.is_none());
+
     let results = range.writes(3, names.map(delete).into());
     assert_eq!(results[1..], vec![Err(kv::Error::Deferred(Vec::new())); 8]);
     assert_eq!(range.records().len(), 8);

@@ -1,0 +1,70 @@
+//! Reads the value rows of a scan.
+//!
+//! A step of an iterator is several times faster than a lookup, but it also visits the values of
+//! other revisions. The reader therefore iterates only while it has little to skip.
+
+use bytes::Bytes;
+use holdfast_common::types::key::Span;
+use holdfast_raft::storage::lsm::{BYTES_PER_COST, SEEK_COST, Scan};
+
+use super::{EngineSnapshot, Error};
+use crate::storage::keys::{self, Interval};
+
+/// Consecutive lookups of small values after which the reader opens an iterator.
+const LOOKUPS_PER_SEEK: usize = 8;
+
+/// Cost of the rows that the iterator may skip for one value.
+const MAX_SKIP_COST: usize = 2 * SEEK_COST;
+
+/// Reads value rows from a snapshot. It is fastest if they are requested in scan order.
+pub(crate) struct ValueReader {
+    view: EngineSnapshot,
+    interval: Interval,
+    reverse: bool,
+    rows: Option<Scan>,
+    lookups: usize,
+    /// The scan cost of the reads so far. The caller may reset it.
+    pub(crate) cost: usize,
+}
+
+impl ValueReader {
+    /// Creates a reader for the values of the keys in `span`.
+    pub(crate) fn new(view: EngineSnapshot, span: &Span, reverse: bool) -> Self {
+        Self {
+            view,
+            interval: keys::value_rows(span),
+            reverse,
+            rows: None,
+            lookups: 0,
+            cost: 0,
+        }
+    }
+
+    /// Returns the value row with this key.
+    pub(crate) fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let max_cost = self.cost + MAX_SKIP_COST;
+        while self.cost < max_cost
+            && let Some(row) = self.rows.as_mut().and_then(Iterator::next).transpose()?
+        {
+            self.cost += row.cost;
+            if row.key == key {
+                return Ok(row.value);
+            }
+        }
+
+        let value = self.view.get(key)?;
+        let cost = 1 + value.as_ref().map_or(0, Bytes::len) / BYTES_PER_COST;
+        self.cost += cost;
+        let is_restarted = self.rows.take().is_some() || cost >= MAX_SKIP_COST;
+        self.lookups = if is_restarted { 0 } else { self.lookups + 1 };
+
+        if self.lookups == LOOKUPS_PER_SEEK {
+            match self.reverse {
+                true => self.interval.end = Bytes::copy_from_slice(key),
+                false => self.interval.start = keys::successor(key),
+            }
+            self.rows = Some(self.view.scan(&self.interval, self.reverse));
+        }
+        Ok(value)
+    }
+}
