@@ -1,13 +1,18 @@
 //! Key counts at a revision. The stores count, so no keys cross the network.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use futures::future::join_all;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{CountRequest, CountResponse};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
+use holdfast_common::security::fair_share;
 use holdfast_common::types::key::Span;
+use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
+use parking_lot::Mutex;
 
 use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::{Operation, RequestError, RequestSender};
@@ -16,6 +21,9 @@ use crate::routing::range_cache::CachedRoute;
 
 /// Maximum number of ranges that one request counts concurrently.
 const MAX_CONCURRENT_RANGES: usize = 16;
+
+/// Maximum number of entries in a [`RemainingCountCache`]. Each holds two span bounds.
+const MAX_REMAINING_COUNTS: usize = 256;
 
 /// Counts the keys in the first ranges of `span`. Returns the count and the rest of the span.
 ///
@@ -117,5 +125,68 @@ impl Operation for CountOp {
     fn is_valid_response(&self, response: &CountResponse) -> bool {
         let advances = |key: &Bytes| key > self.requested.start() && self.requested.contains(key);
         response.resume_key.as_ref().is_none_or(advances)
+    }
+}
+
+/// Caches the number of keys that remain after each page of an etcd Range request, oldest entry
+/// first. etcd returns the total count with every page, so without the cache the router would count
+/// the rest of the span each time. A snapshot never changes, so entries stay correct.
+#[derive(Debug, Default)]
+pub(crate) struct RemainingCountCache(Mutex<VecDeque<RemainingCount>>);
+
+/// The number of keys in a span at a revision.
+#[derive(Debug)]
+pub(crate) struct RemainingCount {
+    pub owner: PrincipalId,
+    pub span: Span,
+    pub revision: Revision,
+    pub count: u64,
+}
+
+impl RemainingCountCache {
+    /// Removes and returns the count that `owner` stored for `span` at `revision`.
+    pub(crate) fn take(&self, owner: PrincipalId, span: &Span, revision: Revision) -> Option<u64> {
+        let mut entries = self.0.lock();
+        let index = entries.iter().rposition(|entry| {
+            entry.revision == revision && entry.owner == owner && entry.span == *span
+        })?;
+        entries.remove(index).map(|entry| entry.count)
+    }
+
+    /// Stores a count. If the cache is full, the principal with the most entries loses its oldest.
+    pub(crate) fn insert(&self, remaining_count: RemainingCount) {
+        let mut entries = self.0.lock();
+        entries.push_back(remaining_count);
+        if entries.len() > MAX_REMAINING_COUNTS
+            && let Some(index) =
+                fair_share::eviction_victim(entries.iter().map(|entry| entry.owner).zip(0..))
+        {
+            entries.remove(index);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_tenant_evicts_only_its_own_remaining_counts() {
+        let (cache, span) = (RemainingCountCache::default(), Span::prefix("a"));
+        let (quiet, busy) = (PrincipalId::Tenant(1), PrincipalId::Tenant(2));
+        for count in 0..1_000 {
+            cache.insert(RemainingCount {
+                owner: if count == 0 { quiet } else { busy },
+                span: span.clone(),
+                revision: Revision(count),
+                count,
+            });
+        }
+        assert_eq!(cache.0.lock().len(), MAX_REMAINING_COUNTS);
+        assert_eq!(cache.take(busy, &span, Revision(0)), None);
+        assert_eq!(cache.take(quiet, &span, Revision(0)), Some(0));
+        assert_eq!(cache.take(busy, &span, Revision(1)), None);
+        assert_eq!(cache.take(busy, &Span::prefix("b"), Revision(999)), None);
+        assert_eq!(cache.take(busy, &span, Revision(999)), Some(999));
     }
 }

@@ -15,6 +15,7 @@ use crate::auth::authorizer::Authorizer;
 use crate::auth::conn_quota::ConnQuota;
 use crate::config::Limits;
 use crate::dispatch::progress;
+use crate::kv::count::RemainingCountCache;
 use crate::membership::Membership;
 use crate::memory::MemoryPools;
 use crate::metrics::{RejectionReason, RenderMetrics, RouterMetrics};
@@ -52,6 +53,7 @@ pub(crate) struct Service {
     /// Slots for the scans of etcd calls. Unlike `scans`, they are held only during store calls, so
     /// a wait for one never depends on a client or on memory.
     pub etcd_scans: Budget,
+    pub remaining_counts: Arc<RemainingCountCache>,
     pub foreground_load: Arc<ForegroundLoad>,
     pub exports: Budget,
     pub watches: Budget,
@@ -101,6 +103,7 @@ impl Service {
             txns: Budget::new(MAX_IN_FLIGHT_TXNS as usize),
             scans: Budget::new(limits.max_scans),
             etcd_scans: Budget::new(limits.max_scans),
+            remaining_counts: Arc::default(),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(MAX_EXPORTS),
             watches: Budget::new(limits.max_watches),
@@ -132,6 +135,7 @@ impl Service {
             txns: self.txns.clone(),
             scans: self.scans.clone(),
             etcd_scans: self.etcd_scans.clone(),
+            remaining_counts: self.remaining_counts.clone(),
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
             watches: self.watches.clone(),

@@ -6,6 +6,7 @@ use holdfast_grpc::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamRespon
 use prost::Message;
 use tonic::Code;
 
+use super::cross_range_txn::start_split_at;
 use super::grpc::{self, Client, frame};
 use super::memory::start_with_mib;
 use super::slow_readers::connect_with_window;
@@ -136,4 +137,23 @@ async fn page_with_count_takes_one_store_call() {
     let page = read(&client, RANGE, &request).await;
     assert_eq!(page.map(|it| (it.kvs.len(), it.count)), Ok((50, 100)));
     assert_eq!(cluster.state.lock().requests, 1);
+}
+
+#[tokio::test]
+async fn later_pages_do_not_count_again() {
+    let (cluster, router, _) = start_split_at(&["row/090"], Limits::default()).await;
+    load(&cluster, 100, 1);
+    cluster.state.lock().requests = 0;
+    let client = connect_with_window(&router, 1 << 16).await;
+    for (key, count, store_calls) in [("row/", 100, 2), ("row/009\0", 90, 3), ("row/019\0", 80, 4)]
+    {
+        let request = RangeRequest {
+            key: key.into(),
+            limit: 10,
+            ..all_rows()
+        };
+        let page = read(&client, RANGE, &request).await;
+        assert_eq!(page.map(|it| it.count), Ok(count));
+        assert_eq!(cluster.state.lock().requests, store_calls);
+    }
 }

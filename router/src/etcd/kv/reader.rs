@@ -19,7 +19,7 @@ use super::selection::Selection;
 use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::RequestError;
 use crate::etcd::call::Call;
-use crate::kv::count;
+use crate::kv::count::{self, RemainingCount};
 use crate::kv::point::{GetOp, ReadConsistency};
 use crate::kv::scan::{ScanOptions, Scanner};
 
@@ -51,19 +51,32 @@ pub(super) struct SpanScan {
     scanner: Scanner,
     revision: Revision,
     scanned_rows: u64,
+    last_key: Option<Key>,
+    /// The number of keys in the span, if the client's previous page has counted them.
+    known_total: Option<u64>,
 }
 
 impl SpanScan {
-    pub(super) fn new(selection: &Selection, span: Span, revision: Revision) -> Self {
+    pub(super) fn new(
+        selection: &Selection,
+        span: Span,
+        revision: Revision,
+        known_total: Option<u64>,
+    ) -> Self {
         let options = ScanOptions {
             reverse: selection.is_reverse(),
             limit: selection.rows_wanted(),
             ..scan_options((span, revision), !selection.needs_values())
         };
         Self {
-            scanner: Scanner::new(options).with_count(),
+            scanner: match known_total {
+                Some(_) => Scanner::new(options),
+                None => Scanner::new(options).with_count(),
+            },
             revision,
             scanned_rows: 0,
+            last_key: None,
+            known_total,
         }
     }
 
@@ -130,11 +143,34 @@ impl Reader {
         span: Span,
         revision: Revision,
     ) -> Result<u64, Status> {
-        let mut scan = SpanScan::new(selection, span, revision);
+        let owner = self.call.caller();
+        let known_total = self
+            .call
+            .service
+            .remaining_counts
+            .take(owner, &span, revision);
+        let mut scan = SpanScan::new(selection, span.clone(), revision, known_total);
         while !scan.is_finished(selection) {
             self.select_page(&mut scan, selection).await?;
         }
-        self.total(&scan).await
+        let total = self.total(&scan).await?;
+
+        // The client's next page starts directly after the last key.
+        let count = total.saturating_sub(scan.scanned_rows);
+        let next_span = scan.last_key.and_then(|key| match selection.is_reverse() {
+            false => span.after(&Span::single(&key)),
+            true => span.before(key.as_bytes()),
+        });
+        if let Some(span) = next_span.filter(|_| count > 0).map(|span| span.copied()) {
+            let remaining = RemainingCount {
+                owner,
+                span,
+                revision,
+                count,
+            };
+            self.call.service.remaining_counts.insert(remaining);
+        }
+        Ok(total)
     }
 
     /// Offers the next page of `scan` to `selection`.
@@ -145,12 +181,18 @@ impl Reader {
     ) -> Result<(), Status> {
         let rows = self.scan_page(&mut scan.scanner).await?;
         scan.scanned_rows += rows.len() as u64;
+        if let Some(last) = rows.last() {
+            scan.last_key = Some(last.key.copied());
+        }
         selection.offer(rows.into_iter().map(|row| key_value(row.key, row.record)));
         self.cover(selection.size()).map(drop)
     }
 
     /// Returns the number of keys in the whole span, which etcd reports whatever the limit.
     pub(super) async fn total(&self, scan: &SpanScan) -> Result<u64, Status> {
+        if let Some(total) = scan.known_total {
+            return Ok(total);
+        }
         let rest = match scan.scanner.cursor() {
             Some(cursor) => self.count(cursor.remaining, scan.revision).await?,
             None => 0,

@@ -44,7 +44,7 @@ pub(super) async fn start(
             let (mut reader, selection) = (Reader::new(&call), Selection::new(&range.options));
             // The client has received part of this snapshot, so it must learn of a compaction.
             reader.is_historical = true;
-            let scan = SpanScan::new(&selection, span.clone(), revision);
+            let scan = SpanScan::new(&selection, span.clone(), revision, None);
             Pages {
                 call: call.clone(),
                 reader,
