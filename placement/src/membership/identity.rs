@@ -358,7 +358,7 @@ mod tests {
             assert!(error.contains("checksum"), "{error}");
         }
 
-        let store = claim_with(br#"{"format": 5, "name": "b"}"#).unwrap_err();
+        let store = claim_with(br#"{"format": 6, "name": "b"}"#).unwrap_err();
         assert!(store.to_string().contains("does not belong"), "{store}");
         claim_with(written.as_bytes()).unwrap();
     }
