@@ -582,6 +582,7 @@ export interface components {
     };
     Settings: {
       heartbeat_interval_ms: number;
+      history_retention_bytes: number;
       history_retention_seconds: number;
       leader_preference: string[];
       max_operators: number;
@@ -599,6 +600,7 @@ export interface components {
     };
     SettingsPatch: {
       heartbeat_interval_ms?: number | string;
+      history_retention_bytes?: number | string;
       history_retention_seconds?: number | string;
       leader_preference?: string[];
       max_operators?: number;
