@@ -164,8 +164,8 @@ impl SequencerState {
         result
     }
 
-    /// Returns the revision below which history is older than the retention time. It moves in steps,
-    /// so that a client can resume at the compact revision that an error has named.
+    /// Returns the revision below which history is older than the retention time. It moves in
+    /// steps, so that a client can resume at the compact revision that an error has named.
     pub(crate) fn expired(&self, now_ms: u64) -> Revision {
         let step_ms = (self.retention_ms / EXPIRY_STEPS).max(1);
         self.index
@@ -243,13 +243,12 @@ impl SequencerState {
             revision,
             ttl_ms,
         } = hold;
-        let oldest = if owner.is_tenant() {
-            self.tenant_limit()
-        } else {
-            self.compact
-        };
-        if revision < oldest {
-            return Err(Error::Compacted(oldest));
+        if revision < self.compact {
+            return Err(Error::Compacted(self.compact));
+        }
+        // The revision is still readable, so the tenant's export runs, but without a hold.
+        if owner.is_tenant() && revision < self.tenant_limit() {
+            return Ok(());
         }
 
         let is_own = |other: &ActiveHold| other.owner == owner;

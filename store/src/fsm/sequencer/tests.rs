@@ -150,9 +150,13 @@ fn only_admins_hold_history_indefinitely() {
         apply(&mut state, second, hold(1, tenant, 5)).unwrap();
         apply(&mut state, second, hold(2, ADMIN, 9)).unwrap();
     }
-    assert!(apply(&mut state, 5_000, hold(1, tenant, 5)).is_err());
+
+    // The tenant can export the revision for as long as it is readable, but no longer holds it.
+    assert_eq!(apply(&mut state, 5_000, hold(1, tenant, 5)), Ok(1));
+    assert_eq!(state.holds(), 1);
     apply(&mut state, 5_000, hold(2, ADMIN, 9)).unwrap();
     assert_eq!(compact_at(&mut state, 5_000), 9);
+    assert!(apply(&mut state, 5_000, hold(1, tenant, 5)).is_err());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use holdfast_common::types::revision::Revision;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of samples. The default retention fits without thinning.
+/// Maximum number of samples. Thinning starts after about 17 minutes of writes.
 pub(super) const MAX_SAMPLES: usize = 1_024;
 
 /// Difference between two leaders' wall clocks that is not treated as an error, in milliseconds.
