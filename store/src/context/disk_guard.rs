@@ -169,6 +169,12 @@ impl DiskGuard {
         self.free_bytes().saturating_sub(keep_free) / 2
     }
 
+    /// Returns the bytes of tombstones that one deletion of old value rows may write. They take
+    /// space in the WAL and in an SST before they free any, and a full WAL would stop the store.
+    pub(crate) fn tombstone_budget(&self) -> u64 {
+        self.free_bytes().saturating_sub(RESERVE_BYTES / 2) / 4
+    }
+
     /// Measures the disk periodically until `shutdown`, and renews the engine's history budget.
     pub(crate) async fn run(
         self: std::sync::Arc<Self>,

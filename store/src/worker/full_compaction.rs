@@ -382,7 +382,13 @@ async fn measure_metadata(engine: &Engine) -> Result<u64, Error> {
 /// it frees.
 async fn reclaim(host: &Host, sample: SpaceSample) -> CompactionResult {
     host.db.log.reclaim_space().await;
-    if sample.fits && host.ctx.engine.reclaim_space().await {
+
+    // A round that leaves old values behind counts as failed, so that it is repeated.
+    let engine = &host.ctx.engine;
+    let collected = engine
+        .collect_values(host.ctx.disk.tombstone_budget())
+        .await;
+    if sample.fits && engine.reclaim_space().await && matches!(collected, Ok(true)) {
         return CompactionResult::Succeeded;
     }
     tracing::warn!(

@@ -1,9 +1,9 @@
 //! History GC: follows the cluster's retained revision, measures the history that remains, and asks
 //! the sequencer to compact when that exceeds `history_retention_bytes` or the disk runs low.
 //!
-//! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows below
-//! the GC revision, and a [full compaction](super::full_compaction) starts when they take much
-//! space.
+//! The worker deletes only old value rows, and wakes no range. Compactions drop the other rows
+//! below the GC revision, and a [full compaction](super::full_compaction) starts when they take
+//! much space.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,7 +43,9 @@ async fn run_rounds(host: &Host) -> Result<(), Error> {
     loop {
         // This revision is one round old, so reads that were admitted just above it can finish.
         engine.advance_gc_revision(retained).await?;
-        engine.collect_values().await?;
+        engine
+            .collect_values(host.ctx.disk.tombstone_budget())
+            .await?;
 
         let (state, started) = (
             Some((engine.gc_revision(), engine.stats().entries)),

@@ -242,9 +242,7 @@ impl Engine {
     /// rewriting every SST. Returns false if there is no space for a copy of the live rows, or if
     /// the engine has failed. Dropping the future cancels the compaction.
     pub(crate) async fn reclaim_space(&self) -> bool {
-        self.collect_values().await.is_ok()
-            && self.persist().await.is_ok()
-            && self.0.shared.db.compact_fully().await.unwrap_or(false)
+        self.persist().await.is_ok() && self.0.shared.db.compact_fully().await.unwrap_or(false)
     }
 
     /// Adds the SST and block cache activity since the last call to the metrics.

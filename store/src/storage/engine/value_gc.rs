@@ -45,8 +45,9 @@ impl ValueGc {
 }
 
 impl Engine {
-    /// Deletes the value rows that were replaced below the GC revision.
-    pub(crate) async fn collect_values(&self) -> Result<(), Error> {
+    /// Deletes the value rows that were replaced below the GC revision. Returns false if some
+    /// remain, because the tombstones have used up `budget_bytes`. The last page can exceed it.
+    pub(crate) async fn collect_values(&self, mut budget_bytes: u64) -> Result<bool, Error> {
         let gc = &self.0.shared.history.value_gc;
         let mut start = gc.start.lock().await;
         start.0 = start
@@ -59,11 +60,20 @@ impl Engine {
             self.admit().await;
             let _exclusive = gc.ingestions.write().await;
             let (deletes, rest) = self.read(move |view| read_page(view, entries)).await?;
+            if budget_bytes == 0 && !deletes.is_empty() {
+                return Ok(false);
+            }
+            budget_bytes = budget_bytes.saturating_sub(deletes.bytes() as u64);
             self.write(deletes);
+
+            // A pass that ends early is resumed at the start of the unfinished bucket.
+            if let Some(next) = rest.as_ref().and_then(|it| format::revision_of(&it.start)) {
+                *start = next.min(end.previous());
+            }
             remaining = rest;
         }
         *start = end;
-        Ok(())
+        Ok(true)
     }
 }
 

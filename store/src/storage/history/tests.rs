@@ -16,7 +16,7 @@ use super::recent_deletes::RecentDeletes;
 use super::*;
 use crate::storage::engine::{Engine, EngineSnapshot, IngestRequest, Options, ValueReader};
 use crate::storage::keys;
-use crate::storage::record::{self};
+use crate::storage::record;
 
 const PREVIOUS: Projection = Projection {
     keys_only: false,
@@ -122,6 +122,7 @@ impl Model {
             .advance_gc_revision(Revision(below))
             .await
             .unwrap();
+        assert!(self.engine.collect_values(u64::MAX).await.unwrap());
         assert!(self.engine.reclaim_space().await);
     }
 
@@ -388,6 +389,24 @@ async fn value_is_deleted_once_its_replacement_is_below_the_gc_revision() {
     model.collect_garbage(9_000).await;
     assert_eq!(model.value_rows().await, 3);
     model.check_scans(&model.view().await, &all, Revision(9_000));
+}
+
+#[tokio::test]
+async fn deletion_of_values_stops_at_its_budget_and_resumes() {
+    let mut model = Model::new();
+    for revision in 1..=4_500 {
+        model.write("a", revision, UndoKind::Put, &[7; 1_024]);
+    }
+    let engine = &model.engine;
+    engine.advance_gc_revision(Revision(4_501)).await.unwrap();
+    for (budget, is_done, rows) in [
+        (0, false, 4_500..4_501),
+        (1, false, 2..4_500),
+        (1, true, 1..2),
+    ] {
+        assert_eq!(engine.collect_values(budget).await.unwrap(), is_done);
+        assert!(rows.contains(&model.value_rows().await));
+    }
 }
 
 #[tokio::test]
