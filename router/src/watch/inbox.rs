@@ -18,10 +18,19 @@ pub(super) const PAGE_BYTES: usize = 128 * 1024;
 /// Maximum size of an inbox while the budget has spare memory, in bytes.
 const MAX_INBOX_BYTES: usize = 8 * 1024 * 1024;
 
+/// Number of batches that an inbox can list without a memory reservation.
+const UNRESERVED_ENTRIES: usize = 16;
+
 /// Reserves `bytes` only if half of the budget then remains. That half is for omitted values.
 pub(super) fn reserve_spare(budget: &Budget, bytes: usize) -> Option<Reservation> {
     let is_spare = budget.has_capacity_for(bytes + budget.limit() / 2);
     is_spare.then(|| budget.reserve(bytes))?
+}
+
+/// Returns true if slow watchers may keep what `budget` holds. They may use only a quarter of it,
+/// so that they leave memory for reading new pages.
+fn may_retain(budget: &Budget) -> bool {
+    budget.has_capacity_for(budget.limit() / 4 * 3)
 }
 
 /// A page of changes, its start, and its memory reservation.
@@ -41,9 +50,7 @@ impl Batch {
         let sizes = page.changes.iter().map(|item| item.change.size());
         let bytes = size_of::<Self>() + sizes.sum::<usize>();
         let memory = reserve_spare(budget, bytes);
-        // Slow watchers may use only a quarter of the budget, so that they leave memory for reading
-        // new pages.
-        let is_retainable = memory.is_some() && budget.has_capacity_for(budget.limit() / 4 * 3);
+        let is_retainable = memory.is_some() && may_retain(budget);
         Self {
             start,
             page,
@@ -78,14 +85,19 @@ impl Batch {
 pub(super) struct Inbox {
     queue: Mutex<Queue>,
     pushed: Notify,
+    budget: Budget,
     /// Memory for the batches that are not retainable. The inboxes of a stream share it.
     allowance: Budget,
 }
 
+type Entry = (Arc<Batch>, Option<Reservation>);
+
 #[derive(Default)]
 struct Queue {
-    batches: VecDeque<(Arc<Batch>, Option<Reservation>)>,
+    batches: VecDeque<Entry>,
     bytes: usize,
+    /// Covers the capacity of `batches`, if that exceeds [`UNRESERVED_ENTRIES`].
+    memory: Option<Reservation>,
 }
 
 impl Queue {
@@ -98,15 +110,28 @@ impl Queue {
             .filter(|(batch, _)| batch.is_empty());
         self.bytes = first.as_ref().map_or(0, |(batch, _)| batch.bytes);
         self.batches = first.into_iter().collect();
+        self.memory = None;
+    }
+
+    /// Returns false if there is no memory for another entry. A batch is charged only once, but
+    /// every watcher of its feed has an entry for it.
+    fn make_room(&mut self, budget: &Budget) -> bool {
+        let len = self.batches.len();
+        if len < self.batches.capacity().max(UNRESERVED_ENTRIES) {
+            return true;
+        }
+        self.memory = reserve_spare(budget, 2 * len * size_of::<Entry>());
+        self.memory.is_some() && may_retain(budget)
     }
 }
 
 impl Inbox {
     /// Creates an empty inbox.
-    pub(super) fn new(allowance: Budget) -> Self {
+    pub(super) fn new(budget: Budget, allowance: Budget) -> Self {
         Self {
             queue: Mutex::default(),
             pushed: Notify::new(),
+            budget,
             allowance,
         }
     }
@@ -123,7 +148,9 @@ impl Inbox {
             return;
         }
 
-        if queue.bytes + batch.bytes > table_limit(MAX_INBOX_BYTES, 1_024) {
+        if queue.bytes + batch.bytes > table_limit(MAX_INBOX_BYTES, 1_024)
+            || !queue.make_room(&self.budget)
+        {
             queue.shed();
         }
         if !batch.is_retainable && !batch.is_empty() {
@@ -166,6 +193,9 @@ impl Inbox {
             }
             let (batch, _) = queue.batches.pop_front()?;
             queue.bytes -= batch.bytes;
+            if queue.batches.is_empty() && queue.memory.is_some() {
+                *queue = Queue::default();
+            }
             if batch.page.end > *cursor {
                 return Some(Ok(batch));
             }
@@ -182,25 +212,48 @@ mod tests {
 
     use super::*;
 
+    fn after(revision: u64) -> FeedCursor {
+        FeedCursor::after(Revision(revision))
+    }
+
+    fn batch(revision: u64, budget: &Budget) -> Arc<Batch> {
+        let change = Change {
+            key: Key::new("a").unwrap(),
+            revision: Revision(revision),
+            position: 0,
+            kind: ChangeKind::Deleted,
+            previous: None,
+        };
+        let page = FeedPage {
+            changes: vec![FeedChange::new(change, Projection::default())],
+            end: after(revision),
+        };
+        Arc::new(Batch::new(after(revision - 1), page, budget))
+    }
+
+    #[test]
+    fn entries_of_many_stalled_inboxes_stay_within_the_budget() {
+        let (budget, allowance) = (Budget::new(1 << 20), Budget::new(1_000));
+        let inboxes = [(); 200].map(|()| Inbox::new(budget.clone(), allowance.clone()));
+        for revision in 1..=500 {
+            let batch = batch(revision, &budget);
+            inboxes.iter().for_each(|it| it.push(batch.clone()));
+            let entries = inboxes.iter().map(|it| it.queue.lock().batches.capacity());
+            assert!(entries.sum::<usize>() * size_of::<Entry>() <= budget.limit() / 2);
+        }
+
+        assert!(inboxes.iter().all(|it| it.try_next(&after(500)).is_none()));
+        assert_eq!(budget.held(), 0);
+    }
+
     #[test]
     fn full_inbox_drops_its_changes_but_not_the_idle_interval() {
-        let after = |revision| FeedCursor::after(Revision(revision));
-        let (inbox, budget) = (Inbox::new(Budget::new(1_000)), Budget::new(64_000));
+        let budget = Budget::new(64_000);
+        let inbox = Inbox::new(budget.clone(), Budget::new(1_000));
         inbox.push(Arc::new(Batch::empty(after(0), after(50))));
         inbox.push(Arc::new(Batch::empty(after(50), after(100))));
         for revision in 101..=1_000 {
-            let change = Change {
-                key: Key::new("a").unwrap(),
-                revision: Revision(revision),
-                position: 0,
-                kind: ChangeKind::Deleted,
-                previous: None,
-            };
-            let page = FeedPage {
-                changes: vec![FeedChange::new(change, Projection::default())],
-                end: after(revision),
-            };
-            inbox.push(Arc::new(Batch::new(after(revision - 1), page, &budget)));
+            inbox.push(batch(revision, &budget));
             assert!(budget.held() <= budget.limit() / 3);
         }
 

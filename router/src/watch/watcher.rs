@@ -164,7 +164,7 @@ impl Watcher {
         current: Revision,
     ) -> Self {
         let (feeds, budget) = (&consumer.feeds, &consumer.budget);
-        let inbox = Arc::new(Inbox::new(consumer.allowance.clone()));
+        let inbox = Arc::new(Inbox::new(budget.clone(), consumer.allowance.clone()));
         Self {
             feed: Arc::new(feeds.join(filter, inbox.clone(), position, current, budget)),
             consumer,
