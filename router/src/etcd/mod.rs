@@ -250,7 +250,9 @@ async fn serve(
             let stream = ResponseStream::new(call, protocol, replies, supervisor, outcome);
             let mut response = stream.into_response().await?;
             if !method.is_long_lived() {
-                let held = ctx.response_memory.held_resource(MAX_SCAN_PAGE_BYTES);
+                // A sorted stream holds its whole result, not one page.
+                let memory = &ctx.response_memory;
+                let held = memory.held_resource(memory.charged().max(MAX_SCAN_PAGE_BYTES));
                 response.extensions_mut().insert(held);
             }
             Ok(response)
@@ -309,6 +311,9 @@ async fn read_body(
         (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
     };
 
+    if let RequestBody::Unread(body) = &mut ctx.body {
+        body.is_grpc_message = protocol == Protocol::Grpc;
+    }
     let received = ctx.receive(bytes).await;
     let mut received = received.map_err(|problem| call.reject(problem))?;
     call.charge_bytes(received.bytes.len());

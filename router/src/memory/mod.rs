@@ -28,7 +28,7 @@ const MIN_DEFAULT_BYTES: u64 = 64 << 20;
 const MAX_DEFAULT_BYTES: u64 = 4 << 30;
 
 /// The pools of the memory budget.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct MemoryPools {
     /// Request bodies, charged as they arrive.
     pub uploads: Budget,

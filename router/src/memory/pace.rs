@@ -1,7 +1,9 @@
 //! The minimum transfer rate of a client that holds a resource which other requests need.
 
+use std::fmt::Debug;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -16,10 +18,27 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between checks. It also caps how much of a stall of the router counts against a client.
 const TICK: Duration = Duration::from_millis(500);
 
-/// A transfer of about `bytes` that holds part of `budget`. Also used as a response extension.
+/// A resource that a slow client can keep from other requests.
+pub(crate) trait SharedResource: Debug + Send + Sync {
+    /// Returns true if the holder delays another request.
+    fn is_contended(&self) -> bool;
+
+    /// Tries to stop delaying other requests without ending the transfer.
+    fn try_yield(&self) -> bool {
+        false
+    }
+}
+
+impl SharedResource for Budget {
+    fn is_contended(&self) -> bool {
+        Budget::is_contended(self)
+    }
+}
+
+/// A transfer of about `bytes` that holds `resource`. Also used as a response extension.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldResource {
-    pub budget: Budget,
+    pub resource: Arc<dyn SharedResource>,
     pub bytes: usize,
 }
 
@@ -28,7 +47,7 @@ pub(crate) struct HeldResource {
 pub(crate) struct Pace {
     /// Without a resource, the client may be arbitrarily slow.
     pub held: Option<HeldResource>,
-    /// Bytes transferred and time waited in the current step.
+    /// Bytes transferred and time waited under contention in the current step.
     transferred: usize,
     waited: Duration,
     /// The start of the running wait, and the timer for the next check.
@@ -48,7 +67,9 @@ impl Pace {
     /// Records that the client has sent or accepted `bytes`.
     pub(crate) fn record(&mut self, bytes: usize) {
         let Some(held) = &self.held else { return };
-        if let Some((since, _)) = self.waiting.take() {
+        if let Some((since, _)) = self.waiting.take()
+            && held.resource.is_contended()
+        {
             self.waited += TICK.min(clock::now() - since);
         }
         self.transferred += bytes;
@@ -59,14 +80,17 @@ impl Pace {
 
     /// Resolves when the transfer must be aborted. Poll it only while waiting for the client.
     pub(crate) fn poll_too_slow(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(held) = &self.held else {
+        let Some(HeldResource { resource, .. }) = &self.held else {
             return Poll::Pending;
         };
-        while self.waited < STEP_TIMEOUT || !held.budget.is_contended() {
+        while self.waited < STEP_TIMEOUT || !resource.is_contended() || resource.try_yield() {
             let start = || (clock::now(), Box::pin(clock::sleep(TICK)));
             let (_, timer) = self.waiting.get_or_insert_with(start);
             ready!(timer.as_mut().poll(context));
-            (self.waiting, self.waited) = (None, self.waited + TICK);
+            self.waiting = None;
+            if resource.is_contended() {
+                self.waited += TICK;
+            }
         }
         Poll::Ready(())
     }
@@ -93,9 +117,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_slow_client_with_a_contended_resource_is_aborted() {
         for (reserved, chunk, expected) in [(1, 1, true), (1, 100, false), (0, 1, false)] {
-            let (budget, bytes) = (Budget::new(1), 10_000);
-            let _reservation = budget.reserve(reserved);
-            let mut pace = Pace::new(Some(HeldResource { budget, bytes }));
+            let (resource, bytes) = (Arc::new(Budget::new(1)), 10_000);
+            let _reservation = resource.reserve(reserved);
+            let mut pace = Pace::new(Some(HeldResource { resource, bytes }));
             let mut is_aborted = false;
             for _ in 0..100 {
                 let transfer = pace.run(clock::now() + TICK, clock::sleep(TICK / 2));
@@ -104,5 +128,19 @@ mod tests {
             }
             assert_eq!(is_aborted, expected, "{reserved} {chunk}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn pause_before_the_contention_does_not_count() {
+        let budget = Budget::new(1);
+        let (resource, bytes) = (Arc::new(budget.clone()), 10_000);
+        let mut pace = Pace::new(Some(HeldResource { resource, bytes }));
+        let transfer = async {
+            clock::sleep(2 * STEP_TIMEOUT).await;
+            let _reservation = budget.reserve(1);
+            clock::sleep(STEP_TIMEOUT / 2).await;
+        };
+        let deadline = clock::now() + 3 * STEP_TIMEOUT;
+        assert!(pace.run(deadline, transfer).await.is_some());
     }
 }

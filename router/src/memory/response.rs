@@ -11,6 +11,7 @@ use holdfast_common::security::budget::{Budget, Reservation};
 use holdfast_common::types::principal::PrincipalId;
 use parking_lot::Mutex;
 
+use super::pace::SharedResource;
 use super::{HeldResource, MemoryPools, SMALL_BYTES};
 use crate::problem::Problem;
 
@@ -21,12 +22,14 @@ const MIN_SMALL_RESPONSES: usize = 16;
 pub(crate) type ConnQueue = Arc<tokio::sync::Mutex<()>>;
 
 /// The charge for one request's response. It is released on drop.
+#[derive(Debug)]
 pub(crate) struct ResponseMemory {
     pools: Arc<MemoryPools>,
     conn_queue: ConnQueue,
     state: Mutex<ChargeState>,
 }
 
+#[derive(Debug)]
 struct ChargeState {
     principal: PrincipalId,
     held: Option<Held>,
@@ -34,6 +37,7 @@ struct ChargeState {
     refused: Option<usize>,
 }
 
+#[derive(Debug)]
 enum Held {
     Shared(Reservation),
     Small(Reservation),
@@ -109,10 +113,12 @@ impl ResponseMemory {
         };
 
         // Doubling bounds the repeated reads. The amount stays below the limit, which is available
-        // only while no other response is in memory.
-        let spare = self.limit().saturating_sub(needed);
-        self.reserve(needed + needed.min(spare / 2), deadline)
-            .await?;
+        // only while no other response is in memory. A small response must remain small.
+        let spare = match self.max_small_bytes().checked_sub(needed) {
+            Some(spare) => spare,
+            None => self.limit().saturating_sub(needed) / 2,
+        };
+        self.reserve(needed + needed.min(spare), deadline).await?;
         Ok(true)
     }
 
@@ -156,20 +162,53 @@ impl ResponseMemory {
         }
     }
 
+    /// Returns the charge in bytes.
+    pub(crate) fn charged(&self) -> usize {
+        match &self.state.lock().held {
+            Some(Held::Shared(held) | Held::Small(held)) => held.amount(),
+            None => 0,
+        }
+    }
+
     /// Describes a response that holds about `bytes` until its client has read them.
-    pub(crate) fn held_resource(&self, bytes: usize) -> HeldResource {
-        // A request that waits for the small pool also waits for this one.
-        let budget = self.share(&self.pools.responses);
-        HeldResource { budget, bytes }
+    pub(crate) fn held_resource(self: &Arc<Self>, bytes: usize) -> HeldResource {
+        let resource = self.clone();
+        HeldResource { resource, bytes }
+    }
+
+    fn max_small_bytes(&self) -> usize {
+        self.pools.small_responses.limit() / MIN_SMALL_RESPONSES
     }
 
     fn small_pool(&self, bytes: usize) -> Option<Budget> {
-        let pool = &self.pools.small_responses;
-        (bytes <= pool.limit() / MIN_SMALL_RESPONSES).then(|| self.share(pool))
+        (bytes <= self.max_small_bytes()).then(|| self.share(&self.pools.small_responses))
     }
 
     fn share(&self, pool: &Budget) -> Budget {
         pool.share(self.state.lock().principal)
+    }
+}
+
+impl SharedResource for ResponseMemory {
+    fn is_contended(&self) -> bool {
+        let pool = match self.state.lock().held {
+            Some(Held::Small(_)) => &self.pools.small_responses,
+            _ => &self.pools.responses,
+        };
+        self.share(pool).is_contended()
+    }
+
+    /// Moves the charge to the small pool.
+    fn try_yield(&self) -> bool {
+        let bytes = match &self.state.lock().held {
+            Some(Held::Shared(held)) => held.amount(),
+            _ => return false,
+        };
+        let Some(held) = self.small_pool(bytes).and_then(|pool| pool.reserve(bytes)) else {
+            return false;
+        };
+        self.state.lock().held = Some(Held::Small(held));
+        true
     }
 }
 
@@ -183,6 +222,7 @@ mod tests {
     use metrics::Counter;
 
     use super::*;
+    use crate::memory::Pace;
 
     const MIB: usize = 1 << 20;
 
@@ -208,6 +248,31 @@ mod tests {
 
         let timed_out = late.reserve(10 * MIB, deadline).await;
         assert_eq!(timed_out, Err(Problem::memory_exhausted()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_reader_of_a_small_response_is_aborted_only_for_other_small_ones() {
+        let ([small, large, waiter], deadline) = requests([0, 1, 2]);
+        assert!(small.cover(MIB / 8).is_ok() && large.cover(15 * MIB).is_ok());
+        let mut waiting = pin!(waiter.reserve(15 * MIB, deadline));
+        assert!(poll!(&mut waiting).is_pending());
+
+        let mut pace = Pace::new(Some(Arc::new(small).held_resource(MIB / 8)));
+        let pause = || clock::sleep(MAX_DEADLINE / 4);
+        assert!(pace.run(deadline, pause()).await.is_some());
+        assert_eq!(large.pools.responses.held(), 15 * MIB);
+
+        let _rest = large.pools.small_responses.reserve(2 * MIB - MIB / 8);
+        assert!(pace.run(deadline, pause()).await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refused_small_response_still_bypasses_the_queue() {
+        let ([small, large], deadline) = requests([0, 1]);
+        let others = small.pools.small_responses.reserve(2 * MIB);
+        assert!(large.cover(20 * MIB).is_ok() && small.cover(MIB / 10).is_err());
+        drop(others);
+        assert_eq!(small.wait_if_refused(deadline).await, Ok(true));
     }
 
     #[tokio::test(start_paused = true)]

@@ -149,6 +149,7 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
             InvalidArgument,
             "one complete message",
         ),
+        (PUT, put(20_000).repeat(2), InvalidArgument, "continues"),
         (PUT, frame(b"\xff"), InvalidArgument, "malformed"),
         (PUT, vec![1, 0, 0, 0, 0], Unimplemented, "compress"),
         (PUT, put(1_001), InvalidArgument, "request is too large"),

@@ -134,6 +134,19 @@ async fn waiting_uploads_do_not_block_their_connection() {
 }
 
 #[tokio::test]
+async fn grpc_upload_reserves_only_its_length() {
+    let counters = CounterRecorder::default();
+    let _recorder = ::metrics::set_default_local_recorder(&counters);
+    let (_cluster, router, _) = start_with_mib(32).await;
+    let client = connect_with_window(&router, 1 << 16).await;
+
+    // Together they fit in the two upload pools, which have 1 MiB each.
+    let puts = (0..6).map(|_| grpc::call(&client, PUT, &PATIENT, grpc::put(270_000)));
+    assert_eq!(join_all(puts).await, [Code::Ok; 6]);
+    assert_eq!(counters.get("memory_waits_total"), 0);
+}
+
+#[tokio::test]
 async fn stalled_upload_yields_to_a_waiting_one() {
     let limits = Limits {
         max_body_bytes_in_flight: MIB,

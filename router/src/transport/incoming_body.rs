@@ -60,6 +60,8 @@ pub(crate) type ChunkResult = Result<Option<Bytes>, Box<dyn Error + Send + Sync>
 pub(crate) struct IncomingBody {
     /// Length in bytes according to the request headers.
     pub declared_len: Option<u64>,
+    /// True if the body must be one gRPC message, whose prefix declares its length.
+    pub is_grpc_message: bool,
     source: BodySource,
 }
 
@@ -73,6 +75,7 @@ impl IncomingBody {
     pub(crate) fn from_http1(body: Incoming) -> Option<Self> {
         (!body.is_end_stream()).then(|| Self {
             declared_len: body.size_hint().exact(),
+            is_grpc_message: false,
             source: BodySource::Http1(body),
         })
     }
@@ -87,6 +90,7 @@ impl IncomingBody {
         let declared_len = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         (!stream.is_end_stream()).then(|| Self {
             declared_len: declared_len(),
+            is_grpc_message: false,
             source: BodySource::Http2(stream, window.clone()),
         })
     }

@@ -6,6 +6,7 @@
 //! again.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -79,7 +80,7 @@ impl<'a> Upload<'a> {
         if declared_len == Some(0) || body.is_end_stream() {
             return Ok(ReceivedBody::default());
         }
-        let max_len = declared_len.unwrap_or(self.limits.bytes);
+        let mut max_len = declared_len.unwrap_or(self.limits.bytes);
         self.check_len(max_len)?;
 
         let (mut received, mut capacity, mut pace) = (Vec::new(), SMALL_BYTES, Pace::new(None));
@@ -95,6 +96,18 @@ impl<'a> Upload<'a> {
             }
 
             if len > capacity {
+                // gRPC clients send no `Content-Length`. Without the prefix, each of their bodies
+                // would need the memory and the pace of the largest possible one.
+                if body.is_grpc_message
+                    && let Some([_, prefix @ ..]) = received.first_chunk::<5>()
+                {
+                    max_len = max_len.min((u32::from_be_bytes(*prefix) as usize).saturating_add(5));
+                    if len > max_len {
+                        let detail = "request body continues after its gRPC message";
+                        return Err(Problem::new(ProblemCode::InvalidBody, detail));
+                    }
+                }
+
                 capacity = (2 * capacity).min(max_len).max(len);
                 let started = clock::now();
                 let until = deadline.min(started + max_wait);
@@ -183,7 +196,7 @@ impl<'a> Upload<'a> {
     fn held_resource(&self, capacity: usize) -> HeldResource {
         HeldResource {
             // Every waiting body is in this pool's queue.
-            budget: self.pools.upload_reserve.share(self.principal),
+            resource: Arc::new(self.pools.upload_reserve.share(self.principal)),
             bytes: capacity.max(self.rest.as_ref().map_or(0, Reservation::amount)),
         }
     }

@@ -4,6 +4,7 @@
 //! no faster than the client reads it. The last line of a stream marks it as complete or gives the
 //! error.
 
+use std::sync::Arc;
 use std::time::Duration;
 use std::vec;
 
@@ -329,7 +330,7 @@ impl ScanResponder {
         let mut response = self.response(Body::Empty, self.gzip.is_some());
         if !self.listing.is_export() {
             response.extensions_mut().insert(HeldResource {
-                budget: self.requester.share(&self.requester.service.scans),
+                resource: Arc::new(self.requester.share(&self.requester.service.scans)),
                 bytes: LARGE_PAGE_BYTES,
             });
         }
