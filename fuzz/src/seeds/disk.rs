@@ -297,7 +297,7 @@ fn store_rows() -> Vec<Seed> {
         intent.extend(b"\x01\0a\x01\0n");
     }
     let identity = concat!(
-        r#"{"format":6,"name":"s1","directory":123,"#,
+        r#"{"format":7,"name":"s1","directory":123,"#,
         r#""cluster":8,"store":1,"inode":77,"checksum":9}"#
     )
     .as_bytes();
