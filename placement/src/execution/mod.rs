@@ -12,7 +12,7 @@ use holdfast_common::types::range::Descriptor;
 
 use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::plan::bootstrap;
-use crate::operator::{Operator, OperatorIntent, OperatorStatus};
+use crate::operator::{Operator, OperatorIntent, OperatorStatus, OperatorStep};
 
 /// Time for which a step waits for a store that seems to have stopped. The store may have just
 /// restarted and not sent a heartbeat yet.
@@ -52,6 +52,15 @@ pub fn check_progress(
     let outage = || step::outage_reason(step, range, view).filter(|_| elapsed >= OUTAGE_GRACE_MS);
     if let Some(reason) = step::failure_reason(step, range, view).or_else(outage) {
         return OperatorProgress::End(OperatorStatus::Failed(format!("{}: {reason}", step.name())));
+    }
+
+    // An operator can be planned from an outdated range map, for example after a disk rollback.
+    let needs_ranges = !operator.intent.kind.is_irrevocable()
+        && !matches!(step, OperatorStep::DestroyReplica { .. });
+    let is_gone = |range: &_| needs_ranges && view.state.map.get(*range).is_none();
+    if let Some(range) = operator.ranges().find(is_gone) {
+        let reason = format!("range {range} was merged into another range");
+        return OperatorProgress::End(OperatorStatus::Failed(reason));
     }
 
     let timeout = step.timeout();

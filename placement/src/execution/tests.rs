@@ -3,7 +3,7 @@
 use holdfast_api::operator::StepName;
 use holdfast_common::proto::placement::{Step, StoreStopping, VoterChange};
 use holdfast_common::types::ids::{OperatorId, RangeId, ReplicaId, StoreId};
-use holdfast_common::types::key::Key;
+use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range::Role;
 
 use crate::cluster::view::StoreHealth;
@@ -480,6 +480,23 @@ fn merge_colocates_replicas_first() {
     assert!(cluster.state.map.get(RangeId(5)).is_none());
     assert_eq!(cluster.state.map.holes(), []);
     assert_eq!(cluster.state.map.find(b"z").unwrap().id, RangeId(1));
+}
+
+#[test]
+fn operator_fails_if_its_range_was_already_merged() {
+    let mut cluster = misaligned_neighbors();
+    let at = Some(Key::new("t").unwrap());
+    let id = cluster.start(5, OperatorKind::Split { at }).unwrap();
+
+    let mut merged = cluster.state.map.get(RangeId(1)).unwrap().clone();
+    (merged.span, merged.epoch.bounds) = (Span::everything(), 9);
+    cluster.apply(Command::UpdateRanges(vec![merged]));
+    let view = cluster.view();
+    let failed = OperatorStatus::Failed("range 5 was merged into another range".to_owned());
+    assert_eq!(
+        check_progress(cluster.operator(id), view.now, &view),
+        OperatorProgress::End(failed)
+    );
 }
 
 #[test]
