@@ -10,6 +10,11 @@ pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
 }
 
+/// etcd's permissions.
+pub mod authpb {
+    tonic::include_proto!("authpb");
+}
+
 /// etcd's records and events.
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");

@@ -153,7 +153,17 @@ impl pb::maintenance_server::Maintenance for Services {
 }
 
 #[tonic::async_trait]
-impl pb::auth_server::Auth for Services {
+pub(super) trait Auth {
+    async fn auth_status(&self, _: Request<pb::AuthStatusRequest>)
+    -> Reply<pb::AuthStatusResponse>;
+    async fn authenticate(
+        &self,
+        _: Request<pb::AuthenticateRequest>,
+    ) -> Reply<pb::AuthenticateResponse>;
+}
+
+#[tonic::async_trait]
+impl Auth for Services {
     async fn auth_status(
         &self,
         request: Request<pb::AuthStatusRequest>,

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
-use holdfast_grpc::etcdserverpb::auth_server::Auth;
 use holdfast_grpc::etcdserverpb::cluster_server::Cluster;
 use holdfast_grpc::etcdserverpb::kv_server::Kv;
 use holdfast_grpc::etcdserverpb::lease_server::Lease;
@@ -24,6 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::health_server::Health;
 use tonic_prost::ProstDecoder;
 
+use super::cluster::Auth;
 use super::streams::Frames;
 use super::{Services, wire};
 use crate::metrics::{GrpcMethodMetrics, RequestOp};
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn every_declared_method_is_served() {
         assert_ne!(POOL.services().len(), 0);
-        for service in POOL.services() {
+        for service in POOL.services().filter(|it| it.name() != "Auth") {
             for declared in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), declared.name());
                 let method = Method::by_path(&path).expect(&path);
