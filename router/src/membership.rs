@@ -29,9 +29,9 @@ use crate::dispatch::sender::RequestSender;
 use crate::probe::DataPath;
 use crate::routing::directory::RoutingTable;
 
-/// The etcd version that the router reports. Kubernetes sends watch progress requests only if etcd
-/// 3.5 has at least this patch version.
-pub(crate) const ETCD_VERSION: &str = "3.5.13";
+/// The etcd version that the router reports for its API, its cluster and its storage. Patroni
+/// cannot parse a suffix.
+pub(crate) const ETCD_VERSION: &str = "3.7.0";
 
 /// Heartbeat interval while the router is not ready. It is short, so that the placement driver
 /// learns quickly when the router becomes ready.

@@ -115,6 +115,8 @@ def check_cluster(etcdctl, urls):
     assert all(status["leader"] and status["version"] for status in statuses), statuses
     assert_equal([item["health"] for item in etcdctl.json("endpoint", "health")], [True, True])
     assert_equal(etcdctl("alarm", "list"), [])
+    assert_equal(etcdctl("alarm", "disarm"), [])
+    etcdctl("defrag")
     with fails_with("Unimplemented"):
         etcdctl("member", "remove", "1")
 

@@ -98,8 +98,10 @@ pub struct ClusterSummary {
     pub address: String,
     /// Addresses of the routers that are not down, sorted.
     pub routers: Vec<String>,
-    /// Disk space that all stores use, in bytes.
-    pub used_bytes: u64,
+    /// Approximate bytes of the current keys and values, without history and replication.
+    pub data_bytes: u64,
+    /// Free disk space of all stores in bytes, divided by the number of replicas of a range.
+    pub available_bytes: u64,
     /// True if a store rejects puts for lack of space.
     pub has_full_store: bool,
 }

@@ -9,6 +9,11 @@ const TXN: &[u8] = b"\x0a\x07\x10\x02\x1a\x01k\x30\x07\x12\x08\x12\x06\x0a\x01k\
 /// Two frames: a new watch with a filter, and a progress request.
 const WATCH: &[u8] = b"\0\0\0\0\x08\x0a\x06\x0a\x01k\x2a\x01\x01\0\0\0\0\x02\x1a\0";
 
+/// A progress request that is repeated 4,000 times, with gzip.
+const GZIP: &[u8] = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xed\xc2\x01\x09\x00\x00\x00\x02\
+    \xa0\x76\xf4\x7f\x68\x43\x12\x6d\x0a\x00\x00\x00\x00\x00\x00\x00\xf7\x06\
+    \x0f\x6d\x24\x49\x40\x1f\x00\x00";
+
 const TXN_JSON: &str = r#"{"compare":[{"key":"aw==","target":"MOD","modRevision":"7"}],
     "success":[{"request_put":{"key":"aw==","value":"dg","lease":7}}],
     "failure":[{"request_txn":{"success":[{"request_range":{"key":"aw==","limit":null}}]}}]}"#;
@@ -28,6 +33,12 @@ pub(super) fn seeds() -> Vec<Seed> {
         Seed::new("grpc", "txn", TXN.to_vec()),
         Seed::new("grpc", "empty-operations", b"\x12\0".repeat(129)),
         Seed::new("grpc", "watch", WATCH.to_vec()),
+        Seed::new("grpc", "gzip", GZIP.to_vec()),
+        Seed::new(
+            "grpc",
+            "gzip-watch",
+            [&[1, 0, 0, 0, GZIP.len() as u8], GZIP].concat(),
+        ),
         Seed::new("grpc", "timeout", b"99999999H".to_vec()),
         json("txn", 0, TXN_JSON),
         json("many-operations", 0, &many),

@@ -69,12 +69,15 @@ fn summarize(address: String, view: &ClusterView<'_>) -> ClusterSummary {
         .filter(|(_, state)| *state != RouterState::Down);
     let stores = || view.state.live_stores().map(|store| store.id);
     let reports = stores().filter_map(|store| view.reports.store(store));
+    let available = reports.map(|report| report.capacity.available);
+    let replicas = view.state.target_voters(None).max(1) as u64;
+    let ranges = view.state.map.iter();
+    let sizes = ranges.filter_map(|range| Some(view.reports.leader_stats(range.id)?.size_bytes));
     ClusterSummary {
         address,
         routers: routers.map(|(address, _)| address.to_owned()).collect(),
-        used_bytes: reports
-            .map(|report| report.capacity.used)
-            .fold(0, u64::saturating_add),
+        data_bytes: sizes.fold(0, u64::saturating_add),
+        available_bytes: available.fold(0, u64::saturating_add) / replicas,
         has_full_store: stores().any(|store| view.is_full(store)),
     }
 }

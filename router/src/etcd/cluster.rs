@@ -60,8 +60,10 @@ impl pb::cluster_server::Cluster for Services {
             pb::Member {
                 id: member_id(address),
                 name: address.clone(),
+                // Routers have no peers, but clients expect the field.
+                peer_ur_ls: vec![format!("{}://{address}", membership.scheme)],
                 client_ur_ls: vec![format!("{}://{reachable}", membership.scheme)],
-                ..pb::Member::default()
+                is_learner: false,
             }
         });
         Ok(Response::new(pb::MemberListResponse {
@@ -116,12 +118,16 @@ impl pb::maintenance_server::Maintenance for Services {
             summary.has_full_store.then(|| "alarm:NOSPACE".to_owned()),
         ];
         // Some clients divide by the size.
-        let size = i64::try_from(summary.used_bytes.max(1)).unwrap_or(i64::MAX);
+        let size = i64::try_from(summary.data_bytes.max(1)).unwrap_or(i64::MAX);
         Ok(Response::new(pb::StatusResponse {
             header: call.header(revision),
             version: ETCD_VERSION.to_owned(),
             db_size: size,
+            // Jobs that defragment etcd compare the two sizes.
             db_size_in_use: size,
+            db_size_quota: size.saturating_add_unsigned(summary.available_bytes),
+            storage_version: ETCD_VERSION.to_owned(),
+            downgrade_info: Some(pb::DowngradeInfo::default()),
             leader: leader.map_or(0, |address| member_id(address)),
             raft_index: revision.0,
             raft_applied_index: revision.0,
@@ -131,16 +137,28 @@ impl pb::maintenance_server::Maintenance for Services {
         }))
     }
 
+    /// Does nothing, because stores reclaim disk space automatically.
+    async fn defragment(
+        &self,
+        request: Request<pb::DefragmentRequest>,
+    ) -> Reply<pb::DefragmentResponse> {
+        let call = Call::of(&request)?;
+        call.authorize_admin()?;
+        let header = call.header(Revision::ZERO);
+        Ok(Response::new(pb::DefragmentResponse { header }))
+    }
+
     async fn alarm(&self, request: Request<pb::AlarmRequest>) -> Reply<pb::AlarmResponse> {
         let (call, request) = (Call::of(&request)?, request.into_inner());
-        if request.action != AlarmAction::Get as i32 {
-            return Err(unsupported(
-                "NOSPACE clears automatically when the stores have free space",
-            ));
-        }
         let membership = &call.service.membership;
-        let is_raised =
-            membership.summary().has_full_store && request.alarm() != pb::AlarmType::Corrupt;
+        let is_raised = match AlarmAction::try_from(request.action) {
+            Ok(AlarmAction::Get) => {
+                membership.summary().has_full_store && request.alarm() != pb::AlarmType::Corrupt
+            }
+            // The response lists the alarms that the call cleared. NOSPACE clears only by itself.
+            Ok(AlarmAction::Deactivate) => call.authorize_admin().map(|()| false)?,
+            _ => return Err(unsupported("alarms follow the state of the stores")),
+        };
         let alarm = is_raised.then(|| pb::AlarmMember {
             member_id: membership.member_id(),
             alarm: pb::AlarmType::Nospace.into(),

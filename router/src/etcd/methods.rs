@@ -129,6 +129,8 @@ methods! {
         Read Lease unary(Lease::lease_leases);
     "/etcdserverpb.Cluster/MemberList" ["cluster/member/list"]
         Read Other unary(Cluster::member_list);
+    "/etcdserverpb.Maintenance/Defragment" ["maintenance/defragment"]
+        Read Other unary(Maintenance::defragment);
     "/etcdserverpb.Maintenance/Status" ["maintenance/status"] Read Other unary(Maintenance::status);
     "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"] Read Other unary(Maintenance::alarm);
     "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Read Other unary(Auth::auth_status);
@@ -166,7 +168,7 @@ pub(super) static UNKNOWN: Method = Method {
 
 /// Unsupported etcd calls: the prefix of the gRPC name, the prefix of the gateway route, and the
 /// alternative that the error suggests.
-const UNSUPPORTED: [(&str, &str, &str); 7] = [
+const UNSUPPORTED: &[(&str, &str, &str)] = &[
     ("Auth/", "auth/", "manage credentials with `holdfast token`"),
     (
         "Cluster/",
@@ -177,11 +179,6 @@ const UNSUPPORTED: [(&str, &str, &str); 7] = [
         "Maintenance/Snapshot",
         "maintenance/snapshot",
         "use `holdfast backup create`",
-    ),
-    (
-        "Maintenance/Defragment",
-        "maintenance/defragment",
-        "stores reclaim disk space automatically",
     ),
     (
         "Maintenance/Hash",

@@ -9,6 +9,7 @@ mod call;
 mod cluster;
 mod concurrency;
 mod gateway;
+mod gzip;
 mod kv;
 mod lease;
 mod methods;
@@ -206,6 +207,7 @@ async fn serve(
     match method.handler {
         Handler::Unary(handler) => {
             let received = read_body(ctx, &call, protocol).await?;
+            let is_compressed = protocol == Protocol::Grpc && wire::is_compressed(&received.bytes);
             let message = match protocol {
                 Protocol::Grpc => wire::only_message(received.bytes)?,
                 Protocol::Json => gateway::read_requests(&call, received.bytes)
@@ -214,9 +216,13 @@ async fn serve(
             };
 
             // A decoded message can be much larger than its encoding, so reserve the memory first.
-            let _decoded = call
-                .reserve_decoding(wire::decoded_bytes(method, &message)?)
-                .await?;
+            let (message, _decoded) = if is_compressed {
+                let limit = max_request_bytes(&call);
+                Box::pin(gzip::read_request(&call, message, limit)).await?
+            } else {
+                let bytes = wire::decoded_bytes(method, &message)?;
+                (message, call.reserve_decoding(bytes).await?)
+            };
             if method.is_long_lived() {
                 let replying = handler(request(ctx, &call, message));
                 let reply = Supervisor::new(&call, conn_state, expiry)?
@@ -299,18 +305,22 @@ fn request<T>(ctx: &mut RequestContext<'_>, call: &Call, message: T) -> Request<
     Request::from_parts(metadata, extensions, message)
 }
 
+/// Returns the size limit of a unary request, which applies before and after decompression.
+fn max_request_bytes(call: &Call) -> usize {
+    let limits = call.service.read_limits;
+    match (call.method().kind, call.protocol()) {
+        (Kind::Public, _) => MAX_PUBLIC_BYTES,
+        (_, Protocol::Grpc) => limits.bytes + ENVELOPE_BYTES,
+        (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
+    }
+}
+
 async fn read_body(
     ctx: &mut RequestContext<'_>,
     call: &Call,
     protocol: Protocol,
 ) -> Result<ReceivedBody, Status> {
-    let (method, limits) = (call.method(), ctx.service.read_limits);
-    let bytes = match (method.kind, protocol) {
-        (Kind::Public, _) => MAX_PUBLIC_BYTES,
-        (_, Protocol::Grpc) => limits.bytes + ENVELOPE_BYTES,
-        (_, Protocol::Json) => (limits.bytes + ENVELOPE_BYTES) / 3 * 4,
-    };
-
+    let (method, bytes) = (call.method(), max_request_bytes(call));
     if let RequestBody::Unread(body) = &mut ctx.body {
         body.is_grpc_message = protocol == Protocol::Grpc;
     }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tonic::{Code, Status};
 
 use super::methods::{Replies, Reply};
-use super::{Call, Outcome, Protocol, Trailers, gateway, status, wire};
+use super::{Call, Outcome, Protocol, Trailers, gateway, gzip, status, wire};
 use crate::problem::Problem;
 use crate::transport::body::{Body, SMALL_BYTES, attach_guard};
 use crate::transport::incoming_body::IncomingBody;
@@ -93,6 +93,7 @@ async fn interruption(call: Call, expiry: Option<Instant>) -> Status {
 /// would fill the connection's flow-control window and block the client's other calls.
 pub(super) fn receive(call: Call, body: IncomingBody) -> Frames {
     let (sender, mut receiver) = mpsc::channel(QUEUED_FRAMES);
+    let owner = call.clone();
     tokio::spawn(async move {
         tokio::select! {
             biased;
@@ -103,7 +104,15 @@ pub(super) fn receive(call: Call, body: IncomingBody) -> Frames {
             },
         }
     });
-    stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
+
+    // Requests stay compressed until the handler takes them, so the backlog cannot expand.
+    let frames = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let decompress = move |frame: Bytes| {
+        let (received, frame) = (frame.len(), gzip::decompress_frame(frame)?);
+        owner.charge_bytes(frame.len().saturating_sub(received));
+        Ok(frame)
+    };
+    frames.map(move |frame| decompress(frame?)).boxed()
 }
 
 async fn forward_frames(

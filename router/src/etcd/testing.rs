@@ -6,21 +6,36 @@ use holdfast_grpc::etcdserverpb::{TxnRequest, WatchRequest};
 use prost::Message;
 
 use super::methods::Method;
-use super::{gateway, wire};
+use super::{gateway, gzip, wire};
 
-/// Decodes `input` as a `grpc-timeout`, as a watch stream, and as a transaction without its frame.
+/// Upper bound on the bytes of a decompressor's state, which exists once per running thread.
+const DECOMPRESSOR_BYTES: usize = 64 * 1024;
+
+/// Decodes `input` as a `grpc-timeout`, as a watch stream, and as a compressed message or a
+/// transaction without its frame.
 pub fn grpc(input: &[u8]) -> usize {
     drop(wire::timeout(input));
-    let mut buffer = BytesMut::from(input);
-    while let Ok(Some(frame)) = wire::split_frame(&mut buffer) {
-        drop(wire::only_message(frame).map(WatchRequest::decode));
+    if let Ok(len) = gzip::declared_len(input, 1 << 20) {
+        drop(gzip::decompress(input, len));
+        return DECOMPRESSOR_BYTES + len;
     }
+
+    let (mut buffer, mut transient) = (BytesMut::from(input), 0);
+    while let Ok(Some(frame)) = wire::split_frame(&mut buffer) {
+        if wire::is_compressed(&frame) {
+            // A filter of one byte decodes to four, in a vector that grows by doubling.
+            transient = DECOMPRESSOR_BYTES + 8 * wire::MAX_STREAMED_BYTES;
+        }
+        let message = gzip::decompress_frame(frame).and_then(wire::only_message);
+        drop(message.map(WatchRequest::decode));
+    }
+
     let method = Method::by_route("kv/txn");
     let reserved = method.and_then(|method| wire::decoded_bytes(method, input));
     if reserved.is_ok() {
         drop(TxnRequest::decode(Bytes::copy_from_slice(input)));
     }
-    input.len() + reserved.unwrap_or(0)
+    input.len() + transient + reserved.unwrap_or(0)
 }
 
 /// Translates the body of a request to a gateway route, such as `kv/put`.

@@ -86,14 +86,15 @@ pub(super) fn frame(message: &[u8]) -> Bytes {
     frame.into()
 }
 
+pub(super) fn is_compressed(frame: &[u8]) -> bool {
+    frame.starts_with(&[1])
+}
+
 /// Returns the declared length of the first message, or `None` if its prefix is incomplete.
 fn message_len(bytes: &[u8]) -> Result<Option<usize>, Status> {
     match bytes.first_chunk::<PREFIX_BYTES>() {
         None => Ok(None),
-        Some([0, len @ ..]) => Ok(Some(u32::from_be_bytes(*len) as usize)),
-        Some([1, ..]) => Err(Status::unimplemented(
-            "compressed messages are not supported: turn off compression in the client",
-        )),
+        Some([0 | 1, len @ ..]) => Ok(Some(u32::from_be_bytes(*len) as usize)),
         Some(_) => Err(malformed("invalid compression flag")),
     }
 }

@@ -3,14 +3,62 @@
 use http::{Response, StatusCode};
 use serde_json::json;
 
-use crate::membership::ETCD_VERSION;
+use crate::membership::{ETCD_VERSION, Membership};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::RequestContext;
 use crate::transport::body::{Body, JSON};
 
-/// Liveness probe: succeeds while the process is running.
-pub(super) fn live() -> Response<Body> {
-    Body::full(r#"{"status":"ok"}"#).respond(JSON)
+/// The name of a check, and a function that returns the reason why it fails.
+type Check = (&'static str, fn(&Membership) -> Option<String>);
+
+/// Restarting a router repairs no other process, so it is live while it runs.
+const LIVENESS_CHECKS: &[Check] = &[("serializable_read", |_| None)];
+
+/// etcd's checks. A router has no data that could be corrupt, and is never a learner.
+const READINESS_CHECKS: &[Check] = &[
+    ("data_corruption", |_| None),
+    ("serializable_read", Membership::rejection_reason),
+    ("linearizable_read", Membership::not_ready_reason),
+    ("non_learner", |_| None),
+];
+
+/// Returns the checks for `/livez` or `/readyz`, or the one that a further path segment names.
+pub(super) fn checks(path: &str) -> Option<&'static [Check]> {
+    let (all, rest) = match path.strip_prefix("/livez") {
+        Some(rest) => (LIVENESS_CHECKS, rest),
+        None => (READINESS_CHECKS, path.strip_prefix("/readyz")?),
+    };
+    match rest.strip_prefix('/') {
+        Some(name) => all.chunks(1).find(|check| check[0].0 == name),
+        None => rest.is_empty().then_some(all),
+    }
+}
+
+/// Runs the [`checks`] that are not in an `exclude` parameter, and responds in etcd's format.
+pub(super) fn run_checks(ctx: &RequestContext<'_>) -> Response<Body> {
+    let (mut text, mut status) = (String::new(), StatusCode::OK);
+    for (name, check) in checks(ctx.head.uri.path()).unwrap_or_default() {
+        if has_parameter(ctx, &format!("exclude={name}")) {
+            continue;
+        }
+        match check(&ctx.service.membership) {
+            None => text += &format!("[+]{name} ok\n"),
+            Some(reason) => {
+                text += &format!("[-]{name} failed: {reason}\n");
+                status = StatusCode::SERVICE_UNAVAILABLE;
+            }
+        }
+    }
+
+    if status.is_success() {
+        if !has_parameter(ctx, "verbose") {
+            text.clear();
+        }
+        text += "ok\n";
+    }
+    let mut response = Body::full(text).respond("text/plain; charset=utf-8");
+    *response.status_mut() = status;
+    response
 }
 
 /// Readiness probe in etcd's format. Deployments of etcd check liveness with `serializable=true`.
@@ -25,16 +73,20 @@ pub(super) fn health(ctx: &RequestContext<'_>) -> Response<Body> {
     response
 }
 
-/// Returns true if the query contains `pair`. Probes ignore unknown parameters, as in etcd.
-fn has_parameter(ctx: &RequestContext<'_>, pair: &str) -> bool {
+/// Returns true if the query contains `wanted`, which is a name or a `name=value` pair. Probes
+/// ignore unknown parameters, as in etcd.
+fn has_parameter(ctx: &RequestContext<'_>, wanted: &str) -> bool {
     let query = ctx.head.uri.query().unwrap_or_default();
-    query.split('&').any(|other| other == pair)
+    query
+        .split('&')
+        .any(|pair| pair == wanted || pair.split('=').next() == Some(wanted))
 }
 
 /// Returns the version from which etcd clients infer the available API.
 pub(super) fn version() -> Response<Body> {
-    let json = format!(r#"{{"etcdserver":"{ETCD_VERSION}","etcdcluster":"3.5.0"}}"#);
-    Body::full(json).respond(JSON)
+    let version = ETCD_VERSION;
+    let json = json!({"etcdserver": version, "etcdcluster": version, "storage": version});
+    Body::full(json.to_string()).respond(JSON)
 }
 
 /// Readiness probe: succeeds if the router can serve data requests.

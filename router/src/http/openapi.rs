@@ -672,7 +672,8 @@ fn watch() {}
     path = "/livez",
     tag = "Operations",
     summary = "Liveness probe",
-    responses((status = 200, description = "The process is running", body = Status)),
+    responses((status = 200, description = "The process is running", body = String,
+        content_type = "text/plain")),
 )]
 fn live() {}
 

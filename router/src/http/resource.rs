@@ -3,8 +3,8 @@
 use http::header::{ALLOW, HeaderValue};
 use http::{Method, Response, StatusCode};
 
-use super::compat;
 use super::v1::{explain, holds, leases};
+use super::{compat, health};
 use crate::metrics::RequestOp;
 use crate::problem::Problem;
 use crate::transport::body::Body;
@@ -35,7 +35,8 @@ pub(crate) enum Resource {
     Leases(leases::LeaseRoute),
     /// Stream of changes.
     Watch,
-    Live,
+    /// `/livez`, `/readyz` and their single checks.
+    Checks,
     Health,
     Ready,
     /// The etcd version that the router is compatible with.
@@ -63,9 +64,8 @@ impl Resource {
             "/v1/ingest" => Self::Ingest,
             "/v1/txn" => Self::Txn,
             "/v1/watch" => Self::Watch,
-            "/livez" => Self::Live,
             "/health" => Self::Health,
-            "/ready" | "/readyz" => Self::Ready,
+            "/ready" => Self::Ready,
             "/version" => Self::Version,
             "/metrics" => Self::Metrics,
             "/openapi.json" => Self::OpenApi,
@@ -76,6 +76,7 @@ impl Resource {
             path if path.starts_with(leases::PATH) => {
                 leases::LeaseRoute::from_path(path).map_or(Self::Unknown, Self::Leases)
             }
+            path if health::checks(path).is_some() => Self::Checks,
             path => compat::CompatRoute::from_path(path).map_or(Self::Unknown, Self::Compat),
         }
     }
@@ -91,7 +92,7 @@ impl Resource {
             Self::Keys => "GET, HEAD, DELETE",
             Self::Export => "GET",
             Self::Batch | Self::Ingest | Self::Marks | Self::Txn => "POST",
-            Self::Live
+            Self::Checks
             | Self::Health
             | Self::Ready
             | Self::Version
@@ -133,7 +134,7 @@ impl Resource {
             Self::Revision
             | Self::Marks
             | Self::Hold
-            | Self::Live
+            | Self::Checks
             | Self::Health
             | Self::Ready
             | Self::Version
@@ -148,7 +149,7 @@ impl Resource {
     pub(crate) fn is_public(&self) -> bool {
         matches!(
             self,
-            Self::Live
+            Self::Checks
                 | Self::Health
                 | Self::Ready
                 | Self::Version

@@ -1,6 +1,10 @@
 //! Tests of the gRPC transport with raw HTTP/2 frames: invalid input, limits and idle connections.
 
+use std::io::Read;
+
 use bytes::Buf;
+use flate2::Compression;
+use flate2::read::GzEncoder;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use holdfast_common::env::clock;
@@ -202,6 +206,66 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
     assert_eq!(http.get("/v1/kv/k").await.status, 404);
     assert_eq!(call(&client, TXN, &[], nested_txn(32)).await, Code::Ok);
     assert_eq!(call(&client, PUT, &[], put(1_000)).await, Code::Ok);
+}
+
+/// Compresses the message of a frame.
+fn gzip(plain: Vec<u8>) -> Vec<u8> {
+    let mut message = Vec::new();
+    let mut encoder = GzEncoder::new(&plain[5..], Compression::best());
+    encoder.read_to_end(&mut message).expect("compress");
+    [&[1], &frame(&message)[1..]].concat()
+}
+
+#[tokio::test]
+async fn compressed_requests_have_the_limits_of_plain_ones() {
+    let limits = Limits {
+        max_body_bytes_in_flight: 4 << 20,
+        ..Limits::default()
+    };
+    let (_cluster, router, mut http) = start_with(limits).await;
+    let client = connect_with_window(&router, 1 << 16).await;
+    let headers = [("grpc-encoding", "gzip")];
+    // A gzip stream ends with its checksum and its size, of four bytes each.
+    let altered = |from_end: usize, value: u32| {
+        let mut body = gzip(put(100_000));
+        let start = body.len() - from_end;
+        body[start..start + 4].copy_from_slice(&value.to_le_bytes());
+        body
+    };
+    for (path, body, text) in [
+        (PUT, altered(4, 10), "declared size"),
+        (PUT, altered(4, 200_000), "malformed"),
+        (PUT, altered(4, u32::MAX), "too large"),
+        (PUT, altered(8, 0), "checksum"),
+        // These two exceed only the memory budget.
+        (PUT, gzip(put(3 << 20)), "too large"),
+        (TXN, gzip(frame(&b"\x12\0".repeat(30_000))), "too large"),
+        (CHECK, gzip(put(100_000)), "too large"),
+        (HEALTH_WATCH, gzip(put(20_000)), "too large"),
+    ] {
+        let status = status_of(send(&client, path, &headers, body).await).await;
+        assert!(status.message().contains(text), "{text}: {status}");
+    }
+    assert_eq!(http.get("/v1/kv/k").await.status, 404);
+
+    for (path, body) in [
+        (PUT, put(1 << 20)),
+        (TXN, nested_txn(32)),
+        (CHECK, frame(b"")),
+    ] {
+        assert_eq!(call(&client, path, &headers, gzip(body)).await, Code::Ok);
+    }
+    assert!(http.get("/v1/kv/k").await.text() == "v".repeat(1 << 20));
+}
+
+#[tokio::test]
+async fn stream_may_mix_compressed_and_plain_requests() {
+    let (_cluster, router, _) = start().await;
+    let client = connect_with_window(&router, 1 << 16).await;
+    let headers = [("grpc-encoding", "gzip")];
+    let mixed = [gzip(frame(LIST_SERVICES)), frame(LIST_SERVICES)].concat();
+    let (replies, _) = messages_of::<()>(send(&client, REFLECT, &headers, mixed).await).await;
+    assert_eq!(replies.len(), 2);
 }
 
 #[tokio::test]

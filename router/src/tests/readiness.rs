@@ -33,6 +33,23 @@ async fn readiness_needs_the_sequencer() {
     cluster.state.lock().sequencer.is_down = true;
     await_readiness(&mut client, 503).await;
     assert_eq!(client.get("/status").await.json()["health"], "critical");
+
+    let failed = "[-]linearizable_read failed: the sequencer is unreachable or has no quorum\n";
+    let verbose = "[+]data_corruption ok\n[+]serializable_read ok\nok\n";
+    for (path, status, text) in [
+        ("/readyz/linearizable_read", 503, failed),
+        ("/readyz/serializable_read", 200, "ok\n"),
+        (
+            "/readyz?exclude=linearizable_read&verbose&exclude=non_learner",
+            200,
+            verbose,
+        ),
+        ("/livez?verbose=1", 200, "[+]serializable_read ok\nok\n"),
+    ] {
+        let response = client.get(path).await;
+        assert_eq!((response.status, &*response.text()), (status, text));
+    }
+    assert_eq!(client.get("/livez/linearizable_read").await.status, 404);
 }
 
 #[tokio::test]

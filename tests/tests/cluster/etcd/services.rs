@@ -32,6 +32,7 @@ async fn gateway_and_cluster_services() -> Result<()> {
     .await?;
     gateway(&cluster.client()).await?;
     large_messages_and_bursts(&cluster).await?;
+    maintenance(&cluster).await?;
     stores_and_reflection(&cluster).await?;
     let line = r#"holdfast_router_grpc_calls_total{method="/etcdserverpb.KV/Put",code="OK"} 2"#;
     cluster.await_metric("router-1", line).await?;
@@ -121,7 +122,7 @@ async fn gateway(client: &Client) -> Result<()> {
         assert_eq!(request.send().await?.status(), 403);
     }
     for (path, field, value) in [
-        ("/version", "etcdcluster", "3.5.0"),
+        ("/version", "etcdcluster", "3.7.0"),
         ("/health", "health", "true"),
     ] {
         let response = client.request(Method::GET, path).send().await?;
@@ -146,6 +147,27 @@ async fn large_messages_and_bursts(cluster: &Cluster) -> Result<()> {
         responses.into_inner().try_collect::<Vec<_>>().await?.len(),
         3_000
     );
+    Ok(())
+}
+
+/// Expects one value of the maximum size, and little else.
+async fn maintenance(cluster: &Cluster) -> Result<()> {
+    let (client, admin) = (cluster.client(), cluster.admin());
+    let has_size = async || {
+        let (_, status) = post(&client, "maintenance/status", json!({})).await?;
+        let bytes = |name: &str| status[name].as_str()?.parse::<usize>().ok();
+        let is_close = |size: usize| size.abs_diff(MAX_VALUE_BYTES) < 10_000;
+        Ok(bytes("dbSize").is_some_and(is_close) && bytes("dbSizeQuota") > bytes("dbSize"))
+    };
+    let timeout = Duration::from_secs(30);
+    admin
+        .wait_until("Status has the size of the data", timeout, has_size)
+        .await?;
+
+    for route in ["maintenance/defragment", "maintenance/alarm"] {
+        let request = json!({"action": "DEACTIVATE", "alarm": "NOSPACE"});
+        assert_eq!(post(&client, route, request).await?.0, 200);
+    }
     Ok(())
 }
 
@@ -216,6 +238,7 @@ async fn members(cluster: &Cluster) -> Result<()> {
     let members = list().await?;
     for (member, url) in members.iter().zip(urls) {
         assert_eq!(member["clientURLs"], json!([url]));
+        assert_eq!(member["peerURLs"], json!([url]));
         let (_, alarms) = post(&Client::new(url), "maintenance/alarm", json!({})).await?;
         assert_eq!(alarms["header"]["member_id"], member["ID"]);
         assert_eq!(alarms.get("alarms"), None);
