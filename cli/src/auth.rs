@@ -23,7 +23,7 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Authentication arguments shared by all commands that connect to a cluster.
 #[derive(Default, Args)]
 pub(crate) struct AuthArgs {
-    /// CA certificate (PEM) used to verify the server; required for https
+    /// One or more CA certificates (PEM) used to verify servers; required for https
     #[arg(
         id = "auth_ca",
         long = "ca",

@@ -9,7 +9,7 @@ use reqwest::redirect::Policy;
 use crate::error::Error;
 use crate::idempotency::KeyGenerator;
 use crate::routers::RouterSet;
-use crate::security::{TlsOptions, Token, apply_security};
+use crate::security::{HTTP1, HTTP2, TlsOptions, Token, apply_security};
 
 /// Interval and timeout of HTTP/2 keepalive pings.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -133,30 +133,41 @@ impl Client {
             .http2_keep_alive_timeout(PING_TIMEOUT)
             .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
             .http2_initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        let mut protocols: &[_] = &[HTTP2, HTTP1];
         if options.http2 {
-            http = http.http2_prior_knowledge();
+            (http, protocols) = (http.http2_prior_knowledge(), &[HTTP2]);
         }
 
         Ok(Self {
             routers: RouterSet::new(addresses),
-            http: build_http_client(http, &options)?,
-            streaming_http: build_http_client(reqwest::Client::builder().http1_only(), &options)?,
+            http: build_http_client(http, protocols, &options)?,
+            streaming_http: build_http_client(
+                reqwest::Client::builder().http1_only(),
+                &[HTTP1],
+                &options,
+            )?,
             options,
             key_generator: KeyGenerator::new(),
         })
     }
 }
 
-/// Builds an HTTP client from the options.
+/// Builds an HTTP client from the options. With TLS, it offers `protocols`.
 pub(crate) fn build_http_client(
     http: ClientBuilder,
+    protocols: &[&str],
     options: &ClientOptions,
 ) -> Result<reqwest::Client, Error> {
     // Routers never redirect. A redirect from a proxy could turn a DELETE into a GET, whose success
     // would be mistaken for the delete's.
     let http = http.redirect(Policy::none());
     let http = http.connect_timeout(options.connect_timeout).no_proxy();
-    let http = apply_security(http, options.tls.as_ref(), options.token.as_ref())?;
+    let http = apply_security(
+        http,
+        options.tls.as_ref(),
+        options.token.as_ref(),
+        protocols,
+    )?;
     http.build()
         .map_err(|error| Error::InvalidCredentials(error.to_string()))
 }

@@ -1,11 +1,22 @@
 //! TLS options and bearer tokens.
 
 use std::fmt;
+use std::sync::Arc;
 
+use reqwest::ClientBuilder;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{Certificate, ClientBuilder, Identity};
+use rustls::crypto::ring;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore};
 
 use crate::error::Error;
+
+/// ALPN protocols. The last is never selected; it asks a router for its node certificate.
+pub(crate) const HTTP1: &str = "http/1.1";
+pub(crate) const HTTP2: &str = "h2";
+pub(crate) const NODE: &str = "holdfast-node";
 
 /// TLS options for `https://` addresses. Certificates and keys are PEM, as `holdfast cert` creates
 /// them.
@@ -31,18 +42,37 @@ impl TlsOptions {
         self
     }
 
-    fn apply(&self, builder: ClientBuilder) -> reqwest::Result<ClientBuilder> {
-        let mut builder = builder
-            .use_rustls_tls()
-            .min_tls_version(reqwest::tls::Version::TLS_1_3);
-        for ca in Certificate::from_pem_bundle(&self.ca)? {
-            builder = builder.add_root_certificate(ca);
+    fn config(&self, protocols: &[&str]) -> Result<ClientConfig, Box<dyn std::error::Error>> {
+        let mut roots = RootCertStore::empty();
+        for ca in CertificateDer::pem_slice_iter(&self.ca) {
+            roots.add(ca?)?;
         }
-        Ok(match &self.identity {
-            Some(identity) => builder.identity(Identity::from_pem(identity)?),
-            None => builder,
-        })
+        let builder = ClientConfig::builder_with_provider(ring::default_provider().into())
+            .with_protocol_versions(&[&rustls::version::TLS13])?
+            .with_root_certificates(roots);
+
+        let mut config = match &self.identity {
+            Some(pem) => builder.with_client_cert_resolver(Arc::new(read_identity(pem)?)),
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = protocols.iter().map(|it| it.as_bytes().into()).collect();
+        Ok(config)
     }
+}
+
+/// Parses a key and its certificates, which can be in any order.
+fn read_identity(pem: &[u8]) -> Result<SingleCertAndKey, Box<dyn std::error::Error>> {
+    // The parser's errors can quote the key.
+    let key = PrivateKeyDer::from_pem_slice(pem).or(Err("no unencrypted PEM private key found"))?;
+    let key = ring::sign::any_supported_type(&key)?;
+    let mut chain = Vec::from_iter(CertificateDer::pem_slice_iter(pem).flatten());
+
+    // rustls cannot parse certificates of version 1, which routers accept, so search for the key.
+    let public = key.public_key().ok_or("unsupported key")?;
+    let has_key = |der: &CertificateDer<'_>| der.windows(public.len()).any(|it| *it == *public);
+    let leaf = chain.iter().position(has_key);
+    chain.swap(0, leaf.ok_or("no certificate matches the key")?);
+    Ok(CertifiedKey::new(chain, key).into())
 }
 
 // Omits the private key.
@@ -86,13 +116,15 @@ pub(crate) fn apply_security(
     mut builder: ClientBuilder,
     tls: Option<&TlsOptions>,
     token: Option<&Token>,
+    protocols: &[&str],
 ) -> Result<ClientBuilder, Error> {
     if let Some(Token(value)) = token {
         builder = builder.default_headers(HeaderMap::from_iter([(AUTHORIZATION, value.clone())]));
     }
     match tls {
         Some(tls) => tls
-            .apply(builder)
+            .config(protocols)
+            .map(|config| builder.use_preconfigured_tls(config))
             .map_err(|error| Error::InvalidCredentials(format!("invalid certificates: {error}"))),
         None => Ok(builder),
     }

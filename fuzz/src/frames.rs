@@ -78,10 +78,8 @@ fn body(kind: FrameKind, body: &Bytes) {
     }
 }
 
-/// A certificate's name is parsed after its signature is verified, but the CA may have signed
-/// anything.
+/// A certificate's name is parsed before its signature is verified.
 fn certificate(der: &[u8]) {
-    drop(identity::not_after(der));
     if let Ok(identity) = identity::CertIdentity::from_certificate(der) {
         assert_eq!(identity.to_string().parse(), Ok(identity));
     }

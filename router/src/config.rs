@@ -5,7 +5,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_common::security::tls::TlsFiles;
+use holdfast_common::security::tls::{ClientTlsFiles, TlsFiles};
 use holdfast_common::types::limits::{MAX_DEADLINE, MAX_TXN_OPS, MAX_VALUE_BYTES};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -46,6 +46,16 @@ pub struct Config {
     /// Private key of the certificate (PEM).
     #[serde(default)]
     pub tls_key: Option<PathBuf>,
+    /// CA certificates (PEM) for clients. A certificate from them is the user in its common name,
+    /// and never a node or an admin certificate. Defaults to [`Config::tls_ca`].
+    #[serde(default)]
+    pub client_ca: Option<PathBuf>,
+    /// Certificate chain (PEM) that clients receive. Defaults to [`Config::tls_cert`].
+    #[serde(default)]
+    pub client_tls_cert: Option<PathBuf>,
+    /// Private key of [`Config::client_tls_cert`] (PEM).
+    #[serde(default)]
+    pub client_tls_key: Option<PathBuf>,
     /// Latency, in milliseconds, from which a request enters the slow-request log. 0 disables the
     /// log.
     #[serde(default = "default_slow_request_ms")]
@@ -183,6 +193,12 @@ pub enum ConfigError {
     /// Only some of the TLS files are set.
     #[error("--tls-ca, --tls-cert and --tls-key must be set together")]
     Tls,
+    /// A file for clients is set without the others that it needs.
+    #[error(
+        "--client-tls-cert and --client-tls-key must be set together, and they and --client-ca \
+         need --tls-ca, --tls-cert and --tls-key"
+    )]
+    ClientTls,
     /// A tracing setting is invalid.
     #[error("invalid {0}: {1}")]
     Tracing(&'static str, String),
@@ -208,6 +224,22 @@ impl Config {
         TlsFiles::from_paths(ca.as_ref(), cert.as_ref(), key.as_ref()).map_err(|_| ConfigError::Tls)
     }
 
+    /// Returns the TLS files for clients.
+    ///
+    /// # Errors
+    /// Only one of the certificate and its key is set, or a file is set while TLS is disabled.
+    pub fn client_tls_files(&self) -> Result<ClientTlsFiles, ConfigError> {
+        let (cert, key) = (self.client_tls_cert.clone(), self.client_tls_key.clone());
+        let needs_tls = cert.is_some() || self.client_ca.is_some();
+        if cert.is_some() != key.is_some() || (needs_tls && self.tls_ca.is_none()) {
+            return Err(ConfigError::ClientTls);
+        }
+        Ok(ClientTlsFiles {
+            ca: self.client_ca.clone(),
+            cert_and_key: cert.zip(key),
+        })
+    }
+
     /// Returns true if every request needs a credential from the start: either `auth` is set, or
     /// the address is reachable from other machines and `insecure` is not set.
     pub fn requires_auth(&self) -> bool {
@@ -222,6 +254,7 @@ impl Config {
         if self.placement.is_empty() {
             return Err(ConfigError::NoPlacement);
         }
+        self.client_tls_files()?;
         let may_be_exposed = self.tls_files()?.is_some() || self.insecure;
         if !self.http.ip().is_loopback() && !may_be_exposed {
             return Err(ConfigError::Exposed(self.http));

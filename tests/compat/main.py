@@ -18,6 +18,7 @@ from harness import Sandbox, log
 
 DEFAULT_TESTS = [
     "etcdctl",
+    "certificates",
     "grpcurl",
     "examples",
     "tutorials",

@@ -18,12 +18,6 @@ pub(super) fn run(file: &Path, format: OutputFormat) -> CliResult {
         .iter()
         .map(|der| describe(der))
         .collect::<CliResult<_>>()?;
-    if certificates.is_empty() {
-        return Err(CliError::usage(format!(
-            "{}: no certificate found",
-            file.display()
-        )));
-    }
     let header = [
         "SUBJECT",
         "NAMES",

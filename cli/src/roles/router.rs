@@ -1,5 +1,7 @@
 //! `holdfast router`: runs a router.
 
+use std::path::PathBuf;
+
 use clap::Args;
 use serde::Serialize;
 
@@ -32,6 +34,16 @@ struct RouterFlags {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     auth: bool,
+    /// CA certificates (PEM) for clients, whose common name is their user name; defaults to
+    /// --tls-ca. Revoked certificates are read from crl.pem in the same directory
+    #[arg(long, value_name = "FILE")]
+    client_ca: Option<PathBuf>,
+    /// Certificate chain (PEM) that clients receive; defaults to --tls-cert
+    #[arg(long, value_name = "FILE")]
+    client_tls_cert: Option<PathBuf>,
+    /// Private key of --client-tls-cert (PEM)
+    #[arg(long, value_name = "FILE")]
+    client_tls_key: Option<PathBuf>,
     /// URL of an OTLP/gRPC collector, usually on port 4317; enables tracing
     #[arg(long, value_name = "URL")]
     otlp_endpoint: Option<String>,

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{ClientOptions, build_http_client, validate_address};
 use crate::error::{Error, Problem};
-use crate::security::Token;
+use crate::security::{HTTP1, HTTP2, NODE, Token};
 use crate::transport::encoding::{self, append_query, url_encode};
 use crate::transport::send::describe_error;
 
@@ -28,7 +28,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     base: String,
+    /// Asks for the node certificate, which matches the cluster's CA and addresses.
     http: reqwest::Client,
+    /// With TLS, connects like an application. A router can have another certificate for those.
+    fallback: Option<reqwest::Client>,
     /// Overrides the token of `http`.
     token: Option<Token>,
     timeout: Duration,
@@ -45,9 +48,12 @@ impl AdminClient {
     /// # Errors
     /// Returns [`Error::InvalidAddress`] or [`Error::InvalidCredentials`].
     pub fn new(address: &str, options: &ClientOptions) -> Result<Self, Error> {
+        let build = |protocols| build_http_client(reqwest::Client::builder(), protocols, options);
+        let fallback = options.tls.as_ref().map(|_| build(&[HTTP2, HTTP1]));
         Ok(Self {
             base: validate_address(address, options)?,
-            http: build_http_client(reqwest::Client::builder(), options)?,
+            http: build(&[HTTP2, HTTP1, NODE])?,
+            fallback: fallback.transpose()?,
             token: None,
             timeout: options.timeout,
             retry_for: Duration::ZERO,
@@ -187,7 +193,16 @@ impl AdminClient {
         if let Some(Token(value)) = &self.token {
             request = request.header(AUTHORIZATION, value);
         }
-        let response = request.timeout(self.timeout).send().await.map_err(lost)?;
+        let request = request.timeout(self.timeout).build().map_err(lost)?;
+        let fallback = self.fallback.as_ref().zip(request.try_clone());
+        let response = match (self.http.execute(request).await, fallback) {
+            (Err(error), Some((http, request))) if error.is_connect() && !error.is_timeout() => {
+                http.execute(request).await
+            }
+            (response, _) => response,
+        };
+        let response = response.map_err(lost)?;
+
         let (status, body) = (response.status(), response.bytes().await);
         if status.is_success() {
             return body.map_err(lost);

@@ -15,8 +15,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::env::clock;
 use crate::env::tcp;
 use crate::env::tcp::{TcpListener, TcpStream};
-use crate::security::tls::socket::{ListenerKind, Socket};
+use crate::security::tls::socket::{Error, ListenerKind, Socket};
 use crate::security::tls::{CertIdentity, Tls};
+use crate::telemetry::LogLimit;
 
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -26,6 +27,9 @@ const BUSY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent TLS handshakes.
 const MAX_HANDSHAKES: usize = 256;
+
+/// Limits the log lines about rejected handshakes.
+static REJECTION_LOG: LogLimit = LogLimit::new(10);
 
 /// An established client connection.
 #[derive(Debug)]
@@ -45,6 +49,7 @@ pub struct IncomingConn {
     addr: SocketAddr,
     /// The certificates and this connection's handshake slot.
     tls: Option<(Tls, OwnedSemaphorePermit)>,
+    kind: ListenerKind,
 }
 
 /// An HTTP listener with optional TLS.
@@ -52,6 +57,7 @@ pub struct IncomingConn {
 pub struct Listener {
     tcp: TcpListener,
     tls: Option<ListenerTls>,
+    kind: ListenerKind,
 }
 
 /// The additional state of a TLS listener.
@@ -68,7 +74,16 @@ impl Listener {
             tls,
             handshake_slots: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
         });
-        Self { tcp, tls }
+        let kind = ListenerKind::Http;
+        Self { tcp, tls, kind }
+    }
+
+    /// Creates a listener of the kind [`ListenerKind::Public`].
+    pub fn public(tcp: TcpListener, tls: Option<Tls>) -> Self {
+        Self {
+            kind: ListenerKind::Public,
+            ..Self::new(tcp, tls)
+        }
     }
 
     /// Returns the listening address.
@@ -92,7 +107,12 @@ impl Listener {
             None => None,
         };
         let (socket, addr) = self.tcp.accept().await?;
-        Ok(IncomingConn { socket, addr, tls })
+        Ok(IncomingConn {
+            socket,
+            addr,
+            tls,
+            kind: self.kind,
+        })
     }
 }
 
@@ -100,7 +120,12 @@ impl IncomingConn {
     /// Performs the TLS handshake, if TLS is enabled. Logs and returns `None` if the client is
     /// rejected or times out.
     pub async fn handshake(self) -> Option<AcceptedConn> {
-        let Self { socket, addr, tls } = self;
+        let Self {
+            socket,
+            addr,
+            tls,
+            kind,
+        } = self;
         let Some((tls, permit)) = tls else {
             let socket = Socket::Plain(socket);
             return Some(AcceptedConn {
@@ -112,7 +137,7 @@ impl IncomingConn {
 
         let result = tokio::select! {
             biased;
-            result = Socket::accept(socket, Some(&tls), ListenerKind::Http) => result,
+            result = Socket::accept(socket, Some(&tls), kind) => result,
             () = handshake_timeout(permit.semaphore()) => {
                 tracing::debug!(%addr, "TLS handshake with an HTTP client timed out");
                 return None;
@@ -125,8 +150,12 @@ impl IncomingConn {
                 addr,
                 identity,
             }),
+            // A load balancer's TCP check closes the connection without a handshake.
+            Err(Error::Handshake(error)) if error.kind() == io::ErrorKind::UnexpectedEof => None,
             Err(error) => {
-                tracing::info!(%addr, %error, "rejected an HTTP client");
+                if REJECTION_LOG.allows() {
+                    tracing::info!(%addr, %error, "rejected an HTTP client");
+                }
                 None
             }
         }

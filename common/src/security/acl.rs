@@ -287,11 +287,13 @@ impl AccessTable {
             Some((IdentityKind::Node(Role::Admin), name)) => {
                 Ok(Principal::Admin(name.as_str().into()))
             }
-            Some((IdentityKind::Client, name)) => match self.by_certificate.get(name) {
-                Some(credential) => check_expiry(credential, now_ms),
-                None if self.required => Err(AccessDenied::NoGrant),
-                None => Ok(Principal::Anonymous),
-            },
+            Some((IdentityKind::Client | IdentityKind::External, name)) => {
+                match self.by_certificate.get(name) {
+                    Some(credential) => check_expiry(credential, now_ms),
+                    None if self.required => Err(AccessDenied::NoGrant),
+                    None => Ok(Principal::Anonymous),
+                }
+            }
             _ if self.required => Err(AccessDenied::Missing),
             _ => Ok(Principal::Anonymous),
         }

@@ -26,6 +26,7 @@ pub mod catalogue;
 pub mod declare;
 pub mod disk;
 mod log_escape;
+mod log_limit;
 mod log_writer;
 mod peers;
 pub mod process;
@@ -33,6 +34,7 @@ mod render_cache;
 pub mod resources;
 pub mod sequencer;
 
+pub use log_limit::LogLimit;
 pub use peers::peer_label;
 
 /// The format of log output.

@@ -32,8 +32,8 @@ declare_metrics! {
         /// Attempts to reload changed TLS certificate files, by result.
         tls_reloads: Counter[result: ReloadResult] = "holdfast_tls_reloads_total",
 
-        /// Expiry time of the process's certificate, in seconds since the Unix epoch; 0 without a
-        /// certificate.
+        /// Earliest expiry time of the process's certificates and their issuers, in seconds since
+        /// the Unix epoch; 0 without a certificate.
         certificate_not_after: Gauge = "holdfast_tls_certificate_not_after_seconds",
 
         /// Log lines dropped because standard error was not read fast enough.

@@ -3,13 +3,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_common::env::clock;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
 use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::telemetry::LogLimit;
 use holdfast_common::types::key::Span;
 use http::Method;
 
@@ -21,11 +20,7 @@ use crate::metrics::RejectionReason;
 use crate::problem::{Problem, ProblemCode};
 
 /// Rate limit for denials in the audit log. Further denials in the same second are only counted.
-const MAX_AUDIT_LINES_PER_SECOND: u64 = 100;
-
-/// The second of the latest denial (upper 48 bits) and the number of lines logged in it (lower 16
-/// bits).
-static AUDIT_RATE_LIMIT: AtomicU64 = AtomicU64::new(0);
+static DENIAL_LOG: LogLimit = LogLimit::new(100);
 
 /// The client of an HTTP request or a gRPC call, with the details that the audit log records.
 #[derive(Clone)]
@@ -195,7 +190,7 @@ impl Requester {
     /// address. The key is logged only as its tag.
     fn audit_denial(&self, principal: &str, action: &str, key_tag: String, denied: AccessDenied) {
         let decision = count_decision(Err(denied));
-        if !should_audit(clock::wall_ms() / 1_000) {
+        if !DENIAL_LOG.allows() {
             return;
         }
         let (from, request_id) = (self.remote_addr, self.id.as_str());
@@ -211,32 +206,5 @@ impl Requester {
             request_id,
             "request denied"
         );
-    }
-}
-
-/// Returns true if the rate limit allows another audit line in this second.
-fn should_audit(second: u64) -> bool {
-    let next = |state: u64| {
-        let (state_second, count) = (state >> 16, state & 0xffff);
-        match state_second == second & 0xffff_ffff_ffff {
-            true if count >= MAX_AUDIT_LINES_PER_SECOND => None,
-            true => Some(state + 1),
-            false => Some(((second & 0xffff_ffff_ffff) << 16) + 1),
-        }
-    };
-    AUDIT_RATE_LIMIT
-        .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
-        .is_ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn audit_log_of_denials_is_rate_limited() {
-        let logged = (0..1_000).filter(|_| should_audit(7)).count();
-        assert!(logged as u64 <= MAX_AUDIT_LINES_PER_SECOND);
-        assert!(should_audit(8));
     }
 }

@@ -104,6 +104,8 @@ impl Router {
 
         // The name in the certificate overrides the configured one.
         let tls = Tls::load_for_process(config.tls_files()?, Role::Router, None)?;
+        let files = config.client_tls_files()?;
+        let tls = tls.map(|tls| tls.with_client_files(files)).transpose()?;
         let cert_name = tls.as_ref().map(|tls| tls.identity().name);
         let identity = PeerInfo::new(Role::Router, 0, cert_name.unwrap_or(config.name.clone()));
         let rpc_config = ClientConfig {
@@ -160,7 +162,7 @@ impl Router {
         let names = AllowedHosts::new(address, tls.is_some(), advertise.unwrap_or_default());
         Ok(Self {
             scheme: if tls.is_some() { "https" } else { "http" },
-            listener: Listener::new(listener, tls),
+            listener: Listener::public(listener, tls),
             address,
             limits: config.limits,
             workers,

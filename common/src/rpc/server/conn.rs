@@ -63,6 +63,7 @@ pub(super) async fn run(
         Ok(Err(HandshakeError::Closed(CloseReason::ClosedByPeer | CloseReason::Io(_)))) => {
             return tracing::debug!(%addr, "connection closed before the handshake");
         }
+        Ok(Err(_)) if !context.rejection_log.allows() => return,
         Ok(Err(reason)) => return tracing::warn!(%addr, %reason, "connection rejected"),
         Err(_) => return tracing::debug!(%addr, "connection closed: handshake timed out"),
     };

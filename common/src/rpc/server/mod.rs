@@ -25,6 +25,7 @@ use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::env::tcp::{TcpListener, TcpStream};
 use crate::security::tls::Tls;
+use crate::telemetry::LogLimit;
 use crate::types::role::Role;
 
 /// Default limit on open streams per connection. A router opens one for each watched span.
@@ -163,6 +164,7 @@ struct ServerContext {
     member_slots: Arc<Semaphore>,
     /// Connection slots for routers and admin tools.
     client_slots: Arc<Semaphore>,
+    rejection_log: LogLimit,
     relay: Arc<Relay>,
 }
 
@@ -200,6 +202,7 @@ impl Server {
         let new_slots = || Arc::new(Semaphore::new(config.max_connections));
         let (member_slots, client_slots) = (new_slots(), new_slots());
         let context = ServerContext {
+            rejection_log: LogLimit::new(50),
             config,
             service,
             member_slots,

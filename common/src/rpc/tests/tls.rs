@@ -15,7 +15,7 @@ use super::*;
 use crate::env::tcp;
 use crate::proto::is_permitted;
 use crate::security::tls::socket::{ListenerKind, Socket};
-use crate::security::tls::{Tls, TlsFiles};
+use crate::security::tls::{ClientTlsFiles, Tls, TlsFiles};
 
 /// A certificate authority that signs any request.
 struct TestCa {
@@ -84,12 +84,14 @@ impl TestCa {
     }
 
     fn tls(&self, uri: &str) -> Tls {
-        self.tls_with(uri, |_| ())
+        let dir = TempDir::new().expect("create a temporary directory");
+        Tls::load(self.issue_to(dir.path(), uri, |_| ())).expect("load the certificates")
     }
 
     fn tls_with(&self, uri: &str, customize: impl FnOnce(&mut CertificateParams)) -> Tls {
         let dir = TempDir::new().expect("create a temporary directory");
-        Tls::load(self.issue_to(dir.path(), uri, customize)).expect("load the certificates")
+        self.tls(uri)
+            .presenting(&self.issue_to(dir.path(), uri, customize))
     }
 }
 
@@ -206,12 +208,13 @@ async fn invalid_client_certificates_are_rejected() {
     let router_uri = "holdfast://7/router/r1";
     // This client trusts the right CA but has a certificate signed by another.
     let dir = TempDir::new().expect("create a temporary directory");
-    let mut forged = other_ca.issue_to(dir.path(), router_uri, |_| ());
-    forged.ca = dir.path().join("right-ca.pem");
-    std::fs::write(&forged.ca, ca.issuer.pem()).expect("write the file");
+    let forged = other_ca.issue_to(dir.path(), router_uri, |_| ());
     let expired = ca.tls_with(router_uri, |params| {
         params.not_before = date_time_ymd(2001, 1, 1);
         params.not_after = date_time_ymd(2002, 1, 1);
+    });
+    let other_cluster = ca.tls_with(router_uri, |params| {
+        params.subject_alt_names = vec![SanType::URI("holdfast://8/router/r1".try_into().unwrap())];
     });
     let server_only = ca.tls_with(router_uri, |params| {
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -225,9 +228,9 @@ async fn invalid_client_certificates_are_rejected() {
         (
             "wrong CA",
             "invalid peer certificate",
-            router_with(Tls::load(forged).expect("load the certificates")),
+            router_with(ca.tls(router_uri).presenting(&forged)),
         ),
-        ("expired", "certificate expired", router_with(expired)),
+        ("expired", "expired on", router_with(expired)),
         (
             "not for clients",
             "extended key usage",
@@ -243,11 +246,7 @@ async fn invalid_client_certificates_are_rejected() {
             "placement",
             router_with(ca.tls("holdfast://7/placement/r1")),
         ),
-        (
-            "wrong cluster",
-            "cluster",
-            router_with(ca.tls("holdfast://8/router/r1")),
-        ),
+        ("wrong cluster", "cluster", router_with(other_cluster)),
         (
             "HTTP client certificate",
             "client",
@@ -506,13 +505,15 @@ async fn check_trust_loss(loss: TrustLoss, kind: Option<ListenerKind>) {
     let peer_dir = TempDir::new().unwrap();
     // On a slow machine, the certificate can expire before the handshake.
     let (peer, (socket, _peer_socket)) = loop {
-        let peer = load(old.issue_to(peer_dir.path(), uri, |params| {
-            params.serial_number = Some(200.into());
-            if loss == TrustLoss::Expiry {
-                let soon = Duration::from_secs(clock::wall_ms() / 1_000 + 1);
-                params.not_after = date_time_ymd(1970, 1, 1) + soon;
-            }
-        }));
+        let peer = new
+            .tls(uri)
+            .presenting(&old.issue_to(peer_dir.path(), uri, |params| {
+                params.serial_number = Some(200.into());
+                if loss == TrustLoss::Expiry {
+                    let soon = Duration::from_secs(clock::wall_ms() / 1_000 + 1);
+                    params.not_after = date_time_ymd(1970, 1, 1) + soon;
+                }
+            }));
         if let Some(pair) = connect_pair(&local, &peer, kind).await {
             break (peer, pair);
         }
@@ -541,7 +542,12 @@ async fn check_trust_loss(loss: TrustLoss, kind: Option<ListenerKind>) {
 
 #[tokio::test]
 async fn open_connection_fails_once_its_peer_is_no_longer_trusted() {
-    let kinds = [Some(ListenerKind::Http), Some(ListenerKind::Rpc), None];
+    let kinds = [
+        Some(ListenerKind::Public),
+        Some(ListenerKind::Http),
+        Some(ListenerKind::Rpc),
+        None,
+    ];
     let cases = [
         TrustLoss::Expiry,
         TrustLoss::CaRemoval,
@@ -552,6 +558,33 @@ async fn open_connection_fails_once_its_peer_is_no_longer_trusted() {
     clock::timeout(Duration::from_secs(60), futures::future::join_all(cases))
         .await
         .expect("every connection is closed");
+}
+
+#[tokio::test]
+async fn admin_loses_its_connection_when_its_ca_becomes_a_client_ca() {
+    let (old, new, dir) = (TestCa::new(), TestCa::new(), TempDir::new().unwrap());
+    let files = new.issue_to(dir.path(), "holdfast://7/router/r1", |_| ());
+    let client_ca = dir.path().join("client-ca.pem");
+    for file in [&files.ca, &client_ca] {
+        std::fs::write(file, old.issuer.pem() + &new.issuer.pem()).unwrap();
+    }
+    let client_files = ClientTlsFiles {
+        ca: Some(client_ca),
+        cert_and_key: None,
+    };
+    let router = Tls::load(files.clone()).unwrap();
+    let router = router.with_client_files(client_files).unwrap();
+    let (uri, admin_dir) = ("holdfast://7/admin/ops", TempDir::new().unwrap());
+    let admin = new
+        .tls(uri)
+        .presenting(&old.issue_to(admin_dir.path(), uri, |_| ()));
+    let pair = connect_pair(&router, &admin, Some(ListenerKind::Public)).await;
+    let (mut socket, _admin_socket) = pair.unwrap();
+
+    std::fs::write(&files.ca, new.issuer.pem()).unwrap();
+    let read = clock::timeout(Duration::from_secs(30), socket.read_u8()).await;
+    let error = read.unwrap().unwrap_err().to_string();
+    assert!(error.contains("another identity"), "{error}");
 }
 
 #[test]

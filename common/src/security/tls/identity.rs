@@ -31,6 +31,9 @@ pub enum IdentityKind {
     Node(Role),
     /// An HTTP client. It has the permissions granted to its name.
     Client,
+    /// A router's client with a certificate from an explicit client CA. The name is its common
+    /// name, and can be empty. No URI parses as this kind.
+    External,
 }
 
 impl IdentityKind {
@@ -42,6 +45,7 @@ impl IdentityKind {
             Self::Node(Role::Router) => "router",
             Self::Node(Role::Admin) => "admin",
             Self::Client => "client",
+            Self::External => "external",
         }
     }
 
@@ -64,7 +68,8 @@ pub fn is_valid_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-/// The identity in a certificate. Its name satisfies [`is_valid_name`].
+/// The identity in a certificate. Its name satisfies [`is_valid_name`], unless it is the common
+/// name of a certificate from the client CA.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CertIdentity {
     /// The cluster ID; never [`ClusterId::NONE`].
@@ -190,15 +195,6 @@ impl CertIdentity {
     }
 }
 
-/// Returns the expiry time of a DER-encoded certificate, in seconds since the Unix epoch.
-///
-/// # Errors
-/// Returns [`Error::Malformed`] if the certificate cannot be parsed.
-pub fn not_after(der: &[u8]) -> Result<i64, Error> {
-    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| Error::Malformed)?;
-    Ok(certificate.validity().not_after.timestamp())
-}
-
 impl fmt::Display for CertIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -279,6 +275,7 @@ mod tests {
             "holdfast://0/store/a",
             "holdfast://7/store/",
             "holdfast://7/king/a",
+            "holdfast://7/external/a",
             "holdfast://7/store/a/b",
             "holdfast://07/store/a",
             "holdfast://+7/store/a",

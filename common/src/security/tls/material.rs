@@ -1,315 +1,277 @@
-//! Loads the CA, CRL, certificate and key files and builds the rustls configurations.
+//! The contents of a process's TLS files, and the decision of who a peer is.
 
-use std::fs;
-use std::io::Read;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::Duration;
+use rustls::Side;
+use rustls::pki_types::CertificateDer;
 
-use rustls::client::Resumption;
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::version::{TLS12, TLS13};
-use rustls::{
-    CertificateError, ClientConfig, RootCertStore, ServerConfig, Side, SupportedProtocolVersion,
-};
-use x509_parser::parse_x509_certificate;
-
-use super::identity::{self, CertIdentity, IdentityKind};
-use super::revocation::{CRL_FILE, RevokedSet};
-use super::verifier::MemberVerifier;
+use super::chain::{OwnChain, describe, parse};
+use super::files::{ClientTlsFiles, Error, TlsFiles, invalid_file};
+use super::identity::{CertIdentity, IdentityKind};
+use super::revocation::RevokedSet;
+use super::trust::{Rejection, Roots, TrustPath, names};
 use crate::types::role::Role;
 
-/// Maximum size of a certificate or key file, in bytes.
-const MAX_FILE_BYTES: u64 = 1 << 20;
-
-/// ALPN protocols offered by HTTP servers, in order of preference.
-const HTTP_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
-
-/// Paths of a process's TLS files, all in PEM format.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The trusted CA certificates: one, or several during a CA rotation.
-    pub ca: PathBuf,
-    /// This process's certificate, followed by any intermediate certificates.
-    pub cert: PathBuf,
-    /// The certificate's private key.
-    pub key: PathBuf,
-}
-
-/// A failure to load the TLS files.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// Only some of the three files are configured.
-    #[error("tls_ca, tls_cert and tls_key must be set together: set all three or none")]
-    Incomplete,
-    /// A file cannot be read.
-    #[error("{}: {source}", path.display())]
-    Io {
-        /// The file's path.
-        path: PathBuf,
-        /// The I/O error.
-        source: std::io::Error,
-    },
-    /// A file has invalid contents.
-    #[error("{}: {reason}", path.display())]
-    File {
-        /// The file's path.
-        path: PathBuf,
-        /// A description of the problem.
-        reason: String,
-    },
-    /// The certificate has no valid identity, or the wrong one.
-    #[error("{}: {source}", path.display())]
-    Identity {
-        /// The file's path.
-        path: PathBuf,
-        /// The identity error.
-        source: identity::Error,
-    },
-}
-
-impl TlsFiles {
-    /// Returns the path of the certificate revocation lists. The file need not exist.
-    pub fn crl(&self) -> PathBuf {
-        self.ca.with_file_name(CRL_FILE)
-    }
-
-    /// Returns the paths if all three are set, or `None` if none is.
-    ///
-    /// # Errors
-    /// Returns [`Error::Incomplete`] if only some are set.
-    pub fn from_paths(
-        ca: Option<&PathBuf>,
-        cert: Option<&PathBuf>,
-        key: Option<&PathBuf>,
-    ) -> Result<Option<Self>, Error> {
-        match (ca, cert, key) {
-            (None, None, None) => Ok(None),
-            (Some(ca), Some(cert), Some(key)) => Ok(Some(Self {
-                ca: ca.clone(),
-                cert: cert.clone(),
-                key: key.clone(),
-            })),
-            _ => Err(Error::Incomplete),
-        }
-    }
-}
-
-/// The identity and rustls configurations built from one read of the TLS files.
-#[derive(Debug)]
-pub struct TlsMaterial {
-    /// The identity in the certificate.
-    pub identity: CertIdentity,
-    /// The certificate's expiry time, in seconds since the Unix epoch.
-    pub not_after: i64,
-    /// Configuration of the RPC server. Client certificates are required.
-    pub rpc_server: Arc<ServerConfig>,
-    /// Configuration of the HTTP server. Client certificates are optional.
-    pub http_server: Arc<ServerConfig>,
-    /// Configuration for connecting to other cluster processes. The server must present a
-    /// certificate signed by a cluster CA.
-    pub client: Arc<ClientConfig>,
-    client_verifier: Arc<dyn ClientCertVerifier>,
-    server_verifier: Arc<MemberVerifier>,
+/// The certificates, keys, CAs and revocations that are in use.
+#[derive(Clone, Debug)]
+pub(crate) struct TlsMaterial {
+    pub(super) node: NodeMaterial,
     pub(super) revoked: RevokedSet,
+    /// The certificate for a router's clients, if it differs from the node's.
+    pub(super) public: Option<OwnChain>,
+    /// The client CA, if it differs from the cluster's.
+    client_roots: Option<Roots>,
+    /// Applies only to certificates from the client CA, which must not be able to revoke a node.
+    client_revoked: RevokedSet,
+}
+
+/// The process's own certificate, verified against the cluster CA.
+#[derive(Clone, Debug)]
+pub(super) struct NodeMaterial {
+    pub(super) identity: CertIdentity,
+    pub(super) chain: OwnChain,
+    pub(super) roots: Roots,
+    path: TrustPath,
+}
+
+/// The other end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum PeerKind {
+    /// A client or a server that needs an identity from the cluster CA.
+    Cluster(Side),
+    /// A client of a router, whose certificate can also be from the client CA.
+    Public,
+}
+
+/// A peer whose certificate is trusted.
+#[derive(Clone, Debug)]
+pub(super) struct VerifiedPeer {
+    /// `None` if the certificate has no name and is not [`IdentityKind::External`].
+    pub(super) identity: Option<CertIdentity>,
+    /// See [`TrustPath::not_after`].
+    pub(super) not_after: i64,
 }
 
 impl TlsMaterial {
-    /// Reads the files and builds the configurations.
+    /// Reads the files at `now`, in seconds since the Unix epoch.
     ///
-    /// # Errors
-    /// Fails if a file is unreadable or invalid. The error names the file.
-    pub fn read(files: &TlsFiles) -> Result<Self, Error> {
-        let provider = Arc::new(ring::default_provider());
-        let roots = Arc::new(read_roots(&files.ca)?);
-        let chain = read_chain(&files.cert)?;
-        let leaf = chain
-            .first()
-            .ok_or_else(|| invalid_file(&files.cert, "no certificate found"))?;
-        let identity_error = |source| Error::Identity {
-            path: files.cert.clone(),
-            source,
+    /// A part that is unusable is taken from `old`, and its error is returned with the result. A
+    /// failed renewal therefore delays no revocation. Without `old`, the first error is final.
+    pub(super) fn read(
+        files: &TlsFiles,
+        client_files: &ClientTlsFiles,
+        old: Option<&Self>,
+        now: i64,
+    ) -> Result<(Self, Vec<Error>), Error> {
+        let errors = Vec::new();
+        let mut parts = Parts { old, errors };
+
+        let revoked = parts.or_old(RevokedSet::read(&files.crl()), |old| &old.revoked)?;
+        let client_revoked = RevokedSet::read(&client_files.crl().unwrap_or(files.crl()));
+        let client_revoked = parts.or_old(client_revoked, |old| &old.client_revoked)?;
+
+        let node = NodeMaterial::read(files, &revoked, old.map(|old| &old.node), now);
+        let mut node = parts.or_old(node, |old| &old.node)?;
+        let client_roots = client_files.ca.as_deref().map(Roots::read).transpose();
+        let mut client_roots = parts.or_old(client_roots, |old| &old.client_roots)?;
+        if let Some(Err(error)) = client_roots.as_ref().map(|it| node.check_separate(it)) {
+            node = parts.or_old(Err(error), |old| &old.node)?;
+            client_roots = old.and_then(|old| old.client_roots.clone());
+        }
+
+        let public = client_files.cert_and_key.as_ref().map(|(cert, key)| {
+            let cas = &client_roots.as_ref().unwrap_or(&node.roots).certificates;
+            let chain = OwnChain::read((cert, key), cas, now)?;
+            if let Some(issuer) = old.and_then(|old| chain.lost_issuer(old.public.as_ref()?)) {
+                let reason = format!("incomplete chain: append the certificate of '{issuer}'");
+                return Err(invalid_file(cert, reason));
+            }
+            Ok(chain)
+        });
+        let public = parts.or_old(public.transpose(), |old| &old.public)?;
+
+        let material = Self {
+            node,
+            revoked,
+            public,
+            client_roots,
+            client_revoked,
         };
-        let identity = CertIdentity::from_certificate(leaf).map_err(identity_error)?;
-        let not_after = identity::not_after(leaf).map_err(identity_error)?;
-        let key = read_key(&files.key)?;
-        let mismatch = |error: rustls::Error| {
-            invalid_file(
-                &files.key,
-                format!("the key does not match {}: {error}", files.cert.display()),
-            )
+        Ok((material, parts.errors))
+    }
+
+    /// Returns the earliest expiry time in the process's own chains.
+    pub(super) fn not_after(&self) -> i64 {
+        let public = self.public.iter().map(|chain| chain.not_after);
+        public.fold(self.node.chain.not_after, i64::min)
+    }
+
+    /// Returns the CA files from which a peer's certificate can be.
+    pub(super) fn roots(&self, kind: PeerKind) -> impl Iterator<Item = &Roots> {
+        let client = self.client_roots.as_ref();
+        let client = client.filter(|_| kind == PeerKind::Public);
+        client.into_iter().chain([&self.node.roots])
+    }
+
+    /// Verifies the chain of a peer, and returns who it is.
+    pub(super) fn identify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        kind: PeerKind,
+        now: i64,
+    ) -> Result<VerifiedPeer, Rejection> {
+        let der = chain.first().ok_or("no certificate".to_owned())?;
+        let (leaf, cluster) = (parse(der)?, self.node.identity.cluster);
+        let claimed = CertIdentity::from_certificate(der);
+        let as_member = |path: TrustPath| {
+            let identity = claimed.clone();
+            let identity = identity.and_then(|it| it.check_cluster(cluster).map(|()| it));
+            Ok(VerifiedPeer {
+                identity: Some(identity.map_err(|it| format!("{}: {it}", describe(&leaf)))?),
+                not_after: path.not_after,
+            })
+        };
+        if let PeerKind::Cluster(side) = kind {
+            return as_member(self.verify_member(chain, side, now)?);
+        }
+
+        let member_error = match claimed.is_ok() {
+            true => match self.verify_member(chain, Side::Client, now) {
+                Ok(path) => return as_member(path),
+                Err(error) => Some(error),
+            },
+            false => None,
         };
 
-        let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-        let invalid_ca = |error| invalid_file(&files.ca, error);
-        let client_verifier = builder.clone().build().map_err(invalid_ca)?;
-        let optional_verifier = builder
-            .allow_unauthenticated()
-            .build()
-            .map_err(invalid_ca)?;
-        let algorithms = provider.signature_verification_algorithms;
-        let server_verifier = Arc::new(MemberVerifier::new(roots, algorithms));
+        // Only the common name of any other certificate counts. Of several, etcd uses the last.
+        let roots = self.client_roots.as_ref().unwrap_or(&self.node.roots);
+        let revoked = [&self.revoked, &self.client_revoked];
+        let path = roots.verify(chain, Side::Client, &revoked, now);
+        let path = path.map_err(|error| member_error.unwrap_or(error))?;
+        let name = leaf.subject().iter_common_name().last();
+        let name = name.and_then(|name| name.as_str().ok()).unwrap_or_default();
 
-        let own = || (chain.clone(), key.clone_key());
-        let rpc_server = server_config(&provider, &[&TLS13], client_verifier.clone(), own())
-            .map_err(mismatch)?;
-        // etcd's Go clients from 3.5.0 to 3.5.7 do not offer TLS 1.3.
-        let http_versions: &[_] = match identity.kind {
-            IdentityKind::Node(Role::Router) => &[&TLS13, &TLS12],
-            _ => &[&TLS13],
+        // A placement member forwards the console's requests, so its certificate must give them no
+        // rights even if only the client CA file still trusts it.
+        let is_process = claimed
+            .is_ok_and(|it| matches!(it.kind, IdentityKind::Node(role) if role != Role::Admin));
+        let kind = match self.client_roots {
+            Some(_) if !is_process => Some(IdentityKind::External),
+            _ => (!name.is_empty()).then_some(IdentityKind::Client),
         };
-        let mut http_server =
-            server_config(&provider, http_versions, optional_verifier, own()).map_err(mismatch)?;
-        http_server.alpn_protocols = HTTP_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-        let client = client_config(&provider, server_verifier.clone(), own()).map_err(mismatch)?;
-        Ok(Self {
-            identity,
-            not_after,
-            rpc_server: Arc::new(rpc_server),
-            http_server: Arc::new(http_server),
-            client: Arc::new(client),
-            client_verifier,
-            server_verifier,
-            revoked: RevokedSet::read(&files.crl())?,
+        let name = name.to_owned();
+        Ok(VerifiedPeer {
+            identity: kind.map(|kind| CertIdentity {
+                cluster,
+                kind,
+                name,
+            }),
+            not_after: path.not_after,
         })
     }
 
-    /// Verifies the chain of a peer on `side` as a handshake would at `now`, in seconds since the
-    /// Unix epoch.
-    pub(super) fn verify_chain(
+    /// Verifies that the cluster CA issued a certificate: either a CA in the file, or the
+    /// intermediate that issued this process's own. Any other intermediate could be a client CA,
+    /// which only routers know. Intermediates are compared by name, so their keys can be renewed.
+    fn verify_member(
         &self,
         chain: &[CertificateDer<'_>],
         side: Side,
-        now: u64,
-    ) -> Result<(), rustls::Error> {
-        let (leaf, rest) = chain
-            .split_first()
-            .ok_or(rustls::Error::NoCertificatesPresented)?;
-        let now = UnixTime::since_unix_epoch(Duration::from_secs(now));
-        match side {
-            Side::Client => self
-                .client_verifier
-                .verify_client_cert(leaf, rest, now)
-                .map(drop),
-            Side::Server => self.server_verifier.verify(leaf, rest, now),
+        now: i64,
+    ) -> Result<TrustPath, Rejection> {
+        let path = self.node.roots.verify(chain, side, &[&self.revoked], now)?;
+        let names = path.intermediate_names();
+        if names.is_empty() || names == self.node.path.intermediate_names() {
+            return Ok(path);
         }
+        Err(self.node.other_intermediate(&path).into())
+    }
+}
+
+impl NodeMaterial {
+    /// Reads the files, and checks that the other processes will accept the certificate.
+    fn read(
+        files: &TlsFiles,
+        revoked: &RevokedSet,
+        old: Option<&Self>,
+        now: i64,
+    ) -> Result<Self, Error> {
+        let roots = Roots::read(&files.ca)?;
+        let chain = OwnChain::read((&files.cert, &files.key), &roots.certificates, now)?;
+        let verify = |side| roots.verify(&chain.key.cert, side, &[revoked], now);
+        let path = verify(Side::Server).and(verify(Side::Client));
+        let identity = CertIdentity::from_certificate(&chain.key.cert[0]);
+        let new = Self {
+            identity: identity.map_err(|error| invalid_file(&files.cert, error))?,
+            path: path.map_err(|error| invalid_file(&files.cert, error))?,
+            chain,
+            roots,
+        };
+
+        let issuer = |node: &Self| parse(&node.path.issuers[0]).map(|it| names(&it));
+        let reason = match old {
+            Some(old) if old.identity != new.identity => {
+                format!("the identity is {}, not {}", new.identity, old.identity)
+            }
+            Some(old) if new.path.issuers.len() > 1 && issuer(old) != issuer(&new) => {
+                new.other_intermediate(&new.path)
+            }
+            _ => return Ok(new),
+        };
+        Err(invalid_file(&files.cert, reason))
     }
 
-    /// Fails if a certificate in `chain` is revoked or malformed.
-    pub(super) fn check_revocation(
-        &self,
-        chain: &[CertificateDer<'_>],
-    ) -> Result<(), rustls::Error> {
-        for der in chain {
-            let (_, parsed) =
-                parse_x509_certificate(der).map_err(|_| CertificateError::BadEncoding)?;
-            if self.revoked.contains(&parsed) {
-                return Err(CertificateError::Revoked.into());
+    fn other_intermediate(&self, path: &TrustPath) -> String {
+        format!(
+            "the issuer, {}, is not the cluster's intermediate CA: to use several, add them all to \
+             {} on every process",
+            parse(&path.issuers[0]).map_or_else(|reason| reason, |it| describe(&it)),
+            self.roots.file.display()
+        )
+    }
+
+    /// Fails if a client CA could issue node certificates. A file that also holds this node's CA is
+    /// exempt, because it is not meant to be separate.
+    fn check_separate(&self, client: &Roots) -> Result<(), Error> {
+        let own = [self.path.issuers.first(), self.path.issuers.last()];
+        if own.into_iter().flatten().any(|der| client.has_key_of(der)) {
+            return Ok(());
+        }
+
+        let intermediates = self.path.intermediate_names();
+        for der in &client.certificates {
+            if let Ok(ca) = parse(der)
+                && (self.roots.has_key_of(der) || intermediates.contains(&names(&ca)))
+            {
+                let reason = format!(
+                    "{} could issue node and admin certificates: on every process, keep only the \
+                     direct issuer of those in {}",
+                    describe(&ca),
+                    self.roots.file.display()
+                );
+                return Err(invalid_file(&client.file, reason));
             }
         }
         Ok(())
     }
 }
 
-type CertChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-/// Builds a server configuration. Session resumption is disabled, because a resumed session does
-/// not present its certificate again and could outlive it.
-fn server_config(
-    provider: &Arc<CryptoProvider>,
-    versions: &[&'static SupportedProtocolVersion],
-    verifier: Arc<dyn ClientCertVerifier>,
-    (chain, key): CertChainAndKey,
-) -> Result<ServerConfig, rustls::Error> {
-    let mut config = ServerConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(versions)?
-        .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, key)?;
-    config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
-    Ok(config)
+/// Substitutes the old version for each part of the material that is unusable.
+struct Parts<'a> {
+    old: Option<&'a TlsMaterial>,
+    errors: Vec<Error>,
 }
 
-fn client_config(
-    provider: &Arc<CryptoProvider>,
-    verifier: Arc<MemberVerifier>,
-    (chain, key): CertChainAndKey,
-) -> Result<ClientConfig, rustls::Error> {
-    let mut config = ClientConfig::builder_with_provider(provider.clone())
-        .with_protocol_versions(&[&TLS13])?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_client_auth_cert(chain, key)?;
-    config.resumption = Resumption::disabled();
-    // Peers are identified by their certificates, not by the address dialed.
-    config.enable_sni = false;
-    Ok(config)
-}
-
-/// Reads the CA certificates from a PEM file.
-///
-/// # Errors
-/// Fails if the file cannot be read or contains no certificate.
-pub fn read_roots(path: &Path) -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    for certificate in read_chain(path)? {
-        roots
-            .add(certificate)
-            .map_err(|error| invalid_file(path, error))?;
-    }
-    if roots.is_empty() {
-        return Err(invalid_file(path, "no certificate found"));
-    }
-    Ok(roots)
-}
-
-/// Reads the certificates from a PEM file, in order.
-///
-/// # Errors
-/// Fails if the file cannot be read or parsed.
-pub fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let text = read_file(path)?;
-    CertificateDer::pem_slice_iter(&text)
-        .collect::<Result<_, _>>()
-        .map_err(|error| invalid_file(path, error))
-}
-
-/// Reads the private key from a PEM file.
-///
-/// # Errors
-/// Fails if the file cannot be read or contains no key. The error never includes the file's
-/// contents.
-pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Error> {
-    let text = read_file(path)?;
-    PrivateKeyDer::from_pem_slice(&text).map_err(|_| invalid_file(path, "no PEM private key found"))
-}
-
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, Error> {
-    let io_error = |source| Error::Io {
-        path: path.to_owned(),
-        source,
-    };
-    let file = fs::File::open(path).map_err(io_error)?;
-    let mut text = Vec::new();
-    file.take(MAX_FILE_BYTES + 1)
-        .read_to_end(&mut text)
-        .map_err(io_error)?;
-    if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(invalid_file(
-            path,
-            format!("file is larger than {MAX_FILE_BYTES} bytes"),
-        ));
-    }
-    Ok(text)
-}
-
-pub(super) fn invalid_file(path: &Path, reason: impl ToString) -> Error {
-    Error::File {
-        path: path.to_owned(),
-        reason: reason.to_string(),
+impl Parts<'_> {
+    fn or_old<T: Clone>(
+        &mut self,
+        new: Result<T, Error>,
+        part: fn(&TlsMaterial) -> &T,
+    ) -> Result<T, Error> {
+        match (new, self.old) {
+            (Err(error), Some(old)) => {
+                self.errors.push(error);
+                Ok(part(old).clone())
+            }
+            (new, _) => new,
+        }
     }
 }

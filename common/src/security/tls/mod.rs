@@ -4,16 +4,21 @@
 //! are checked for changes at most once per second. New connections use the new files, and an open
 //! connection is closed if they no longer trust its peer.
 //!
-//! [`identity`] parses the identity in a certificate, [`material`] builds the rustls configurations
-//! from the files, and [`socket`] is a connection with or without TLS. See
-//! `docs/operations/security.md` for the full design.
+//! [`identity`] parses the identity in a certificate, and [`socket`] is a connection with or
+//! without TLS. `chain` assembles the process's own certificates, `trust` verifies a peer's, and
+//! `material` decides who the peer is. See `docs/operations/security.md` for the full design.
 
+mod chain;
+mod files;
+mod handshake;
 pub mod identity;
 mod material;
 mod revocation;
 pub mod socket;
+#[cfg(test)]
+mod tests;
+mod trust;
 mod verified_stream;
-mod verifier;
 
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -21,9 +26,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+pub use self::files::{
+    CRL_FILE, ClientTlsFiles, Error, TlsFiles, read_chain, read_key, read_roots,
+};
 pub use self::identity::{CertIdentity, IdentityKind};
-pub use self::material::{Error, TlsFiles, TlsMaterial, read_chain, read_key, read_roots};
-pub use self::revocation::{CRL_FILE, read_crls};
+use self::material::TlsMaterial;
+pub use self::revocation::read_crls;
+pub use self::trust::Rejection;
 pub use self::verified_stream::VerifiedStream;
 use crate::env::clock;
 use crate::env::clock::Instant;
@@ -36,20 +45,16 @@ const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process's TLS certificates, reloaded when the files change. Clones share state.
 #[derive(Clone, Debug)]
-pub struct Tls(Arc<TlsShared>);
-
-#[derive(Debug)]
-struct TlsShared {
-    files: TlsFiles,
-    state: Mutex<ReloadState>,
-}
+pub struct Tls(Arc<Mutex<ReloadState>>);
 
 #[derive(Debug)]
 struct ReloadState {
+    files: TlsFiles,
+    client_files: ClientTlsFiles,
     material: Arc<TlsMaterial>,
-    stamps: [Option<FileStamp>; 4],
-    /// True if the last reload hit an I/O error, which may clear without the files changing again.
-    read_failed: bool,
+    stamps: Vec<Option<FileStamp>>,
+    /// The errors of the last reload.
+    errors: Vec<String>,
     checked_at: Instant,
 }
 
@@ -60,109 +65,38 @@ impl Tls {
     /// Loads the certificate files.
     ///
     /// # Errors
-    /// Fails if a file is unreadable or invalid. The error names the file.
+    /// Fails if a file is unreadable, or if peers would reject it. The error names the file.
     pub fn load(files: TlsFiles) -> Result<Self, Error> {
-        let stamps = stamps(&files);
-        let material = Arc::new(TlsMaterial::read(&files)?);
+        Self::load_all(files, ClientTlsFiles::default())
+    }
+
+    /// Loads the files again, together with those for a router's clients.
+    ///
+    /// # Errors
+    /// As for [`Self::load`]. Also fails if the client CA could issue node certificates.
+    pub fn with_client_files(self, client_files: ClientTlsFiles) -> Result<Self, Error> {
+        Self::load_all(self.0.lock().files.clone(), client_files)
+    }
+
+    fn load_all(files: TlsFiles, client_files: ClientTlsFiles) -> Result<Self, Error> {
+        let stamps = stamps(&files, &client_files);
+        let (material, _) = TlsMaterial::read(&files, &client_files, None, wall_seconds())?;
         report_expiry(&material);
-        Ok(Self(Arc::new(TlsShared {
+        Ok(Self(Arc::new(Mutex::new(ReloadState {
             files,
-            state: Mutex::new(ReloadState {
-                material,
-                stamps,
-                read_failed: false,
-                checked_at: clock::now(),
-            }),
-        })))
+            client_files,
+            material: Arc::new(material),
+            stamps,
+            errors: Vec::new(),
+            checked_at: clock::now(),
+        }))))
     }
 
-    /// Returns the identity in this process's certificate. It never changes.
-    pub fn identity(&self) -> CertIdentity {
-        self.0.state.lock().material.identity.clone()
-    }
-
-    /// Returns the TLS configuration, first reloading the files if a check is due and they have
-    /// changed.
-    pub fn current(&self) -> Arc<TlsMaterial> {
-        let mut state = self.0.state.lock();
-        let now = clock::now();
-        if now.saturating_duration_since(state.checked_at) >= RELOAD_CHECK_INTERVAL {
-            state.checked_at = now;
-            self.0.reload_if_changed(&mut state, TlsMaterial::read);
-        }
-        state.material.clone()
-    }
-}
-
-impl TlsShared {
-    /// Reloads the files if they have changed. Invalid files are logged once and the old
-    /// certificates stay in use; this is expected between replacing a certificate and replacing its
-    /// key. After an I/O error, such as too many open files, the next check retries.
-    fn reload_if_changed(
-        &self,
-        state: &mut ReloadState,
-        read: impl FnOnce(&TlsFiles) -> Result<TlsMaterial, Error>,
-    ) {
-        let stamps = stamps(&self.files);
-        let changed = stamps != state.stamps;
-        if !changed && !state.read_failed {
-            return;
-        }
-
-        state.stamps = stamps;
-        let new = read(&self.files);
-        state.read_failed = matches!(new, Err(Error::Io { .. }));
-
-        match new {
-            Err(Error::Io { .. }) if !changed => {}
-            Ok(new) if new.identity == state.material.identity => {
-                tracing::info!(
-                    identity = %new.identity,
-                    not_after = new.not_after,
-                    revoked = new.revoked.len(),
-                    "reloaded TLS certificates"
-                );
-                METRICS.tls_reloads[ReloadResult::Ok].increment(1);
-                report_expiry(&new);
-                state.material = Arc::new(new);
-            }
-            Ok(new) => {
-                let (expected, found) = (&state.material.identity, &new.identity);
-                tracing::warn!(%expected, %found, "the new certificate has a different identity, \
-                    keeping the old certificates");
-                METRICS.tls_reloads[ReloadResult::Failed].increment(1);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "failed to reload TLS certificates, keeping the old ones");
-                METRICS.tls_reloads[ReloadResult::Failed].increment(1);
-            }
-        }
-    }
-}
-
-fn report_expiry(material: &TlsMaterial) {
-    METRICS.certificate_not_after.set(material.not_after as f64);
-}
-
-fn stamps(files: &TlsFiles) -> [Option<FileStamp>; 4] {
-    [&files.ca, &files.cert, &files.key, &files.crl()].map(|path| {
-        let metadata = std::fs::metadata(path).ok()?;
-        Some((
-            metadata.ino(),
-            metadata.len(),
-            // Use ctime instead of mtime, so that permission changes are detected too.
-            metadata.ctime(),
-            metadata.ctime_nsec(),
-        ))
-    })
-}
-
-impl Tls {
     /// Loads the certificates, if `files` are configured, and checks that they match the process's
     /// `role` and `name`. If `name` is `None`, the certificate's name is used.
     ///
     /// # Errors
-    /// Fails if a file is unreadable or invalid, or the certificate has a different identity.
+    /// As for [`Self::load`]. Also fails if the certificate has a different identity.
     pub fn load_for_process(
         files: Option<TlsFiles>,
         role: Role,
@@ -177,62 +111,94 @@ impl Tls {
         let name = name.unwrap_or(&identity.name);
         identity
             .check_claim(role, name, ClusterId::NONE)
-            .map_err(|source| Error::Identity { path, source })?;
+            .map_err(|error| files::invalid_file(&path, error))?;
         let revoked = tls.current().revoked.len();
         tracing::info!(%identity, revoked, "mutual TLS is enabled");
         Ok(Some(tls))
     }
 
+    /// Returns the identity in this process's certificate. It never changes.
+    pub fn identity(&self) -> CertIdentity {
+        self.0.lock().material.node.identity.clone()
+    }
+
     /// Returns the cluster ID in this process's certificate.
     pub fn cluster(&self) -> ClusterId {
-        self.0.state.lock().material.identity.cluster
+        self.identity().cluster
+    }
+
+    /// Returns the certificates, first reloading the files if a check is due.
+    pub(crate) fn current(&self) -> Arc<TlsMaterial> {
+        let mut state = self.0.lock();
+        let now = clock::now();
+        if now.saturating_duration_since(state.checked_at) >= RELOAD_CHECK_INTERVAL {
+            state.checked_at = now;
+            state.reload(wall_seconds());
+        }
+        state.material.clone()
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::io;
-    use std::path::Path;
-
-    use rcgen::{CertificateParams, KeyPair, SanType};
-
-    use super::*;
-
-    const NAME: &str = "holdfast://7/store/s1";
-
-    /// Writes a self-signed certificate preceded by `comment`, whose length makes the file
-    /// distinguishable from other versions.
-    fn issue(dir: &Path, comment: &str) -> TlsFiles {
-        let mut params = CertificateParams::default();
-        params.subject_alt_names = vec![SanType::URI(NAME.try_into().expect("valid URI"))];
-        let key = KeyPair::generate().expect("generate a key");
-        let certificate = params.self_signed(&key).expect("sign the certificate");
-        let [cert, key_file] = ["cert.pem", "key.pem"].map(|name| dir.join(name));
-        let text = format!("{comment}\n{}", certificate.pem());
-        std::fs::write(&cert, text).expect("write the file");
-        std::fs::write(&key_file, key.serialize_pem()).expect("write the file");
-        TlsFiles {
-            ca: cert.clone(),
-            cert,
-            key: key_file,
+impl ReloadState {
+    /// Reloads the files if they have changed. An unusable one is logged once, and its old version
+    /// stays in use; this is expected between replacing a certificate and replacing its key.
+    fn reload(&mut self, now: i64) {
+        // Unchanged files can also become usable, after an I/O error or before their validity
+        // period, and unusable when they expire.
+        let stamps = stamps(&self.files, &self.client_files);
+        if stamps == self.stamps && self.errors.is_empty() && now <= self.material.not_after() {
+            return;
         }
-    }
+        let old = Some(&*self.material);
+        let Ok((new, errors)) = TlsMaterial::read(&self.files, &self.client_files, old, now) else {
+            return;
+        };
 
-    #[test]
-    fn reload_is_retried_after_an_io_error() {
-        let dir = tempfile::tempdir().expect("create a temporary directory");
-        let tls = Tls::load(issue(dir.path(), "the first")).expect("load the certificates");
-        let mut state = tls.0.state.lock();
-        let old = state.material.clone();
-        issue(dir.path(), &"renewed ".repeat(20));
-        tls.0.reload_if_changed(&mut state, |files| {
-            Err(Error::Io {
-                path: files.cert.clone(),
-                source: io::Error::other("too many open files"),
-            })
-        });
-        assert!(Arc::ptr_eq(&state.material, &old));
-        tls.0.reload_if_changed(&mut state, TlsMaterial::read);
-        assert!(!Arc::ptr_eq(&state.material, &old));
+        // Replacing the material verifies all open connections again.
+        let errors = Vec::from_iter(errors.iter().map(Error::to_string));
+        if stamps == self.stamps && errors == self.errors {
+            return;
+        }
+        for error in &errors {
+            tracing::warn!(%error, "failed to reload a TLS file, keeping the old version");
+            METRICS.tls_reloads[ReloadResult::Failed].increment(1);
+        }
+        if errors.is_empty() {
+            tracing::info!(
+                identity = %new.node.identity,
+                not_after = new.not_after(),
+                revoked = new.revoked.len(),
+                "reloaded TLS certificates"
+            );
+            METRICS.tls_reloads[ReloadResult::Ok].increment(1);
+        }
+        report_expiry(&new);
+        (self.material, self.stamps, self.errors) = (Arc::new(new), stamps, errors);
     }
+}
+
+fn wall_seconds() -> i64 {
+    (clock::wall_ms() / 1_000).cast_signed()
+}
+
+fn report_expiry(material: &TlsMaterial) {
+    let not_after = material.not_after();
+    METRICS.certificate_not_after.set(not_after as f64);
+}
+
+fn stamps(files: &TlsFiles, client: &ClientTlsFiles) -> Vec<Option<FileStamp>> {
+    let (crl, client_crl) = (files.crl(), client.crl());
+    let public = client.cert_and_key.iter().flat_map(|it| [&it.0, &it.1]);
+    let paths = [&files.ca, &files.cert, &files.key, &crl].into_iter();
+    let paths = paths.chain(&client.ca).chain(&client_crl).chain(public);
+    Vec::from_iter(paths.map(|path| {
+        let metadata = std::fs::metadata(path).ok()?;
+        Some((
+            metadata.ino(),
+            metadata.len(),
+            // Use ctime instead of mtime, so that permission changes are detected too.
+            metadata.ctime(),
+            metadata.ctime_nsec(),
+        ))
+    }))
 }

@@ -1,6 +1,6 @@
 //! Certificate revocation lists (CRLs).
 //!
-//! A process reads its CRLs from [`CRL_FILE`] in the directory of its CA file. The name is fixed,
+//! A process reads its CRLs from `crl.pem` in the directory of each CA file. The name is fixed,
 //! so that the first revocation needs neither a configuration change nor a restart.
 //!
 //! The file is trusted like the CA file: as in etcd, its signatures and dates are not checked. The
@@ -15,10 +15,7 @@ use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-use super::material::{Error, invalid_file, read_file};
-
-/// Name of the PEM file with the CRLs.
-pub const CRL_FILE: &str = "crl.pem";
+use super::files::{Error, invalid_file, read_file};
 
 /// Reads the CRLs in a PEM file and passes each to `visit`. A missing file has no CRLs.
 ///
@@ -47,7 +44,7 @@ pub fn read_crls(
 }
 
 /// The issuer names and serial numbers of the revoked certificates.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RevokedSet(HashSet<(String, Vec<u8>)>);
 
 impl RevokedSet {

@@ -5,12 +5,15 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::Side;
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf, ReadHalf, WriteHalf};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
+use super::handshake::Handshake;
 use super::identity::{self, CertIdentity};
-use super::{Tls, TlsMaterial, VerifiedStream};
+use super::material::PeerKind;
+use super::{IdentityKind, Rejection, Tls, VerifiedStream};
 use crate::env::tcp::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
 /// The server name that the TLS API requires. It is never checked, because peers are identified by
@@ -48,9 +51,12 @@ pub enum SocketWriter {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The handshake failed. The peer may not use TLS, may not trust this process's certificate, or
-    /// may have presented no trusted certificate.
+    /// may have presented no certificate.
     #[error("TLS handshake failed: {0}")]
     Handshake(#[from] io::Error),
+    /// The peer's certificate is not trusted.
+    #[error("invalid peer certificate: {0}")]
+    Certificate(#[from] Rejection),
     /// The peer's certificate is trusted, but its identity is not accepted here.
     #[error(transparent)]
     Identity(#[from] identity::Error),
@@ -63,6 +69,8 @@ pub enum ListenerKind {
     Rpc,
     /// HTTP. The client may be anonymous.
     Http,
+    /// A router's HTTP, which also uses the [files for clients](super::ClientTlsFiles).
+    Public,
 }
 
 impl Socket {
@@ -70,7 +78,7 @@ impl Socket {
     /// client's identity, if it presented a certificate.
     ///
     /// # Errors
-    /// Fails if the handshake fails or the certificate is not for this cluster.
+    /// Fails if the handshake fails or the certificate is not trusted.
     pub async fn accept(
         socket: TcpStream,
         tls: Option<&Tls>,
@@ -79,19 +87,14 @@ impl Socket {
         let Some(tls) = tls else {
             return Ok((Self::Plain(socket), None));
         };
-        let material = tls.current();
-        let config = match kind {
-            ListenerKind::Rpc => &material.rpc_server,
-            ListenerKind::Http => &material.http_server,
+        let peer = match kind {
+            ListenerKind::Rpc | ListenerKind::Http => PeerKind::Cluster(Side::Client),
+            ListenerKind::Public => PeerKind::Public,
         };
-        let stream = TlsAcceptor::from(config.clone()).accept(socket).await?;
-        let (_, connection) = stream.get_ref();
-        let peer = match (kind, connection.peer_certificates()) {
-            (ListenerKind::Http, None) => None,
-            (_, chain) => Some(peer_identity(chain, &material)?),
-        };
-        let stream = VerifiedStream::new(stream.into(), peer.as_ref(), tls, material)?;
-        Ok((Self::Tls(Box::new(stream)), peer))
+        let handshake = Handshake::new(tls.current(), peer, kind != ListenerKind::Rpc);
+        let config = handshake.server_config().map_err(io::Error::other)?;
+        let stream = TlsAcceptor::from(config).accept(socket).await;
+        Self::finish(stream.map(Into::into), &handshake, tls)
     }
 
     /// Performs the client side of the TLS handshake, if `tls` is set. Returns the socket and the
@@ -106,20 +109,32 @@ impl Socket {
         let Some(tls) = tls else {
             return Ok((Self::Plain(socket), None));
         };
-        let material = tls.current();
+        let handshake = Handshake::new(tls.current(), PeerKind::Cluster(Side::Server), false);
+        let config = handshake.client_config().map_err(io::Error::other)?;
         let name = ServerName::try_from(PLACEHOLDER_SERVER_NAME).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(material.client.clone());
-        let stream = connector.connect(name, socket).await?;
-        let (_, connection) = stream.get_ref();
-        let peer = peer_identity(connection.peer_certificates(), &material)?;
-        if peer.kind == super::IdentityKind::Client {
+        let stream = TlsConnector::from(config).connect(name, socket).await;
+        let (socket, peer) = Self::finish(stream.map(Into::into), &handshake, tls)?;
+
+        let peer = peer.ok_or(identity::Error::Missing)?;
+        if peer.kind == IdentityKind::Client {
             return Err(Error::Identity(identity::Error::Mismatch {
                 identity: peer,
                 used_as: "a server".to_owned(),
             }));
         }
-        let stream = VerifiedStream::new(stream.into(), Some(&peer), tls, material)?;
-        Ok((Self::Tls(Box::new(stream)), Some(peer)))
+        Ok((socket, Some(peer)))
+    }
+
+    fn finish(
+        stream: io::Result<TlsStream<TcpStream>>,
+        handshake: &Handshake,
+        tls: &Tls,
+    ) -> Result<(Self, Option<CertIdentity>), Error> {
+        // A rejection has more detail than the handshake error that it caused.
+        let peer = handshake.peer.get().cloned().transpose()?;
+        let identity = peer.as_ref().and_then(|peer| peer.identity.clone());
+        let stream = VerifiedStream::new(stream?, peer, handshake, tls)?;
+        Ok((Self::Tls(Box::new(stream)), identity))
     }
 
     /// Sets `TCP_NODELAY`, so that small packets are sent without delay.
@@ -157,18 +172,6 @@ impl Socket {
             }
         }
     }
-}
-
-fn peer_identity(
-    chain: Option<&[CertificateDer<'_>]>,
-    material: &TlsMaterial,
-) -> Result<CertIdentity, identity::Error> {
-    let leaf = chain
-        .and_then(<[_]>::first)
-        .ok_or(identity::Error::Missing)?;
-    let identity = CertIdentity::from_certificate(leaf)?;
-    identity.check_cluster(material.identity.cluster)?;
-    Ok(identity)
 }
 
 /// Implements `AsyncRead` by delegating to the plaintext or TLS stream.

@@ -11,13 +11,15 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use futures::task::AtomicWaker;
+use rustls::CommonState;
 use rustls::pki_types::CertificateDer;
-use rustls::{CommonState, Side};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{CertIdentity, RELOAD_CHECK_INTERVAL, Tls, TlsMaterial};
+use super::handshake::Handshake;
+use super::material::{PeerKind, TlsMaterial, VerifiedPeer};
+use super::{RELOAD_CHECK_INTERVAL, Rejection, Tls, wall_seconds};
 use crate::env::clock;
 use crate::env::tcp::TcpStream;
 
@@ -32,7 +34,7 @@ pub struct VerifiedStream {
 
 #[derive(Debug, Default)]
 struct TrustStatus {
-    failure: OnceLock<rustls::Error>,
+    failure: OnceLock<Rejection>,
     /// Indexed by [`Direction`]. The halves of a split stream can belong to different tasks.
     wakers: [AtomicWaker; 2],
 }
@@ -46,66 +48,61 @@ enum Direction {
 /// A peer's certificates and the result of their last verification.
 struct PeerChain {
     chain: Vec<CertificateDer<'static>>,
-    side: Side,
+    kind: PeerKind,
     verified_with: Arc<TlsMaterial>,
-    /// Earliest expiry time in the chain, in seconds since the Unix epoch.
-    not_after: u64,
+    peer: VerifiedPeer,
 }
 
 impl PeerChain {
     /// Verifies the chain again, unless the result cannot have changed.
-    fn recheck(&mut self, tls: &Tls) -> Result<(), rustls::Error> {
-        let (material, now) = (tls.current(), clock::wall_ms() / 1_000);
-        if now > self.not_after || !Arc::ptr_eq(&material, &self.verified_with) {
-            material.verify_chain(&self.chain, self.side, now)?;
-            material.check_revocation(&self.chain)?;
+    fn recheck(&mut self, tls: &Tls) -> Result<(), Rejection> {
+        let (material, now) = (tls.current(), wall_seconds());
+        if now > self.peer.not_after || !Arc::ptr_eq(&material, &self.verified_with) {
+            let peer = material.identify(&self.chain, self.kind, now)?;
+            // An admin becomes a user if its CA moves to the client CA file.
+            if peer.identity != self.peer.identity {
+                return Err("the certificate now has another identity".to_owned().into());
+            }
+            self.peer = peer;
             self.verified_with = material;
         }
         Ok(())
     }
 
-    async fn monitor(mut self, tls: Tls, peer: CertIdentity, status: Arc<TrustStatus>) {
+    async fn monitor(mut self, tls: Tls, status: Arc<TrustStatus>) {
         let error = loop {
             clock::sleep(RELOAD_CHECK_INTERVAL).await;
             if let Err(error) = self.recheck(&tls) {
                 break error;
             }
         };
-        tracing::warn!(%peer, %error, "certificate is no longer trusted, closing the connection");
+        tracing::warn!(%error, "certificate is no longer trusted, closing the connection");
         status.failure.get_or_init(|| error);
         status.wakers.iter().for_each(AtomicWaker::wake);
     }
 }
 
 impl VerifiedStream {
-    /// Wraps a stream whose handshake used `material`. Fails if the peer's certificate is revoked.
+    /// Wraps the stream of a completed handshake.
     pub(super) fn new(
         stream: TlsStream<TcpStream>,
-        peer: Option<&CertIdentity>,
+        peer: Option<VerifiedPeer>,
+        handshake: &Handshake,
         tls: &Tls,
-        material: Arc<TlsMaterial>,
-    ) -> io::Result<Self> {
-        let status = Arc::<TrustStatus>::default();
-        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        material.check_revocation(chain).map_err(io::Error::other)?;
-
+    ) -> Result<Self, Rejection> {
         // A connection can outlive the peer's certificate, so a task keeps checking the chain.
-        let mut monitor = None;
+        let (status, mut monitor) = (Arc::<TrustStatus>::default(), None);
         if let Some(peer) = peer {
-            let expiries = chain.iter().map(|der| super::identity::not_after(der));
-            let not_after = expiries.filter_map(Result::ok).min().unwrap_or(0);
+            let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
             let mut chain = PeerChain {
                 chain: chain.to_vec(),
-                side: match stream {
-                    TlsStream::Client(_) => Side::Server,
-                    TlsStream::Server(_) => Side::Client,
-                },
-                verified_with: material,
-                not_after: u64::try_from(not_after).unwrap_or(0),
+                kind: handshake.kind,
+                verified_with: handshake.material.clone(),
+                peer,
             };
             // The files may have changed during a slow handshake.
-            chain.recheck(tls).map_err(io::Error::other)?;
-            let task = tokio::spawn(chain.monitor(tls.clone(), peer.clone(), status.clone()));
+            chain.recheck(tls)?;
+            let task = tokio::spawn(chain.monitor(tls.clone(), status.clone()));
             monitor = Some(AbortOnDropHandle::new(task));
         }
 
