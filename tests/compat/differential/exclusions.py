@@ -79,7 +79,7 @@ def is_documented_difference(request):
         # Holdfast does not record these compactions.
         return request.revision in (0, 1)
     if isinstance(request, rpc.WatchCreateRequest):
-        # Only Holdfast rejects this watch at once.
+        # Holdfast and etcd 3.7 reject this watch at once, but etcd 3.5.16 does not.
         return request.start_revision < 0
     return _has_missed_duplicate(request)
 
