@@ -9,7 +9,8 @@ use super::methods::Method;
 use super::{gateway, gzip, wire};
 
 /// Upper bound on the bytes of a decompressor's state, which exists once per running thread.
-const DECOMPRESSOR_BYTES: usize = 64 * 1024;
+/// The extra field of a gzip header takes up to half of it.
+const DECOMPRESSOR_BYTES: usize = 128 * 1024;
 
 /// Decodes `input` as a `grpc-timeout`, as a watch stream, and as a compressed message or a
 /// transaction without its frame.
