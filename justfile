@@ -43,7 +43,7 @@ ci: format spelling links workflows deploy-check dashboard-files console (test "
 rust-checks: lint docs
 
 [private]
-short-live-tests: browser-test (compat "tutorials" "differential" "--short")
+short-live-tests: browser-test (compat "tutorials" "differential" "users" "--short")
     {{just_executable()}} optimized= faults --smoke
 
 [private]

@@ -123,6 +123,12 @@ pub(crate) enum Command {
     Config(admin::config::ConfigCommand),
     /// Show cluster health; exits with code 8 if it is critical
     Status(admin::status::StatusArgs),
+    /// Manage users, their passwords and their roles
+    #[command(subcommand)]
+    User(admin::user::UserCommand),
+    /// Manage roles and their permissions
+    #[command(subcommand)]
+    Role(admin::role::RoleCommand),
     /// Manage access tokens and client certificate grants
     #[command(subcommand)]
     Token(admin::token::TokenCommand),
@@ -207,6 +213,8 @@ pub(crate) fn run(cli: Cli) -> CliResult {
         Command::Plan(args) => run_client(admin::plan::run(args)),
         Command::Config(command) => run_client(admin::config::run(command)),
         Command::Status(args) => run_client(admin::status::run(args)),
+        Command::User(command) => run_client(admin::user::run(command)),
+        Command::Role(command) => run_client(admin::role::run(command)),
         Command::Token(command) => run_client(admin::token::run(command)),
         Command::Cert(command) => cert::run(command),
         Command::Debug(command) => run_client(admin::debug::run(command)),

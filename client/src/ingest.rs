@@ -15,7 +15,7 @@ pub struct IngestLease {
     /// Time to live in seconds. If the lease exists with another TTL, its countdown restarts with
     /// this TTL.
     pub ttl: u64,
-    /// ID of the credential that may use the lease, in addition to admins.
+    /// ID of the user toward whose share the lease counts.
     pub owner: Option<u64>,
 }
 

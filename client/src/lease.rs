@@ -22,7 +22,7 @@ pub struct Lease {
     pub ttl: u64,
     /// Time until expiry when the cluster responded.
     pub remaining: Duration,
-    /// ID of the credential that granted it, unless an admin did.
+    /// ID of the user who granted it, unless an admin did.
     pub owner: Option<u64>,
 }
 
@@ -117,7 +117,7 @@ impl Client {
         ))
     }
 
-    /// Streams the leases that the credential may use, in ID order. The stream is not a snapshot,
+    /// Streams the leases whose keys the user may read, in ID order. The stream is not a snapshot,
     /// and ends after the first error.
     pub fn leases(&self) -> impl Stream<Item = Result<Lease, Error>> + Send + use<> {
         let first = (self.clone(), Some("/v1/leases".to_owned()));

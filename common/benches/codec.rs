@@ -36,7 +36,6 @@ fn write_request() -> WriteRequest {
             ttl_ms: 0,
             lease: LeaseId::NONE,
         },
-        caller: Default::default(),
     }
 }
 

@@ -163,3 +163,19 @@ test('a member started with --insecure shows a warning on every page', async () 
     await member.stop();
   }
 });
+
+test('a user logs in with a password and sees the users', async () => {
+  const headers = { authorization: `Bearer ${root}` };
+  const post = (path, body) =>
+    fetch(`${cluster.console}/v1/${path}`, { method: 'POST', headers, body: JSON.stringify(body) });
+  await post('users', { name: 'jo', password: 'example' });
+  await post('users/jo/grant', { role: 'root' });
+
+  const { page, close, screenshot } = await open('/users');
+  await page.locator('input[name=user]').fill('jo');
+  await page.locator('input[name=password]').fill('example');
+  await page.getByRole('button', { name: 'Log in' }).click();
+  await page.locator('[data-user=jo]', { hasText: 'root' }).waitFor();
+  await screenshot('users');
+  await close();
+});

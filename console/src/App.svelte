@@ -25,6 +25,7 @@
   import Settings from './pages/Settings.svelte';
   import SlowRequests from './pages/SlowRequests.svelte';
   import Stores from './pages/Stores.svelte';
+  import Users from './pages/Users.svelte';
   import WritePipeline from './pages/WritePipeline.svelte';
 
   const pages = {
@@ -39,6 +40,7 @@
     writes: WritePipeline,
     slow: SlowRequests,
     processes: Processes,
+    users: Users,
     settings: Settings,
     reference: ApiReference,
   };
@@ -207,8 +209,8 @@
         {:else if !session.may.read}
           <h1 tabindex="-1" class="outline-none">Permission denied</h1>
           <p class="pt-2 text-fg-muted" data-forbidden>
-            This page requires read access to all keys, but your token ({session.principal?.name})
-            is limited to specific prefixes. <a class="link" href="/data">Browse your keys</a>
+            This page requires read access to all keys, but {session.principal?.name}
+            is limited to specific keys. <a class="link" href="/data">Browse your keys</a>
           </p>
         {:else}
           <p class="pt-24 text-center text-lg text-fg-subtle">

@@ -7,7 +7,14 @@ use crate::input::Input;
 use crate::memory;
 
 /// Gateway routes, selected by the first byte of the input.
-const ROUTES: [&str; 4] = ["kv/txn", "watch", "lease/keepalive", "election/proclaim"];
+const ROUTES: [&str; 6] = [
+    "kv/txn",
+    "watch",
+    "lease/keepalive",
+    "election/proclaim",
+    "auth/user/add",
+    "auth/role/grant",
+];
 
 /// Bytes allowed for error messages and for the target's own copies, per input and per byte.
 const SLACK_BYTES: usize = 16 << 10;

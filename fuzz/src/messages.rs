@@ -19,7 +19,7 @@ type CheckFn = fn(&[u8]);
 
 /// All message types. Add new ones at the end, because the first byte of an input is an index into
 /// this table.
-pub(crate) const MESSAGES: [(&str, CheckFn); 62] = [
+pub(crate) const MESSAGES: [(&str, CheckFn); 63] = [
     ("append", append),
     ("snapshot", snapshot),
     ("get", round_trip::<kv::GetRequest>),
@@ -142,6 +142,7 @@ pub(crate) const MESSAGES: [(&str, CheckFn); 62] = [
         "keys-response",
         round_trip::<Result<kv::KeysResponse, kv::Error>>,
     ),
+    ("change-access", round_trip::<access::ChangeAccessRequest>),
 ];
 
 pub(crate) fn target(data: &[u8]) {

@@ -151,6 +151,8 @@ pub struct Limits {
     /// requires credentials rejects all requests, because tokens may have been revoked in the
     /// meantime. 0 disables the limit.
     pub access_stale_ms: u64,
+    /// Time, in seconds, without use after which a login expires, like etcd's `--auth-token-ttl`.
+    pub login_ttl_seconds: u64,
     /// Time, in milliseconds, that in-flight requests have to finish at shutdown.
     pub shutdown_grace_ms: u64,
 }
@@ -173,6 +175,7 @@ impl Default for Limits {
             attempt_timeout_ms: 2_000,
             idempotency_window_ms: 600_000,
             access_stale_ms: 900_000,
+            login_ttl_seconds: 300,
             shutdown_grace_ms: 10_000,
         }
     }

@@ -198,6 +198,7 @@ impl Membership {
                 address: self.address.clone(),
                 incarnation,
                 not_ready: self.not_ready_reason(),
+                access_version: self.authorizer.version(),
                 unreachable_stores: self.unreachable_stores(),
                 slow_requests: self.diagnostics.slow_log.flush(),
             };
@@ -221,7 +222,11 @@ impl Membership {
                     HEARTBEAT_INTERVAL
                 }
             };
-            clock::sleep(delay).await;
+            // The client that has changed the access rules waits for the next heartbeat.
+            let changed = self
+                .authorizer
+                .wait_for_version(heartbeat.access_version + 1);
+            let _ = clock::timeout(delay, changed).await;
         }
     }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use holdfast_common::http::problem::RETRY_AFTER_SECONDS;
 use holdfast_common::http::query::QueryError;
+use holdfast_common::security::acl::AccessDenied;
 use holdfast_common::types::revision::Revision;
 use http::header::{ALLOW, ETAG, HeaderValue};
 use http::{Response, StatusCode};
@@ -69,8 +70,6 @@ holdfast_common::problem_codes! {
     LeaseNotFound: 404, "lease_not_found", "Lease not found";
     /// Another lease has the requested ID.
     LeaseExists: 409, "lease_exists", "Lease ID in use";
-    /// The lease belongs to another principal.
-    LeaseNotOwned: 403, "lease_not_owned", "Lease of another credential";
     /// The principal has used its share of the leases.
     TooManyLeases: 429, "too_many_leases", "Too many leases";
     /// Not applied: the transaction's writes exceed a limit.
@@ -100,7 +99,6 @@ impl From<retry::FailureCode> for ProblemCode {
             retry::FailureCode::FutureRevision => Self::FutureRevision,
             retry::FailureCode::LeaseNotFound => Self::LeaseNotFound,
             retry::FailureCode::LeaseExists => Self::LeaseExists,
-            retry::FailureCode::LeaseNotOwned => Self::LeaseNotOwned,
             retry::FailureCode::TooManyLeases => Self::TooManyLeases,
             retry::FailureCode::TxnTooLarge => Self::TxnTooLarge,
         }
@@ -228,8 +226,9 @@ impl From<AuthError> for Problem {
             AuthError::Denied(denied) if denied.is_unauthenticated() => {
                 Self::new(ProblemCode::Unauthenticated, detail)
             }
-            AuthError::Denied(_) => Self::new(ProblemCode::Forbidden, detail),
-            AuthError::RulesNotLoaded | AuthError::RulesStale => {
+            AuthError::Denied(AccessDenied::Forbidden) => Self::new(ProblemCode::Forbidden, detail),
+            // A client that has lost some rights resumes its streams with the others.
+            AuthError::Denied(_) | AuthError::RulesNotLoaded | AuthError::RulesStale => {
                 Self::new(ProblemCode::Unavailable, detail)
             }
             AuthError::QuotaExceeded(exceeded) => Self {

@@ -240,12 +240,14 @@ class Etcdctl:
 class Etcd:
     """A real etcd with one member. `endpoints` are `HOST:PORT`, and `urls` add the scheme."""
 
+    tool = "etcd"
+
     def __init__(self, sandbox, *flags):
         self.endpoints = [free_address()]
         self.urls = [f"http://{self.endpoints[0]}"]
         self.process = sandbox.spawn(
             "etcd",
-            tools.install("etcd") / "etcd",
+            tools.install(self.tool) / "etcd",
             f"--data-dir={sandbox.directory}/etcd",
             f"--listen-client-urls={self.urls[0]}",
             f"--advertise-client-urls={self.urls[0]}",

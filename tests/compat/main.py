@@ -26,6 +26,7 @@ DEFAULT_TESTS = [
     "traefik",
     "patroni",
     "differential",
+    "users",
     "kubernetes",
     "kubernetes_restore",
     "backup",

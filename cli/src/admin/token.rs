@@ -1,7 +1,7 @@
 //! `holdfast token`: manages access tokens and client certificate grants.
 
 use clap::{Args, Subcommand, ValueEnum};
-use holdfast_client::admin::auth::{CreateTokenRequest, Credential, Limits, Role};
+use holdfast_client::admin::auth::{self, CreateTokenRequest, Credential, Limits};
 use holdfast_common::text::units::Unit;
 use serde_json::json;
 use x509_parser::time::ASN1Time;
@@ -11,8 +11,8 @@ use crate::args::AdminArgs;
 use crate::exit::CliResult;
 use crate::output;
 
-const HEADER: [&str; 7] = [
-    "ID", "NAME", "KIND", "ROLE", "PREFIXES", "EXPIRES", "LIMITS",
+const HEADER: [&str; 8] = [
+    "ID", "NAME", "KIND", "ROLE", "PREFIXES", "EXPIRES", "LIMITS", "USER",
 ];
 
 #[derive(Debug, Subcommand)]
@@ -48,9 +48,12 @@ pub(crate) struct CreateArgs {
     /// Name of the credential, shown in listings and the audit log
     #[arg(long)]
     name: String,
-    /// Role to grant
-    #[arg(long, value_enum)]
-    role: TokenRole,
+    /// Create the token for this existing user; never enables authentication
+    #[arg(long, conflicts_with_all = ["role", "prefixes", "certificate"])]
+    user: Option<String>,
+    /// Access level of a new user for this token
+    #[arg(long, value_enum, required_unless_present = "user")]
+    role: Option<TokenRole>,
     /// Restrict access to keys with this prefix (repeatable)
     #[arg(long = "prefix", value_name = "PREFIX")]
     prefixes: Vec<String>,
@@ -118,17 +121,18 @@ pub(crate) async fn run(command: TokenCommand) -> CliResult {
 /// Printed when the first credential is created. Routers also reject in-flight requests as soon as
 /// they receive the new rules.
 const AUTH_ENABLED_NOTICE: &str = "authentication is now enabled: all requests need a credential, \
-    including those from running clients; to disable it, run `holdfast token require off` with \
-    this credential";
+    including those from running clients, and each client certificate needs a user; to disable it, \
+    run `holdfast token require off` with this credential";
 
 async fn create(args: CreateArgs) -> CliResult {
     let request = CreateTokenRequest {
         name: args.name,
-        role: match args.role {
-            TokenRole::Admin => Role::Admin,
-            TokenRole::ReadWrite => Role::ReadWrite,
-            TokenRole::ReadOnly => Role::ReadOnly,
-        },
+        user: args.user,
+        role: args.role.map(|role| match role {
+            TokenRole::Admin => auth::TokenRole::Admin,
+            TokenRole::ReadWrite => auth::TokenRole::ReadWrite,
+            TokenRole::ReadOnly => auth::TokenRole::ReadOnly,
+        }),
         prefixes: args.prefixes,
         prefixes_base64: Vec::new(),
         ttl_seconds: args.expires_in,
@@ -142,7 +146,8 @@ async fn create(args: CreateArgs) -> CliResult {
 
     // Count the credentials first: once there is one, this client may no longer be authorized.
     let api = args.admin.api()?;
-    let is_first = api.auth().await?.credentials == 0;
+    let before = api.auth().await?;
+    let is_first = before.credentials == 0 && !before.required && request.user.is_none();
     let created = api.create_token(&request).await?;
     if is_first {
         output::note(format!("holdfast: {AUTH_ENABLED_NOTICE}"));
@@ -173,7 +178,8 @@ fn row(token: &Credential) -> Vec<String> {
         token.role,
         optional(prefixes.map(|prefixes| prefixes.join(" "))),
         token.expires_ms.map_or("never".to_owned(), format_time),
-        Vec::from_iter(limits).join(" ")
+        Vec::from_iter(limits).join(" "),
+        token.user
     ]
 }
 
@@ -203,7 +209,7 @@ mod tests {
     fn expiry_is_formatted_as_a_date() {
         let token = json!({
             "id": 1, "name": "a", "role": "admin", "kind": "token", "created_ms": 0, "limits": {},
-            "expires_ms": 1_800_000_000_000_u64,
+            "user": "a", "expires_ms": 1_800_000_000_000_u64,
         });
         let mut token: Credential = serde_json::from_value(token).unwrap();
         assert_eq!(row(&token)[5], "Jan 15 08:00:00 2027 +00:00");

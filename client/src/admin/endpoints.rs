@@ -1,11 +1,10 @@
 //! The methods that send one request to the admin API, or read one list.
 
 use holdfast_api::auth::{
-    AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
+    AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credential,
+    KeyRange, LoginToken, PasswordLogin, Permission, Role, RoleName, SetPasswordRequest, User,
 };
-use holdfast_api::backup::{
-    BackupStatus, CredentialRestored, Restore, RestoreStatus, SavedCredential,
-};
+use holdfast_api::backup::{BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored};
 use holdfast_api::cluster::{
     AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Readiness,
     RemoveMemberRequest, RemoveRouterRequest, RouterRemoved, TransferLeaderRequest,
@@ -256,6 +255,76 @@ impl AdminClient {
         self.call(Method::PATCH, "/v1/config", patch).await
     }
 
+    /// Returns a token for a user name and a password.
+    pub async fn log_in(&self, login: &PasswordLogin) -> Result<LoginToken> {
+        self.call(Method::POST, "/v1/login", login).await
+    }
+
+    /// Lists the users.
+    pub async fn users(&self) -> Result<Vec<User>> {
+        self.list("/v1/users").await
+    }
+
+    /// Adds a user without roles.
+    pub async fn add_user(&self, request: &AddUserRequest) -> Result<User> {
+        self.call(Method::POST, "/v1/users", request).await
+    }
+
+    /// Deletes a user and its tokens.
+    pub async fn delete_user(&self, name: &str) -> Result<()> {
+        let name = url_encode(name.as_bytes());
+        self.delete(&format!("/v1/users/{name}")).await.map(drop)
+    }
+
+    /// Sets a user's password, which ends its logins.
+    pub async fn set_password(&self, user: &str, password: String) -> Result<User> {
+        let path = format!("/v1/users/{}/password", url_encode(user.as_bytes()));
+        self.call(Method::POST, &path, SetPasswordRequest { password })
+            .await
+    }
+
+    /// Grants a role to a user.
+    pub async fn grant_role(&self, user: &str, role: &str) -> Result<User> {
+        let path = format!("/v1/users/{}/grant", url_encode(user.as_bytes()));
+        self.call(Method::POST, &path, RoleName { role: role.into() })
+            .await
+    }
+
+    /// Revokes a role from a user.
+    pub async fn revoke_role(&self, user: &str, role: &str) -> Result<User> {
+        let path = format!("/v1/users/{}/revoke", url_encode(user.as_bytes()));
+        self.call(Method::POST, &path, RoleName { role: role.into() })
+            .await
+    }
+
+    /// Lists the roles.
+    pub async fn roles(&self) -> Result<Vec<Role>> {
+        self.list("/v1/roles").await
+    }
+
+    /// Adds a role. The request is limited to 64 KiB, so grant many permissions one by one.
+    pub async fn add_role(&self, role: &Role) -> Result<Role> {
+        self.call(Method::POST, "/v1/roles", role).await
+    }
+
+    /// Deletes a role, and revokes it from all users.
+    pub async fn delete_role(&self, name: &str) -> Result<()> {
+        let name = url_encode(name.as_bytes());
+        self.delete(&format!("/v1/roles/{name}")).await.map(drop)
+    }
+
+    /// Adds a permission to a role, in place of one for the same keys.
+    pub async fn grant_permission(&self, role: &str, permission: &Permission) -> Result<Role> {
+        let path = format!("/v1/roles/{}/grant", url_encode(role.as_bytes()));
+        self.call(Method::POST, &path, permission).await
+    }
+
+    /// Removes the permission for exactly these keys from a role.
+    pub async fn revoke_permission(&self, role: &str, keys: &KeyRange) -> Result<Role> {
+        let path = format!("/v1/roles/{}/revoke", url_encode(role.as_bytes()));
+        self.call(Method::POST, &path, keys).await
+    }
+
     /// Lists the tokens and certificate grants, without their secrets.
     pub async fn tokens(&self) -> Result<Vec<Credential>> {
         self.list("/v1/tokens").await
@@ -300,9 +369,9 @@ impl AdminClient {
             .await
     }
 
-    /// Adds a credential from a backup.
-    pub async fn restore_token(&self, saved: &SavedCredential) -> Result<CredentialRestored> {
-        self.call(Method::POST, "/v1/restore/tokens", saved).await
+    /// Adds a user from a backup. A repeated call adds only further credentials.
+    pub async fn restore_user(&self, saved: &SavedUser) -> Result<UserRestored> {
+        self.call(Method::POST, "/v1/restore/users", saved).await
     }
 
     /// Records that the restore has finished.

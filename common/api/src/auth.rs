@@ -1,8 +1,139 @@
-//! Credentials, the authentication switch and browser sessions.
+//! Users, roles, credentials, the authentication switch and browser sessions.
 //!
-//! Types that contain a token do not implement `Debug`, which keeps the token out of logs.
+//! Types that contain a token or a password do not implement `Debug`, which keeps them out
+//! of logs.
 
 use serde::{Deserialize, Serialize};
+
+use crate::key;
+
+/// A user, without its password.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct User {
+    /// The user ID.
+    pub id: u64,
+    /// The unique name, which is also the common name of its certificates.
+    pub name: String,
+    /// The names of its roles.
+    pub roles: Vec<String>,
+    /// True if it can log in with a password.
+    pub has_password: bool,
+}
+
+/// The body of `POST /v1/users`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct AddUserRequest {
+    /// The unique name, 1 to 256 bytes.
+    pub name: String,
+    /// The password, up to 1,024 bytes. It can also be set later.
+    pub password: Option<String>,
+    /// True if the user is for certificates or tokens only, and cannot get a password.
+    #[serde(default)]
+    pub no_password: bool,
+}
+
+/// The body of `POST /v1/users/{name}/password`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetPasswordRequest {
+    /// The new password, 1 to 1,024 bytes.
+    pub password: String,
+}
+
+/// The body of `POST /v1/users/{name}/grant` and `revoke`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RoleName {
+    /// The name of the role.
+    pub role: String,
+}
+
+/// A named set of permissions, and the body of `POST /v1/roles`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Role {
+    /// The unique name, 1 to 256 bytes. The role `root` always has all rights.
+    pub name: String,
+    /// The permissions, in key order.
+    #[serde(default)]
+    pub permissions: Vec<Permission>,
+}
+
+/// Access to a range of keys, and the body of `POST /v1/roles/{name}/grant`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct Permission {
+    /// The allowed operations.
+    pub access: Access,
+    /// The keys.
+    pub keys: KeyRange,
+}
+
+/// The keys of a permission, and the body of `POST /v1/roles/{name}/revoke`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct KeyRange {
+    /// The first key.
+    pub key: String,
+    /// The exact `key`. Absent if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_base64: Option<String>,
+    /// The exclusive end. As in etcd, empty selects only `key`, and one NUL means unbounded.
+    #[serde(default)]
+    pub range_end: String,
+    /// The exact `range_end`. Absent if it is UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub range_end_base64: Option<String>,
+}
+
+impl Permission {
+    /// Encodes a permission. See [`KeyRange`] for the bounds.
+    pub fn new(access: Access, key: &[u8], range_end: &[u8]) -> Self {
+        let keys = KeyRange::new(key, range_end);
+        Self { access, keys }
+    }
+}
+
+impl KeyRange {
+    /// Encodes the bounds.
+    pub fn new(key: &[u8], range_end: &[u8]) -> Self {
+        let (key, key_base64) = key::encode(key);
+        let (range_end, range_end_base64) = key::encode(range_end);
+        Self {
+            key,
+            key_base64,
+            range_end,
+            range_end_base64,
+        }
+    }
+}
+
+/// The body of `POST /v1/login`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PasswordLogin {
+    /// The user name.
+    pub name: String,
+    /// The password.
+    pub password: String,
+}
+
+/// The response of `POST /v1/login`.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct LoginToken {
+    /// A bearer token for all APIs. It expires after 12 hours without use.
+    pub token: String,
+}
 
 /// The limits of a credential, enforced by each router. 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -18,14 +149,16 @@ pub struct Limits {
 }
 
 /// The body of `POST /v1/tokens`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct CreateTokenRequest {
     /// Display name, also used in the audit log.
     pub name: String,
-    /// The access level.
-    pub role: Role,
+    /// The existing user that the token authenticates. Excludes `role`, prefixes and `certificate`.
+    pub user: Option<String>,
+    /// The access level of a user and a role that are created for this credential.
+    pub role: Option<TokenRole>,
     /// Key prefixes that the credential can access. Defaults to all keys.
     #[serde(default)]
     pub prefixes: Vec<String>,
@@ -49,17 +182,19 @@ pub struct Credential {
     pub id: u64,
     /// Display name, also used in the audit log.
     pub name: String,
-    /// The access level.
-    pub role: Role,
+    /// The user that it authenticates.
+    pub user: String,
+    /// The highest access level that the user has for any key.
+    pub role: TokenRole,
     /// The means of authentication.
     pub kind: CredentialKind,
     /// Name in the client certificate. Absent for a token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub certificate: Option<String>,
-    /// Key prefixes that it can access, or none for all keys. Absent unless all are UTF-8.
+    /// The user's key prefixes, or none for all keys. Absent unless it has only UTF-8 prefixes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefixes: Option<Vec<String>>,
-    /// All prefixes in base64. Absent if all are UTF-8.
+    /// All prefixes in base64. Absent if all are UTF-8, or if the user has other key ranges.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefixes_base64: Option<Vec<String>>,
     /// Creation time, in milliseconds since the Unix epoch.
@@ -119,7 +254,9 @@ pub struct AuthSwitch {
 #[serde(deny_unknown_fields)]
 pub struct LoginRequest {
     /// The token that the session stands for. Revoking it ends the session.
-    pub token: String,
+    pub token: Option<String>,
+    /// A user name and a password, instead of a token.
+    pub login: Option<PasswordLogin>,
 }
 
 /// The client's identity and permissions: the response of `GET` and `POST /v1/session`.
@@ -133,7 +270,7 @@ pub struct Session {
     /// The client's name, or null without a valid credential.
     pub name: Option<String>,
     /// The access level of that credential.
-    pub role: Option<Role>,
+    pub role: Option<TokenRole>,
     /// The key prefixes to which it is restricted.
     pub prefixes: Vec<String>,
     /// Its expiry time, in milliseconds since the Unix epoch.
@@ -155,8 +292,18 @@ pub struct Permissions {
 }
 
 named_enums! {
+    /// The operations that a permission allows.
+    pub enum Access {
+        /// Reads, comparisons and watches.
+        Read = "read",
+        /// Puts and deletes.
+        Write = "write",
+        /// Both.
+        ReadWrite = "readwrite",
+    }
+
     /// The access level of a credential. Each level includes the lower ones.
-    pub enum Role {
+    pub enum TokenRole {
         /// Read keys.
         ReadOnly = "read-only",
         /// Read and write keys.

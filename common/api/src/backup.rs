@@ -27,8 +27,10 @@ pub struct BackupConfig {
     pub settings: Settings,
     /// The placement rules.
     pub rules: Vec<SavedRule>,
-    /// The credentials.
-    pub tokens: Vec<SavedCredential>,
+    /// The users and their credentials, in ID order.
+    pub users: Vec<SavedUser>,
+    /// The roles.
+    pub roles: Vec<Role>,
     /// True if requests need a credential.
     pub auth_required: bool,
 }
@@ -44,20 +46,35 @@ pub struct SavedRule {
     pub spec: RuleSpec,
 }
 
-/// A credential in a backup, and the body of `POST /v1/restore/tokens`. It has either `token_hash`
-/// or `certificate`.
+/// A user in a backup, and the body of `POST /v1/restore/users`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+pub struct SavedUser {
+    /// The preferred ID.
+    pub id: u64,
+    /// The name.
+    pub name: String,
+    /// Creation time, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// The salt and the hash of the password, in base64.
+    pub password_hash: Option<String>,
+    /// True if the user is for certificates or tokens only, and cannot get a password.
+    pub no_password: bool,
+    /// The names of its roles.
+    pub roles: Vec<String>,
+    /// Its tokens and its certificate grant.
+    pub credentials: Vec<SavedCredential>,
+}
+
+/// A credential in a backup. It has either `token_hash` or `certificate`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SavedCredential {
     /// The preferred ID.
     pub id: u64,
     /// The preferred name.
     pub name: String,
-    /// The access level.
-    pub role: Role,
-    /// Key prefixes that it can access, or none for all keys.
-    pub prefixes_base64: Vec<String>,
     /// The SHA-256 hash of the token, in base64.
     pub token_hash: Option<String>,
     /// Name in the client certificate.
@@ -70,11 +87,11 @@ pub struct SavedCredential {
     pub limits: Limits,
 }
 
-/// The response of `POST /v1/restore/tokens`.
+/// The response of `POST /v1/restore/users`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct CredentialRestored {
-    /// The credential's ID in this cluster.
+pub struct UserRestored {
+    /// The user's ID in this cluster.
     pub id: u64,
 }
 

@@ -205,7 +205,7 @@ impl Metadata {
 pub struct SavedLease {
     /// The lease ID, in decimal.
     pub id: String,
-    /// ID of the credential that may use the lease, in addition to admins.
+    /// ID of the user toward whose share the lease counts.
     pub owner: Option<u64>,
     /// Time to live in seconds.
     pub ttl: u64,

@@ -12,7 +12,6 @@ use super::txn::{
 use crate::types::ids::{LeaseId, RangeId, ReplicaId, SessionId, StoreId};
 use crate::types::key::{Key, Span};
 use crate::types::limits::MAX_LOCK_SPANS;
-use crate::types::principal::PrincipalId;
 use crate::types::range::Descriptor;
 use crate::types::revision::Revision;
 
@@ -388,8 +387,6 @@ pub struct WriteRequest {
     /// attempt gets a higher one. See [`Error::SessionEvicted`]. `None` for a write that is safe to
     /// evaluate twice.
     pub known_revision: Option<Revision>,
-    /// The client, which must be allowed to use the leases of the puts.
-    pub caller: PrincipalId,
     /// The key.
     pub key: Key,
     /// The precondition.

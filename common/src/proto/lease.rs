@@ -31,7 +31,7 @@ pub struct Lease {
     pub id: LeaseId,
     /// A random number that identifies the grant, since IDs can be used again.
     pub nonce: u64,
-    /// The principal that granted it.
+    /// The principal that granted it, toward whose share it counts.
     pub owner: PrincipalId,
     /// The granted TTL in seconds.
     pub ttl_seconds: u64,
@@ -44,7 +44,7 @@ pub struct Lease {
 /// A request to the system range's leader. Every request is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The client. A tenant may use only its own leases. `None` for the router's own requests.
+    /// The client to which the request is charged. `None` for the router's own requests.
     pub caller: Option<PrincipalId>,
     /// The lease, or for [`Op::List`] the ID after which to start.
     pub id: LeaseId,
@@ -73,7 +73,7 @@ pub enum Op {
     Get,
     /// Returns the lease and [`Response::spans`].
     Spans,
-    /// Returns up to this many leases of the caller, open or ended, in ID order.
+    /// Returns up to this many leases, open or ended, in ID order.
     List(u32),
     /// Lets the lease accept keys in this span, if it is open. Returns the lease.
     Register(Span),
@@ -109,8 +109,6 @@ pub struct Response {
 pub struct LeaseUse {
     /// The lease.
     pub id: LeaseId,
-    /// The client.
-    pub caller: PrincipalId,
     /// The key to attach.
     pub key: Key,
 }
@@ -124,9 +122,6 @@ pub enum LeaseRefusal {
     /// Neither the lease nor any of its keys exists.
     #[error("it does not exist")]
     NotFound,
-    /// The caller is a tenant and did not grant the lease.
-    #[error("it belongs to another principal")]
-    NotOwner,
     /// The lease has ended, but its keys may still exist. The write must be evaluated again once
     /// they are deleted.
     #[error("it has ended")]
@@ -148,9 +143,6 @@ pub enum Error {
     /// No lease has this ID.
     #[error("lease not found")]
     NotFound,
-    /// The caller is a tenant and did not grant the lease.
-    #[error("the lease belongs to another principal")]
-    NotOwner,
     /// The principal has used its share of the leases.
     #[error("too many leases")]
     TooManyLeases,

@@ -128,6 +128,9 @@ pub mod method {
     pub const PLACEMENT_IS_MEMBER: u16 = 0x0325;
     /// `()` → `Result<Vec<StoreSummary>, placement::Error>`, from a router.
     pub const PLACEMENT_STORES: u16 = 0x0326;
+    /// [`super::access::ChangeAccessRequest`] → `Result<Result<u64, AccessError>,
+    /// placement::Error>`, from a router. Returns a version of the rules that includes the change.
+    pub const PLACEMENT_CHANGE_ACCESS: u16 = 0x0329;
     /// [`super::relay::LinkReport`] → `Result<(), placement::Error>`, from any role.
     pub const PLACEMENT_REPORT_LINKS: u16 = 0x0330;
 
@@ -218,6 +221,8 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             | method::PLACEMENT_ROUTER_STOPPING
             | method::PLACEMENT_HEALTH
             | method::PLACEMENT_LEAVE
+            | method::PLACEMENT_WATCH_ACCESS
+            | method::PLACEMENT_CHANGE_ACCESS
             | method::PLACEMENT_STORES
             | method::STORE_PROBE
             | method::LEASE
@@ -244,10 +249,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
             PLACEMENT_JOIN | PLACEMENT_PROBE | PLACEMENT_RETIRE_MEMBER
         ),
         (Role::Placement, Role::Router, 0x03) => {
-            matches!(
-                method,
-                PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS | method::PLACEMENT_MEMBERS
-            )
+            matches!(method, PLACEMENT_WATCH_MAP | method::PLACEMENT_MEMBERS)
         }
         (Role::Store, Role::Store, 0x01) => method == method::KV_GET,
         (Role::Store, Role::Store, 0x02) => true,

@@ -26,6 +26,8 @@ pub struct RouterHeartbeat {
     pub incarnation: u64,
     /// The reason why the router's `/ready` fails, if it does.
     pub not_ready: Option<String>,
+    /// The version of the access rules in force. A change triggers a heartbeat.
+    pub access_version: u64,
     /// Stores that hold replicas and do not respond to this router.
     pub unreachable_stores: BTreeSet<StoreId>,
     /// Slow requests since the last heartbeat, oldest first. At most [`MAX_SLOW_REQUESTS`].

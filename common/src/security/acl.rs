@@ -1,26 +1,34 @@
-//! Authentication and authorization, shared by routers and placement members. Performs no I/O.
+//! Authentication and authorization, shared by routers and placement members.
 //!
 //! An [`AccessTable`] indexes the access rules published by the placement driver. A request is
 //! mapped to a [`Principal`] once ([`AccessTable::authenticate`]). Each operation in it is then
-//! checked ([`Principal::authorize`]) before anything is proposed, never during apply. A span is
-//! within a prefix if both of its bounds are.
+//! checked ([`Principal::authorize`]) before anything is proposed, never during apply.
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
+use super::login::{Claims, LOGIN_PREFIX, LoginCache};
+use super::password::{PasswordError, PasswordHasher};
 use super::tls::{CertIdentity, IdentityKind};
 use crate::env::clock;
-use crate::proto::access::{AccessRules, Authenticator, Credential, Permission};
+use crate::proto::access::{
+    Access, AccessRules, Authenticator, Credential, Generation, Proof, ROOT, TOKEN_NAME_PREFIX,
+    User,
+};
 use crate::telemetry::declare::LabelValue;
 use crate::telemetry::process::{AccessDecision, METRICS};
 use crate::types::key::Span;
 use crate::types::principal::PrincipalId;
 use crate::types::role::Role;
+use crate::types::span_set::SpanSet;
 
 /// Prefix of every token, so that people and secret scanners can recognize one.
 pub const TOKEN_PREFIX: &str = "hf_";
@@ -29,7 +37,7 @@ pub const TOKEN_PREFIX: &str = "hf_";
 pub const TOKEN_BYTES: usize = 32;
 
 /// Maximum length of a bearer token, in bytes.
-const MAX_TOKEN_LEN: usize = 128;
+const MAX_TOKEN_LEN: usize = 256;
 
 /// Generates a token: [`TOKEN_PREFIX`] followed by [`TOKEN_BYTES`] random bytes in URL-safe base64.
 /// The caller displays it once and stores only its hash.
@@ -73,12 +81,12 @@ pub enum AccessDenied {
     /// The credential has expired.
     #[error("the credential has expired")]
     Expired,
-    /// The client certificate has no permissions.
-    #[error(
-        "this certificate has no permissions: grant them with `holdfast token create --certificate \
-         NAME`"
-    )]
+    /// No user has the name in the client certificate.
+    #[error("no user has the name in this certificate: create one with `holdfast user add`")]
     NoGrant,
+    /// The principal has lost rights since the request began.
+    #[error("the user's permissions changed during the request; repeat it")]
+    RightsReduced,
     /// The principal is authenticated but lacks permission for the operation.
     #[error("the credential does not allow this operation")]
     Forbidden,
@@ -88,7 +96,7 @@ impl AccessDenied {
     /// Returns true for an authentication failure (HTTP 401) and false for an authorization failure
     /// (403).
     pub fn is_unauthenticated(self) -> bool {
-        self != Self::Forbidden
+        !matches!(self, Self::Forbidden | Self::RightsReduced)
     }
 }
 
@@ -111,7 +119,7 @@ fn decision(result: Result<(), AccessDenied>) -> AccessDecision {
         Err(AccessDenied::Unknown) => AccessDecision::Unknown,
         Err(AccessDenied::Expired) => AccessDecision::Expired,
         Err(AccessDenied::NoGrant) => AccessDecision::NoGrant,
-        Err(AccessDenied::Forbidden) => AccessDecision::Forbidden,
+        Err(AccessDenied::Forbidden | AccessDenied::RightsReduced) => AccessDecision::Forbidden,
     }
 }
 
@@ -120,10 +128,72 @@ fn decision(result: Result<(), AccessDenied>) -> AccessDecision {
 pub enum Principal {
     /// A client without a credential, on a cluster that does not require one.
     Anonymous,
-    /// The holder of a credential from the access rules.
-    Credential(Arc<Credential>),
-    /// The holder of an admin certificate.
-    Admin(Arc<str>),
+    /// A client with a password, a token or a certificate.
+    Authenticated(Arc<Authenticated>),
+}
+
+/// The identity and the rights of an authenticated client during one request.
+#[derive(Debug)]
+pub struct Authenticated {
+    id: PrincipalId,
+    proof: Proof,
+    /// The name of the user, or else of the certificate.
+    name: Arc<str>,
+    credential: Option<Arc<Credential>>,
+    /// They can grow during a request, but never shrink. See [`AccessTable::revalidate`].
+    rights: Mutex<Arc<Rights>>,
+}
+
+/// The union of the permissions of a user's roles.
+#[derive(Debug)]
+pub struct Rights {
+    /// True with the role `root`.
+    pub is_admin: bool,
+    /// The keys that the user may read.
+    pub read: SpanSet,
+    /// The keys that the user may write.
+    pub write: SpanSet,
+}
+
+static ALL_RIGHTS: LazyLock<Arc<Rights>> = LazyLock::new(|| {
+    let all = || SpanSet::from_iter([Span::everything()]);
+    Arc::new(Rights {
+        is_admin: true,
+        read: all(),
+        write: all(),
+    })
+});
+
+impl Rights {
+    /// Returns the rights of `user` under `rules`.
+    pub fn of(user: &User, rules: &AccessRules) -> Arc<Self> {
+        let except = |access| {
+            let permissions = rules.permissions(user).filter(|it| it.access != access);
+            permissions.filter_map(|it| it.keys.span()).collect()
+        };
+        match user.roles.contains(ROOT) {
+            true => ALL_RIGHTS.clone(),
+            false => Arc::new(Self {
+                is_admin: false,
+                read: except(Access::Write),
+                write: except(Access::Read),
+            }),
+        }
+    }
+
+    /// Returns the keys for a read, or else for a write.
+    pub fn keys(&self, action: AccessAction) -> &SpanSet {
+        match action {
+            AccessAction::Read => &self.read,
+            AccessAction::Write | AccessAction::Administer => &self.write,
+        }
+    }
+
+    fn includes(&self, other: &Self) -> bool {
+        self.is_admin >= other.is_admin
+            && other.read.iter().all(|span| self.read.covers(span))
+            && other.write.iter().all(|span| self.write.covers(span))
+    }
 }
 
 /// The kind of operation being authorized.
@@ -158,101 +228,112 @@ impl Principal {
         action: AccessAction,
         target: AccessTarget<'_>,
     ) -> Result<(), AccessDenied> {
-        let Self::Credential(credential) = self else {
+        let Self::Authenticated(client) = self else {
             return Ok(());
         };
-        let required_right = match action {
-            AccessAction::Read => Permission::ReadOnly,
-            AccessAction::Write => Permission::ReadWrite,
-            AccessAction::Administer => Permission::Admin,
-        };
-        let in_scope = || {
-            let prefixes = &credential.prefixes;
-            prefixes.is_empty()
-                || prefixes
-                    .iter()
-                    .any(|prefix| prefix_contains(prefix, target))
-        };
-        if credential.permission >= required_right && in_scope() {
-            Ok(())
-        } else {
-            Err(AccessDenied::Forbidden)
-        }
+        let rights = client.rights.lock();
+        let is_allowed = rights.is_admin
+            || match (action, target) {
+                (AccessAction::Administer, _) | (_, AccessTarget::Cluster) => false,
+                (_, AccessTarget::Key(key)) => rights.keys(action).contains(key),
+                (_, AccessTarget::Span(span)) => rights.keys(action).covers(span),
+            };
+        is_allowed.then_some(()).ok_or(AccessDenied::Forbidden)
+    }
+
+    /// Returns the principal's rights.
+    pub fn rights(&self) -> Arc<Rights> {
+        self.client()
+            .map_or_else(|| ALL_RIGHTS.clone(), |it| it.rights.lock().clone())
     }
 
     /// Returns the ID to which this principal's state and resources are charged.
     pub fn id(&self) -> PrincipalId {
-        match self {
-            Self::Anonymous => PrincipalId::Anonymous,
-            Self::Credential(credential) => match credential.permission {
-                Permission::Admin => PrincipalId::Admin(credential.id),
-                Permission::ReadOnly | Permission::ReadWrite => PrincipalId::Tenant(credential.id),
-            },
-            // An admin certificate has no credential ID. A renewal keeps its name.
-            Self::Admin(name) => {
-                let digest = Sha256::digest(name.as_bytes());
-                PrincipalId::Admin(u64::from_be_bytes(std::array::from_fn(|i| digest[i])))
-            }
-        }
+        self.client().map_or(PrincipalId::Anonymous, |it| it.id)
     }
 
-    /// Returns the principal's credential, if it has one.
+    /// Returns the name of the user, or of a certificate that has all rights without being a user.
+    pub fn name(&self) -> Option<&str> {
+        Some(&self.client()?.name)
+    }
+
+    /// Returns what the principal has presented.
+    pub fn proof(&self) -> &Proof {
+        self.client().map_or(&Proof::None, |it| &it.proof)
+    }
+
+    /// Returns the principal's token or certificate grant, if it uses one.
     pub fn credential(&self) -> Option<&Arc<Credential>> {
+        self.client()?.credential.as_ref()
+    }
+
+    fn client(&self) -> Option<&Authenticated> {
         match self {
-            Self::Credential(credential) => Some(credential),
-            Self::Anonymous | Self::Admin(_) => None,
+            Self::Anonymous => None,
+            Self::Authenticated(client) => Some(client),
         }
     }
 }
 
-/// Formats the principal for logs as `token:NAME`, `certificate:NAME`, `operator:NAME` or `anyone`.
+/// Formats the principal for logs as `user:NAME`, `token:NAME`, `certificate:NAME`, `operator:NAME`
+/// or `anyone`.
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Anonymous => f.write_str("anyone"),
-            Self::Admin(name) => write!(f, "operator:{name}"),
-            Self::Credential(credential) => match &credential.authenticator {
-                Authenticator::Token(_) => write!(f, "token:{}", credential.name),
-                Authenticator::Certificate(_) => write!(f, "certificate:{}", credential.name),
-            },
+        let name = self.name().unwrap_or_default();
+        match (self.proof(), self.credential()) {
+            (Proof::None, _) => f.write_str("anyone"),
+            (Proof::Login(_), _) => write!(f, "user:{name}"),
+            (Proof::AdminCertificate(_), _) => write!(f, "operator:{name}"),
+            (Proof::Presented(Authenticator::Token(_)), Some(it)) => write!(f, "token:{}", it.name),
+            _ => write!(f, "certificate:{name}"),
         }
     }
 }
 
-fn prefix_contains(prefix: &[u8], target: AccessTarget<'_>) -> bool {
-    match target {
-        AccessTarget::Key(key) => key.starts_with(prefix),
-        AccessTarget::Span(span) => Span::prefix(prefix.to_vec()).covers(span),
-        AccessTarget::Cluster => false,
-    }
-}
-
-/// Access rules, indexed by token hash and by certificate name.
-#[derive(Debug, Default)]
+/// Access rules, indexed for authentication.
+#[derive(Default)]
 pub struct AccessTable {
+    rules: AccessRules,
     required: bool,
-    by_token: HashMap<[u8; 32], Arc<Credential>>,
-    by_certificate: HashMap<String, Arc<Credential>>,
+    /// The rights of each user, computed at their first use.
+    rights: HashMap<Arc<str>, OnceLock<Arc<Rights>>>,
+    credentials: HashMap<Authenticator, Arc<Credential>>,
+    users_by_password: HashMap<Generation, String>,
+    logins: Arc<LoginCache>,
 }
 
 impl AccessTable {
-    /// Builds the table from `rules`. If `required` is true, a credential is required regardless of
-    /// the rules.
+    /// Builds the table from `rules`. If `required` is true, a credential is required even while
+    /// authentication is off.
     pub fn new(rules: &AccessRules, required: bool) -> Self {
-        let mut table = Self {
+        let (users, credentials) = (rules.users.iter(), rules.credentials.iter());
+        Self {
+            rules: rules.clone(),
             required: required || rules.auth_required,
-            ..Self::default()
-        };
-        for credential in &rules.credentials {
-            let credential = Arc::new(credential.clone());
-            match &credential.authenticator {
-                Authenticator::Token(hash) => table.by_token.insert(*hash, credential.clone()),
-                Authenticator::Certificate(name) => table
-                    .by_certificate
-                    .insert(name.clone(), credential.clone()),
-            };
+            rights: users
+                .clone()
+                .map(|(name, _)| (name.as_str().into(), OnceLock::new()))
+                .collect(),
+            credentials: credentials
+                .map(|it| (it.authenticator.clone(), Arc::new(it.clone())))
+                .collect(),
+            users_by_password: users
+                .filter_map(|(name, user)| Some((user.password?.generation, name.clone())))
+                .collect(),
+            logins: Arc::default(),
         }
-        table
+    }
+
+    /// Continues the logins whose TTLs the `previous` table has restarted.
+    #[must_use]
+    pub fn replacing(self, previous: Option<&Self>) -> Self {
+        let logins = previous.unwrap_or(&self).logins.clone();
+        Self { logins, ..self }
+    }
+
+    /// Returns the rules.
+    pub fn rules(&self) -> &AccessRules {
+        &self.rules
     }
 
     /// Returns true if requests without a credential are rejected.
@@ -260,12 +341,51 @@ impl AccessTable {
         self.required
     }
 
+    /// Returns true if authentication is off, and a connection with this certificate needs no other
+    /// credential.
+    pub fn is_open_to(&self, identity: Option<&CertIdentity>) -> bool {
+        let is_external = identity.is_some_and(|it| it.kind == IdentityKind::External);
+        !self.required || (is_external && !self.rules.auth_required)
+    }
+
+    /// Checks the password of the user `name`, who connects `from` this address, and returns a
+    /// login token.
+    ///
+    /// # Errors
+    /// See [`PasswordError`].
+    pub async fn log_in(
+        &self,
+        hasher: &PasswordHasher,
+        (from, name): (IpAddr, &str),
+        password: String,
+        ttl: Duration,
+    ) -> Result<String, PasswordError> {
+        let stored = self.rules.users.get(name).and_then(|user| user.password);
+        let key = hasher.check((from, name), password, stored).await?;
+        let claims = Claims {
+            password: stored.unwrap_or_default().generation,
+            times_enabled: self.rules.times_enabled,
+            issued_ms: clock::wall_ms(),
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        };
+        Ok(claims.sign(&key))
+    }
+
+    /// Returns the principal of a login attempt for the audit log. An unknown name is omitted,
+    /// because it may be a password.
+    pub fn describe_login(&self, name: &str) -> String {
+        match self.rules.users.contains_key(name) {
+            true => format!("user:{name}"),
+            false => "unknown".to_owned(),
+        }
+    }
+
     /// Authenticates a request from its `Authorization` header and the connection's client
     /// certificate.
     ///
     /// The header takes precedence over the certificate, and must be valid even if no credential is
-    /// required. The certificate of a store, router or placement member does not authenticate a
-    /// client.
+    /// required. Only a login is then ignored, as in etcd. The certificate of a store, router or
+    /// placement member does not authenticate a client.
     ///
     /// # Errors
     /// Returns the reason for rejecting the request.
@@ -275,61 +395,133 @@ impl AccessTable {
         identity: Option<&CertIdentity>,
         now_ms: u64,
     ) -> Result<Principal, AccessDenied> {
-        if let Some(header) = authorization {
-            let token = parse_bearer(header).ok_or(AccessDenied::Malformed)?;
-            let credential = self
-                .by_token
-                .get(&hash_token(token))
-                .ok_or(AccessDenied::Unknown)?;
-            return check_expiry(credential, now_ms);
-        }
-        match identity.map(|identity| (identity.kind, &identity.name)) {
-            Some((IdentityKind::Node(Role::Admin), name)) => {
-                Ok(Principal::Admin(name.as_str().into()))
+        let token = authorization.map(|header| parse_bearer(header).ok_or(AccessDenied::Malformed));
+        let proof = match (token.transpose()?, identity) {
+            (Some(token), _) if !token.starts_with(LOGIN_PREFIX) => {
+                Proof::Presented(Authenticator::Token(hash_token(token)))
             }
-            Some((IdentityKind::Client | IdentityKind::External, name)) => {
-                match self.by_certificate.get(name) {
-                    Some(credential) => check_expiry(credential, now_ms),
-                    None if self.required => Err(AccessDenied::NoGrant),
-                    None => Ok(Principal::Anonymous),
-                }
-            }
-            _ if self.required => Err(AccessDenied::Missing),
-            _ => Ok(Principal::Anonymous),
+            (Some(token), _) if !self.is_open_to(identity) => self.verify_login(token, now_ms)?,
+            (_, Some(CertIdentity { kind, name, .. })) => match kind {
+                IdentityKind::Node(Role::Admin) => Proof::AdminCertificate(name.clone()),
+                IdentityKind::Node(_) => Proof::None,
+                IdentityKind::Client => Proof::Presented(Authenticator::Certificate(name.clone())),
+                IdentityKind::External => Proof::ExternalCertificate(name.clone()),
+            },
+            (_, None) => Proof::None,
+        };
+        self.resolve(proof, now_ms)
+    }
+
+    fn verify_login(&self, token: &str, now_ms: u64) -> Result<Proof, AccessDenied> {
+        let find = |password| {
+            self.rules
+                .users
+                .get(self.users_by_password.get(&password)?)?
+                .password
+        };
+        let claims = self
+            .logins
+            .renew(hash_token(token), now_ms, || Claims::verify(token, find));
+        match claims.filter(|claims| claims.times_enabled == self.rules.times_enabled) {
+            Some(claims) if claims.expires_ms() > now_ms => Ok(Proof::Login(claims.password)),
+            Some(_) => Err(AccessDenied::Expired),
+            None => Err(AccessDenied::Unknown),
         }
     }
 
-    /// Checks that a previously authenticated principal is still valid. Long-running requests call
-    /// this repeatedly.
+    /// Returns the principal for which a verified `proof` stands under these rules.
     ///
     /// # Errors
-    /// Fails if the credential was revoked or has expired, or if a credential is now required.
-    pub fn revalidate(&self, principal: &Principal, now_ms: u64) -> Result<(), AccessDenied> {
-        match principal {
-            Principal::Admin(_) => Ok(()),
-            Principal::Anonymous if self.required => Err(AccessDenied::Missing),
-            Principal::Anonymous => Ok(()),
-            Principal::Credential(credential) => {
-                let stored = match &credential.authenticator {
-                    Authenticator::Token(hash) => self.by_token.get(hash),
-                    Authenticator::Certificate(name) => self.by_certificate.get(name),
-                };
-                let matching = stored.filter(|stored| stored.id == credential.id);
-                check_expiry(matching.ok_or(AccessDenied::Unknown)?, now_ms).map(drop)
+    /// Returns the reason for rejecting the request.
+    pub fn resolve(&self, proof: Proof, now_ms: u64) -> Result<Principal, AccessDenied> {
+        // Find the name of the user, unless the client has all rights without being one.
+        let (name, credential) = match &proof {
+            Proof::None | Proof::Login(_) if !self.required => return Ok(Principal::Anonymous),
+            Proof::None => return Err(AccessDenied::Missing),
+            Proof::AdminCertificate(name) => return Ok(with_all_rights(name, &proof)),
+            Proof::ExternalCertificate(name) if !self.rules.auth_required => {
+                return Ok(with_all_rights(name, &proof));
             }
+            Proof::Login(password) => (
+                self.users_by_password
+                    .get(password)
+                    .ok_or(AccessDenied::Unknown)?,
+                None,
+            ),
+            Proof::Presented(token @ Authenticator::Token(_)) => {
+                let credential = self.credentials.get(token).ok_or(AccessDenied::Unknown)?;
+                (&credential.user, Some(credential))
+            }
+            Proof::Presented(Authenticator::Certificate(name))
+            | Proof::ExternalCertificate(name) => {
+                match self
+                    .credentials
+                    .get(&Authenticator::Certificate(name.clone()))
+                {
+                    None if !self.required => return Ok(with_all_rights(name, &proof)),
+                    None if name.is_empty() => return Err(AccessDenied::Missing),
+                    None if name.starts_with(TOKEN_NAME_PREFIX) => {
+                        return Err(AccessDenied::NoGrant);
+                    }
+                    credential => (name, credential),
+                }
+            }
+        };
+        if credential
+            .and_then(|it| it.expires_ms)
+            .is_some_and(|ms| ms <= now_ms)
+        {
+            return Err(AccessDenied::Expired);
         }
+
+        let found = self
+            .rules
+            .users
+            .get(name)
+            .zip(self.rights.get_key_value(name.as_str()));
+        let (user, (name, rights)) = found.ok_or(AccessDenied::NoGrant)?;
+        let rights = rights.get_or_init(|| Rights::of(user, &self.rules));
+        Ok(Principal::Authenticated(Arc::new(Authenticated {
+            id: match rights.is_admin {
+                true => PrincipalId::Admin(user.id),
+                false => PrincipalId::Tenant(user.id),
+            },
+            name: name.clone(),
+            credential: credential.cloned(),
+            rights: Mutex::new(rights.clone()),
+            proof,
+        })))
+    }
+
+    /// Checks that everything that `principal` was authorized for is still allowed, and adds the
+    /// rights that it has gained. Long-running requests call this repeatedly. The expiry of a login
+    /// does not end them.
+    ///
+    /// # Errors
+    /// The credential was revoked or has expired, one is now required, or the user has lost rights.
+    pub fn revalidate(&self, principal: &Principal, now_ms: u64) -> Result<(), AccessDenied> {
+        let current = self.resolve(principal.proof().clone(), now_ms)?.rights();
+        if let Some(client) = principal.client() {
+            let mut held = client.rights.lock();
+            if !Arc::ptr_eq(&current, &held) && !current.includes(&held) {
+                return Err(AccessDenied::RightsReduced);
+            }
+            *held = current;
+        }
+        Ok(())
     }
 }
 
-fn check_expiry(credential: &Arc<Credential>, now_ms: u64) -> Result<Principal, AccessDenied> {
-    if credential
-        .expires_ms
-        .is_some_and(|expires_ms| expires_ms <= now_ms)
-    {
-        Err(AccessDenied::Expired)
-    } else {
-        Ok(Principal::Credential(credential.clone()))
-    }
+/// Returns the principal for a certificate that needs no user. A renewal keeps its ID.
+fn with_all_rights(name: &str, proof: &Proof) -> Principal {
+    let digest = Sha256::digest(crate::proto::encode(proof));
+    Principal::Authenticated(Arc::new(Authenticated {
+        id: PrincipalId::Admin(u64::from_be_bytes(std::array::from_fn(|i| digest[i]))),
+        proof: proof.clone(),
+        name: name.into(),
+        credential: None,
+        rights: Mutex::new(ALL_RIGHTS.clone()),
+    }))
 }
 
 fn parse_bearer(header: &str) -> Option<&str> {
@@ -344,287 +536,191 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::proto::access::{KeyRange, Permission};
     use crate::types::ids::ClusterId;
 
-    fn credential(
-        id: u64,
-        proof: Authenticator,
-        right: Permission,
-        prefixes: &[&str],
-    ) -> Credential {
-        Credential {
-            id,
-            name: format!("c{id}"),
-            authenticator: proof,
-            permission: right,
-            prefixes: prefixes
-                .iter()
-                .map(|prefix| prefix.as_bytes().to_vec())
-                .collect(),
-            expires_ms: None,
-            created_ms: 0,
-            limits: Default::default(),
+    /// Returns rules in which the user `app` has one role with these permissions.
+    fn rules(permissions: &[(Access, &str, &str)]) -> AccessRules {
+        let mut rules = AccessRules {
+            auth_required: true,
+            ..AccessRules::default()
+        };
+        rules.users.entry("app".into()).or_default().roles = ["role".into()].into();
+        let role = rules.roles.entry("role".into()).or_default();
+        for &(access, key, end) in permissions {
+            let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+            role.permissions.push(Permission {
+                access,
+                keys: KeyRange { key, range_end },
+            });
+        }
+        rules
+    }
+
+    fn certificate(kind: IdentityKind, name: &str) -> CertIdentity {
+        CertIdentity {
+            cluster: ClusterId(7),
+            kind,
+            name: name.into(),
         }
     }
 
-    fn principal_with(right: Permission, prefixes: &[&str]) -> Principal {
-        let proof = Authenticator::Token([0; 32]);
-        Principal::Credential(Arc::new(credential(1, proof, right, prefixes)))
-    }
-
-    fn client_identity(name: &str) -> CertIdentity {
-        CertIdentity::new(ClusterId(7), IdentityKind::Client, name).expect("valid identity")
-    }
-
-    const RIGHTS: [Permission; 3] = [
-        Permission::ReadOnly,
-        Permission::ReadWrite,
-        Permission::Admin,
-    ];
-    const ACTIONS: [AccessAction; 3] = [
-        AccessAction::Read,
-        AccessAction::Write,
-        AccessAction::Administer,
-    ];
-
-    /// Reference model of which rights allow which actions.
-    fn oracle(right: Permission, action: AccessAction) -> bool {
-        matches!(
-            (right, action),
-            (Permission::Admin, _)
-                | (_, AccessAction::Read)
-                | (Permission::ReadWrite, AccessAction::Write)
-        )
+    fn app(table: &AccessTable) -> Principal {
+        table
+            .authenticate(None, Some(&certificate(IdentityKind::Client, "app")), 0)
+            .expect("the user exists")
     }
 
     proptest! {
         #[test]
-        fn key_access_matches_prefix_list(
-            right in 0usize..3, action in 0usize..3,
-            prefixes in prop::collection::vec("[ab]{0,3}", 0..4), key in "[abc]{1,5}",
+        fn span_is_allowed_exactly_if_all_its_keys_are(
+            granted in prop::collection::vec((0..3_usize, "[\0a-d]", "[\0a-d]?"), 0..6),
+            start in "[a-d]?", end in "[a-d]?",
         ) {
-            let list: Vec<&str> = prefixes.iter().map(String::as_str).collect();
-            let expected = oracle(RIGHTS[right], ACTIONS[action])
-                && (list.is_empty() || list.iter().any(|prefix| key.starts_with(prefix)));
-            let result = principal_with(RIGHTS[right], &list)
-                .authorize(ACTIONS[action], AccessTarget::Key(key.as_bytes()));
-            prop_assert_eq!(result.is_ok(), expected);
-        }
+            let kinds = [Access::Read, Access::Write, Access::ReadWrite];
+            let granted = Vec::from_iter(granted.iter().map(|(i, a, b)| (kinds[*i], &**a, &**b)));
+            let principal = app(&AccessTable::new(&rules(&granted), false));
+            let span = Span::new(start, end).unwrap_or_else(|_| Span::everything());
 
-        /// An allowed span contains no forbidden key. Checks all short keys exhaustively.
-        #[test]
-        fn span_is_allowed_only_if_all_its_keys_are(
-            prefix in "[ab]{0,2}", start in "[abc]{0,3}", end in "[abc]{0,3}",
-        ) {
-            let Ok(span) = Span::new(start, end) else {
-                return Ok(());
-            };
-            let principal = principal_with(Permission::ReadOnly, &[&prefix]);
-            let permitted = principal
-                .authorize(AccessAction::Read, AccessTarget::Span(&span))
-                .is_ok();
-            let alphabet = [b'a', b'b', b'c', 0xff];
-            let mut keys: Vec<Vec<u8>> = vec![vec![]];
-            for _ in 0..4 {
-                let longer: Vec<Vec<u8>> = keys
-                    .iter()
-                    .flat_map(|key| {
-                        alphabet
-                            .iter()
-                            .map(move |byte| [&key[..], &[*byte]].concat())
-                    })
-                    .collect();
-                keys.extend(longer);
-            }
-            keys.retain(|key| !key.is_empty() && span.contains(key));
-            let all_in_prefix = keys.iter().all(|key| key.starts_with(prefix.as_bytes()));
-            if permitted {
-                prop_assert!(all_in_prefix);
+            for (action, other) in [(AccessAction::Read, 1), (AccessAction::Write, 0)] {
+                let mut are_all_allowed = true;
+                for key in ["\0", "0", "a", "a0", "b", "b0", "c", "c0", "d", "d0"] {
+                    let expected = granted.iter().any(|&(access, first, end)| {
+                        let is_in_range = first <= key && (key < end || end == "\0");
+                        access != kinds[other] && (is_in_range || (first, end) == (key, ""))
+                    });
+                    let result = principal.authorize(action, AccessTarget::Key(key.as_bytes()));
+                    prop_assert_eq!(result.is_ok(), expected);
+                    are_all_allowed &= expected || !span.contains(key.as_bytes());
+                }
+                let result = principal.authorize(action, AccessTarget::Span(&span));
+                prop_assert_eq!(result.is_ok(), are_all_allowed);
             }
         }
 
         #[test]
-        fn arbitrary_headers_are_rejected_without_panic(header in ".{0,200}") {
-            let rules = AccessRules {
-                auth_required: true,
-                ..AccessRules::default()
-            };
-            prop_assert!(
-                AccessTable::new(&rules, false)
-                    .authenticate(Some(&header), None, 0)
-                    .is_err()
-            );
+        fn arbitrary_headers_are_rejected(header in ".{0,200}|Bearer hf_login_[A-z]{80,120}") {
+            let table = AccessTable::new(&rules(&[]), false);
+            prop_assert!(table.authenticate(Some(&header), None, 0).is_err());
         }
     }
 
     #[test]
-    fn prefix_grant_covers_exactly_the_prefix() {
-        let principal = principal_with(Permission::ReadWrite, &["users/"]);
-        let permits = |span: Span| {
-            principal
-                .authorize(AccessAction::Write, AccessTarget::Span(&span))
-                .is_ok()
-        };
-        let span = |start: &str, end: &str| {
-            Span::new(start.to_owned(), end.to_owned()).expect("valid span")
-        };
-        assert!(permits(Span::prefix("users/")));
-        assert!(permits(Span::prefix("users/7/")));
-        assert!(permits(span("users/a", "users/b")));
-        assert!(
-            !permits(Span::prefix("users")),
-            "the span has keys outside the prefix"
-        );
-        assert!(!permits(span("users/a", "")), "the span is unbounded");
-        assert!(!permits(span("users/a", "userz")));
-        assert!(!permits(Span::everything()));
-        assert_eq!(
-            principal.authorize(AccessAction::Administer, AccessTarget::Cluster),
-            Err(AccessDenied::Forbidden)
-        );
+    fn certificate_rights_depend_on_the_issuer_and_the_switch() {
+        use AccessDenied::{Missing, NoGrant};
+        use IdentityKind::{Client, External, Node};
+
+        let mut rules = rules(&[]);
+        rules.users.entry("token:a".into()).or_default().roles = [ROOT.into()].into();
+        // True for an admin on a non-loopback listener, with authentication off and on.
+        for (kind, name, expected) in [
+            (External, "app", [Ok(true), Ok(false)]),
+            (External, "other", [Ok(true), Err(NoGrant)]),
+            (External, "token:a", [Ok(true), Err(NoGrant)]),
+            (External, "", [Ok(true), Err(Missing)]),
+            (Client, "app", [Ok(false); 2]),
+            (Client, "other", [Err(NoGrant); 2]),
+            (Node(Role::Admin), "app", [Ok(true); 2]),
+            (Node(Role::Placement), "app", [Err(Missing); 2]),
+        ] {
+            let actual = [false, true].map(|is_on| {
+                rules.auth_required = is_on;
+                let (table, identity) = (AccessTable::new(&rules, true), certificate(kind, name));
+                assert_eq!(table.authenticate(None, None, 0).err(), Some(Missing));
+                assert!(
+                    table
+                        .authenticate(Some("Bearer bad"), Some(&identity), 0)
+                        .is_err()
+                );
+                Ok(table
+                    .authenticate(None, Some(&identity), 0)?
+                    .rights()
+                    .is_admin)
+            });
+            assert_eq!(actual, expected, "{kind:?} {name}");
+        }
     }
 
     #[test]
-    fn authenticates_tokens_and_certificates() {
-        let token = "hf_secret";
-        let rules = AccessRules {
-            version: 1,
-            auth_required: true,
-            credentials: vec![
-                credential(
-                    1,
-                    Authenticator::Token(hash_token(token)),
-                    Permission::Admin,
-                    &[],
-                ),
-                Credential {
-                    expires_ms: Some(100),
-                    ..credential(
-                        2,
-                        Authenticator::Token(hash_token("hf_old")),
-                        Permission::Admin,
-                        &[],
-                    )
-                },
-                credential(
-                    3,
-                    Authenticator::Certificate("app".into()),
-                    Permission::ReadOnly,
-                    &[],
-                ),
-            ],
-        };
+    fn token_ends_when_it_expires_or_is_revoked() {
+        let mut rules = rules(&[]);
+        let revoked = AccessTable::new(&rules, false);
+        rules.credentials.push(Credential {
+            id: 1,
+            name: "ci".into(),
+            user: "app".into(),
+            authenticator: Authenticator::Token(hash_token("t")),
+            expires_ms: Some(100),
+            created_ms: 0,
+            limits: Default::default(),
+        });
         let table = AccessTable::new(&rules, false);
-        let authenticate = |header: Option<&str>, identity: Option<&CertIdentity>| {
-            table
-                .authenticate(header, identity, 100)
-                .map(|principal| principal.to_string())
-        };
-        assert_eq!(authenticate(None, None), Err(AccessDenied::Missing));
+        let principal = table.authenticate(Some("bearer  t"), None, 99).unwrap();
+        assert_eq!(principal.to_string(), "token:ci");
         assert_eq!(
-            authenticate(Some("Bearer hf_secret"), None),
-            Ok("token:c1".into())
-        );
-        assert_eq!(
-            authenticate(Some("bearer  hf_secret"), None),
-            Ok("token:c1".into())
-        );
-        assert_eq!(
-            authenticate(Some("Basic hf_secret"), None),
-            Err(AccessDenied::Malformed)
-        );
-        assert_eq!(
-            authenticate(Some("Bearer hf_secre"), None),
-            Err(AccessDenied::Unknown)
-        );
-        assert_eq!(
-            authenticate(Some("Bearer hf_old"), None),
+            table.revalidate(&principal, 100),
             Err(AccessDenied::Expired)
         );
         assert_eq!(
-            authenticate(None, Some(&client_identity("app"))),
-            Ok("certificate:c3".into())
-        );
-        assert_eq!(
-            authenticate(None, Some(&client_identity("other"))),
-            Err(AccessDenied::NoGrant)
-        );
-        assert_eq!(
-            authenticate(Some("Bearer bad"), Some(&client_identity("app"))),
-            Err(AccessDenied::Unknown),
-            "a valid certificate must not override an invalid token"
-        );
-        let node = |role| {
-            CertIdentity::new(ClusterId(7), IdentityKind::Node(role), "n").expect("valid identity")
-        };
-        assert_eq!(
-            authenticate(None, Some(&node(Role::Admin))),
-            Ok("operator:n".into())
-        );
-        assert_eq!(
-            authenticate(None, Some(&node(Role::Placement))),
-            Err(AccessDenied::Missing)
-        );
-    }
-
-    #[test]
-    fn revoked_credential_fails_revalidation() {
-        let rules = AccessRules {
-            auth_required: true,
-            credentials: vec![credential(
-                1,
-                Authenticator::Token(hash_token("t")),
-                Permission::Admin,
-                &[],
-            )],
-            ..AccessRules::default()
-        };
-        let table = AccessTable::new(&rules, false);
-        let principal = table
-            .authenticate(Some("Bearer t"), None, 0)
-            .expect("authenticate");
-        assert_eq!(table.revalidate(&principal, 0), Ok(()));
-        let mut renewed = rules.clone();
-        renewed.credentials[0].id = 2;
-        assert_eq!(
-            AccessTable::new(&renewed, false).revalidate(&principal, 0),
-            Err(AccessDenied::Unknown)
-        );
-        let no_credentials = AccessRules {
-            credentials: Vec::new(),
-            ..rules
-        };
-        assert_eq!(
-            AccessTable::new(&no_credentials, false).revalidate(&principal, 0),
+            revoked.revalidate(&principal, 0),
             Err(AccessDenied::Unknown)
         );
     }
 
     #[test]
-    fn open_cluster_allows_anonymous_but_rejects_bad_tokens() {
-        let open = AccessTable::new(&AccessRules::default(), false);
-        assert!(matches!(
-            open.authenticate(None, None, 0),
-            Ok(Principal::Anonymous)
-        ));
+    fn running_request_gains_rights_and_ends_when_it_loses_them() {
+        let table = |end| AccessTable::new(&rules(&[(Access::Read, "a", end)]), false);
+        let principal = app(&table("b"));
+        assert_eq!(table("c").revalidate(&principal, 0), Ok(()));
+        assert!(principal.rights().read.contains(b"b"));
         assert_eq!(
-            open.authenticate(Some("Bearer x"), None, 0).err(),
-            Some(AccessDenied::Unknown)
-        );
-        let closed = AccessTable::new(&AccessRules::default(), true);
-        assert_eq!(
-            closed.authenticate(None, None, 0).err(),
-            Some(AccessDenied::Missing)
-        );
-        assert_eq!(
-            closed.revalidate(&Principal::Anonymous, 0),
-            Err(AccessDenied::Missing)
+            table("b").revalidate(&principal, 0),
+            Err(AccessDenied::RightsReduced)
         );
     }
 
-    #[test]
-    fn debug_output_hides_the_token_hash() {
-        let debug_output = format!("{:?}", principal_with(Permission::Admin, &[]));
-        assert!(!debug_output.contains('0'), "{debug_output}");
+    #[tokio::test]
+    async fn login_ends_when_it_is_idle_or_its_password_changes() {
+        const HOUR_MS: u64 = 3_600_000;
+        let (hasher, mut rules) = (PasswordHasher::default(), rules(&[]));
+        let mut set_password = async || {
+            rules.users.get_mut("app").unwrap().password = hasher.hash("p".into()).await.ok();
+            AccessTable::new(&rules, false)
+        };
+        let (table, changed) = (set_password().await, set_password().await);
+        let (client, ttl) = (
+            ([10, 0, 0, 1].into(), "app"),
+            Duration::from_millis(3 * HOUR_MS),
+        );
+        let log_in = |password: &str| table.log_in(&hasher, client, password.into(), ttl);
+        assert_eq!(log_in("q").await, Err(PasswordError::Wrong));
+        let header = format!("Bearer {}", log_in("p").await.unwrap());
+        let after = |table: &AccessTable, hours| {
+            table.authenticate(Some(&header), None, clock::wall_ms() + hours * HOUR_MS)
+        };
+
+        // Use restarts the TTL only in this process, also across a change of the rules.
+        let principal = after(&table, 2).unwrap();
+        let other = AccessTable::new(table.rules(), false);
+        assert_eq!(after(&other, 4).err(), Some(AccessDenied::Expired));
+        assert!(after(&other.replacing(Some(&table)), 4).is_ok());
+        assert_eq!(after(&table, 8).err(), Some(AccessDenied::Expired));
+        assert_eq!(table.revalidate(&principal, u64::MAX), Ok(()));
+
+        let changed = changed.replacing(Some(&table));
+        assert_eq!(after(&changed, 0).err(), Some(AccessDenied::Unknown));
+        assert!(changed.revalidate(&principal, 0).is_err());
+
+        // The key of another password cannot sign for this one.
+        let generation = table.rules.users["app"].password.unwrap().generation;
+        rules
+            .users
+            .get_mut("app")
+            .unwrap()
+            .password
+            .as_mut()
+            .unwrap()
+            .generation = generation;
+        assert!(after(&AccessTable::new(&rules, false), 0).is_err());
     }
 }

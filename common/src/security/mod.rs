@@ -5,5 +5,7 @@ pub mod acl;
 pub mod budget;
 pub mod csrf;
 pub mod fair_share;
+pub mod login;
+pub mod password;
 pub mod redact;
 pub mod tls;

@@ -11,9 +11,9 @@ pub enum PrincipalId {
     /// All clients without a credential.
     #[default]
     Anonymous,
-    /// A credential without the admin role.
+    /// A user without the role `root`.
     Tenant(u64),
-    /// An admin credential or an admin certificate.
+    /// A user with the role `root`, or a certificate with all rights.
     Admin(u64),
 }
 

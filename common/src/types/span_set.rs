@@ -26,6 +26,13 @@ impl SpanSet {
         self[..after].last().is_some_and(|span| span.contains(key))
     }
 
+    /// Returns true if all keys of `span` are in the set.
+    pub fn covers(&self, span: &Span) -> bool {
+        self[self.touching(span)]
+            .first()
+            .is_some_and(|it| it.covers(span))
+    }
+
     /// Returns the parts of `span` that are in the set, in order.
     pub fn within<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = Span> + 'a {
         self[self.touching(span)]

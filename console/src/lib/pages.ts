@@ -12,6 +12,7 @@ export const PAGES = [
   { path: '/writes', name: 'Write pipeline', key: 'w' },
   { path: '/slow', name: 'Slow requests', key: 'q' },
   { path: '/processes', name: 'Processes', key: 'm' },
+  { path: '/users', name: 'Users and roles', key: 'e' },
   { path: '/settings', name: 'Settings', key: 'c' },
   { path: '/reference', name: 'API', key: 'a' },
 ] as const;

@@ -1,9 +1,9 @@
-// The logged-in principal and its permissions. The token is sent once, in exchange for an HttpOnly
-// cookie, and is never stored here. The cluster enforces permissions; the console only reflects
-// them in the UI.
+// The logged-in principal and its permissions. A token or password is sent once, in exchange for an
+// HttpOnly cookie, and is never stored here. The cluster enforces permissions; the console only
+// reflects them in the UI.
 
 import { get, request, onUnauthorized } from './api.ts';
-import type { Session as Principal } from './types.ts';
+import type { LoginRequest, Session as Principal } from './types.ts';
 
 const ALL_PERMISSIONS = { read: true, write: true, administer: true };
 
@@ -37,12 +37,12 @@ class Session {
     this.isLoaded = true;
   }
 
-  async logIn(token: string): Promise<void> {
+  async logIn(credential: LoginRequest): Promise<void> {
     const headers = { 'content-type': 'application/json' };
     const response = await request('/v1/session', {
       method: 'POST',
       headers,
-      body: JSON.stringify({ token }),
+      body: JSON.stringify(credential),
     });
     this.principal = (await response.json()) as Principal;
   }

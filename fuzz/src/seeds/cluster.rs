@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use holdfast_common::proto::access::{
-    AccessRules, AccessUpdate, Authenticator, Credential, Permission, RateLimits,
+    Access, AccessChange, AccessUpdate, Authenticator, ChangeAccessRequest, Credential, KeyRange,
+    Password, Permission, Proof, RateLimits,
 };
 use holdfast_common::proto::placement::{
     self, Capacity, HotKey, HotSpot, JoinRequest, LeaderStats, LoadSplit, MapEvent, MapVersion,
@@ -246,17 +247,28 @@ pub(super) fn join() -> JoinRequest {
     }
 }
 
-pub(super) fn credential() -> Credential {
-    Credential {
+pub(super) fn access_changes() -> [AccessChange; 6] {
+    let credential = Credential {
         id: 1,
         name: "reports".to_owned(),
         authenticator: Authenticator::Token([7; 32]),
-        permission: Permission::Admin,
-        prefixes: Vec::new(),
+        user: "token:reports".to_owned(),
         expires_ms: None,
         created_ms: 1,
         limits: RateLimits::default(),
-    }
+    };
+    let permission = Permission {
+        access: Access::Read,
+        keys: KeyRange::prefix(b"a/"),
+    };
+    [
+        AccessChange::AddCredentialWithUser(credential.clone(), None),
+        AccessChange::AddUser("app".into(), Some(Password::default()), false),
+        AccessChange::AddRole("app".into(), vec![permission]),
+        AccessChange::GrantRole("app".into(), "app".into()),
+        AccessChange::RestoreUser("old".into(), Default::default(), vec![credential]),
+        AccessChange::DeleteUser("old".into()),
+    ]
 }
 
 fn placement_messages() -> Vec<Seed> {
@@ -278,10 +290,15 @@ fn placement_messages() -> Vec<Seed> {
             rpc_address: "10.0.0.1:7420".to_owned(),
         }],
     };
-    let rules = AccessRules {
-        version: 3,
-        auth_required: true,
-        credentials: vec![credential()],
+    let mut access = holdfast_placement::fsm::access::AccessControl::default();
+    for (nonce, change) in (1..).zip(access_changes()) {
+        access.apply(&change, (1, nonce)).expect("valid change");
+    }
+    let [change, ..] = access_changes();
+    let change = ChangeAccessRequest {
+        change,
+        nonce: 7,
+        client: Proof::Login((1, 2)),
     };
     let registered = placement::RegisterResponse {
         cluster: ClusterId(8),
@@ -325,7 +342,8 @@ fn placement_messages() -> Vec<Seed> {
         message("join", "", &join()),
         message("join-response", "", &Ok::<_, placement::Error>(joined)),
         message("member-status", "", &status),
-        message("access", "", &AccessUpdate::Rules(rules)),
+        message("access", "", &AccessUpdate::Rules(access.rules)),
+        message("change-access", "", &change),
     ]
 }
 

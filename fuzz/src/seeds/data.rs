@@ -113,7 +113,6 @@ pub(super) fn write(condition: Condition, mutation: Mutation) -> WriteRequest {
         key: key("b"),
         condition,
         mutation,
-        caller: Default::default(),
     }
 }
 

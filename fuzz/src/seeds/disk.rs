@@ -27,7 +27,7 @@ use holdfast_store::storage::keys;
 use holdfast_store::storage::record::{Header, StoredRecord};
 
 use super::Seed;
-use super::cluster::{credential, heartbeat, join, register};
+use super::cluster::{access_changes, heartbeat, join, register};
 use super::data::{descriptor, idempotency_key, key, txn};
 use crate::input::InputBuilder;
 use crate::{log, placement, range, snapshots, store, wal};
@@ -459,12 +459,17 @@ fn placement_commands() -> Vec<PlacementCommand> {
             expected_version: 0,
             settings: Settings::default(),
         },
-        PlacementCommand::Grant(Box::new(credential())),
-        PlacementCommand::SetAuthRequired { required: true },
         PlacementCommand::RemoveMember {
             name: "p2".to_owned(),
         },
     ]
+    .into_iter()
+    .chain(
+        (1..)
+            .zip(access_changes())
+            .map(|(nonce, it)| PlacementCommand::ChangeAccess(it.into(), (1, nonce))),
+    )
+    .collect()
 }
 
 fn placement_seeds() -> Vec<Seed> {

@@ -175,9 +175,14 @@ fn admin_bodies() -> Vec<Seed> {
         ("placement-leader", r#"{"to":"p2"}"#),
         ("placement-remove", r#"{"name":"p2"}"#),
         (
-            "restore-token",
-            r#"{"id": 2, "name": "app", "role": "read-only", "prefixes_base64": [],
-            "certificate": "app", "created_ms": 1, "limits": {}}"#,
+            "restore-user",
+            r#"{"id":2,"name":"app","created_ms":1,"no_password":true,"roles":["a"],
+            "credentials":[{"id":2,"name":"a","certificate":"app","created_ms":1,"limits":{}}]}"#,
+        ),
+        ("user", r#"{"name":"app","password":"p"}"#),
+        (
+            "permission",
+            r#"{"access":"read","keys":{"key":"a","range_end_base64":"/w=="}}"#,
         ),
     ];
     let seeds = BODY_PARSERS.iter().zip(http::BODY..).zip(texts);

@@ -43,6 +43,16 @@ pub(super) fn seeds() -> Vec<Seed> {
         json("txn", 0, TXN_JSON),
         json("many-operations", 0, &many),
         json("watch", 1, WATCH_JSON),
+        json(
+            "user",
+            4,
+            r#"{"name":"a","password":"\n","options":{"no_password":true}}"#,
+        ),
+        json(
+            "permission",
+            5,
+            r#"{"name":"a","perm":{"permType":"WRITE","key":"aw=="}}"#,
+        ),
         json("keepalive", 2, r#"{"ID":"-7"}{"ID":7e2,"unknown":[{}]}"#),
         json(
             "proclaim",

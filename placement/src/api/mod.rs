@@ -26,7 +26,7 @@ use axum::extract::{DefaultBodyLimit, Request, State};
 use axum::http::HeaderValue;
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get};
+use axum::routing::{any, get, post};
 use axum::{Extension, Router};
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpListener;
@@ -83,6 +83,7 @@ fn routes(admin: AdminState) -> Router {
                 .post(auth::session::log_in)
                 .delete(auth::session::log_out),
         )
+        .route("/v1/login", post(auth::session::issue_token))
         .route("/v1/readiness", get(v1::readiness::show).layer(check_lock))
         .route("/router/{*path}", any(proxy::upstream::router))
         .route("/api/control/{*path}", any(proxy::upstream::control));

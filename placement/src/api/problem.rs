@@ -5,8 +5,10 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_common::http::problem::{PROBLEM_JSON, RETRY_AFTER_SECONDS};
 use holdfast_common::http::query::QueryError;
+use holdfast_common::proto::access::AccessError;
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::AccessDenied;
+use holdfast_common::security::password::PasswordError;
 
 use crate::operator::PlanError;
 
@@ -28,6 +30,7 @@ holdfast_common::problem_codes! {
     Conflict: 409, "conflict", "Request conflicts with the cluster state";
     TooLarge: 413, "too_large", "Request too large";
     TooManyOperators: 429, "too_many_operators", "Too many running operators";
+    TooManyLogins: 429, "too_many_logins", "Too many failed or pending logins";
     NotBootstrapped: 503, "not_bootstrapped", "Cluster not bootstrapped";
     Unavailable: 503, "unavailable", "Temporarily unavailable";
     OutcomeUnknown: 504, "outcome_unknown", "The request may or may not take effect";
@@ -43,6 +46,30 @@ pub(super) fn titles(status: u16) -> String {
         .filter(|kind| kind.status == status)
         .map(|kind| format!("`{}`: {}", kind.code, kind.title));
     titles.collect::<Vec<_>>().join("; ")
+}
+
+impl From<AccessError> for Problem {
+    fn from(error: AccessError) -> Self {
+        let code = match error {
+            AccessError::UserNotFound(_)
+            | AccessError::RoleNotFound(_)
+            | AccessError::CredentialNotFound(_) => ProblemCode::NotFound,
+            AccessError::Invalid(_) => ProblemCode::InvalidArgument,
+            _ => ProblemCode::Conflict,
+        };
+        Self::new(code, error.to_string())
+    }
+}
+
+impl From<PasswordError> for Problem {
+    fn from(error: PasswordError) -> Self {
+        let code = match error {
+            PasswordError::Wrong => ProblemCode::Unauthenticated,
+            PasswordError::TooLong => ProblemCode::InvalidArgument,
+            PasswordError::TooManyFailures | PasswordError::Busy => ProblemCode::TooManyLogins,
+        };
+        Self::new(code, error.to_string())
+    }
 }
 
 impl Problem {

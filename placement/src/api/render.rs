@@ -8,8 +8,9 @@ use holdfast_api::operator::{
 use holdfast_api::range::{Epoch, HotKey, LoadSplit, Range, Replica, ReplicaRole};
 use holdfast_api::store::{Capacity, DrainProgress, Store, Utilization};
 use holdfast_api::{auth, key, operator as api};
-use holdfast_common::proto::access::Permission;
+use holdfast_common::proto::access::{AccessRules, KeyRange, ROOT};
 use holdfast_common::proto::recovery::LogEnd;
+use holdfast_common::security::acl::Rights;
 use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range as descriptor;
 use holdfast_common::types::range::{Descriptor, Role};
@@ -94,12 +95,26 @@ fn replica_role(role: Role) -> ReplicaRole {
     }
 }
 
-pub(super) fn role(permission: Permission) -> auth::Role {
-    match permission {
-        Permission::ReadOnly => auth::Role::ReadOnly,
-        Permission::ReadWrite => auth::Role::ReadWrite,
-        Permission::Admin => auth::Role::Admin,
+/// Returns the highest access level that `rights` have for any key.
+pub(super) fn role(rights: &Rights) -> auth::TokenRole {
+    match (rights.is_admin, rights.write.is_empty()) {
+        (true, _) => auth::TokenRole::Admin,
+        (_, true) => auth::TokenRole::ReadOnly,
+        (_, false) => auth::TokenRole::ReadWrite,
     }
+}
+
+/// Returns the key prefixes of a user, none for all keys, or `None` unless its permissions are
+/// prefixes.
+pub(super) fn prefixes(rules: &AccessRules, user: &str) -> Option<Vec<Vec<u8>>> {
+    let user = rules.users.get(user)?;
+    let ranges = Vec::from_iter(rules.permissions(user).map(|it| &it.keys));
+    if user.roles.contains(ROOT) || ranges.contains(&&KeyRange::prefix(b"")) {
+        return Some(Vec::new());
+    }
+    let are_prefixes =
+        !ranges.is_empty() && ranges.iter().all(|it| **it == KeyRange::prefix(&it.key));
+    are_prefixes.then(|| ranges.iter().map(|it| it.key.to_vec()).collect())
 }
 
 pub(super) fn epoch(descriptor::Epoch { bounds, membership }: descriptor::Epoch) -> Epoch {

@@ -6,10 +6,12 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use holdfast_common::proto::access::AccessRules;
+use holdfast_common::env::clock;
+use holdfast_common::proto::access::{AccessChange, AccessRules};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
+use holdfast_common::security::password::PasswordHasher;
 use holdfast_common::security::tls::Tls;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -18,14 +20,12 @@ use super::problem::Problem;
 use super::session_registry::SessionRegistry;
 use crate::cluster::view::ClusterView;
 use crate::config::Config;
+use crate::coordinator::access;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::ClusterState;
 use crate::metrics::RenderMetrics;
-
-/// An access table, and the version of the rules from which it was built.
-type VersionedTable = (u64, Arc<AccessTable>);
 
 /// State shared by all admin API handlers.
 #[derive(Clone)]
@@ -43,7 +43,8 @@ pub struct AdminState {
     pub(super) next_router: Arc<AtomicUsize>,
     /// Requires credentials even if the replicated access rules do not.
     require_auth: bool,
-    access_table: Arc<Mutex<Option<VersionedTable>>>,
+    access_table: Arc<Mutex<Option<Arc<AccessTable>>>>,
+    pub(super) hasher: Arc<PasswordHasher>,
 }
 
 impl AdminState {
@@ -66,6 +67,7 @@ impl AdminState {
             allowed_hosts: AllowedHosts::default(),
             next_router: Arc::default(),
             access_table: Arc::default(),
+            hasher: Arc::default(),
         }
     }
 
@@ -95,11 +97,11 @@ impl AdminState {
         let rules = state.as_ref().map_or(&empty, |state| &state.access.rules);
         let mut table = self.access_table.lock();
         match &*table {
-            Some((version, table)) if *version == rules.version => table.clone(),
-            _ => {
-                let fresh = Arc::new(AccessTable::new(rules, self.require_auth));
-                *table = Some((rules.version, fresh.clone()));
-                fresh
+            Some(table) if table.rules().version == rules.version => table.clone(),
+            previous => {
+                let fresh =
+                    AccessTable::new(rules, self.require_auth).replacing(previous.as_deref());
+                table.insert(Arc::new(fresh)).clone()
             }
         }
     }
@@ -141,6 +143,12 @@ impl LeaderContext {
     /// Proposes a command and waits for its result.
     pub(super) async fn propose(&self, command: &Command) -> Result<PlacementResult, Error> {
         self.member.group.propose(command).await
+    }
+
+    /// Changes the access rules. Returns the ID of a new user or credential.
+    pub(super) async fn change_access(&self, change: AccessChange) -> Result<u64, Problem> {
+        self.check_config_is_current()?;
+        Ok(access::commit(&self.member, &change, clock::random_id()).await??)
     }
 
     /// Rejects a change to the settings or the access rules while they may be rolled back. The

@@ -3,7 +3,7 @@
 
 use axum::body::Bytes;
 use axum::http::HeaderMap;
-use holdfast_api::auth::{AuthSwitch, LoginRequest};
+use holdfast_api::auth::{AddUserRequest, AuthSwitch, LoginRequest};
 use holdfast_api::cluster::{RemoveMemberRequest, TransferLeaderRequest};
 use holdfast_api::operator::ReplicaMove;
 use holdfast_api::range::{SplitRequest, TransferRangeLeaderRequest};
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::auth::session::cookie;
 use super::problem::Problem;
-use super::v1::{plan, ranges, tokens};
+use super::v1::{plan, ranges, roles, tokens, users};
 use crate::api::extract::{decode_cursor, parse_body};
 use crate::fsm::settings::patched;
 use crate::stats::scrape::sample::ScrapedMetrics;
@@ -24,7 +24,7 @@ use crate::stats::scrape::sample::ScrapedMetrics;
 pub type BodyParser = fn(&Bytes) -> bool;
 
 /// The body parsers of the admin API, by resource.
-pub const BODY_PARSERS: [(&str, BodyParser); 12] = [
+pub const BODY_PARSERS: [(&str, BodyParser); 14] = [
     ("config", |body| {
         let patched =
             parse_body::<Value>(body).map(|patch| patched(&Settings::default(), &patch).is_ok());
@@ -51,9 +51,13 @@ pub const BODY_PARSERS: [(&str, BodyParser); 12] = [
     }),
     ("placement-leader", parses_as::<TransferLeaderRequest>),
     ("placement-remove", parses_as::<RemoveMemberRequest>),
-    ("restore-token", |body| {
+    ("restore-user", |body| {
         let request = parse_body(body);
-        request.and_then(tokens::from_saved).is_ok()
+        request.and_then(users::from_saved).is_ok()
+    }),
+    ("user", parses_as::<AddUserRequest>),
+    ("permission", |body| {
+        parse_body(body).and_then(roles::parse_permission).is_ok()
     }),
 ];
 

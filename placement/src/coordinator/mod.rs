@@ -1,6 +1,7 @@
 //! The leader's main loop, which processes heartbeats, advances operators, runs the schedulers and
 //! reconciles the placement group's membership.
 
+pub(crate) mod access;
 pub mod event_loop;
 pub mod leader_state;
 pub mod member;

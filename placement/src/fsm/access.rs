@@ -1,57 +1,46 @@
-//! Access control: the replicated credentials and the authentication switch. Performs no I/O.
+//! Access control: the replicated users, roles, credentials and the authentication switch. Performs
+//! no I/O.
 //!
-//! Creating the first credential enables authentication for all requests. To prevent a lockout,
-//! that credential must be a non-expiring admin, and the last non-expiring admin cannot be revoked
-//! while authentication is required.
+//! Changes follow etcd's rules. In addition, no change may remove the last admin who can
+//! authenticate while authentication is on.
 
-use holdfast_common::proto::access::{AccessRules, Credential, Permission};
-use holdfast_common::security::acl::{TOKEN_BYTES, TOKEN_PREFIX};
+use std::collections::VecDeque;
+
+use holdfast_common::proto;
+use holdfast_common::proto::access::{
+    Access, AccessChange, AccessError, AccessRole, AccessRules, Authenticator, Credential,
+    Generation, Permission, ROOT, TOKEN_NAME_PREFIX, User,
+};
+use holdfast_common::security::redact::without_secrets;
+use holdfast_common::types::limits::MAX_KEY_BYTES;
 use serde::{Deserialize, Serialize};
 
 use super::rollback::MAX_SEEN_ID;
 
-/// Maximum number of credentials. Routers receive all of them in one message.
-pub const MAX_CREDENTIALS: usize = 1_000;
+/// Maximum encoded size of the rules. Routers receive them in one message.
+const MAX_RULES_BYTES: usize = 8 << 20;
 
-/// Maximum length of a credential name, in bytes.
-pub const MAX_NAME_BYTES: usize = 128;
+/// Maximum size of the names of a user's roles. A restore sends them in one request.
+const MAX_ROLE_NAMES_BYTES: usize = 16 << 10;
 
-/// Maximum number of key prefixes per credential.
-pub const MAX_PREFIXES: usize = 16;
+/// Maximum length of the name of a user or role, and of a credential, in bytes.
+const MAX_NAME_BYTES: usize = 256;
+const MAX_CREDENTIAL_NAME_BYTES: usize = 128;
 
-/// Maximum length of a key prefix, in bytes.
-pub const MAX_PREFIX_BYTES: usize = 512;
+/// Number of applied changes whose retries are recognized.
+const REMEMBERED_CHANGES: usize = 1024;
+
+type Result<T = ()> = std::result::Result<T, AccessError>;
 
 /// Replicated access control state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessControl {
     /// The rules that are sent to routers.
     pub rules: AccessRules,
-    /// Last allocated credential ID. IDs are never reused.
+    /// Last ID of a user or credential. IDs are never reused.
     last_id: u64,
-}
-
-/// Reason for rejecting a change to the access rules.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
-pub enum AccessError {
-    /// The name, or the token or certificate, belongs to an existing credential.
-    #[error("credential {0} already exists: revoke it first or choose another name")]
-    NameTaken(String),
-    /// [`MAX_CREDENTIALS`] has been reached.
-    #[error("limit of {MAX_CREDENTIALS} credentials reached: revoke some first")]
-    TooMany,
-    /// The credential failed validation.
-    #[error("{0}")]
-    Invalid(String),
-    /// The change would leave the cluster without an admin.
-    #[error(
-        "authentication requires at least one non-expiring admin credential for all keys: create \
-         one first, or disable authentication (PUT /v1/auth)"
-    )]
-    LastAdmin,
-    /// No credential has this ID.
-    #[error("credential {0} not found")]
-    NotFound(u64),
+    /// The nonces and the results of the latest changes.
+    applied: VecDeque<(u64, u64)>,
 }
 
 impl AccessControl {
@@ -63,352 +52,566 @@ impl AccessControl {
         }
     }
 
-    /// Adds a credential and returns its newly allocated ID. Repeating the command has no effect.
+    /// Returns true if these rules have not replaced the lost ones yet.
+    pub(crate) fn is_behind_lost_rules(&self) -> bool {
+        self.rules.times_enabled == 0 && self.rules.version < self.last_id
+    }
+
+    /// Returns the result of the change with this nonce, if it was applied recently.
+    pub(crate) fn result_of(&self, nonce: u64) -> Option<u64> {
+        self.applied.iter().find(|it| it.0 == nonce).map(|it| it.1)
+    }
+
+    /// Applies a change once. `now` is its time and its nonce. Returns the ID of the user or
+    /// credential that it adds, or else 0.
     ///
     /// # Errors
-    /// See [`AccessError`].
-    pub fn grant(&mut self, requested: &Credential) -> Result<u64, AccessError> {
-        // A retried command finds the credential that it added.
-        let credentials = &self.rules.credentials;
-        if let Some(existing) = credentials
-            .iter()
-            .find(|existing| existing.authenticator == requested.authenticator)
-        {
-            let retried = Credential {
-                id: existing.id,
-                created_ms: existing.created_ms,
-                ..requested.clone()
-            };
-            // Granting different rights to the same certificate must not be reported as a success.
-            return if *existing == retried {
-                Ok(existing.id)
-            } else {
-                Err(AccessError::NameTaken(existing.name.clone()))
-            };
+    /// Nothing has changed. See [`AccessError`].
+    pub fn apply(&mut self, change: &AccessChange, now: Generation) -> Result<u64> {
+        if let Some(id) = self.result_of(now.1) {
+            return Ok(id);
         }
+        let mut next = self.clone();
+        let id = next.change(change.clone(), now)?;
 
-        validate_credential(requested)?;
-        let is_first = credentials.is_empty();
-        if is_first && !is_permanent_admin(requested) {
+        if next.rules.auth_required && self.has_admin() && !next.has_admin() {
             return Err(AccessError::LastAdmin);
         }
+        let (size, before) = (
+            proto::encoded_len(&next.rules),
+            proto::encoded_len(&self.rules),
+        );
+        check(
+            size <= MAX_RULES_BYTES.max(before),
+            "users, roles and tokens exceed 8 MiB: delete some",
+        )?;
 
-        let id = self.insert(Credential {
-            id: 0,
-            ..requested.clone()
-        })?;
-        self.rules.auth_required |= is_first;
+        // Routers may have rules from before a loss of this state. A higher version replaces them,
+        // which must not turn authentication off: see `starting_after`. etcd counts every grant.
+        if next.rules != self.rules || matches!(change, AccessChange::GrantPermission(..)) {
+            let floor = if next.rules.auth_required {
+                next.last_id
+            } else {
+                0
+            };
+            next.rules.version = floor.max(self.rules.version + 1);
+        }
+        next.applied.push_front((now.1, id));
+        next.applied.truncate(REMEMBERED_CHANGES);
+        *self = next;
         Ok(id)
     }
 
-    /// Adds a credential from a backup and returns its ID. It keeps its name and ID if they are
-    /// available. Never changes an existing credential or enables authentication, because either
-    /// could lock out the admin who is restoring. Repeating the command has no effect.
-    ///
-    /// # Errors
-    /// See [`AccessError`].
-    pub fn restore(&mut self, saved: &Credential) -> Result<u64, AccessError> {
-        let mut credentials = self.rules.credentials.iter();
-        if let Some(existing) = credentials.find(|it| it.authenticator == saved.authenticator) {
-            return Ok(existing.id);
+    fn change(&mut self, change: AccessChange, now: Generation) -> Result<u64> {
+        let is_on = self.rules.auth_required;
+        let protect_root = |is_root: bool| {
+            check(
+                !(is_on && is_root),
+                "root cannot be removed while authentication is on",
+            )
+        };
+        match change {
+            AccessChange::EnableForRoot => match self.rules.users.get(ROOT) {
+                _ if is_on => {}
+                None => return Err(AccessError::NoRootUser),
+                Some(root) if !root.roles.contains(ROOT) => return Err(AccessError::NoRootRole),
+                Some(_) => self.set_required(true),
+            },
+            AccessChange::SetRequired(true) if !is_on && !self.has_admin() => {
+                return Err(AccessError::LastAdmin);
+            }
+            AccessChange::SetRequired(required) => self.set_required(required),
+
+            AccessChange::AddUser(name, password, no_password) => {
+                check(
+                    !name.starts_with(TOKEN_NAME_PREFIX),
+                    "the prefix `token:` is reserved",
+                )?;
+                let user = User {
+                    password,
+                    no_password,
+                    created_ms: now.0,
+                    ..User::default()
+                };
+                return self.add_user(name, user, now);
+            }
+            AccessChange::DeleteUser(name) => {
+                protect_root(name == ROOT)?;
+                self.delete_user(&name)?;
+            }
+            AccessChange::SetPassword(name, password) => {
+                let user = self.user(&name)?;
+                user.password = password.filter(|_| !user.no_password);
+                renew(user, now);
+            }
+            AccessChange::GrantRole(name, role) => self.grant_role(&name, role)?,
+            AccessChange::RevokeRole(name, role) => {
+                protect_root(name == ROOT && role == ROOT)?;
+                let user = self.user(&name)?;
+                user.roles.take(&role).ok_or(AccessError::RoleNotGranted)?;
+                renew(user, now);
+            }
+
+            AccessChange::AddRole(name, permissions) => self.add_role(&name, permissions, now)?,
+            AccessChange::DeleteRole(name) => {
+                protect_root(name == ROOT)?;
+                for user in self.rules.users.values_mut() {
+                    if user.roles.remove(&name) {
+                        renew(user, now);
+                    }
+                }
+                self.rules
+                    .roles
+                    .remove(&name)
+                    .ok_or(AccessError::RoleNotFound(name))?;
+            }
+            AccessChange::GrantPermission(name, permission) => {
+                self.grant_permission(&name, permission, now)?
+            }
+            AccessChange::RevokePermission(name, keys) => {
+                let role = self.role(&name)?;
+                let index = role.permissions.iter().position(|it| it.keys == keys);
+                role.permissions
+                    .remove(index.ok_or(AccessError::PermissionNotGranted)?);
+                role.generation = now;
+            }
+
+            AccessChange::AddCredential(credential) => {
+                let id = self.allocate_id(0);
+                return self.add_credential(Credential { id, ..credential });
+            }
+            AccessChange::AddCredentialWithUser(credential, permissions) => {
+                return self.add_credential_with_user(credential, permissions, now);
+            }
+            AccessChange::RevokeCredential(id) => self.revoke_credential(id)?,
+            AccessChange::RestoreUser(name, user, credentials) => {
+                return self.restore_user(name, user, credentials, now);
+            }
         }
-        validate_credential(saved)?;
-        match self.insert(saved.clone()) {
-            Err(AccessError::NameTaken(name)) => self.insert(Credential {
-                name: format!("{name:.96}-restored-{}", saved.id),
-                ..saved.clone()
-            }),
-            result => result,
-        }
+        Ok(0)
     }
 
-    /// Adds a valid credential. Allocates a new ID unless its own exceeds all earlier ones.
-    fn insert(&mut self, credential: Credential) -> Result<u64, AccessError> {
-        let credentials = &mut self.rules.credentials;
-        if credentials
+    /// Returns true if an admin has a password or a permanent credential, or uses certificates.
+    fn has_admin(&self) -> bool {
+        let mut admins = self
+            .rules
+            .users
             .iter()
-            .any(|existing| existing.name == credential.name)
+            .filter(|(_, user)| user.roles.contains(ROOT));
+        admins.any(|(name, user)| {
+            let own = || self.rules.credentials.iter().filter(|it| it.user == *name);
+            user.password.is_some()
+                || own().any(|it| it.expires_ms.is_none())
+                || (name == ROOT && user.no_password && own().all(is_token))
+        })
+    }
+
+    fn set_required(&mut self, required: bool) {
+        self.rules.times_enabled += u64::from(required && !self.rules.auth_required);
+        self.rules.auth_required = required;
+    }
+
+    /// Returns `preferred` if it exceeds all earlier IDs, and otherwise the next ID.
+    fn allocate_id(&mut self, preferred: u64) -> u64 {
+        self.last_id = preferred.min(MAX_SEEN_ID).max(self.last_id + 1);
+        self.last_id
+    }
+
+    fn user(&mut self, name: &str) -> Result<&mut User> {
+        self.rules
+            .users
+            .get_mut(name)
+            .ok_or_else(|| AccessError::UserNotFound(name.to_owned()))
+    }
+
+    fn role(&mut self, name: &str) -> Result<&mut AccessRole> {
+        self.rules
+            .roles
+            .get_mut(name)
+            .ok_or_else(|| AccessError::RoleNotFound(name.to_owned()))
+    }
+
+    fn add_user(&mut self, name: String, mut user: User, now: Generation) -> Result<u64> {
+        check_name(&name)?;
+        let id = self.allocate_id(user.id);
+        user.id = id;
+        renew(&mut user, now);
+        match self.rules.users.insert(name.clone(), user) {
+            Some(_) => Err(AccessError::UserExists(name)),
+            None => Ok(id),
+        }
+    }
+
+    /// Deletes a user, its credentials, and the roles that exist only for them.
+    fn delete_user(&mut self, name: &str) -> Result {
+        let own_roles = std::mem::take(&mut self.user(name)?.roles);
+        let AccessRules {
+            users,
+            roles,
+            credentials,
+            ..
+        } = &mut self.rules;
+        users.remove(name);
+        credentials.retain(|it| it.user != name);
+        for role in own_roles {
+            if role.starts_with(TOKEN_NAME_PREFIX)
+                && !users.values().any(|it| it.roles.contains(&role))
+            {
+                roles.remove(&role);
+            }
+        }
+        Ok(())
+    }
+
+    fn grant_role(&mut self, name: &str, role: String) -> Result {
+        self.user(name)?;
+        if role != ROOT {
+            self.role(&role)?;
+        }
+        let roles = &mut self.user(name)?.roles;
+        roles.insert(role);
+        check(
+            proto::encoded_len(roles) <= MAX_ROLE_NAMES_BYTES,
+            "the names of the user's roles exceed 16 KiB: combine some roles",
+        )
+    }
+
+    fn add_role(&mut self, name: &str, permissions: Vec<Permission>, now: Generation) -> Result {
+        check_name(name)?;
+        let role = AccessRole {
+            permissions: Vec::new(),
+            generation: now,
+        };
+        if self.rules.roles.insert(name.to_owned(), role).is_some() {
+            return Err(AccessError::RoleExists(name.to_owned()));
+        }
+        permissions
+            .into_iter()
+            .try_for_each(|it| self.grant_permission(name, it, now))
+    }
+
+    fn grant_permission(&mut self, name: &str, granted: Permission, now: Generation) -> Result {
+        let keys = &granted.keys;
+        check(
+            keys.span().is_some(),
+            "the key must be non-empty, and less than the end of the range",
+        )?;
+        check(
+            keys.key.len().max(keys.range_end.len()) <= MAX_KEY_BYTES,
+            "the bounds of a permission can have at most 4,096 bytes",
+        )?;
+
+        let role = self.role(name)?;
+        match role.permissions.iter_mut().find(|it| it.keys == *keys) {
+            Some(existing) => {
+                if ![existing.access, Access::ReadWrite].contains(&granted.access) {
+                    role.generation = now;
+                }
+                *existing = granted;
+            }
+            None => {
+                let index = role
+                    .permissions
+                    .partition_point(|it| it.keys.key <= keys.key);
+                role.permissions.insert(index, granted);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_credential(&self, new: &Credential) -> Result {
+        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        check(
+            (1..=MAX_CREDENTIAL_NAME_BYTES).contains(&new.name.len())
+                && new.name.bytes().all(is_name_byte),
+            "name must be 1 to 128 letters, digits, dots, dashes or underscores",
+        )?;
+        check(
+            without_secrets(&new.name) == new.name,
+            "name looks like a token, which the audit log would redact",
+        )?;
+        if let Authenticator::Certificate(name) = &new.authenticator {
+            check(
+                *name == new.user && !name.starts_with(TOKEN_NAME_PREFIX),
+                "a certificate must name its user, without the prefix `token:`",
+            )?;
+        }
+
+        let mut existing = self.rules.credentials.iter();
+        match existing.find(|it| it.name == new.name || it.authenticator == new.authenticator) {
+            Some(existing) => Err(AccessError::CredentialExists(existing.name.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn add_credential(&mut self, credential: Credential) -> Result<u64> {
+        self.check_credential(&credential)?;
+        self.user(&credential.user)?;
+        let id = credential.id;
+        self.rules.credentials.push(credential);
+        Ok(id)
+    }
+
+    fn add_credential_with_user(
+        &mut self,
+        credential: Credential,
+        permissions: Option<Vec<Permission>>,
+        now: Generation,
+    ) -> Result<u64> {
+        self.check_credential(&credential)?;
+        if self.rules.credentials.is_empty() && !self.rules.auth_required {
+            if permissions.is_some() || credential.expires_ms.is_some() {
+                return Err(AccessError::LastAdmin);
+            }
+            self.set_required(true);
+        }
+
+        let mut role = ROOT.to_owned();
+        if let Some(permissions) = permissions {
+            role = format!("{TOKEN_NAME_PREFIX}{}", credential.name);
+            self.add_role(&role, permissions, now)?;
+        }
+        let user = User {
+            created_ms: credential.created_ms,
+            no_password: true,
+            roles: [role].into(),
+            ..User::default()
+        };
+        let id = self.add_user(credential.user.clone(), user, now)?;
+        self.add_credential(Credential { id, ..credential })
+    }
+
+    fn revoke_credential(&mut self, id: u64) -> Result {
+        let credentials = &mut self.rules.credentials;
+        let index = credentials.iter().position(|it| it.id == id);
+        let revoked = credentials.remove(index.ok_or(AccessError::CredentialNotFound(id))?);
+
+        // A certificate is valid for as long as its user exists.
+        let is_unused = revoked.user.starts_with(TOKEN_NAME_PREFIX)
+            && !credentials.iter().any(|it| it.user == revoked.user);
+        match is_unused || !is_token(&revoked) {
+            true => self.delete_user(&revoked.user),
+            false => Ok(()),
+        }
+    }
+
+    /// Never changes another user or turns authentication on, because either could lock out the
+    /// admin who is restoring. A token whose name is in use is renamed.
+    fn restore_user(
+        &mut self,
+        mut name: String,
+        mut saved: User,
+        credentials: Vec<Credential>,
+        now: Generation,
+    ) -> Result<u64> {
+        let (saved_id, created_ms) = (saved.id, saved.created_ms);
+        let is_other = |user: &User| user.created_ms != created_ms;
+        if name.starts_with(TOKEN_NAME_PREFIX) && self.rules.users.get(&name).is_some_and(is_other)
         {
-            return Err(AccessError::NameTaken(credential.name));
+            name = format!("{name:.102}-restored-{saved_id}");
         }
-        if credentials.len() >= MAX_CREDENTIALS {
-            return Err(AccessError::TooMany);
-        }
-        self.last_id = credential.id.min(MAX_SEEN_ID).max(self.last_id + 1);
-        credentials.push(Credential {
-            id: self.last_id,
-            ..credential
-        });
-        // The version must exceed both the current one and any that routers received before the
-        // state was lost: see `starting_after`.
-        self.rules.version = self.last_id.max(self.rules.version + 1);
-        Ok(self.last_id)
-    }
 
-    /// Removes a credential.
-    ///
-    /// # Errors
-    /// See [`AccessError`].
-    pub fn revoke(&mut self, id: u64) -> Result<(), AccessError> {
-        let mut remaining = self.rules.credentials.clone();
-        remaining.retain(|existing| existing.id != id);
-        if remaining.len() == self.rules.credentials.len() {
-            return Err(AccessError::NotFound(id));
-        }
-        if self.rules.auth_required && !remaining.iter().any(is_permanent_admin) {
-            return Err(AccessError::LastAdmin);
-        }
-        self.rules.credentials = remaining;
-        self.rules.version += 1;
-        Ok(())
-    }
+        let (user_id, is_new) = match self.rules.users.get(&name) {
+            Some(restored) if !is_other(restored) => (restored.id, false),
+            _ => {
+                let roles = std::mem::take(&mut saved.roles);
+                let id = self.add_user(name.clone(), saved, now)?;
+                roles
+                    .into_iter()
+                    .try_for_each(|role| self.grant_role(&name, role))?;
+                (id, true)
+            }
+        };
 
-    /// Enables or disables authentication.
-    ///
-    /// # Errors
-    /// [`AccessError::LastAdmin`] when enabling it without a non-expiring admin.
-    pub fn set_required(&mut self, required: bool) -> Result<(), AccessError> {
-        if required && !self.rules.credentials.iter().any(is_permanent_admin) {
-            return Err(AccessError::LastAdmin);
+        for mut credential in credentials {
+            let existing = || self.rules.credentials.iter();
+            if existing().any(|it| it.authenticator == credential.authenticator) {
+                continue;
+            }
+            if existing().any(|it| it.name == credential.name) {
+                credential.name = format!("{:.96}-restored-{}", credential.name, credential.id);
+            }
+            let shares_id =
+                is_new && credential.id == saved_id && existing().all(|it| it.id < user_id);
+            let id = if shares_id {
+                user_id
+            } else {
+                self.allocate_id(0)
+            };
+            self.add_credential(Credential {
+                id,
+                user: name.clone(),
+                ..credential
+            })?;
         }
-        if self.rules.auth_required != required {
-            self.rules.auth_required = required;
-            self.rules.version += 1;
-        }
-        Ok(())
+        Ok(user_id)
     }
 }
 
-fn is_permanent_admin(credential: &Credential) -> bool {
-    credential.permission == Permission::Admin && credential.expires_ms.is_none()
+fn is_token(credential: &Credential) -> bool {
+    matches!(credential.authenticator, Authenticator::Token(_))
 }
 
-fn validate_credential(requested: &Credential) -> Result<(), AccessError> {
-    let invalid = |message: String| Err(AccessError::Invalid(message));
-    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let name = &requested.name;
-    if !(1..=MAX_NAME_BYTES).contains(&name.len()) || !name.bytes().all(is_name_byte) {
-        return invalid(format!(
-            "name must be 1 to {MAX_NAME_BYTES} letters, digits, dots, dashes or underscores"
-        ));
-    }
+/// Starts a new generation of a user, which differs from all others that the same change starts.
+fn renew(user: &mut User, (time_ms, nonce): Generation) {
+    user.generation = (time_ms, nonce ^ user.id);
+}
 
-    // The audit log would redact such a name.
-    if name
-        .split_once(TOKEN_PREFIX)
-        .is_some_and(|(_, rest)| rest.len() >= TOKEN_BYTES)
-    {
-        return invalid(format!(
-            "name looks like a token: shorten it or remove {TOKEN_PREFIX:?}"
-        ));
-    }
+fn check(is_valid: bool, message: &str) -> Result {
+    is_valid
+        .then_some(())
+        .ok_or_else(|| AccessError::Invalid(message.to_owned()))
+}
 
-    if requested.prefixes.len() > MAX_PREFIXES {
-        return invalid(format!(
-            "a credential can have at most {MAX_PREFIXES} prefixes"
-        ));
-    }
-    if let Some(too_long) = requested
-        .prefixes
-        .iter()
-        .find(|prefix| prefix.len() > MAX_PREFIX_BYTES)
-    {
-        let bytes = too_long.len();
-        return invalid(format!(
-            "prefix is too long: {bytes} bytes, maximum is {MAX_PREFIX_BYTES}"
-        ));
-    }
-
-    if requested.permission == Permission::Admin && !requested.prefixes.is_empty() {
-        return invalid("an admin credential cannot be restricted to prefixes".to_owned());
-    }
-    Ok(())
+fn check_name(name: &str) -> Result {
+    // URL parsers remove the path segments `.` and `..`.
+    let is_valid = name.len() <= MAX_NAME_BYTES
+        && !["", ".", ".."].contains(&name)
+        && !name.contains(char::is_control);
+    check(
+        is_valid,
+        "a name must be 1 to 256 bytes without control characters, and not . or ..",
+    )
 }
 
 #[cfg(test)]
-mod tests {
-    use holdfast_common::proto::access::Authenticator;
+pub(crate) mod tests {
+    use AccessChange::*;
+    use holdfast_common::env::clock;
+    use holdfast_common::proto::access::{KeyRange, Password};
+    use holdfast_common::security::acl::hash_token;
     use proptest::prelude::*;
 
     use super::*;
 
-    fn credential(name: &str, right: Permission) -> Credential {
-        let mut hash = [0; 32];
-        hash[..name.len()].copy_from_slice(name.as_bytes());
+    fn credential(name: &str, user: &str) -> Credential {
         Credential {
             id: 0,
-            name: name.to_owned(),
-            authenticator: Authenticator::Token(hash),
-            permission: right,
-            prefixes: Vec::new(),
+            name: name.into(),
+            user: user.into(),
+            authenticator: Authenticator::Token(hash_token(name)),
             expires_ms: None,
             created_ms: 1,
             limits: Default::default(),
         }
     }
 
-    #[test]
-    fn first_credential_must_be_admin_and_enables_auth() {
-        let mut access = AccessControl::default();
-        let reader = credential("reader", Permission::ReadOnly);
-        assert_eq!(access.grant(&reader), Err(AccessError::LastAdmin));
-        let expiring = Credential {
-            expires_ms: Some(9),
-            ..credential("admin", Permission::Admin)
+    /// Returns the change that creates a token for an admin or a reader.
+    pub(crate) fn token(name: &str, is_admin: bool) -> AccessChange {
+        let read = Permission {
+            access: Access::Read,
+            keys: KeyRange::prefix(b""),
         };
-        assert_eq!(access.grant(&expiring), Err(AccessError::LastAdmin));
-        assert_eq!(access, AccessControl::default());
-        assert_eq!(access.grant(&credential("admin", Permission::Admin)), Ok(1));
-        assert!(access.rules.auth_required);
-        assert_eq!(access.grant(&reader), Ok(2));
+        AddCredentialWithUser(
+            credential(name, &format!("token:{name}")),
+            (!is_admin).then(|| vec![read]),
+        )
+    }
+
+    fn apply(access: &mut AccessControl, change: AccessChange) -> Result<u64> {
+        access.apply(&change, (1, clock::random_id()))
     }
 
     #[test]
-    fn restore_keeps_existing_credentials_and_the_auth_switch() {
-        let mut access = AccessControl::default();
-        let reader = Credential {
-            id: 5,
-            ..credential("app", Permission::ReadOnly)
-        };
-        let namesake = Credential {
-            id: 5,
-            name: "app".to_owned(),
-            ..credential("other", Permission::Admin)
-        };
-        for _ in 0..2 {
-            assert_eq!(access.restore(&reader), Ok(5));
-            assert_eq!(access.restore(&namesake), Ok(6));
-        }
-        assert_eq!(access.rules.credentials[0], reader);
-        assert_eq!(access.rules.credentials[1].name, "app-restored-5");
-        assert!(!access.rules.auth_required);
-    }
-
-    #[test]
-    fn grant_is_idempotent() {
-        let mut access = AccessControl::default();
-        let admin = credential("admin", Permission::Admin);
-        assert_eq!(access.grant(&admin), Ok(1));
-        let before = access.clone();
-        assert_eq!(access.grant(&admin), Ok(1));
-        assert_eq!(access, before);
-        let same_name = Credential {
-            authenticator: Authenticator::Certificate("x".into()),
-            ..admin
-        };
+    fn token_has_a_user_and_a_role_until_its_last_replacement_is_revoked() {
+        let access = &mut AccessControl::default();
         assert_eq!(
-            access.grant(&same_name),
-            Err(AccessError::NameTaken("admin".into()))
+            apply(access, token("app", false)),
+            Err(AccessError::LastAdmin)
         );
-    }
-
-    #[test]
-    fn certificate_rights_cannot_be_overwritten() {
-        let mut access = AccessControl::default();
-        access
-            .grant(&credential("admin", Permission::Admin))
-            .unwrap();
-        let reader = Credential {
-            authenticator: Authenticator::Certificate("app".into()),
-            ..credential("app", Permission::ReadOnly)
-        };
-        assert_eq!(access.grant(&reader), Ok(2));
-        let before = access.clone();
-        assert_eq!(access.grant(&reader), Ok(2), "retry");
-        let writer = Credential {
-            permission: Permission::ReadWrite,
-            ..reader
-        };
-        assert_eq!(
-            access.grant(&writer),
-            Err(AccessError::NameTaken("app".into()))
-        );
-        assert_eq!(access, before);
-    }
-
-    #[test]
-    fn last_admin_cannot_be_revoked_while_auth_is_required() {
-        let mut access = AccessControl::default();
-        access
-            .grant(&credential("admin", Permission::Admin))
-            .unwrap();
-        assert_eq!(access.revoke(1), Err(AccessError::LastAdmin));
-        assert_eq!(access.revoke(7), Err(AccessError::NotFound(7)));
-        access.set_required(false).unwrap();
-        access.revoke(1).unwrap();
-        assert!(!access.rules.auth_required, "authentication stays disabled");
-        assert_eq!(access.set_required(true), Err(AccessError::LastAdmin));
-        let id = access
-            .grant(&credential("admin", Permission::Admin))
-            .unwrap();
-        assert_eq!(id, 2, "IDs are never reused");
+        assert_eq!(apply(access, token("admin", true)), Ok(1));
         assert!(access.rules.auth_required);
-    }
+        assert_eq!(apply(access, token("app", false)), Ok(2));
+        assert_eq!(
+            apply(access, AddCredential(credential("new", "token:app"))),
+            Ok(3)
+        );
 
-    #[test]
-    fn invalid_credentials_are_rejected() {
-        let mut access = AccessControl::default();
-        let admin = credential("admin", Permission::Admin);
-        for invalid in [
-            Credential {
-                name: String::new(),
-                ..admin.clone()
-            },
-            Credential {
-                name: "hf_name_that_the_audit_log_would_redact".into(),
-                ..admin.clone()
-            },
-            Credential {
-                name: "a b".into(),
-                ..admin.clone()
-            },
-            Credential {
-                prefixes: vec![b"p".to_vec()],
-                ..admin.clone()
-            },
-            Credential {
-                prefixes: vec![vec![0; 513]],
-                permission: Permission::ReadOnly,
-                ..admin.clone()
-            },
-            Credential {
-                prefixes: vec![vec![]; 17],
-                permission: Permission::ReadOnly,
-                ..admin.clone()
-            },
-        ] {
-            assert!(
-                matches!(access.grant(&invalid), Err(AccessError::Invalid(_))),
-                "{invalid:?}"
+        for (id, expected) in [(2, (2, 1)), (3, (1, 0))] {
+            apply(access, RevokeCredential(id)).unwrap();
+            assert_eq!(
+                (access.rules.users.len(), access.rules.roles.len()),
+                expected
             );
         }
     }
 
+    #[test]
+    fn late_retry_does_not_bring_back_a_user() {
+        let (access, add) = (
+            &mut AccessControl::default(),
+            AddUser("a".into(), None, false),
+        );
+        assert_eq!(access.apply(&add, (1, 7)), Ok(1));
+        apply(access, AddCredential(credential("t", "a"))).unwrap();
+        apply(access, DeleteUser("a".into())).unwrap();
+        assert_eq!(access.apply(&add, (2, 7)), Ok(1));
+        assert!(access.rules.users.is_empty() && access.rules.credentials.is_empty());
+    }
+
+    #[test]
+    fn restored_token_never_joins_another_user() {
+        let access = &mut AccessControl::default();
+        apply(access, token("a", true)).unwrap();
+        apply(access, AddUser("a".into(), None, false)).unwrap();
+        let restore = |name: &str| {
+            let saved = Credential {
+                id: 5,
+                name: "a".into(),
+                ..credential("old", name)
+            };
+            RestoreUser(
+                name.into(),
+                User {
+                    id: 5,
+                    ..User::default()
+                },
+                vec![saved],
+            )
+        };
+        assert_eq!(
+            apply(access, restore("a")),
+            Err(AccessError::UserExists("a".into()))
+        );
+        for _ in 0..2 {
+            assert_eq!(apply(access, restore("token:a")), Ok(5));
+        }
+        let owners = access.rules.credentials.iter().map(|it| (it.id, &*it.user));
+        assert!(owners.eq([(1, "token:a"), (5, "token:a-restored-5")]));
+    }
+
+    #[test]
+    fn invalid_names_are_rejected() {
+        let tokens =
+            ["", "a b", "hf_name_that_the_audit_log_would_redact"].map(|it| token(it, true));
+        let users =
+            ["..", "token:a", "a\n", &"a".repeat(257)].map(|it| AddUser(it.into(), None, false));
+        for change in tokens.into_iter().chain(users) {
+            let result = apply(&mut AccessControl::default(), change);
+            assert!(matches!(result, Err(AccessError::Invalid(_))), "{result:?}");
+        }
+    }
+
     proptest! {
-        /// After any sequence of commands, a cluster that requires authentication has a permanent
-        /// admin.
         #[test]
         fn admin_lockout_is_impossible(
-            steps in prop::collection::vec((0u8..4, 0u8..4, 0u64..6), 0..40),
+            steps in prop::collection::vec((0..8, "[ab]", 0..6_u64), 0..60),
         ) {
-            let mut access = AccessControl::default();
-            for (action, principal, id) in steps {
-                let before = access.rules.version;
-                let right = [
-                    Permission::ReadOnly,
-                    Permission::ReadWrite,
-                    Permission::Admin,
-                    Permission::Admin,
-                ][usize::from(principal)];
-                let name = format!("c{principal}");
-                let result = match action {
-                    0 | 1 => access.grant(&credential(&name, right)).map(drop),
-                    2 => access.revoke(id),
-                    _ => access.set_required(id % 2 == 0),
+            let access = &mut AccessControl::default();
+            for (action, name, id) in steps {
+                let before = access.clone();
+                let change = match action {
+                    0 => token(&name, id < 3),
+                    1 => RevokeCredential(id),
+                    2 => SetRequired(id > 0),
+                    3 => AddUser(name, Some(Password::default()), false),
+                    4 => GrantRole(name, ROOT.into()),
+                    5 => RevokeRole(name, ROOT.into()),
+                    6 => SetPassword(name, None),
+                    _ => DeleteUser(name),
                 };
-                prop_assert!(result.is_ok() || access.rules.version == before);
-                let has_admin = access.rules.credentials.iter().any(is_permanent_admin);
-                prop_assert!(!access.rules.auth_required || has_admin);
+                prop_assert!(apply(access, change).is_ok() || *access == before);
+                prop_assert!(!access.rules.auth_required || access.has_admin());
             }
         }
     }

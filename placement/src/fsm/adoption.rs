@@ -14,7 +14,7 @@
 //! - *Settings.* All schedulers are disabled until an administrator restores the settings.
 //!   Otherwise the default replication factor could replace a larger one and remove replicas. The
 //!   sequencer likewise keeps its history retention until then.
-//! - *Access rules.* Routers keep their cached rules until the first credential is created
+//! - *Access rules.* Routers keep their cached rules until authentication is turned on
 //!   ([`AccessControl::starting_after`]).
 
 use holdfast_api::settings::Schedulers;
@@ -93,7 +93,7 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
+    use holdfast_common::proto::access::AccessChange;
     use holdfast_common::proto::placement::{
         Error, JoinRequest, RegisterRequest, RegisterResponse,
     };
@@ -228,17 +228,13 @@ mod tests {
             state.access.rules.version, 0,
             "routers keep their cached rules"
         );
-        let admin = Credential {
-            id: 0,
-            name: "root".into(),
-            authenticator: Authenticator::Token([7; 32]),
-            permission: Permission::Admin,
-            prefixes: Vec::new(),
-            expires_ms: None,
-            created_ms: 0,
-            limits: RateLimits::default(),
-        };
-        apply(&mut state, Command::Grant(Box::new(admin)));
+        let user = AccessChange::AddUser("a".into(), None, false);
+        state.access.apply(&user, (1, 1)).unwrap();
+        assert!(state.access.is_behind_lost_rules());
+        state
+            .access
+            .apply(&crate::fsm::access::tests::token("root", true), (1, 2))
+            .unwrap();
         assert!(state.access.rules.version > NOW);
     }
 }

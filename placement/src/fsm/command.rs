@@ -7,7 +7,7 @@
 //! rejected.
 
 use holdfast_api::settings::Settings;
-use holdfast_common::proto::access::Credential;
+use holdfast_common::proto::access::{AccessChange, AccessError, Generation};
 use holdfast_common::proto::placement::{
     Error, IdBlock, JoinRequest, JoinResponse, RegisterRequest, RegisterResponse,
 };
@@ -16,7 +16,6 @@ use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, Stor
 use holdfast_common::types::range::Descriptor;
 use serde::{Deserialize, Serialize};
 
-use super::access;
 use super::member_slot::MemberSlot;
 use super::plan::{self, bootstrap};
 use super::rollback::ClusterConfig;
@@ -110,18 +109,8 @@ pub enum Command {
         /// The new settings, already validated.
         settings: Settings,
     },
-    /// Adds a credential and allocates its ID.
-    Grant(Box<Credential>),
-    /// Removes a credential.
-    Revoke {
-        /// ID of the credential.
-        id: u64,
-    },
-    /// Enables or disables authentication.
-    SetAuthRequired {
-        /// True if requests need a credential.
-        required: bool,
-    },
+    /// Changes the access rules. Has the time and the nonce of the change.
+    ChangeAccess(Box<AccessChange>, Generation),
     /// Marks a store as permanently lost because its data is corrupt.
     MarkStoreLost {
         /// The store.
@@ -161,8 +150,6 @@ pub enum Command {
     BeginRestore(RestoreRecord),
     /// Records the end of a restore from a backup.
     EndRestore,
-    /// Adds a credential from a backup. The result is that of `Grant`.
-    RestoreCredential(Box<Credential>),
     /// Adds a placement rule, or replaces the one with its name.
     SetRule(Box<Rule>),
     /// Deletes the placement rule with this name.
@@ -200,8 +187,8 @@ pub enum PlacementResult {
     /// target exists and the change is allowed. For `ReserveMembers`: true if the slots were free.
     /// For `RegisterRouter`: false if there are too many routers.
     Applied(bool),
-    /// Result of `Grant` (the credential's ID), and of `Revoke` and `SetAuthRequired` (0).
-    Access(Result<u64, access::AccessError>),
+    /// Result of `ChangeAccess`: the ID of a new user or credential, or else 0.
+    Access(Result<u64, AccessError>),
     /// Result of `SetRule` and `DeleteRule`.
     Rule(Result<(), RuleError>),
 }
@@ -301,9 +288,9 @@ impl ClusterState {
                 self.update_rules(changes, |rules| rules.set(Rule::clone(rule)))
             }
             Command::DeleteRule(name) => self.update_rules(changes, |rules| rules.delete(name)),
-            Command::Grant(credential) => {
+            Command::ChangeAccess(change, now) => {
                 changes.access = true;
-                PlacementResult::Access(self.access.grant(credential))
+                PlacementResult::Access(self.access.apply(change, *now))
             }
             Command::BeginRestore(restore) => {
                 self.settings_version = self.settings_version.saturating_add(1);
@@ -316,18 +303,6 @@ impl ClusterState {
                 self.settings_version = self.settings_version.saturating_add(1);
                 self.unfinished_restore = None;
                 PlacementResult::Done
-            }
-            Command::RestoreCredential(credential) => {
-                changes.access = true;
-                PlacementResult::Access(self.access.restore(credential))
-            }
-            Command::Revoke { id } => {
-                changes.access = true;
-                PlacementResult::Access(self.access.revoke(*id).map(|()| 0))
-            }
-            Command::SetAuthRequired { required } => {
-                changes.access = true;
-                PlacementResult::Access(self.access.set_required(*required).map(|()| 0))
             }
             Command::MarkStoreLost {
                 store,

@@ -227,7 +227,6 @@ fn io_error(path: &Path, source: io::Error) -> Error {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
     use holdfast_common::types::ids::{ReplicaId, StoreId};
     use holdfast_raft::types::{LogId, Membership, Node};
 
@@ -273,17 +272,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = SnapshotStore::open(dir.path()).unwrap();
         let mut snapshot = sample_snapshot();
-        let admin = Credential {
-            id: 0,
-            name: "admin".into(),
-            authenticator: Authenticator::Token([7; 32]),
-            permission: Permission::Admin,
-            prefixes: Vec::new(),
-            expires_ms: None,
-            created_ms: 1,
-            limits: RateLimits::default(),
-        };
-        snapshot.state.access.grant(&admin).unwrap();
+        let admin = crate::fsm::access::tests::token("root", true);
+        snapshot.state.access.apply(&admin, (1, 1)).unwrap();
         snapshots.save(&snapshot).unwrap();
         assert_eq!(snapshots.load().unwrap().unwrap(), snapshot);
     }

@@ -44,7 +44,7 @@ pub struct ClusterState {
     pub settings_version: u64,
     /// The next IDs to allocate.
     pub next_ids: IdCounters,
-    /// Credentials and the authentication switch.
+    /// Users, roles, credentials and the authentication switch.
     pub access: AccessControl,
     /// True if the state was ever restored after a disk rollback.
     pub was_rolled_back: bool,

@@ -41,18 +41,14 @@ pub(crate) async fn stream_rules(
             return Some(error);
         }
 
-        let (rules, is_confirmed) = member.with_view(leader, |view| {
-            (view.state.access.rules.clone(), are_rules_confirmed(view))
-        });
-        let item = if sent_version == Some(rules.version) {
-            match is_confirmed {
-                true => AccessUpdate::Confirmed,
-                false => AccessUpdate::Unchanged,
+        let item = member.with_view(leader, |view| {
+            let rules = &view.state.access.rules;
+            match sent_version.replace(rules.version) == Some(rules.version) {
+                true if are_rules_confirmed(view) => AccessUpdate::Confirmed,
+                true => AccessUpdate::Unchanged,
+                false => AccessUpdate::Rules(rules.clone()),
             }
-        } else {
-            sent_version = Some(rules.version);
-            AccessUpdate::Rules(rules)
-        };
+        });
         let message = proto::encode(&Ok::<AccessUpdate, Error>(item));
         stream.send(message).await.ok()?;
 
@@ -68,6 +64,6 @@ pub(crate) async fn stream_rules(
 /// Returns true if the rules are the cluster's own. A store's report is accepted only after any
 /// newer rules that it retains were restored.
 fn are_rules_confirmed(view: &ClusterView<'_>) -> bool {
-    let awaits_credentials = view.state.is_adopted() && view.state.access.rules.version == 0;
+    let awaits_credentials = view.state.is_adopted() && view.state.access.is_behind_lost_rules();
     !awaits_credentials && 2 * view.reports.stores().count() > view.state.live_stores().count()
 }

@@ -1,8 +1,10 @@
-//! Handles the requests of routers: heartbeats, deregistration, cluster health and `/leave`.
+//! Handles the requests of routers: heartbeats, deregistration, cluster health, `/leave` and
+//! changes to users and roles.
 
 use std::net::SocketAddr;
 
 use holdfast_common::env::clock;
+use holdfast_common::proto::access::{AccessError, ChangeAccessRequest};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::router::{
     ClusterSummary, HealthResponse, LeaveRequest, LeaveResponse, RouterHeartbeat, StoreSummary,
@@ -13,6 +15,7 @@ use holdfast_common::types::ids::StoreId;
 use crate::api::auth::audit_object::describe_target;
 use crate::cluster::routers::RouterState;
 use crate::cluster::view::{ClusterView, store_state};
+use crate::coordinator::access;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
 use crate::fsm::state::StoreIntent;
@@ -135,6 +138,38 @@ pub(super) fn health(member: &Member) -> Result<HealthResponse, Error> {
         health: health.status().name().to_owned(),
         reasons: health.reasons(),
     })
+}
+
+/// Changes the access rules if the router's client is an admin. Returns their version afterwards.
+pub(super) async fn change_access(
+    member: &Member,
+    ChangeAccessRequest {
+        change,
+        nonce,
+        client,
+    }: ChangeAccessRequest,
+    require_auth: bool,
+) -> Result<Result<u64, AccessError>, Error> {
+    // The router's rules may be old, so decide with those that are certainly current.
+    member.wait_for_rollback_check().await;
+    member.leader_state()?;
+    member.group.read_barrier().await?;
+    if member.may_be_rolled_back() {
+        return Err(Error::NotProposed);
+    }
+
+    // An earlier attempt may have withdrawn the client's own rights.
+    let is_allowed = {
+        let access = &member.state().access;
+        let principal =
+            AccessTable::new(&access.rules, require_auth).resolve(client, clock::wall_ms());
+        access.result_of(nonce).is_some() || principal.is_ok_and(|it| it.rights().is_admin)
+    };
+    if !is_allowed {
+        return Ok(Err(AccessError::Denied));
+    }
+    let result = access::commit(member, &change, nonce).await?;
+    Ok(result.map(|_| member.state().access.rules.version))
 }
 
 /// Decommissions a store if the admin API would accept the client's token.

@@ -227,6 +227,12 @@ impl PlacementService {
             }
             method::PLACEMENT_HEALTH => respond(reply, &routers::health(&member)),
             method::PLACEMENT_STORES => respond(reply, &routers::stores(&member)),
+            method::PLACEMENT_CHANGE_ACCESS => {
+                let (change, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move {
+                    routers::change_access(&member, change, require_auth).await
+                });
+            }
             method::PLACEMENT_LEAVE => {
                 let (leave, reply) = decode_request(request, reply)?;
                 tasks.spawn(reply, async move {

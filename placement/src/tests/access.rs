@@ -1,7 +1,9 @@
 //! Tests of credential management and authentication in the admin API.
 
 use futures::StreamExt;
-use holdfast_common::proto::access::{AccessUpdate, Authenticator};
+use holdfast_common::proto::access::{
+    AccessChange, AccessError, AccessUpdate, Authenticator, ChangeAccessRequest, Proof,
+};
 use holdfast_common::security::acl::hash_token;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -342,5 +344,26 @@ async fn routers_receive_credential_changes() {
     );
     for i in (0..3).filter(|i| Some(*i) != leader) {
         placement.stop(i).await;
+    }
+}
+
+#[tokio::test]
+async fn change_from_a_router_needs_a_current_admin() {
+    let placement = TestPlacement::started(1).await;
+    let root = create_first_admin(&placement).await;
+    let reader = create_token(&placement, 0, &root, "reader", "read-only").await;
+    let client = placement.client();
+    for (token, is_allowed) in [("revoked", false), (&reader, false), (&root, true)] {
+        let request = ChangeAccessRequest {
+            change: AccessChange::SetRequired(false),
+            nonce: 7,
+            client: Proof::Presented(Authenticator::Token(hash_token(token))),
+        };
+        let method = holdfast_common::proto::method::PLACEMENT_CHANGE_ACCESS;
+        let result: Result<u64, AccessError> = client
+            .call(method, &request, clock::now() + TIMEOUT)
+            .await
+            .unwrap();
+        assert_eq!(result.is_ok(), is_allowed);
     }
 }

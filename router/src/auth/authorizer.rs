@@ -16,6 +16,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::security::acl::{AccessDenied, AccessTable, Principal};
 use holdfast_common::security::csrf::AllowedHosts;
+use holdfast_common::security::password::PasswordHasher;
 use holdfast_common::security::tls::CertIdentity;
 use http::{HeaderMap, Uri};
 use parking_lot::{Mutex, RwLock};
@@ -49,11 +50,10 @@ pub(crate) struct Authorizer {
     /// True if requests need no credential. On an open cluster, most requests read only this flag.
     allows_anonymous: AtomicBool,
     table: RwLock<Option<Arc<AccessTable>>>,
-    /// Becomes true when the first rules arrive, waking the requests that wait for them.
-    loaded: watch::Sender<bool>,
+    /// Version of the rules in `table`, once there are any.
+    version: watch::Sender<Option<u64>>,
     quotas: Quotas,
-    /// Version of the rules in `table`.
-    version: AtomicU64,
+    pub hasher: PasswordHasher,
     /// The last rules received, if they are older than the cached ones. See
     /// [`Authorizer::screen`].
     unconfirmed: Mutex<Option<AccessRules>>,
@@ -75,9 +75,9 @@ impl Authorizer {
         Self {
             allows_anonymous: AtomicBool::new(false),
             table: RwLock::default(),
-            loaded: watch::Sender::new(false),
+            hasher: PasswordHasher::default(),
             quotas: Quotas::default(),
-            version: AtomicU64::new(0),
+            version: watch::Sender::new(None),
             unconfirmed: Mutex::default(),
             revocations: Mutex::default(),
             last_update_ms: AtomicU64::new(0),
@@ -119,13 +119,14 @@ impl Authorizer {
         if let AccessUpdate::Rules(mut rules) = update {
             if self.revocations.lock().restrict(&mut rules) {
                 tracing::error!(
-                    "a rollback has restored revoked tokens or disabled authentication, which this \
+                    "a rollback has restored revoked access or disabled authentication, which this \
                      router ignores until it restarts: repeat those changes"
                 );
             }
 
             let (version, credentials) = (rules.version, rules.credentials.len());
-            let table = Arc::new(AccessTable::new(&rules, self.always_require_auth));
+            let table = AccessTable::new(&rules, self.always_require_auth);
+            let table = Arc::new(table.replacing(self.table.read().as_deref()));
             tracing::info!(
                 version,
                 credentials,
@@ -134,12 +135,11 @@ impl Authorizer {
             );
             METRICS.access_version.set(version as f64);
             self.quotas.retain_credentials(&rules);
-            self.version.store(version, Ordering::Relaxed);
             let allows_anonymous = !table.is_required();
             *self.table.write() = Some(table);
             self.allows_anonymous
                 .store(allows_anonymous, Ordering::Release);
-            self.loaded.send_replace(true);
+            self.version.send_replace(Some(version));
         }
     }
 
@@ -186,9 +186,18 @@ impl Authorizer {
 
     /// Waits until access rules have been received, at most for `timeout`.
     pub(crate) async fn wait_until_ready(&self, timeout: Duration) {
-        let mut loaded = self.loaded.subscribe();
         // After a timeout, `admit` rejects the request with `RulesNotLoaded`.
-        let _ = clock::timeout(timeout, loaded.wait_for(|loaded| *loaded)).await;
+        let _ = clock::timeout(timeout, self.wait_for_version(0)).await;
+    }
+
+    /// Waits until the rules in force have at least this version.
+    pub(crate) async fn wait_for_version(&self, version: u64) {
+        // The channel stays open, because `self` has its sender.
+        let _ = self
+            .version
+            .subscribe()
+            .wait_for(|it| *it >= Some(version))
+            .await;
     }
 
     /// Authenticates a request and charges it to its principal's quota.
@@ -218,7 +227,7 @@ impl Authorizer {
 
     /// Returns the version of the access rules in force.
     pub(crate) fn version(&self) -> u64 {
-        self.version.load(Ordering::Relaxed)
+        self.version.borrow().unwrap_or(0)
     }
 
     /// Returns true if requests without a credential are admitted.
@@ -248,7 +257,8 @@ impl Authorizer {
             .revalidate(principal, clock::wall_ms())?)
     }
 
-    fn fresh_table(&self) -> Result<Arc<AccessTable>, AuthError> {
+    /// Returns the rules in force, unless they are missing or stale.
+    pub(crate) fn fresh_table(&self) -> Result<Arc<AccessTable>, AuthError> {
         let table = self.table.read().clone().ok_or(AuthError::RulesNotLoaded)?;
         let last_update = Duration::from_millis(self.last_update_ms.load(Ordering::Relaxed));
         let age = (clock::now() - self.started_at).saturating_sub(last_update);
@@ -265,26 +275,12 @@ impl Authorizer {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
-    use holdfast_common::security::acl::hash_token;
-
     use super::*;
 
-    fn rules(required: bool) -> AccessUpdate {
-        let admin = Credential {
-            id: 1,
-            name: "admin".into(),
-            authenticator: Authenticator::Token(hash_token("t")),
-            permission: Permission::Admin,
-            prefixes: Vec::new(),
-            expires_ms: None,
-            created_ms: 0,
-            limits: RateLimits::default(),
-        };
+    fn rules(auth_required: bool) -> AccessUpdate {
         AccessUpdate::Rules(AccessRules {
-            version: 1,
-            auth_required: required,
-            credentials: if required { vec![admin] } else { Vec::new() },
+            auth_required,
+            ..crate::tests::access::rules(1)
         })
     }
 
@@ -297,13 +293,13 @@ mod tests {
         assert_eq!(admit(None), Ok(()));
         authorizer.apply_update(rules(true));
         assert_eq!(admit(None), Err(AccessDenied::Missing.into()));
-        assert_eq!(admit(Some("Bearer t")), Ok(()));
+        assert_eq!(admit(Some("Bearer admin")), Ok(()));
         clock::sleep(Duration::from_secs(59)).await;
         authorizer.apply_update(AccessUpdate::Unchanged);
         clock::sleep(Duration::from_secs(59)).await;
-        assert_eq!(admit(Some("Bearer t")), Ok(()));
+        assert_eq!(admit(Some("Bearer admin")), Ok(()));
         clock::sleep(Duration::from_secs(2)).await;
-        assert_eq!(admit(Some("Bearer t")), Err(AuthError::RulesStale));
+        assert_eq!(admit(Some("Bearer admin")), Err(AuthError::RulesStale));
     }
 
     #[tokio::test(start_paused = true)]
@@ -324,14 +320,14 @@ mod tests {
         authorizer.apply_update(rules(true));
         authorizer.apply_update(AccessUpdate::Rules(AccessRules::default()));
         assert_eq!(admit(None), Err(AccessDenied::Missing.into()));
-        assert_eq!(admit(Some("Bearer t")), Ok(()));
+        assert_eq!(admit(Some("Bearer admin")), Ok(()));
         clock::sleep(Duration::from_secs(59)).await;
         authorizer.apply_update(AccessUpdate::Unchanged);
         clock::sleep(Duration::from_secs(2)).await;
-        assert_eq!(admit(Some("Bearer t")), Err(AuthError::RulesStale));
+        assert_eq!(admit(Some("Bearer admin")), Err(AuthError::RulesStale));
         authorizer.apply_update(rules(true));
         authorizer.apply_update(AccessUpdate::Unchanged);
-        assert_eq!(admit(Some("Bearer t")), Ok(()));
+        assert_eq!(admit(Some("Bearer admin")), Ok(()));
     }
 
     #[tokio::test]

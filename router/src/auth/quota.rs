@@ -213,8 +213,7 @@ mod tests {
             id: 1,
             name: "c".into(),
             authenticator: holdfast_common::proto::access::Authenticator::Token([0; 32]),
-            permission: holdfast_common::proto::access::Permission::ReadOnly,
-            prefixes: Vec::new(),
+            user: String::new(),
             expires_ms: None,
             created_ms: 0,
             limits: RateLimits {

@@ -3,23 +3,24 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_common::proto::access::{AccessRules, Credential};
+use holdfast_common::proto::access::{AccessRules, Generation};
 
-/// Maximum number of revoked credentials that are recorded individually.
+/// Maximum number of revocations that are recorded individually.
 const MAX_REVOKED: usize = 65_536;
 
-/// The creation time and the ID of a credential. The ID alone can repeat after a rollback.
-type Identity = (u64, u64);
+/// The generation of a user, role or password, or the creation time and the ID of a credential.
+type Identity = Generation;
 
 /// The restrictions that earlier access rules impose on later ones.
 #[derive(Default)]
 pub(super) struct Revocations {
-    /// The version, the switch and the credentials of the rules in force.
+    /// The version, the switch and the contents of the rules in force.
     version: u64,
     auth_required: bool,
+    times_enabled: u64,
     active: BTreeSet<Identity>,
     revoked: BTreeSet<Identity>,
-    /// All inactive credentials up to this one count as revoked.
+    /// All inactive identities up to this one count as revoked.
     evicted_through: Option<Identity>,
     /// True from a rollback that disabled authentication until the cluster enables it again.
     overrides_auth: bool,
@@ -29,17 +30,30 @@ impl Revocations {
     /// Records the next `rules`, and removes the access that only a rollback can have restored.
     /// Returns true if there was any.
     pub(super) fn restrict(&mut self, rules: &mut AccessRules) -> bool {
-        let identity = |credential: &Credential| (credential.created_ms, credential.id);
-        let (is_newer, received) = (rules.version > self.version, rules.credentials.len());
-        rules
-            .credentials
-            .retain(|it| !self.is_revoked(identity(it)));
+        let (mut active, mut has_revoked) = (BTreeSet::new(), false);
+        let mut keep = |identity| {
+            let is_revoked = self.is_revoked(identity);
+            has_revoked |= is_revoked;
+            active.extend((!is_revoked).then_some(identity));
+            !is_revoked
+        };
+        rules.credentials.retain(|it| keep((it.created_ms, it.id)));
+        rules.roles.retain(|_, role| keep(role.generation));
+        for user in rules.users.values_mut() {
+            user.password.take_if(|it| !keep(it.generation));
+            if !keep(user.generation) {
+                user.roles.clear();
+            }
+        }
+
+        // After a loss of state, enough changes raise the version above the old one.
+        let is_newer = rules.version > self.version
+            && (rules.auth_required || rules.times_enabled >= self.times_enabled);
         self.overrides_auth =
             !rules.auth_required && (self.overrides_auth || (self.auth_required && !is_newer));
         rules.auth_required |= self.overrides_auth;
 
-        // A credential that older rules lack was lost, not revoked.
-        let active = rules.credentials.iter().map(identity).collect();
+        // What older rules lack was lost, not revoked.
         if is_newer {
             self.revoked.extend(self.active.difference(&active));
         }
@@ -48,8 +62,8 @@ impl Revocations {
         }
 
         (self.version, self.auth_required) = (rules.version, rules.auth_required);
-        self.active = active;
-        self.overrides_auth || rules.credentials.len() < received
+        (self.times_enabled, self.active) = (rules.times_enabled, active);
+        self.overrides_auth || has_revoked
     }
 
     fn is_revoked(&self, identity: Identity) -> bool {
@@ -60,7 +74,7 @@ impl Revocations {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::proto::access::{Authenticator, Permission, RateLimits};
+    use holdfast_common::proto::access::{Authenticator, Credential, Password, RateLimits};
 
     use super::*;
 
@@ -74,8 +88,7 @@ mod tests {
             id,
             name: String::new(),
             authenticator: Authenticator::Token([0; 32]),
-            permission: Permission::Admin,
-            prefixes: Vec::new(),
+            user: String::new(),
             expires_ms: None,
             created_ms: id,
             limits: RateLimits::default(),
@@ -84,6 +97,7 @@ mod tests {
             version,
             auth_required: required,
             credentials: ids.iter().map(credential).collect(),
+            ..AccessRules::default()
         };
         seen.restrict(&mut rules);
         let ids = rules.credentials.iter().map(|it| it.id);
@@ -99,6 +113,26 @@ mod tests {
         assert_eq!(apply(seen, 7, false, &[1, 2, 4]), (true, vec![1, 4]));
         apply(seen, 8, true, &[1]);
         assert_eq!(apply(seen, 9, false, &[1]), (false, vec![1]));
+    }
+
+    #[test]
+    fn rollback_restores_no_password_or_permission() {
+        let mut seen = Revocations::default();
+        let remaining = [1, 2, 1].map(|version| {
+            let mut rules = AccessRules {
+                version,
+                ..AccessRules::default()
+            };
+            rules.roles.entry("r".into()).or_default().generation = (version, 1);
+            let user = rules.users.entry("u".into()).or_default();
+            (user.roles, user.generation) = (["r".into()].into(), (version, 2));
+            user.password.insert(Password::default()).generation = (version, 3);
+
+            seen.restrict(&mut rules);
+            let user = &rules.users["u"];
+            rules.roles.len() + user.roles.len() + user.password.iter().len()
+        });
+        assert_eq!(remaining, [3, 3, 0]);
     }
 
     #[test]

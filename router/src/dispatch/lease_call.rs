@@ -57,7 +57,6 @@ impl<'a> LeaseCall<'a> {
         timer.finish(is_unavailable.then_some(AttemptFailure::SequencerUnavailable));
         Ok(response.map_err(|error| match error {
             Error::NotFound => AttemptFailure::LeaseNotFound(id),
-            Error::NotOwner => AttemptFailure::LeaseNotOwned(id),
             Error::TooManyLeases => AttemptFailure::TooManyLeases,
             Error::StaleGrant(version) => AttemptFailure::StaleGrant(version),
             Error::DiskFull => AttemptFailure::DiskFull,
@@ -76,12 +75,7 @@ impl<'a> LeaseCall<'a> {
 
 /// Registers the range of each key with its lease, so that the lease accepts any key there. Errors
 /// are ignored, because the sequencer checks the leases again at the write's next attempt.
-pub(super) async fn register(
-    sender: &RequestSender,
-    caller: PrincipalId,
-    keys: Vec<(LeaseId, Key)>,
-    deadline: Instant,
-) {
+pub(super) async fn register(sender: &RequestSender, keys: Vec<(LeaseId, Key)>, deadline: Instant) {
     let mut spans = BTreeMap::new();
     for (id, key) in keys {
         let span = sender
@@ -91,7 +85,7 @@ pub(super) async fn register(
         spans.insert((id, span.start().clone()), span);
     }
     let register = move |((id, _), span)| async move {
-        let _ = LeaseCall::new(sender, Some(caller), id, deadline)
+        let _ = LeaseCall::new(sender, None, id, deadline)
             .send(Op::Register(span))
             .await;
     };

@@ -165,9 +165,6 @@ pub(crate) enum AttemptFailure {
     /// An earlier copy of a grant may have been applied. Carries the current version of the leases.
     #[error("the lease may have been granted and may have ended since: grant it again")]
     StaleGrant(u64),
-    /// A tenant used another principal's lease.
-    #[error("lease {0} was granted to another credential")]
-    LeaseNotOwned(LeaseId),
     /// The principal has used its share of the leases.
     #[error("too many leases: revoke some, or attach more keys to each")]
     TooManyLeases,
@@ -263,7 +260,6 @@ impl From<&kv::Error> for AttemptFailure {
             kv::Error::TxnAborted { floor } => Self::TxnAborted { floor: *floor },
             kv::Error::LeaseRefused(id, refusal) => match refusal {
                 LeaseRefusal::NotFound => Self::LeaseNotFound(*id),
-                LeaseRefusal::NotOwner => Self::LeaseNotOwned(*id),
                 LeaseRefusal::Ended => Self::LeaseEnded(*id),
                 LeaseRefusal::Unregistered => Self::LeaseUnregistered(*id),
                 LeaseRefusal::NotLoaded => Self::NotReady,
@@ -389,8 +385,6 @@ pub(crate) enum FailureCode {
     LeaseNotFound,
     /// Not applied: the lease ID is in use.
     LeaseExists,
-    /// Not applied: the lease belongs to another principal.
-    LeaseNotOwned,
     /// Not applied: the principal has too many leases.
     TooManyLeases,
     /// Not applied: the transaction's writes are too large.
@@ -446,7 +440,6 @@ pub(crate) fn decide(failure: AttemptFailure, context: RetryContext) -> RetryDec
         | F::LeaseNotFound(_)
         | F::LeaseExists(_)
         | F::StaleGrant(_)
-        | F::LeaseNotOwned(_)
         | F::TooManyLeases
         | F::TxnTooLarge
         | F::TooManyHolds
@@ -543,7 +536,6 @@ pub(super) fn rejection_code(failure: AttemptFailure) -> FailureCode {
         AttemptFailure::FutureRevision(_) => FailureCode::FutureRevision,
         AttemptFailure::LeaseNotFound(_) => FailureCode::LeaseNotFound,
         AttemptFailure::LeaseExists(_) => FailureCode::LeaseExists,
-        AttemptFailure::LeaseNotOwned(_) => FailureCode::LeaseNotOwned,
         AttemptFailure::TooManyLeases => FailureCode::TooManyLeases,
         AttemptFailure::TxnTooLarge => FailureCode::TxnTooLarge,
         _ => FailureCode::Unavailable,

@@ -19,7 +19,6 @@ use holdfast_common::rpc::Lane;
 use holdfast_common::sequencer_client::SequencerClient;
 use holdfast_common::types::ids::{LeaseId, RangeId, StoreId};
 use holdfast_common::types::key::{Key, Span};
-use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use holdfast_common::{proto, rpc};
 use serde::de::DeserializeOwned;
@@ -67,8 +66,8 @@ pub(crate) trait Operation {
     /// Makes the next request use a new sequence number.
     fn reset_sequence(&mut self) {}
 
-    /// Returns the client, and the keys that the operation may attach to leases.
-    fn leased_keys(&self) -> (PrincipalId, Vec<(LeaseId, Key)>) {
+    /// Returns the keys that the operation may attach to leases.
+    fn leased_keys(&self) -> Vec<(LeaseId, Key)> {
         Default::default()
     }
 
@@ -580,8 +579,7 @@ impl RequestSender {
             RetryAction::NewSequence => operation.reset_sequence(),
             RetryAction::WaitForRoute => self.wait_for_route(operation.route_key(), deadline).await,
             RetryAction::RegisterLeases => {
-                let (caller, keys) = operation.leased_keys();
-                lease_call::register(self, caller, keys, deadline).await;
+                lease_call::register(self, operation.leased_keys(), deadline).await;
             }
             RetryAction::Reroute => {}
         }

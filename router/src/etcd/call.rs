@@ -8,6 +8,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::security::budget::Reservation;
+use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_DEADLINE};
 use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
@@ -17,7 +18,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::methods::Method;
+use super::methods::{Kind, Method};
 use super::{Protocol, gateway, status};
 use crate::auth::quota::QuotaGuard;
 use crate::memory;
@@ -26,6 +27,7 @@ use crate::probe::{DataPath, Verdict};
 use crate::problem::{Problem, ProblemCode};
 use crate::request::{RequestContext, Requester};
 use crate::transport::body::SMALL_BYTES;
+use crate::transport::timeout_io::ConnState;
 use crate::txn::TxnSender;
 use crate::watch::Feeds;
 
@@ -49,6 +51,8 @@ struct CallState {
     method: &'static Method,
     quota_guard: Option<QuotaGuard>,
     authority: Option<Authority>,
+    /// The client's certificate, for a call that is not authenticated.
+    certificate: Option<CertIdentity>,
     deadline: Instant,
     /// The client's own deadline.
     expiry: Option<Instant>,
@@ -73,6 +77,7 @@ impl Call {
     /// Takes over the principal and the quota slot of an admitted request.
     pub(super) fn new(
         ctx: &mut RequestContext<'_>,
+        conn_state: &ConnState,
         method: &'static Method,
         protocol: Protocol,
         timeout: Option<Duration>,
@@ -89,6 +94,12 @@ impl Call {
             },
             method,
             authority: ctx.head.uri.authority().cloned().or_else(host),
+            certificate: conn_state
+                .client()
+                .identity
+                .as_ref()
+                .filter(|_| method.kind == Kind::Public)
+                .cloned(),
             quota_guard: ctx.quota_guard.take(),
             deadline: ctx.started + timeout.unwrap_or(DEFAULT_DEADLINE).min(MAX_DEADLINE),
             expiry: timeout.and_then(|timeout| ctx.started.checked_add(timeout)),
@@ -129,6 +140,10 @@ impl Call {
     /// Returns the address under which the client reached this router.
     pub(super) fn authority(&self) -> Option<&Authority> {
         self.0.authority.as_ref()
+    }
+
+    pub(super) fn certificate(&self) -> Option<&CertIdentity> {
+        self.0.certificate.as_ref()
     }
 
     pub(super) fn caller(&self) -> PrincipalId {

@@ -1,4 +1,4 @@
-//! The services that describe the cluster: members, status, alarms, login, health, reflection and
+//! The services that describe the cluster: members, status, alarms, health, reflection and
 //! `holdfast.v1.Cluster`.
 //!
 //! etcd's members are the routers. The list comes from the latest heartbeat response, so it remains
@@ -28,7 +28,6 @@ use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse
 use super::call::RAFT_TERM;
 use super::methods::{METHODS, unsupported};
 use super::{Call, Services, status};
-use crate::auth::authorizer::AuthError;
 use crate::membership::{ETCD_VERSION, member_id};
 use crate::request::stores;
 
@@ -167,58 +166,6 @@ impl pb::maintenance_server::Maintenance for Services {
             header: call.header(Revision::ZERO),
             alarms: alarm.into_iter().collect(),
         }))
-    }
-}
-
-#[tonic::async_trait]
-pub(super) trait Auth {
-    async fn auth_status(&self, _: Request<pb::AuthStatusRequest>)
-    -> Reply<pb::AuthStatusResponse>;
-    async fn authenticate(
-        &self,
-        _: Request<pb::AuthenticateRequest>,
-    ) -> Reply<pb::AuthenticateResponse>;
-}
-
-#[tonic::async_trait]
-impl Auth for Services {
-    async fn auth_status(
-        &self,
-        request: Request<pb::AuthStatusRequest>,
-    ) -> Reply<pb::AuthStatusResponse> {
-        let call = Call::of(&request)?;
-        let authorizer = &call.service.authorizer;
-        Ok(Response::new(pb::AuthStatusResponse {
-            header: call.header(Revision::ZERO),
-            enabled: !authorizer.allows_anonymous(),
-            auth_revision: authorizer.version(),
-        }))
-    }
-
-    /// Checks that the password is a Holdfast token, and returns it as the etcd auth token. Every
-    /// router therefore accepts the result.
-    async fn authenticate(
-        &self,
-        request: Request<pb::AuthenticateRequest>,
-    ) -> Reply<pb::AuthenticateResponse> {
-        let (call, token) = (Call::of(&request)?, request.into_inner().password);
-        let authorizer = &call.service.authorizer;
-        let timeout = call.deadline().saturating_duration_since(clock::now());
-        authorizer.wait_until_ready(timeout).await;
-        if authorizer.allows_anonymous() {
-            return Err(status::auth_not_enabled());
-        }
-        match authorizer.admit(Some(&format!("Bearer {token}")), None) {
-            Ok(_) => Ok(Response::new(pb::AuthenticateResponse {
-                header: call.header(Revision::ZERO),
-                token: token.trim().to_owned(),
-            })),
-            Err(AuthError::Denied(denied)) => {
-                call.audit_unauthenticated(denied);
-                Err(status::auth_failed())
-            }
-            Err(error) => Err(call.reject(error.into())),
-        }
     }
 }
 

@@ -80,7 +80,10 @@ pub(super) fn parse(method: &Method, body: &[u8]) -> Result<Vec<Bytes>, Status> 
         return Ok(vec![Bytes::new()]);
     }
     let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let body = without_escaped_line_breaks(body);
+    let body = match method.descriptor()?.input().get_field_by_name("password") {
+        Some(_) => body.into(),
+        None => without_escaped_line_breaks(body),
+    };
     let (mut rest, mut messages) = (&*body, Vec::new());
     loop {
         let mut json = Deserializer::from_slice(rest);
@@ -94,8 +97,8 @@ pub(super) fn parse(method: &Method, body: &[u8]) -> Result<Vec<Bytes>, Status> 
     }
 }
 
-/// Removes `\n` and `\r` from all JSON strings, because etcd accepts line-wrapped base64. No text
-/// field of a supported request can contain a line break.
+/// Removes `\n` and `\r` from all JSON strings, because etcd accepts line-wrapped base64. Of the
+/// text fields, only a password can contain a line break.
 fn without_escaped_line_breaks(json: &[u8]) -> Cow<'_, [u8]> {
     if !json.contains(&b'\\') {
         return json.into();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::{FutureExt, try_join};
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use holdfast_common::env::clock;
 use holdfast_common::security::acl::AccessAction;
 use holdfast_common::types::ids::LeaseId;
@@ -18,7 +18,6 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::call::Call;
 use super::{Services, status};
-use crate::dispatch::retry::FailureCode;
 use crate::dispatch::sender::RequestError;
 use crate::lease;
 use crate::metrics::RequestOp;
@@ -26,7 +25,7 @@ use crate::metrics::RequestOp;
 /// etcd raises a shorter TTL to this many seconds, given its default election timeout.
 const MIN_TTL_SECONDS: i64 = 2;
 
-/// Maximum number of keep-alives in progress on one stream.
+/// Maximum number of keep-alives or permission checks in progress for one call.
 const MAX_PIPELINED: usize = 128;
 
 /// Maximum time that a keep-alive of an ended lease waits for the deletion of its keys. Responses
@@ -53,7 +52,8 @@ impl lease_server::Lease for Services {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let (call, id) = (Call::of(&request)?, lease_id(request.get_ref().id));
-        call.authorize_any_write()?;
+        call.authorize_lease(AccessAction::Write, id, call.deadline())
+            .await?;
         let _slot = call.reserve_txn()?;
         lease::revoke(call.sender(), call.caller(), id, call.deadline()).await?;
         // The header is read afterwards, so that its revision includes the deletes. If that fails,
@@ -67,7 +67,6 @@ impl lease_server::Lease for Services {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let call = Call::of(&request)?;
-        call.authorize_any_write()?;
         let responses = request.into_inner().map(move |request| {
             let call = call.clone();
             async move { keep_alive(&call, request?.id).await }
@@ -83,13 +82,15 @@ impl lease_server::Lease for Services {
         let (sender, caller, id) = (call.sender(), call.caller(), lease_id(request.id));
         let result = if request.keys {
             let _slot = call.scan_slot().await?;
+            call.authorize_lease(AccessAction::Read, id, call.deadline())
+                .await?;
             let reserve = |bytes| call.response_memory.cover(bytes).is_ok();
             lease::keys(sender, caller, id, reserve, call.read_deadline()).await
         } else {
             let lease = lease::get(sender, caller, id, call.deadline()).await;
             lease.map(|lease| (lease, Vec::new()))
         };
-        let found = if_found(result)?;
+        let found = lease::found(result)?;
 
         // etcd reports a missing lease as a TTL of -1, not as an error.
         let mut response = LeaseTimeToLiveResponse {
@@ -99,7 +100,7 @@ impl lease_server::Lease for Services {
             ..LeaseTimeToLiveResponse::default()
         };
         if let Some((lease, keys)) = found {
-            // An admin can attach keys that the lease's owner may not read.
+            // The lease may have gained keys since the first check.
             for key in &keys {
                 call.authorize_key(AccessAction::Read, key.as_bytes())?;
             }
@@ -120,6 +121,15 @@ impl lease_server::Lease for Services {
         while let Some(after) = cursor {
             let (page, next) =
                 lease::list(sender, caller, after, LIST_PAGE_LEN, call.read_deadline()).await?;
+            // As in etcd, one unreadable key denies the whole list.
+            let check = |id| call.authorize_lease(AccessAction::Read, id, call.read_deadline());
+            let ids = Vec::from_iter(page.iter().map(|lease| lease.id));
+            stream::iter(ids)
+                .map(check)
+                .buffered(MAX_PIPELINED)
+                .try_collect::<()>()
+                .await?;
+
             let ids = page.iter().map(|lease| lease.id.0.cast_signed());
             leases.extend(ids.map(|id| LeaseStatus { id }));
             cursor = next;
@@ -134,7 +144,6 @@ pub(super) async fn grant(
     call: &Call,
     request: LeaseGrantRequest,
 ) -> Result<LeaseGrantResponse, Status> {
-    call.authorize_any_write()?;
     let (id, ttl) = (lease_id(request.id), request.ttl.max(MIN_TTL_SECONDS));
     let seconds = ttl.cast_unsigned();
     if seconds > MAX_LEASE_TTL_SECONDS {
@@ -161,6 +170,8 @@ async fn keep_alive(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Stat
 }
 
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+    call.authorize_lease(AccessAction::Write, lease_id(id), call.deadline())
+        .await?;
     let renewal = lease::keep_alive_with_max_wait(
         call.sender(),
         call.caller(),
@@ -168,7 +179,7 @@ async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
         call.deadline(),
         MAX_DELETION_WAIT,
     );
-    let (header, lease) = try_join(header(call), renewal.map(if_found)).await?;
+    let (header, lease) = try_join(header(call), renewal.map(lease::found)).await?;
     let ttl = lease.map_or(0, |lease| lease.ttl_seconds.cast_signed());
     Ok(LeaseKeepAliveResponse { header, id, ttl })
 }
@@ -176,13 +187,6 @@ async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
 async fn header(call: &Call) -> Result<Option<ResponseHeader>, RequestError> {
     let bounds = call.sender().revision_bounds(call.deadline()).await?;
     Ok(call.header(bounds.current))
-}
-
-fn if_found<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
-    match result {
-        Err(error) if error.code == FailureCode::LeaseNotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn lease_id(id: i64) -> LeaseId {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, ready};
 use futures::stream::BoxStream;
 use futures::{FutureExt, Stream, StreamExt, TryStreamExt};
+use holdfast_grpc::etcdserverpb::auth_server::Auth;
 use holdfast_grpc::etcdserverpb::cluster_server::Cluster;
 use holdfast_grpc::etcdserverpb::kv_server::Kv;
 use holdfast_grpc::etcdserverpb::lease_server::Lease;
@@ -23,7 +24,6 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::health_server::Health;
 use tonic_prost::ProstDecoder;
 
-use super::cluster::Auth;
 use super::streams::Frames;
 use super::{Services, wire};
 use crate::metrics::{GrpcMethodMetrics, RequestOp};
@@ -133,8 +133,27 @@ methods! {
         Read Other unary(Maintenance::defragment);
     "/etcdserverpb.Maintenance/Status" ["maintenance/status"] Read Other unary(Maintenance::status);
     "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"] Read Other unary(Maintenance::alarm);
-    "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Read Other unary(Auth::auth_status);
+    "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Public Other unary(Auth::auth_status);
     "/etcdserverpb.Auth/Authenticate" ["auth/authenticate"] Public Other unary(Auth::authenticate);
+    "/etcdserverpb.Auth/AuthEnable" ["auth/enable"] Write Other unary(Auth::auth_enable);
+    "/etcdserverpb.Auth/AuthDisable" ["auth/disable"] Write Other unary(Auth::auth_disable);
+    "/etcdserverpb.Auth/UserAdd" ["auth/user/add"] Write Other unary(Auth::user_add);
+    "/etcdserverpb.Auth/UserGet" ["auth/user/get"] Read Other unary(Auth::user_get);
+    "/etcdserverpb.Auth/UserList" ["auth/user/list"] Read Other unary(Auth::user_list);
+    "/etcdserverpb.Auth/UserDelete" ["auth/user/delete"] Write Other unary(Auth::user_delete);
+    "/etcdserverpb.Auth/UserChangePassword" ["auth/user/changepw"]
+        Write Other unary(Auth::user_change_password);
+    "/etcdserverpb.Auth/UserGrantRole" ["auth/user/grant"] Write Other unary(Auth::user_grant_role);
+    "/etcdserverpb.Auth/UserRevokeRole" ["auth/user/revoke"]
+        Write Other unary(Auth::user_revoke_role);
+    "/etcdserverpb.Auth/RoleAdd" ["auth/role/add"] Write Other unary(Auth::role_add);
+    "/etcdserverpb.Auth/RoleGet" ["auth/role/get"] Read Other unary(Auth::role_get);
+    "/etcdserverpb.Auth/RoleList" ["auth/role/list"] Read Other unary(Auth::role_list);
+    "/etcdserverpb.Auth/RoleDelete" ["auth/role/delete"] Write Other unary(Auth::role_delete);
+    "/etcdserverpb.Auth/RoleGrantPermission" ["auth/role/grant"]
+        Write Other unary(Auth::role_grant_permission);
+    "/etcdserverpb.Auth/RoleRevokePermission" ["auth/role/revoke"]
+        Write Other unary(Auth::role_revoke_permission);
     "/v3lockpb.Lock/Lock" ["lock/lock"] LongLived Lock unary(Lock::lock);
     "/v3lockpb.Lock/Unlock" ["lock/unlock"] Write Lock unary(Lock::unlock);
     "/v3electionpb.Election/Campaign" ["election/campaign"]
@@ -169,7 +188,6 @@ pub(super) static UNKNOWN: Method = Method {
 /// Unsupported etcd calls: the prefix of the gRPC name, the prefix of the gateway route, and the
 /// alternative that the error suggests.
 const UNSUPPORTED: &[(&str, &str, &str)] = &[
-    ("Auth/", "auth/", "manage credentials with `holdfast token`"),
     (
         "Cluster/",
         "cluster/member/",
@@ -318,7 +336,7 @@ mod tests {
     #[test]
     fn every_declared_method_is_served() {
         assert_ne!(POOL.services().len(), 0);
-        for service in POOL.services().filter(|it| it.name() != "Auth") {
+        for service in POOL.services() {
             for declared in service.methods() {
                 let path = format!("/{}/{}", service.full_name(), declared.name());
                 let method = Method::by_path(&path).expect(&path);

@@ -5,6 +5,7 @@
 //! without tonic's server, so that the router can reserve memory before it decodes or encodes a
 //! message. The [`gateway`] only translates the messages.
 
+mod auth;
 mod call;
 mod cluster;
 mod concurrency;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
+use holdfast_common::security::acl::TOKEN_PREFIX;
 use holdfast_common::types::limits::{DEFAULT_DEADLINE, MAX_SCAN_PAGE_BYTES};
 use holdfast_grpc::etcdserverpb::RangeResponse;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
@@ -52,7 +54,7 @@ const GRPC_CONTENT_TYPE: &str = "application/grpc";
 const ENVELOPE_BYTES: usize = 1 << 20;
 
 /// Maximum size in bytes of a request that needs no credential.
-const MAX_PUBLIC_BYTES: usize = 1024;
+const MAX_PUBLIC_BYTES: usize = 8 * 1024;
 
 /// Implements all services. Their state is in the [`Call`] of each request.
 struct Services;
@@ -201,7 +203,7 @@ async fn serve(
         service.foreground_load.record_request(ctx.started);
     }
 
-    let call = Call::new(ctx, method, protocol, timeout);
+    let call = Call::new(ctx, conn_state, method, protocol, timeout);
     call.check_leader()?;
     let expiry = call.expiry();
     match method.handler {
@@ -274,7 +276,11 @@ async fn admit(
 ) -> Result<(), Problem> {
     ctx.check_origin()?;
     if method.kind != Kind::Public {
-        normalize_token(&mut ctx.head.headers);
+        let is_open = || {
+            let table = ctx.service.authorizer.fresh_table();
+            table.is_ok_and(|it| it.is_open_to(conn_state.client().identity.as_ref()))
+        };
+        normalize_token(&mut ctx.head.headers, is_open);
         ctx.admit(conn_state, DEFAULT_DEADLINE).await?;
     }
     // The host check protects plaintext listeners from browsers, which use HTTP/2 only with TLS.
@@ -286,12 +292,16 @@ async fn admit(
     }
 }
 
-/// Turns the bare token that etcd clients send into an `Authorization: Bearer` header.
-fn normalize_token(headers: &mut HeaderMap) {
+/// Turns the bare token that etcd clients send into an `Authorization: Bearer` header. Like etcd,
+/// ignores another server's token while the client needs none.
+fn normalize_token(headers: &mut HeaderMap, is_open: impl Fn() -> bool) {
     let values = [headers.remove("token"), headers.remove(AUTHORIZATION)];
     let Some(mut value) = values.into_iter().flatten().find(|value| !value.is_empty()) else {
         return;
     };
+    if !value.to_str().is_ok_and(|it| it.contains(TOKEN_PREFIX)) && is_open() {
+        return;
+    }
     if !value.as_bytes().contains(&b' ') {
         value = HeaderValue::try_from([b"Bearer ", value.as_bytes()].concat()).unwrap_or(value);
     }

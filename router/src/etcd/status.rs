@@ -3,7 +3,9 @@
 //! Clients recognize an error by its exact text, so Holdfast's own explanation goes into the
 //! `holdfast-detail` trailer.
 
+use holdfast_common::proto::access::AccessError;
 use holdfast_common::security::acl::AccessDenied;
+use holdfast_common::security::password::PasswordError;
 use tonic::{Code, Status};
 
 use crate::dispatch::sender::RequestError;
@@ -36,6 +38,9 @@ etcd_errors! {
     lease_exists: FailedPrecondition, "lease already exists";
     lease_ttl_too_large: OutOfRange, "too large lease TTL";
     user_empty: InvalidArgument, "user name is empty";
+    role_empty: InvalidArgument, "role name is empty";
+    permission_not_given: InvalidArgument, "permission not given";
+    invalid_auth_management: InvalidArgument, "invalid auth management";
     auth_failed: InvalidArgument, "authentication failed, invalid user ID or password";
     auth_not_enabled: FailedPrecondition, "authentication is not enabled";
     invalid_auth_token: Unauthenticated, "invalid auth token";
@@ -68,8 +73,11 @@ impl From<Problem> for Status {
             P::LeaseNotFound => lease_not_found(),
             P::LeaseExists => lease_exists(),
             P::Unauthenticated if detail == AccessDenied::Missing.to_string() => user_empty(),
+            P::Unauthenticated if detail == AccessDenied::NoGrant.to_string() => {
+                permission_denied()
+            }
             P::Unauthenticated => invalid_auth_token(),
-            P::Forbidden | P::LeaseNotOwned => permission_denied(),
+            P::Forbidden => permission_denied(),
             // etcd has no counterparts of the other errors.
             P::InvalidKey
             | P::KeyTooLong
@@ -89,6 +97,33 @@ impl From<Problem> for Status {
             P::Internal => return Self::internal(detail),
         };
         with_detail(status, &detail)
+    }
+}
+
+/// Converts a rejected change to users or roles.
+pub(super) fn access_error(error: AccessError) -> Status {
+    let text = match error {
+        AccessError::Denied => return permission_denied(),
+        AccessError::UserExists(_) => "user name already exists",
+        AccessError::UserNotFound(_) => "user name not found",
+        AccessError::RoleExists(_) => "role name already exists",
+        AccessError::RoleNotFound(_) => "role name not found",
+        AccessError::RoleNotGranted => "role is not granted to the user",
+        AccessError::PermissionNotGranted => "permission is not granted to the role",
+        AccessError::NoRootUser => "root user does not exist",
+        AccessError::NoRootRole => "root user does not have root role",
+        _ => return with_detail(invalid_auth_management(), &error.to_string()),
+    };
+    Status::failed_precondition(format!("etcdserver: {text}"))
+}
+
+pub(super) fn password_error(error: PasswordError) -> Status {
+    match error {
+        PasswordError::Wrong => auth_failed(),
+        PasswordError::TooLong => Status::invalid_argument(error.to_string()),
+        PasswordError::TooManyFailures | PasswordError::Busy => {
+            with_detail(too_many_requests(), &error.to_string())
+        }
     }
 }
 

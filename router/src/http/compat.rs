@@ -288,8 +288,8 @@ async fn write(
     let idempotency_key = idempotency::key(ctx)?;
     ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let (sender, deadline) = (&ctx.service.sender, clock::now() + DEFAULT_DEADLINE);
-    let mut write = WriteOp::new(sender, ctx.principal.id(), key, Condition::None, mutation)
-        .with_idempotency_key(idempotency_key);
+    let mut write =
+        WriteOp::new(sender, key, Condition::None, mutation).with_idempotency_key(idempotency_key);
     Ok(sender.send(&mut write, deadline).await?)
 }
 

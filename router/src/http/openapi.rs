@@ -130,7 +130,7 @@ struct Lease {
     ttl: u64,
     /// Time until the lease expires unless it is renewed, in milliseconds.
     remaining_ms: u64,
-    /// ID of the credential that granted the lease, unless that is an admin.
+    /// ID of the user who granted the lease, unless that is an admin.
     owner: Option<u64>,
     /// The attached keys that the client may read. Only in a read of one lease.
     keys: Option<Vec<LeaseKey>>,
@@ -993,9 +993,7 @@ fn may_return(path: &str, method: &Method, code: ProblemCode) -> bool {
             false
         }
         ProblemCode::LeaseNotFound | ProblemCode::TooManyLeases if path == "/v1/ingest" => true,
-        ProblemCode::LeaseNotFound | ProblemCode::LeaseNotOwned => {
-            can_attach || path.starts_with("/v1/leases/")
-        }
+        ProblemCode::LeaseNotFound => can_attach || path.starts_with("/v1/leases/"),
         ProblemCode::PreconditionFailed if path == "/v1/ingest" => true,
         ProblemCode::LeaseExists | ProblemCode::TooManyLeases => is_grant,
         ProblemCode::NotImplemented if is_grant => true,

@@ -10,7 +10,6 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::{LeaseId, RangeId};
 use holdfast_common::types::key::Key;
-use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 
 use crate::dispatch::sender::{Operation, RequestSender};
@@ -136,7 +135,6 @@ pub(crate) struct WriteOp<'a> {
     /// Sequence number and known revision, assigned together at the first attempt. Dropping the
     /// write marks it finished.
     sequence_guard: Option<(SequenceGuard<'a>, Revision)>,
-    caller: PrincipalId,
     key: Key,
     condition: Condition,
     mutation: Mutation,
@@ -148,7 +146,6 @@ impl<'a> WriteOp<'a> {
     /// Creates a write to be sent through `sender`. `caller` must be allowed to use its leases.
     pub(crate) fn new(
         sender: &'a RequestSender,
-        caller: PrincipalId,
         key: Key,
         condition: Condition,
         mutation: Mutation,
@@ -156,7 +153,6 @@ impl<'a> WriteOp<'a> {
         Self {
             sender,
             sequence_guard: None,
-            caller,
             key,
             condition,
             mutation,
@@ -184,7 +180,6 @@ impl<'a> WriteOp<'a> {
             sequence: id.sequence,
             finished_below: id.finished_below,
             known_revision: Some(*known_revision),
-            caller: self.caller,
             key: self.key.clone(),
             condition: self.condition.clone(),
             mutation: self.mutation.clone(),
@@ -237,12 +232,9 @@ impl Operation for WriteOp<'_> {
         self.sequence_guard = None;
     }
 
-    fn leased_keys(&self) -> (PrincipalId, Vec<(LeaseId, Key)>) {
+    fn leased_keys(&self) -> Vec<(LeaseId, Key)> {
         let keys = self.mutation.leased_keys(&self.key);
-        (
-            self.caller,
-            keys.map(|(id, key)| (id, key.clone())).collect(),
-        )
+        keys.map(|(id, key)| (id, key.clone())).collect()
     }
 
     fn is_valid_response(&self, outcome: &WriteOutcome) -> bool {

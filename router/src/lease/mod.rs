@@ -19,8 +19,8 @@ use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::principal::PrincipalId;
 
-pub(crate) use self::revocation::clean_up_ended_leases;
-use self::revocation::{clean_up_if_ended, found};
+use self::revocation::clean_up_if_ended;
+pub(crate) use self::revocation::{clean_up_ended_leases, found};
 use crate::dispatch::lease_call::{LeaseCall, only_lease};
 use crate::dispatch::retry::{AttemptFailure, FailureCode};
 use crate::dispatch::sender::RequestError;
@@ -101,7 +101,7 @@ pub(crate) async fn restore(
 /// Restarts a lease's TTL.
 ///
 /// # Errors
-/// The lease does not exist or is not the caller's. The same holds for the functions below.
+/// The lease does not exist. The same holds for the functions below.
 pub(crate) async fn keep_alive(
     sender: &TxnSender,
     caller: PrincipalId,
@@ -199,8 +199,8 @@ pub(crate) async fn revoke(
     })
 }
 
-/// Returns up to `limit` of the leases that the caller may use, in ID order after `after`. If there
-/// may be more, also returns the ID after which to continue.
+/// Returns up to `limit` leases in ID order after `after`. If there may be more, also returns
+/// the ID after which to continue.
 pub(crate) async fn list(
     sender: &TxnSender,
     caller: PrincipalId,

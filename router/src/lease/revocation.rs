@@ -17,7 +17,6 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::limits::{
     DEFAULT_DEADLINE, MAX_DEADLINE, MAX_KEY_BYTES, MAX_LOCK_SPANS, MAX_TXN_BYTES,
 };
-use holdfast_common::types::principal::PrincipalId;
 use tokio::task::JoinSet;
 
 use crate::dispatch::lease_call::{LeaseCall, only_lease};
@@ -231,7 +230,6 @@ impl LeaseKeys {
 
         let txn = SpanTxn {
             spans,
-            caller: PrincipalId::default(),
             leases: AttachedLeases::default(),
             max_wait: Some(max_wait),
         };
@@ -281,7 +279,7 @@ async fn delete_in_one_entry(
         then,
         otherwise: Vec::new(),
     }));
-    let mut write = WriteOp::new(call.sender, lease.owner, anchor, Condition::None, txn);
+    let mut write = WriteOp::new(call.sender, anchor, Condition::None, txn);
     let deadline = call.deadline.min(clock::now() + DEFAULT_DEADLINE);
     let outcome = call.sender.send(&mut write, deadline).await?;
     Ok(matches!(outcome, WriteOutcome::Committed(committed) if committed.conditions_met))
@@ -297,7 +295,7 @@ async fn check_same_grant(call: LeaseCall<'_>, lease: Lease) -> Result<(), Reque
 }
 
 /// Turns "lease not found" into `None`.
-pub(super) fn found<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
+pub(crate) fn found<T>(result: Result<T, RequestError>) -> Result<Option<T>, RequestError> {
     match result {
         Err(error) if error.code == FailureCode::LeaseNotFound => Ok(None),
         other => other.map(Some),

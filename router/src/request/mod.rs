@@ -8,6 +8,7 @@
 mod attribution;
 mod context;
 pub(crate) mod id;
+mod lease_access;
 pub(crate) mod page_size;
 mod requester;
 pub(crate) mod service;

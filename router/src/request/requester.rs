@@ -4,12 +4,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use holdfast_common::proto::kv::Condition;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision, key_tag,
 };
 use holdfast_common::security::budget::{Budget, Reservation};
+use holdfast_common::security::redact::without_secrets;
 use holdfast_common::telemetry::LogLimit;
-use holdfast_common::types::key::Span;
+use holdfast_common::types::key::{Key, Span};
 use http::Method;
 
 use super::Service;
@@ -135,11 +137,12 @@ impl Requester {
         self.authorize(AccessAction::Administer, AccessTarget::Cluster)
     }
 
-    /// Checks that the principal may write at least one key.
-    pub(crate) fn authorize_any_write(&self) -> Result<(), Problem> {
-        let credential = self.principal.credential();
-        let prefix = credential.and_then(|credential| credential.prefixes.first());
-        self.authorize_key(AccessAction::Write, prefix.map_or(&[], Vec::as_slice))
+    /// Checks that the principal may write a key. A condition also reads it.
+    pub(crate) fn authorize_write(&self, key: &Key, condition: &Condition) -> Result<(), Problem> {
+        if *condition != Condition::None {
+            self.authorize_key(AccessAction::Read, key.as_bytes())?;
+        }
+        self.authorize_key(AccessAction::Write, key.as_bytes())
     }
 
     /// Checks that the principal may perform `action` on `target`. A denial is audited.
@@ -181,6 +184,20 @@ impl Requester {
         );
     }
 
+    /// Writes a login, or a change to users or roles, to the audit log.
+    pub(crate) fn audit_auth_call(&self, principal: &str, object: &str) {
+        tracing::info!(
+            target: "audit",
+            principal,
+            method = self.grpc_path,
+            object = without_secrets(object),
+            decision = "allowed",
+            from = %self.remote_addr,
+            request_id = self.id.as_str(),
+            "auth request"
+        );
+    }
+
     /// Audits a missing or invalid credential.
     pub(crate) fn audit_unauthenticated(&self, denied: AccessDenied) {
         self.audit_denial("unknown", "-", String::new(), denied);
@@ -188,7 +205,13 @@ impl Requester {
 
     /// Counts a denial and writes it to the audit log with the principal, the action and the client
     /// address. The key is logged only as its tag.
-    fn audit_denial(&self, principal: &str, action: &str, key_tag: String, denied: AccessDenied) {
+    pub(crate) fn audit_denial(
+        &self,
+        principal: &str,
+        action: &str,
+        key_tag: String,
+        denied: AccessDenied,
+    ) {
         let decision = count_decision(Err(denied));
         if !DENIAL_LOG.allows() {
             return;

@@ -43,6 +43,7 @@ pub(crate) struct Service {
     pub metrics: Arc<RouterMetrics>,
     pub render_metrics: RenderMetrics,
     pub authorizer: Arc<Authorizer>,
+    pub login_ttl: Duration,
     pub conn_quota: Arc<ConnQuota>,
     pub request_ids: RequestIdGenerator,
     pub read_limits: BodyReadLimits,
@@ -88,6 +89,7 @@ impl Service {
             metrics,
             render_metrics,
             authorizer,
+            login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
             conn_quota: ConnQuota::new(
                 limits.max_connections,
                 limits.max_connections_per_principal,
@@ -127,6 +129,7 @@ impl Service {
             metrics: self.metrics.clone(),
             render_metrics: self.render_metrics.clone(),
             authorizer: self.authorizer.clone(),
+            login_ttl: self.login_ttl,
             conn_quota: self.conn_quota.clone(),
             request_ids: RequestIdGenerator::new(),
             read_limits: self.read_limits,

@@ -1,7 +1,9 @@
 //! Authorization tests. Every combination of permission, operation and key prefix is checked
 //! against an explicit oracle. A denied request must be rejected before it reaches a store.
 
-use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
+use holdfast_common::proto::access::{
+    Access, Authenticator, Credential, KeyRange, Permission, ROOT, RateLimits,
+};
 use holdfast_common::security::acl::hash_token;
 use http::Request;
 use http_body_util::Full;
@@ -11,37 +13,40 @@ use super::http_client::TestResponse;
 use super::mock_cluster::Fault;
 use super::*;
 
-const TOKENS: [(&str, Permission, &[&str]); 6] = [
-    ("admin", Permission::Admin, &[]),
-    ("writer", Permission::ReadWrite, &[]),
-    ("reader", Permission::ReadOnly, &[]),
-    ("writer-a", Permission::ReadWrite, &["a/"]),
-    ("reader-a", Permission::ReadOnly, &["a/"]),
-    ("writer-ab", Permission::ReadWrite, &["a/", "b/"]),
+const TOKENS: [(&str, Access, &[&str]); 7] = [
+    ("admin", Access::ReadWrite, &[""]),
+    ("writer", Access::ReadWrite, &[""]),
+    ("reader", Access::Read, &[""]),
+    ("writer-a", Access::ReadWrite, &["a/"]),
+    ("reader-a", Access::Read, &["a/"]),
+    ("writer-ab", Access::ReadWrite, &["a/", "b/"]),
+    ("write-only", Access::Write, &["a/"]),
 ];
 
-pub(super) fn rules(version: u64) -> AccessRules {
-    let credentials = TOKENS
-        .iter()
-        .enumerate()
-        .map(|(index, (name, permission, prefixes))| Credential {
-            id: index as u64 + 1,
-            name: (*name).to_owned(),
+/// Returns rules with a user, a role and a token for each of `TOKENS`.
+pub(crate) fn rules(version: u64) -> AccessRules {
+    let mut rules = AccessRules {
+        version,
+        auth_required: true,
+        ..AccessRules::default()
+    };
+    for (id, (name, access, prefixes)) in (1..).zip(TOKENS) {
+        let ranges = prefixes.iter().map(|it| KeyRange::prefix(it.as_bytes()));
+        rules.roles.entry(name.into()).or_default().permissions =
+            ranges.map(|keys| Permission { access, keys }).collect();
+        let user = rules.users.entry(name.into()).or_default();
+        (user.id, user.roles) = (id, [name.replace("admin", ROOT)].into());
+        rules.credentials.push(Credential {
+            id,
+            name: name.into(),
+            user: name.into(),
             authenticator: Authenticator::Token(hash_token(name)),
-            permission: *permission,
-            prefixes: prefixes
-                .iter()
-                .map(|prefix| prefix.as_bytes().to_vec())
-                .collect(),
             expires_ms: None,
             created_ms: 0,
             limits: RateLimits::default(),
         });
-    AccessRules {
-        version,
-        auth_required: true,
-        credentials: credentials.collect(),
     }
+    rules
 }
 
 /// A request and the accesses it needs. Each access is a write flag and the prefix that covers its
@@ -173,14 +178,15 @@ fn cases_for(prefix: &'static str) -> Vec<AccessCase> {
 
 /// Returns true if a credential allows an access to all keys under a prefix ("" for all keys).
 fn oracle(
-    (_, permission, prefixes): (&str, Permission, &[&str]),
+    (_, permission, prefixes): (&str, Access, &[&str]),
     (is_write, prefix): (bool, &str),
 ) -> bool {
     let permission_allows = match permission {
-        Permission::Admin | Permission::ReadWrite => true,
-        Permission::ReadOnly => !is_write,
+        Access::ReadWrite => true,
+        Access::Write => is_write,
+        Access::Read => !is_write,
     };
-    permission_allows && (prefixes.is_empty() || prefixes.contains(&prefix))
+    permission_allows && (prefixes == [""] || prefixes.contains(&prefix))
 }
 
 /// Sends a request with a bearer token.
@@ -344,6 +350,15 @@ async fn operational_endpoints_need_no_token() {
     }
     assert_ne!(client.get("/ready").await.status, 401);
     assert_eq!(client.get("/nothing/here").await.status, 404);
+    router.stop().await;
+}
+
+#[tokio::test]
+async fn conditional_write_needs_read_access() {
+    let (_cluster, router, mut client) = start_with_auth().await;
+    let batch = br#"{"ops":[{"delete":{"key":"a/k","if":{"revision":"5"}}}]}"#;
+    let response = send_as(&mut client, "write-only", "POST", "/v1/batch", batch).await;
+    assert_eq!(response.json()["results"][0]["status"], 403, "{response:?}");
     router.stop().await;
 }
 

@@ -180,10 +180,10 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
         ),
         (HEALTH_WATCH, vec![0, 0], InvalidArgument, "truncated"),
         (
-            "etcdserverpb.Auth/UserAdd",
+            "etcdserverpb.Cluster/MemberAdd",
             frame(b""),
             Unimplemented,
-            "holdfast token",
+            "holdfast store",
         ),
         (
             "no.Such/Method",

@@ -1,7 +1,7 @@
 //! End-to-end router tests: a complete router, driven over HTTP, in front of an in-memory mock
 //! cluster.
 
-mod access;
+pub(crate) mod access;
 mod batches;
 mod compat;
 mod counters;

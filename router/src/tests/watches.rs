@@ -1,9 +1,7 @@
 //! Tests of `GET /v1/watch` as seen by clients, over ranges that split, merge, move and compact
 //! their history.
 
-use holdfast_common::proto::access::{Authenticator, Credential, Permission};
 use holdfast_common::proto::history::ChangeKind;
-use holdfast_common::security::acl::hash_token;
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::revision::Revision;
@@ -424,22 +422,12 @@ async fn large_values_are_encoded_in_pieces() {
 #[tokio::test]
 async fn watch_ends_when_credential_is_revoked() {
     let (cluster, router) = start_with_idle_timeout(SHORT_IDLE_TIMEOUT_MS).await;
-    let reader = Credential {
-        id: 1,
-        name: "reader".to_owned(),
-        authenticator: Authenticator::Token(hash_token("reader")),
-        permission: Permission::ReadOnly,
-        prefixes: vec![b"a/".to_vec()],
-        expires_ms: None,
-        created_ms: 0,
-        limits: holdfast_common::proto::access::RateLimits::default(),
-    };
+    let mut reader = access::rules(1).credentials.remove(2);
+    reader.user = "reader-a".into();
     let rules = |version, credentials| {
-        let required = true;
         let rules = AccessRules {
-            version,
-            auth_required: required,
             credentials,
+            ..access::rules(version)
         };
         router
             .rules

@@ -8,7 +8,6 @@ use holdfast_common::proto::kv::{
 };
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_TXN_BYTES;
-use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
@@ -58,7 +57,6 @@ pub(super) fn charge_reads(
 /// A transaction to execute, with the state shared by its attempts.
 pub(super) struct TxnContext {
     pub txn: Txn,
-    pub caller: PrincipalId,
     /// Idempotency key supplied by the client.
     pub idempotency_key: Option<IdempotencyKey>,
     /// All keys, sorted and deduplicated.
@@ -73,7 +71,6 @@ pub(super) struct TxnContext {
 impl TxnContext {
     pub(super) fn new(
         txn: Txn,
-        caller: PrincipalId,
         idempotency_key: Option<IdempotencyKey>,
         deadline: Instant,
     ) -> Option<Self> {
@@ -83,7 +80,6 @@ impl TxnContext {
         let anchor = keys.first()?.clone();
         Some(Self {
             txn,
-            caller,
             idempotency_key,
             keys,
             anchor,

@@ -38,7 +38,6 @@ use std::sync::Arc;
 
 use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::kv::{IdempotencyKey, Txn};
-use holdfast_common::types::principal::PrincipalId;
 
 use self::context::TxnContext;
 pub(crate) use self::context::{ActionResult, TxnResult};
@@ -48,8 +47,7 @@ pub(crate) use self::span_locks::{LockedSpans, SpanTxn, execute_locked};
 use crate::dispatch::retry::AttemptFailure;
 use crate::dispatch::sender::RequestError;
 
-/// Executes a transaction that has at least one key. `caller` must be allowed to use the leases of
-/// its puts.
+/// Executes a transaction that has at least one key.
 ///
 /// `reservation` is held until all of the transaction's work is done, even if the client stops
 /// waiting. `reserve_reads` accounts for read results that are buffered while waiting for other
@@ -60,13 +58,12 @@ use crate::dispatch::sender::RequestError;
 pub(crate) async fn execute(
     sender: &TxnSender,
     txn: Txn,
-    caller: PrincipalId,
     idempotency_key: Option<IdempotencyKey>,
     deadline: Instant,
     reservation: impl Send + 'static,
     reserve_reads: impl FnMut(usize) -> bool + Send + 'static,
 ) -> Result<TxnResult, RequestError> {
-    let Some(ctx) = TxnContext::new(txn, caller, idempotency_key, deadline) else {
+    let Some(ctx) = TxnContext::new(txn, idempotency_key, deadline) else {
         return Err(AttemptFailure::InvalidRequest.into());
     };
     let ctx = Arc::new(ctx);

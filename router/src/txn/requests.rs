@@ -14,7 +14,6 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::SessionId;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::principal::PrincipalId;
 
 use super::context::TxnContext;
 use crate::dispatch::retry::{AttemptFailure, FailureCode, restart_backoff};
@@ -33,7 +32,7 @@ pub(super) async fn commit(
     condition: Condition,
 ) -> Result<CommittedTxn, RequestError> {
     let mutation = Mutation::Txn(Box::new(ctx.txn.clone()));
-    let write = WriteOp::new(sender, ctx.caller, ctx.anchor.clone(), condition, mutation);
+    let write = WriteOp::new(sender, ctx.anchor.clone(), condition, mutation);
     let mut write = write.with_idempotency_key(ctx.idempotency_key.clone());
     match sender.send(&mut write, ctx.deadline).await? {
         WriteOutcome::Committed(committed) => Ok(*committed),
@@ -296,7 +295,6 @@ pub(super) fn sessionless_request(route: &CachedRoute, key: &Key, step: TxnStep)
         sequence: 0,
         finished_below: 0,
         known_revision: None,
-        caller: PrincipalId::default(),
         key: key.clone(),
         condition: Condition::None,
         mutation: Mutation::Step(step),

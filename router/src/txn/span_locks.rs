@@ -21,7 +21,6 @@ use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::{MAX_LOCK_SPANS, MAX_SPAN_TXN_WRITES, MAX_TXN_BYTES};
-use holdfast_common::types::principal::PrincipalId;
 use holdfast_common::types::revision::Revision;
 use tokio_util::sync::CancellationToken;
 
@@ -63,8 +62,6 @@ impl LockedSpans {
 pub(crate) struct SpanTxn {
     /// The keys that it may compare or write.
     pub spans: Vec<Span>,
-    /// The client, which must be allowed to use the leases of the puts.
-    pub caller: PrincipalId,
     /// The leases that the puts may add keys to.
     pub leases: AttachedLeases,
     /// If set, the transaction fails instead of waiting longer for a range while it holds locks.
@@ -247,7 +244,7 @@ impl SpanAttempt<'_> {
             otherwise: Vec::new(),
         }));
         let (sender, anchor) = (&self.driver.sender, self.driver.anchor.clone());
-        let mut write = WriteOp::new(sender, self.txn.caller, anchor, condition, mutation);
+        let mut write = WriteOp::new(sender, anchor, condition, mutation);
         match sender.send(&mut write, self.deadline()).await? {
             WriteOutcome::Committed(committed) => Ok(*committed),
             _ => Err(INVALID_RESPONSE),

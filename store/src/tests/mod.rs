@@ -495,7 +495,6 @@ impl Cluster {
                 ttl_ms: 0,
                 lease: LeaseId::NONE,
             },
-            caller: Default::default(),
         }
     }
 

@@ -292,7 +292,6 @@ impl RunningStore {
                 ttl_ms: 0,
                 lease: LeaseId::NONE,
             },
-            caller: Default::default(),
         };
         let body = proto::encode(&request);
         let deadline = clock::now() + TIMEOUT;

@@ -204,7 +204,7 @@ async fn expiry_survives_a_failover(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tenants_use_only_their_own_leases() -> Result<()> {
+async fn rights_to_a_lease_come_from_its_keys() -> Result<()> {
     let cluster = TlsCluster::start(PROGRAM)?;
     let http = reqwest::Client::builder()
         .add_root_certificate(Certificate::from_pem(&cluster.ca()?)?)
@@ -214,40 +214,41 @@ async fn tenants_use_only_their_own_leases() -> Result<()> {
     let (_, owner) = &cluster
         .create_token_for("owner", "read-write", &["a/"])
         .await?;
-    let (_, other) = &cluster.create_token("other", "read-write").await?;
+    let (_, other) = &cluster
+        .create_token_for("other", "read-write", &["a/", "c/"])
+        .await?;
     let (_, reader) = &cluster.create_token("reader", "read-only").await?;
     let send = async |token: &str, request: &str| {
         let (method, path) = request.split_once(' ').context("no method")?;
         let request = http.request(method.parse()?, cluster.url("router-1")? + path);
-        let request = request.bearer_auth(token).body(r#"{"id":"7","ttl":600}"#);
+        let request = request.bearer_auth(token).body(match path {
+            "/v1/txn" => r#"{"else":[{"put":{"key":"c/1","value":"","lease":"7"}}]}"#,
+            "/v1/batch" => r#"{"ops":[{"put":{"key":"c/1","value":"","lease":"7"}}]}"#,
+            _ => r#"{"id":"7","ttl":600}"#,
+        });
         let response = request.send().await?;
         anyhow::Ok((response.status(), response.text().await?))
     };
-    let is_known = async || {
-        Ok(send(reader, "GET /v1/leases").await?.0 == 200
-            && send("unknown", "GET /v1/leases").await?.0 == 401)
-    };
-    cluster
-        .admin()?
-        .wait_until("the router has the tokens", TIMEOUT, is_known)
-        .await?;
     for (token, request, status, text) in [
-        (reader, "POST /v1/leases", 403, "forbidden"),
         (other, "POST /v1/revision", 403, "forbidden"),
         (other, "PUT /v1/holds/1?revision=1&ttl=1", 403, "forbidden"),
         (other, "DELETE /v1/holds/1", 403, "forbidden"),
         (owner, "POST /v1/leases", 201, ""),
         (owner, "PUT /v1/kv/a/1?lease=7", 201, ""),
         (owner, "PUT /v1/kv/b/1?lease=7", 403, "forbidden"),
+        (other, "POST /v1/leases/7/keepalive", 200, ""),
+        (reader, "POST /v1/leases/7/keepalive", 403, "forbidden"),
         (admin, "PUT /v1/kv/b/1?lease=7", 201, ""),
         (owner, "GET /v1/leases/7", 200, r#"[{"key":"a/1"}]"#),
         (other, "GET /v1/leases", 200, "[]"),
-        (other, "GET /v1/leases/7", 403, "lease_not_owned"),
-        (other, "PUT /v1/kv/c?lease=7", 403, "lease_not_owned"),
-        (other, "POST /v1/leases/7/keepalive", 403, "lease_not_owned"),
-        (other, "DELETE /v1/leases/7", 403, "lease_not_owned"),
+        (other, "POST /v1/txn", 403, "forbidden"),
+        (other, "POST /v1/batch", 200, "forbidden"),
+        (other, "PUT /v1/kv/c/1?lease=7", 403, "forbidden"),
+        (other, "POST /v1/leases/7/keepalive", 403, "forbidden"),
+        (other, "DELETE /v1/leases/7", 403, "forbidden"),
         (admin, "GET /v1/leases", 200, r#""id":"7""#),
-        (admin, "DELETE /v1/leases/7", 204, ""),
+        (admin, "DELETE /v1/kv/b/1", 204, ""),
+        (other, "DELETE /v1/leases/7", 204, ""),
     ] {
         let (actual, body) = send(token, request).await?;
         ensure!(

@@ -96,6 +96,8 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     let admin = User(&source, &root);
     let app = admin.create_token("app", "read-write").await?;
     admin.create_token("leaked", "admin").await?;
+    let login = |password| json!({"name": "jo", "password": password});
+    admin.admin(Method::POST, "/v1/users", login("old")).await?;
     admin
         .admin(
             Method::PUT,
@@ -122,6 +124,14 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     let revision = admin.backup(&format!("ls {url} -o json"), 0).await?["revision"].take();
     let rows = scan(&tenant).await?;
     let later = tenant.put("p/later", "x").await?.revision;
+    admin
+        .admin(
+            Method::POST,
+            "/v1/users/jo/password",
+            json!({"password": "new"}),
+        )
+        .await?;
+    let logged_in = admin.admin(Method::POST, "/v1/login", login("new")).await?;
     admin
         .admin(Method::DELETE, "/v1/tokens/3", json!({}))
         .await?;
@@ -167,8 +177,16 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
         "ingest after the restore"
     );
     let mut config = operator.get("/v1/backup/config").await?;
-    config["tokens"].as_array_mut().context("no tokens")?.pop();
+    config["users"].as_array_mut().context("no users")?.pop();
     ensure!(config == admin.get("/v1/backup/config").await?, "{config}");
+    for (password, is_valid) in [("old", false), ("new", true)] {
+        let response = anonymous
+            .admin(Method::POST, "/v1/login", login(password))
+            .await?;
+        ensure!(response["token"].is_string() == is_valid, "{password}");
+    }
+    let earlier = User(&target, logged_in["token"].as_str().context("no login")?);
+    ensure!(earlier.get("/v1/auth").await?["status"] == 401);
     let restored = User(&target, &app).connect().await?;
     ensure!(scan(&restored).await? == rows);
     ensure!(restored.revision().await?.compact > later + 1_000_000_000);

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use crate::api::state::AdminState;
 
 /// Words that mark a field as secret.
-const SECRET_WORDS: [&str; 5] = ["token", "secret", "password", "private", "value"];
+const SECRET_WORDS: [&str; 6] = ["token", "passwd", "secret", "password", "private", "value"];
 
 /// Words that mark a field as containing user keys.
 const KEY_WORDS: [&str; 6] = ["key", "keys", "prefix", "start", "end", "cursor"];
@@ -41,7 +41,7 @@ pub(super) fn resolve_id(admin: &AdminState, path: &str) -> Option<Value> {
         "tokens" => {
             let credentials = &state.access.rules.credentials;
             let credential = credentials.iter().find(|credential| credential.id == id)?;
-            Some(json!({"name": credential.name, "role": credential.permission}))
+            Some(json!({"name": credential.name, "user": credential.user}))
         }
         "stores" => Some(json!({"name": state.stores.get(&StoreId(id))?.name})),
         _ => None,
@@ -79,10 +79,15 @@ pub(super) fn describe(target: Option<Value>, query: &str, body: &[u8]) -> Strin
 
 /// Returns the loggable form of the field `name`. The JSON parser bounds the recursion.
 fn redact(name: &str, value: Value) -> Value {
-    let has_word = |words: &[&str]| name.split('_').any(|word| words.contains(&word));
+    let has_word = |words: &[&str]| {
+        name.to_lowercase()
+            .split('_')
+            .any(|word| words.contains(&word))
+    };
     match value {
-        Value::Null | Value::Bool(_) | Value::Number(_) => value,
+        Value::Null | Value::Bool(_) => value,
         _ if has_word(&SECRET_WORDS) => REDACTED.into(),
+        Value::Number(_) => value,
         Value::String(text) if has_word(&KEY_WORDS) => {
             let decoded = STANDARD
                 .decode(&text)
@@ -150,12 +155,13 @@ mod tests {
         let token = new_token();
         let body = json!({
             "name": format!("Bearer {token}"),
+            "Password": 314159,
             "nested": [{"secret_key": "hunter2", token.as_str(): 1}],
             "certificate": "-----BEGIN PRIVATE KEY-----\nhunter2",
         });
         let text = described(&format!("id={token}&password=hunter2"), &body).to_string();
         assert!(
-            !text.contains(&token[..10]) && !text.contains("hunter2"),
+            !text.contains(&token[..10]) && !text.contains("hunter2") && !text.contains("314159"),
             "{text}"
         );
     }

@@ -4,10 +4,10 @@
 //! | Request | Requires |
 //! |---|---|
 //! | `/health`, `/ready`, `/metrics`, `/openapi.json`, console files | nothing: they contain no keys |
-//! | `/v1/session` | nothing: it identifies the caller and handles login |
+//! | `/v1/session`, `/v1/login` | nothing: they identify the caller and handle logins |
 //! | `/router/…` | nothing here: the router authorizes the forwarded token |
 //! | other GET, `POST /v1/plan` | read access to all keys, because range bounds are keys |
-//! | everything else, and any request to `/v1/tokens` or `/v1/backup/config` | admin |
+//! | everything else, and any request for users, roles, tokens or `/v1/backup/config` | admin |
 //!
 //! A follower checks a request before forwarding it, and the leader checks it again. A client
 //! certificate cannot be forwarded, so the follower passes the client's identity in a header. The
@@ -48,15 +48,16 @@ pub(crate) struct UnverifiedToken;
 /// Interval at which an event stream rechecks its client's permission.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Prefixes of the paths that only admins may read.
+const ADMIN_PATHS: [&str; 4] = ["/v1/users", "/v1/roles", "/v1/tokens", "/api/"];
+
 /// Returns the permission that a request requires, or `None` if it is public.
 fn required_action(method: &Method, path: &str) -> Option<AccessAction> {
     let is_api = path.starts_with("/v1/") || path.starts_with("/api/");
     match path {
         _ if !is_api => None,
-        "/v1/session" => None,
-        path if path.starts_with("/v1/tokens") || path.starts_with("/api/") => {
-            Some(AccessAction::Administer)
-        }
+        "/v1/session" | "/v1/login" => None,
+        path if ADMIN_PATHS.iter().any(|it| path.starts_with(it)) => Some(AccessAction::Administer),
         "/v1/backup/config" => Some(AccessAction::Administer),
         "/v1/plan" => Some(AccessAction::Read),
         _ if method.is_safe() => Some(AccessAction::Read),
@@ -284,7 +285,13 @@ mod tests {
             assert_eq!(post(path), Some(AccessAction::Administer), "{path}");
         }
         assert_eq!(post("/v1/plan"), Some(AccessAction::Read));
-        for path in ["/v1/tokens", "/v1/tokens/7", "/api/control/nodes"] {
+        for path in [
+            "/v1/users",
+            "/v1/roles",
+            "/v1/tokens",
+            "/v1/tokens/7",
+            "/api/control/nodes",
+        ] {
             assert_eq!(get(path), Some(AccessAction::Administer), "{path}");
         }
     }

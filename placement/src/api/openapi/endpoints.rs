@@ -1,11 +1,12 @@
 //! Table of the admin API's operations, with their parameters and responses.
 
 use holdfast_api::auth::{
-    AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credentials, LoginRequest,
-    Session,
+    AddUserRequest, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, Credentials,
+    KeyRange, LoginRequest, LoginToken, PasswordLogin, Permission, Role, RoleName, Session,
+    SetPasswordRequest, User,
 };
 use holdfast_api::backup::{
-    BackupConfig, BackupStatus, CredentialRestored, Restore, RestoreStatus, SavedCredential,
+    BackupConfig, BackupStatus, Restore, RestoreStatus, SavedUser, UserRestored,
 };
 use holdfast_api::cluster::{
     AddMembersRequest, Cluster, LeaderTransferred, MemberRemoved, MembersAdded, Probe, Readiness,
@@ -287,6 +288,62 @@ pub(super) fn all() -> Vec<Endpoint> {
             .query::<u64>("to", "Unix time in seconds; defaults to now")
             .page::<StatsSample>()
             .problems(READ_ERRORS),
+        Endpoint::new("GET /v1/users")
+            .summary("List all users")
+            .page::<User>()
+            .problems(READ_ERRORS),
+        Endpoint::new("POST /v1/users")
+            .summary("Add a user")
+            .body::<AddUserRequest>(json!({"name": "app", "password": "example"}))
+            .ok::<User>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("DELETE /v1/users/{name}")
+            .summary("Delete a user and its tokens")
+            .no_content("Deleted")
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("POST /v1/users/{name}/password")
+            .summary("Set a user's password, and end its logins")
+            .body::<SetPasswordRequest>(json!({"password": "example"}))
+            .ok::<User>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("POST /v1/users/{name}/grant")
+            .summary("Grant a role to a user")
+            .body::<RoleName>(json!({"role": "orders"}))
+            .ok::<User>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("POST /v1/users/{name}/revoke")
+            .summary("Revoke a role from a user")
+            .body::<RoleName>(json!({"role": "orders"}))
+            .ok::<User>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("GET /v1/roles")
+            .summary("List all roles")
+            .page::<Role>()
+            .problems(READ_ERRORS),
+        Endpoint::new("POST /v1/roles")
+            .summary("Add a role")
+            .body::<Role>(json!({"name": "orders", "permissions": []}))
+            .ok::<Role>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("DELETE /v1/roles/{name}")
+            .summary("Delete a role, and revoke it from all users")
+            .no_content("Deleted")
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("POST /v1/roles/{name}/grant")
+            .summary("Add a permission to a role")
+            .body::<Permission>(json!({"access": "read", "keys": {"key": "a/", "range_end": "a0"}}))
+            .ok::<Role>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("POST /v1/roles/{name}/revoke")
+            .summary("Remove a permission from a role")
+            .body::<KeyRange>(json!({"key": "a/", "range_end": "a0"}))
+            .ok::<Role>()
+            .problems(MUTATION_ERRORS),
+        Endpoint::new("POST /v1/login")
+            .summary("Get a token for a password; requires no credential")
+            .body::<PasswordLogin>(json!({"name": "app", "password": "example"}))
+            .ok::<LoginToken>()
+            .problems(&[400, 401, 403, 413, 429, 503]),
         Endpoint::new("GET /v1/tokens")
             .summary("List credentials, without their secrets")
             .ok::<Credentials>()
@@ -330,7 +387,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             )
             .body::<LoginRequest>(json!({"token": "hf_…"}))
             .response::<Session>(200, "The caller's identity; sets the session cookie")
-            .problems(&[400, 401, 403, 413, 503]),
+            .problems(&[400, 401, 403, 413, 429, 503]),
         Endpoint::new("DELETE /v1/session")
             .summary("End the session")
             .no_content("The session has ended, if there was one")
@@ -345,7 +402,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             .ok::<BackupStatus>()
             .problems(MUTATION_ERRORS),
         Endpoint::new("GET /v1/backup/config")
-            .summary("Get the settings, placement rules and hashed tokens for a backup")
+            .summary("Get the settings, placement rules, users and roles for a backup")
             .ok::<BackupConfig>()
             .problems(&[400, 401, 403, 409, 503, 504]),
         Endpoint::new("GET /v1/restore")
@@ -362,20 +419,17 @@ pub(super) fn all() -> Vec<Endpoint> {
             .summary("End a restore: disallow /v1/ingest, and discard all history")
             .ok::<RestoreStatus>()
             .problems(READ_ERRORS),
-        Endpoint::new("POST /v1/restore/tokens")
-            .summary(
-                "Add one of the `tokens` of /v1/backup/config, without enabling authentication",
-            )
-            .body::<SavedCredential>(json!({
-                "certificate": "app",
+        Endpoint::new("POST /v1/restore/users")
+            .summary("Add one of the `users` of /v1/backup/config, without enabling authentication")
+            .body::<SavedUser>(json!({
                 "created_ms": 1,
+                "credentials": [],
                 "id": 2,
-                "limits": {},
                 "name": "app",
-                "prefixes_base64": [],
-                "role": "read-only",
+                "no_password": true,
+                "roles": [],
             }))
-            .response::<CredentialRestored>(200, "The credential's `id` in this cluster")
+            .ok::<UserRestored>()
             .problems(MUTATION_ERRORS),
         Endpoint::new("GET /api/control/nodes")
             .summary("List the launcher's processes; returns 404 without a launcher")

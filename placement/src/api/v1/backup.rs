@@ -7,11 +7,12 @@ use axum::{Extension, Json};
 use holdfast_api::backup::{BackupConfig, BackupStatus, Restore, RestoreStatus, SavedRule};
 use holdfast_common::env::clock;
 use holdfast_common::http::query::Query;
+use holdfast_common::proto::access::Proof;
 use holdfast_common::proto::sequencer::{self, Request, skip_revisions};
-use holdfast_common::security::acl::Principal;
+use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::sequencer_client::SequencerClient;
 
-use super::tokens;
+use super::{roles, users};
 use crate::api::extract::{JsonBody, NoQuery, parse_number};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
@@ -46,7 +47,8 @@ pub(crate) async fn config(ctx: LeaderContext, _: NoQuery) -> Reply<BackupConfig
     Ok(Json(BackupConfig {
         settings: state.settings.clone(),
         rules: rules.collect(),
-        tokens: access.credentials.iter().map(tokens::to_saved).collect(),
+        users: users::to_saved(access),
+        roles: access.roles.iter().map(roles::render).collect(),
         auth_required: access.auth_required,
     }))
 }
@@ -81,9 +83,13 @@ pub(crate) async fn show_restore(
     Extension(principal): Extension<Principal>,
     _: NoQuery,
 ) -> Json<RestoreStatus> {
+    let table = AccessTable::new(&ctx.state().access.rules, true);
+    let afterwards = table.resolve(principal.proof().clone(), clock::wall_ms());
+    // Turning authentication on also ends all logins.
+    let loses_login = matches!(principal.proof(), Proof::Login(_)) && !table.rules().auth_required;
     Json(RestoreStatus {
         restore: ctx.state().unfinished_restore.as_ref().map(render_restore),
-        anonymous: Some(matches!(principal, Principal::Anonymous)),
+        anonymous: Some(loses_login || !afterwards.is_ok_and(|it| it.rights().is_admin)),
         current_revision: None,
     })
 }

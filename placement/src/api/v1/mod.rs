@@ -11,12 +11,14 @@ pub(super) mod plan;
 mod presplit;
 pub(super) mod ranges;
 pub(super) mod readiness;
+pub(super) mod roles;
 mod rules;
 mod settings;
 mod stats;
 mod stores;
 pub(super) mod tokens;
 mod unsafe_recovery;
+pub(super) mod users;
 
 use std::sync::Arc;
 
@@ -81,10 +83,19 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/restore", get(backup::show_restore))
         .route("/v1/restore", put(backup::begin_restore))
         .route("/v1/restore", delete(backup::end_restore))
-        .route("/v1/restore/tokens", post(tokens::restore))
+        .route("/v1/restore/users", post(users::restore))
         .route("/v1/heatmap", get(stats::heatmap))
         .route("/v1/stats", get(stats::list))
         .route("/v1/slow-requests", get(stats::slow_requests))
+        .route("/v1/roles", get(roles::list).post(roles::add))
+        .route("/v1/roles/{name}", delete(roles::delete))
+        .route("/v1/roles/{name}/grant", post(roles::grant))
+        .route("/v1/roles/{name}/revoke", post(roles::revoke))
+        .route("/v1/users", get(users::list).post(users::add))
+        .route("/v1/users/{name}", delete(users::delete))
+        .route("/v1/users/{name}/grant", post(users::grant))
+        .route("/v1/users/{name}/revoke", post(users::revoke))
+        .route("/v1/users/{name}/password", post(users::set_password))
         .route("/v1/tokens", get(tokens::list))
         .route("/v1/tokens", post(tokens::create))
         .route("/v1/tokens/{id}", delete(tokens::revoke))

@@ -10,14 +10,16 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_api::auth::{
     self, AuthStatus, AuthSwitch, CreateTokenRequest, CreatedCredential, CredentialKind,
-    Credentials, Limits, Role,
+    Credentials, Limits, TokenRole,
 };
-use holdfast_api::backup::{CredentialRestored, SavedCredential};
+use holdfast_api::backup::SavedCredential;
 use holdfast_common::env::clock;
-use holdfast_common::proto::access::{Authenticator, Credential, Permission, RateLimits};
+use holdfast_common::proto::access::{
+    Access, AccessChange, AccessError, AccessRules, Authenticator, Credential, KeyRange,
+    Permission, RateLimits, TOKEN_NAME_PREFIX,
+};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl;
-use holdfast_common::security::tls::identity;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::extract::{Id, JsonBody, NoQuery};
@@ -25,8 +27,7 @@ use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::response::Reply;
 use crate::api::state::{AdminState, LeaderContext};
-use crate::fsm::access::AccessError;
-use crate::fsm::command::{Command, PlacementResult};
+use crate::coordinator::access;
 
 /// Maximum TTL of an expiring credential, in seconds: 100 years.
 const MAX_TTL_SECONDS: u64 = 100 * 365 * 24 * 60 * 60;
@@ -37,19 +38,16 @@ const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay between retries of a grant.
 const GRANT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Parses a credential from a backup.
-pub(crate) fn from_saved(saved: SavedCredential) -> Result<Credential, Problem> {
+/// Parses a credential from a backup, without its user.
+pub(super) fn from_saved(saved: SavedCredential) -> Result<Credential, Problem> {
     let decode = |text: String| STANDARD.decode(text).ok();
     let authenticator = match (saved.token_hash, saved.certificate) {
         (Some(hash), None) => decode(hash)
             .and_then(|hash| hash.try_into().ok())
             .map(Authenticator::Token),
-        (None, Some(name)) if identity::is_valid_name(&name) => {
-            Some(Authenticator::Certificate(name))
-        }
+        (None, Some(name)) => Some(Authenticator::Certificate(name)),
         _ => None,
     };
-    let prefixes: Option<_> = saved.prefixes_base64.into_iter().map(decode).collect();
 
     Ok(Credential {
         id: saved.id,
@@ -57,8 +55,7 @@ pub(crate) fn from_saved(saved: SavedCredential) -> Result<Credential, Problem> 
         authenticator: authenticator.ok_or_else(|| {
             Problem::invalid("expected token_hash (32 bytes in base64) or a certificate name")
         })?,
-        permission: permission(saved.role),
-        prefixes: prefixes.ok_or_else(|| Problem::invalid("prefixes_base64 is invalid"))?,
+        user: String::new(),
         expires_ms: saved.expires_ms,
         created_ms: saved.created_ms,
         limits: rate_limits(saved.limits),
@@ -71,13 +68,10 @@ pub(super) fn to_saved(credential: &Credential) -> SavedCredential {
         Authenticator::Token(hash) => (Some(STANDARD.encode(hash)), None),
         Authenticator::Certificate(name) => (None, Some(name.clone())),
     };
-    let prefixes = credential.prefixes.iter();
 
     SavedCredential {
         id: credential.id,
         name: credential.name.clone(),
-        role: render::role(credential.permission),
-        prefixes_base64: prefixes.map(|prefix| STANDARD.encode(prefix)).collect(),
         token_hash,
         certificate,
         created_ms: credential.created_ms,
@@ -90,22 +84,15 @@ pub(super) fn to_saved(credential: &Credential) -> SavedCredential {
     }
 }
 
-/// `POST /v1/restore/tokens`
-pub(crate) async fn restore(
-    ctx: LeaderContext,
-    _: NoQuery,
-    JsonBody(saved): JsonBody<SavedCredential>,
-) -> Reply<CredentialRestored> {
-    let credential = Box::new(from_saved(saved)?);
-    let id = propose(&ctx, Command::RestoreCredential(credential)).await?;
-    Ok(Json(CredentialRestored { id }))
-}
-
 /// `GET /v1/tokens`
 pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Credentials> {
     let rules = &ctx.state().access.rules;
     Json(Credentials {
-        items: rules.credentials.iter().map(render_credential).collect(),
+        items: rules
+            .credentials
+            .iter()
+            .filter_map(|it| render_credential(it, rules))
+            .collect(),
         next_cursor: None,
         required: rules.auth_required,
     })
@@ -126,10 +113,14 @@ pub(crate) async fn create(
     }
 
     let token = request.certificate.is_none().then(acl::new_token);
-    let mut credential = build_credential(request, token.as_deref(), clock::wall_ms())?;
-    credential.id = grant(&ctx, &credential, token.as_deref(), &admin.shutdown).await?;
+    let change = build_credential(request, token.as_deref(), clock::wall_ms())?;
+    let id = grant(&ctx, &change, token.as_deref(), &admin.shutdown).await?;
 
-    let credential = render_credential(&credential);
+    let rules = &ctx.state().access.rules;
+    let created = rules.credentials.iter().find(|it| it.id == id);
+    let credential = created
+        .and_then(|it| render_credential(it, rules))
+        .ok_or(AccessError::CredentialNotFound(id))?;
     let body = CreatedCredential { credential, token };
     let headers = [(header::CACHE_CONTROL, "no-store")];
     Ok((StatusCode::CREATED, headers, Json(body)).into_response())
@@ -141,7 +132,8 @@ pub(crate) async fn revoke(
     Id(id): Id<u64>,
     _: NoQuery,
 ) -> Result<StatusCode, Problem> {
-    propose(&ctx, Command::Revoke { id }).await?;
+    ctx.change_access(AccessChange::RevokeCredential(id))
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -160,7 +152,8 @@ pub(crate) async fn set_auth(
     _: NoQuery,
     JsonBody(AuthSwitch { required }): JsonBody<AuthSwitch>,
 ) -> Reply<AuthSwitch> {
-    propose(&ctx, Command::SetAuthRequired { required }).await?;
+    ctx.change_access(AccessChange::SetRequired(required))
+        .await?;
     Ok(Json(AuthSwitch { required }))
 }
 
@@ -168,18 +161,18 @@ pub(crate) async fn set_auth(
 /// returned could lock everyone out of the cluster.
 async fn grant(
     ctx: &LeaderContext,
-    credential: &Credential,
+    change: &AccessChange,
     token: Option<&str>,
     shutdown: &CancellationToken,
 ) -> Result<u64, Problem> {
     ctx.check_config_is_current()?;
     let group = &ctx.member.group;
-    let command = Command::Grant(Box::new(credential.clone()));
+    let nonce = clock::random_id();
     let deadline = clock::now() + GRANT_TIMEOUT;
 
     let error = loop {
-        match group.propose(&command).await {
-            Ok(result) => return access_result(result),
+        match access::commit(&ctx.member, change, nonce).await {
+            Ok(result) => return Ok(result?),
             Err(error) if shutdown.is_cancelled() || clock::now() >= deadline => break error,
             // The command is idempotent.
             Err(Error::Unavailable(_)) => clock::sleep(GRANT_RETRY_DELAY).await,
@@ -197,39 +190,11 @@ async fn grant(
     }))
 }
 
-async fn propose(ctx: &LeaderContext, command: Command) -> Result<u64, Problem> {
-    ctx.check_config_is_current()?;
-    access_result(ctx.propose(&command).await?)
-}
-
-fn access_result(result: PlacementResult) -> Result<u64, Problem> {
-    match result {
-        PlacementResult::Access(Ok(id)) => Ok(id),
-        PlacementResult::Access(Err(error)) => Err(match error {
-            AccessError::NotFound(_) => Problem::not_found(error.to_string()),
-            AccessError::Invalid(_) => Problem::invalid(error.to_string()),
-            _ => Problem::conflict(error.to_string()),
-        }),
-        other => Err(Problem::unavailable(format!(
-            "unexpected command result: {other:?}"
-        ))),
-    }
-}
-
 pub(crate) fn build_credential(
     request: CreateTokenRequest,
     token: Option<&str>,
     now_ms: u64,
-) -> Result<Credential, Problem> {
-    // Bound the name's length, because all credentials must fit in one message to routers.
-    let certificate = request.certificate.as_deref();
-    if certificate.is_some_and(|name| !identity::is_valid_name(name)) {
-        let max_bytes = identity::MAX_NAME_BYTES;
-        return Err(Problem::invalid(format!(
-            "certificate name must be 1 to {max_bytes} letters, digits, dots, dashes or underscores"
-        )));
-    }
-
+) -> Result<AccessChange, Problem> {
     let mut prefixes = Vec::from_iter(request.prefixes.into_iter().map(String::into_bytes));
     for prefix in &request.prefixes_base64 {
         let prefix = STANDARD.decode(prefix);
@@ -246,27 +211,46 @@ pub(crate) fn build_credential(
         }
     };
 
-    Ok(Credential {
+    let user = match (request.user, request.role, &request.certificate) {
+        (Some(user), None, None) if prefixes.is_empty() => user,
+        (None, Some(_), Some(name)) => name.clone(),
+        (None, Some(_), None) => format!("{TOKEN_NAME_PREFIX}{}", request.name),
+        _ => {
+            return Err(Problem::invalid(
+                "specify either user, or role with optional prefixes and certificate",
+            ));
+        }
+    };
+    let credential = Credential {
         id: 0,
         name: request.name,
-        authenticator: match (token, request.certificate) {
-            (Some(token), _) => Authenticator::Token(acl::hash_token(token)),
-            (None, name) => Authenticator::Certificate(name.unwrap_or_default()),
+        authenticator: match token {
+            Some(token) => Authenticator::Token(acl::hash_token(token)),
+            None => Authenticator::Certificate(user.clone()),
         },
-        permission: permission(request.role),
-        prefixes,
+        user,
         expires_ms,
         created_ms: now_ms,
         limits: rate_limits(request.limits),
-    })
-}
+    };
 
-fn permission(role: Role) -> Permission {
-    match role {
-        Role::ReadOnly => Permission::ReadOnly,
-        Role::ReadWrite => Permission::ReadWrite,
-        Role::Admin => Permission::Admin,
+    let access = match request.role {
+        None => return Ok(AccessChange::AddCredential(credential)),
+        Some(TokenRole::Admin) if prefixes.is_empty() => None,
+        Some(TokenRole::Admin) => {
+            return Err(Problem::invalid(
+                "an admin credential cannot be restricted to prefixes",
+            ));
+        }
+        Some(TokenRole::ReadOnly) => Some(Access::Read),
+        Some(TokenRole::ReadWrite) => Some(Access::ReadWrite),
+    };
+    if prefixes.is_empty() {
+        prefixes.push(Vec::new());
     }
+    let ranges = prefixes.iter().map(|prefix| KeyRange::prefix(prefix));
+    let permissions = access.map(|access| ranges.map(|keys| Permission { access, keys }).collect());
+    Ok(AccessChange::AddCredentialWithUser(credential, permissions))
 }
 
 fn rate_limits(limits: Limits) -> RateLimits {
@@ -278,47 +262,33 @@ fn rate_limits(limits: Limits) -> RateLimits {
 }
 
 /// Returns a credential without the hash of its token.
-fn render_credential(credential: &Credential) -> auth::Credential {
-    let saved = to_saved(credential);
-    let texts = credential.prefixes.iter().cloned().map(String::from_utf8);
-    let prefixes = texts.collect::<Result<Vec<_>, _>>().ok();
+fn render_credential(credential: &Credential, rules: &AccessRules) -> Option<auth::Credential> {
+    let (saved, bytes) = (
+        to_saved(credential),
+        render::prefixes(rules, &credential.user),
+    );
+    let prefixes: Option<_> = bytes.clone().and_then(|all| {
+        all.into_iter()
+            .map(|it| String::from_utf8(it).ok())
+            .collect()
+    });
 
-    auth::Credential {
+    Some(auth::Credential {
         id: saved.id,
         name: saved.name,
-        role: saved.role,
+        user: credential.user.clone(),
+        role: render::role(&acl::Rights::of(rules.users.get(&credential.user)?, rules)),
         kind: match credential.authenticator {
             Authenticator::Token(_) => CredentialKind::Token,
             Authenticator::Certificate(_) => CredentialKind::Certificate,
         },
         certificate: saved.certificate,
-        prefixes_base64: prefixes.is_none().then_some(saved.prefixes_base64),
+        prefixes_base64: bytes
+            .filter(|_| prefixes.is_none())
+            .map(|all| all.iter().map(|it| STANDARD.encode(it)).collect()),
         prefixes,
         created_ms: saved.created_ms,
         expires_ms: saved.expires_ms,
         limits: saved.limits,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    /// Without a length limit, a few hundred long names would stop routers from receiving the
-    /// access rules.
-    #[test]
-    fn certificate_name_is_validated() {
-        let is_accepted = |name: &str| {
-            let request = json!({"name": "app", "role": "read-only", "certificate": name});
-            let request: CreateTokenRequest = serde_json::from_value(request).unwrap();
-            build_credential(request, None, 1).is_ok()
-        };
-        let longest = "x".repeat(identity::MAX_NAME_BYTES);
-        assert!(is_accepted("app-1.internal") && is_accepted(&longest));
-        for name in ["", "a b", &format!("{longest}x")] {
-            assert!(!is_accepted(name), "{name}");
-        }
-    }
+    })
 }

@@ -259,7 +259,6 @@ async fn commit_native(
     let result = txn::execute(
         call.sender(),
         native.clone(),
-        call.caller(),
         None,
         deadline,
         (call.reserve_txn()?, write_memory),
@@ -328,7 +327,6 @@ async fn commit_locked(
         .collect();
     let locking = SpanTxn {
         spans,
-        caller: call.caller(),
         leases,
         max_wait: None,
     };
@@ -376,7 +374,7 @@ async fn commit_locked(
     }
 }
 
-/// Checks that the principal can use each of `leases`. Skips [`LeaseId::NONE`].
+/// Checks that each of `leases` is open. Skips [`LeaseId::NONE`].
 pub(super) async fn check_leases(call: &Call, leases: Vec<LeaseId>) -> Result<(), Status> {
     for id in leases {
         if id != LeaseId::NONE {

@@ -141,6 +141,8 @@ async fn snapshot(
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     let put = Put::new(request)?;
     execute::admit_put(call, &put)?;
+    call.authorize_attachments(put.lease.zip(Some(&put.key)), call.deadline())
+        .await?;
 
     // An option that depends on the previous record requires a transaction.
     let (Some(value), Some(lease), false) = (&put.value, put.lease, put.prev_kv) else {
@@ -153,13 +155,7 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
         ttl_ms: 0,
         lease,
     };
-    let mut write = WriteOp::new(
-        call.sender(),
-        call.caller(),
-        put.key,
-        Condition::None,
-        mutation,
-    );
+    let mut write = WriteOp::new(call.sender(), put.key, Condition::None, mutation);
     match call.sender().send(&mut write, call.deadline()).await? {
         WriteOutcome::Created(revision) | WriteOutcome::Replaced(revision) => Ok(PutResponse {
             header: call.header(revision),
@@ -213,6 +209,11 @@ pub(super) async fn delete_range(
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
     let txn = Transaction::new(request, call.service.max_txn_ops)?;
     execute::admit(call, &txn)?;
+    let puts = txn.all_ops().filter_map(|op| match op {
+        Op::Put(put) => put.lease.zip(Some(&put.key)),
+        _ => None,
+    });
+    call.authorize_attachments(puts, call.deadline()).await?;
     execute::run(call, txn).await
 }
 

@@ -85,7 +85,7 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
         outcomes: (0..validated.len()).map(|_| None).collect(),
         has_failed: false,
     };
-    let permitted = executor.authorize(ctx, validated);
+    let permitted = executor.authorize(ctx, validated).await;
     executor.execute_all(ctx, permitted).await;
     let outcomes = executor.outcomes;
 
@@ -123,18 +123,30 @@ struct BatchExecutor {
 impl BatchExecutor {
     /// Returns the authorized operations with their indexes, and records an error for each of the
     /// others.
-    fn authorize(
+    async fn authorize(
         &mut self,
         ctx: &RequestContext<'_>,
         operations: Vec<ValidatedOp>,
     ) -> Vec<(usize, ValidatedOp)> {
         let mut permitted = Vec::with_capacity(operations.len());
         for (index, operation) in operations.into_iter().enumerate() {
-            let action = match &operation {
-                ValidatedOp::Get(_) => AccessAction::Read,
-                ValidatedOp::Put { .. } | ValidatedOp::Delete { .. } => AccessAction::Write,
+            let result = match &operation {
+                ValidatedOp::Get(key) => ctx.authorize_key(AccessAction::Read, key.as_bytes()),
+                ValidatedOp::Delete { key, condition } => ctx.authorize_write(key, condition),
+                ValidatedOp::Put {
+                    key,
+                    condition,
+                    lease,
+                    ..
+                } => match ctx.authorize_write(key, condition) {
+                    Ok(()) => {
+                        ctx.authorize_attachments([(*lease, key)], self.deadline)
+                            .await
+                    }
+                    denied => denied,
+                },
             };
-            match ctx.authorize_key(action, operation.key().as_bytes()) {
+            match result {
                 Ok(()) => permitted.push((index, operation)),
                 Err(problem) => self.outcomes[index] = Some(BatchOpResult::Failed(problem)),
             }
@@ -315,7 +327,7 @@ async fn execute_op(
         ValidatedOp::Delete { key, condition } => (key, condition, Mutation::Delete),
     };
 
-    let write = WriteOp::new(sender, ctx.principal.id(), key, condition, mutation);
+    let write = WriteOp::new(sender, key, condition, mutation);
     let mut write = write.with_idempotency_key(idempotency_key);
     match sender
         .send(&mut write, deadline)

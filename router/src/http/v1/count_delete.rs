@@ -201,12 +201,10 @@ impl BulkOp {
 
     async fn delete_rows(&mut self, rows: Vec<Row>, deadline: Instant) -> Result<(), RequestError> {
         let service = self.requester.service.clone();
-        let caller = self.requester.principal.id();
         let deletes = rows.into_iter().map(|row| {
             let sender = &service.sender;
             async move {
-                let mut write =
-                    WriteOp::new(sender, caller, row.key, Condition::None, Mutation::Delete);
+                let mut write = WriteOp::new(sender, row.key, Condition::None, Mutation::Delete);
                 sender.send(&mut write, deadline).await
             }
         });

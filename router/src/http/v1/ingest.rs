@@ -55,7 +55,7 @@ struct IngestLease {
     /// Time to live (TTL), in seconds.
     #[cfg_attr(test, schema(minimum = 1, maximum = 9_000_000_000_i64))]
     ttl: u64,
-    /// ID of the credential that may use the lease, in addition to admins.
+    /// ID of the user toward whose share the lease counts.
     owner: Option<u64>,
 }
 
@@ -154,13 +154,7 @@ async fn write_row(
 ) -> Result<bool, RequestError> {
     let revision = row.record.revision;
     let mutation = Mutation::Ingest(Box::new(row.record));
-    let mut write = WriteOp::new(
-        sender,
-        PrincipalId::default(),
-        row.key,
-        Condition::Absent,
-        mutation,
-    );
+    let mut write = WriteOp::new(sender, row.key, Condition::Absent, mutation);
     let outcome = sender.send(&mut write, deadline).await?;
     sender
         .metrics()

@@ -141,7 +141,6 @@ async fn get(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Bod
 async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
     let head = &ctx.head;
     let key = requested_key(&head.uri, key_offset)?;
-    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
 
     let query = Query::parse(head.uri.query(), &PUT_PARAMETERS)?;
     let ttl_ms = query.number_in("ttl", 1..=MAX_TTL_SECONDS)?.unwrap_or(0) * 1_000;
@@ -152,6 +151,7 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         return Err(query::invalid("lease cannot be combined with ttl"));
     }
     let condition = etag::put_condition(&head.headers)?;
+    ctx.authorize_write(&key, &condition)?;
     // Reject a partial body, such as a resumed upload, because it would replace the whole value.
     if is_partial_upload(&head.headers) {
         reject_headers(&head.headers, &[CONTENT_RANGE])?;
@@ -162,20 +162,18 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
         bytes: value,
         reservation,
     } = ctx.read_body().await?;
+    if lease.is_some() {
+        ctx.authorize_attachments([(lease, &key)], clock::now() + timeout)
+            .await?;
+    }
 
     let mutation = Mutation::Put {
         value,
         ttl_ms,
         lease,
     };
-    let write = WriteOp::new(
-        &ctx.service.sender,
-        ctx.principal.id(),
-        key,
-        condition,
-        mutation,
-    )
-    .with_idempotency_key(idempotency_key);
+    let write = WriteOp::new(&ctx.service.sender, key, condition, mutation)
+        .with_idempotency_key(idempotency_key);
     let response = handle_write(ctx, write, explain_requested, timeout).await;
     drop(reservation);
     response
@@ -184,19 +182,13 @@ async fn put(ctx: &mut RequestContext<'_>, key_offset: usize) -> Result<Response
 async fn delete(ctx: &RequestContext<'_>, key_offset: usize) -> Result<Response<Body>, Problem> {
     let head = &ctx.head;
     let key = requested_key(&head.uri, key_offset)?;
-    ctx.authorize_key(AccessAction::Write, key.as_bytes())?;
     let query = Query::parse(head.uri.query(), &["key", "timeout_ms", "explain"])?;
     let (timeout, explain_requested) = (query.timeout()?, query.flag("explain")?);
     let idempotency_key = idempotency::key(ctx)?;
     let condition = etag::delete_condition(&head.headers)?;
-    let write = WriteOp::new(
-        &ctx.service.sender,
-        ctx.principal.id(),
-        key,
-        condition,
-        Mutation::Delete,
-    )
-    .with_idempotency_key(idempotency_key);
+    ctx.authorize_write(&key, &condition)?;
+    let write = WriteOp::new(&ctx.service.sender, key, condition, Mutation::Delete)
+        .with_idempotency_key(idempotency_key);
     handle_write(ctx, write, explain_requested, timeout).await
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::lease::Lease;
+use holdfast_common::security::acl::AccessAction::Write;
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
@@ -91,13 +92,15 @@ pub(crate) async fn handle(
         (LeaseRoute::Collection, Method::POST) => grant(ctx).await,
         (LeaseRoute::Lease(id), Method::GET | Method::HEAD) => get(ctx, valid(id)?).await,
         (LeaseRoute::Lease(id), Method::DELETE) => {
-            let deadline = ctx.started + admit_write(ctx)?;
+            let deadline = ctx.started + timeout(ctx)?;
+            ctx.authorize_lease(Write, valid(id)?, deadline).await?;
             let _in_flight = ctx.reserve_txn()?;
             lease::revoke(sender, caller, valid(id)?, deadline).await?;
             Ok(kv::empty_response(StatusCode::NO_CONTENT))
         }
         (LeaseRoute::KeepAlive(id), Method::POST) => {
-            let deadline = ctx.started + admit_write(ctx)?;
+            let deadline = ctx.started + timeout(ctx)?;
+            ctx.authorize_lease(Write, valid(id)?, deadline).await?;
             let lease = lease::keep_alive(sender, caller, valid(id)?, deadline).await?;
             json_response(ctx, encode(&lease, None))
         }
@@ -105,15 +108,12 @@ pub(crate) async fn handle(
     }
 }
 
-/// Checks that the principal may write at least one key, and returns the request's timeout. The
-/// lease service checks who owns the lease.
-fn admit_write(ctx: &RequestContext<'_>) -> Result<Duration, Problem> {
-    ctx.authorize_any_write()?;
+fn timeout(ctx: &RequestContext<'_>) -> Result<Duration, Problem> {
     Query::parse(ctx.head.uri.query(), &["timeout_ms"])?.timeout()
 }
 
 async fn grant(ctx: &mut RequestContext<'_>) -> Result<Response<Body>, Problem> {
-    let timeout = admit_write(ctx)?;
+    let timeout = timeout(ctx)?;
     kv::reject_idempotency_key(&ctx.head.headers)?;
     let (GrantRequest { ttl, id }, _) = operations::read_json_body(ctx).await?;
     operations::check_ttl(ttl, MAX_LEASE_TTL_SECONDS)?;
@@ -152,6 +152,7 @@ async fn list(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let (sender, deadline) = (&ctx.service.sender, ctx.started + query.timeout()?);
     let _scan = ctx.reserve_scan()?;
     let (leases, next) = lease::list(sender, ctx.principal.id(), after, limit, deadline).await?;
+    let leases = ctx.readable_leases(leases, deadline).await?;
     let items: Vec<_> = leases.iter().map(|lease| encode(lease, None)).collect();
     let mut out = [&b"{\"items\":["[..], &items.join(&b','), b"],"].concat();
     let cursor = next.map(|id| id.to_string());

@@ -86,6 +86,8 @@ pub(crate) async fn handle(ctx: &mut RequestContext<'_>) -> Result<Response<Body
     }
 
     let deadline = clock::now() + timeout;
+    let puts = txn.actions().map(|it| (it.kind.lease(), &it.key));
+    ctx.authorize_attachments(puts, deadline).await?;
     let conditions = txn.conditions.len();
     let txn_result = run(ctx, &txn, idempotency_key, deadline, reservation).await?;
 
@@ -120,7 +122,6 @@ async fn run(
         let result = execute(
             &ctx.service.sender,
             txn.clone(),
-            ctx.principal.id(),
             idempotency_key.clone(),
             deadline,
             (reservation.clone(), ctx.reserve_txn()?),

@@ -433,7 +433,6 @@ impl From<WriteRequest> for Write {
     fn from(request: WriteRequest) -> Self {
         let WriteRequest {
             target: _,
-            caller: _,
             session,
             sequence,
             finished_below,

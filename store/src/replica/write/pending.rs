@@ -10,7 +10,6 @@ use holdfast_common::proto::txn::{LockInfo, TxnStep};
 use holdfast_common::rpc::Reply;
 use holdfast_common::types::key::Key;
 use holdfast_common::types::limits::MAX_ENTRY_BYTES;
-use holdfast_common::types::principal::PrincipalId;
 use tokio::sync::oneshot;
 
 use crate::context::write_limits::MemoryPermit;
@@ -38,8 +37,6 @@ const MIN_READING_TXN_BYTES: usize = MAX_ENTRY_BYTES / 32;
 pub(crate) struct PendingWrite {
     /// The write to propose.
     pub write: Write,
-    /// The client, for the check of the write's leases.
-    pub caller: PrincipalId,
     /// Recipient of the outcome.
     pub responder: Responder,
     /// Time after which the client no longer waits.
@@ -69,7 +66,6 @@ impl PendingWrite {
         let (sender, receiver) = oneshot::channel();
         let pending = Self {
             write: Write::expire(key),
-            caller: PrincipalId::default(),
             responder: Responder::Local(sender),
             deadline: None,
             arrived: clock::now(),
@@ -88,13 +84,9 @@ impl PendingWrite {
 
     /// Returns the puts with leases that the sequencer must check.
     pub(super) fn lease_uses(&self) -> impl Iterator<Item = LeaseUse> {
-        let (caller, leased) = (
-            self.caller,
-            self.write.mutation.leased_keys(&self.write.key),
-        );
+        let leased = self.write.mutation.leased_keys(&self.write.key);
         leased.map(move |(id, key)| LeaseUse {
             id,
-            caller,
             key: key.clone(),
         })
     }
@@ -124,7 +116,7 @@ impl PendingWrite {
                 LeaseRefusal::Unregistered | LeaseRefusal::NotLoaded => {
                     Err(Error::LeaseRefused(*id, *refusal))
                 }
-                LeaseRefusal::NotFound | LeaseRefusal::NotOwner | LeaseRefusal::Ended => Ok(()),
+                LeaseRefusal::NotFound | LeaseRefusal::Ended => Ok(()),
             })
     }
 

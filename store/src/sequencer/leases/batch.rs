@@ -6,7 +6,7 @@ use holdfast_common::types::limits::MAX_LEASE_TTL_SECONDS;
 use holdfast_common::types::span_set::SpanSet;
 
 use super::spans;
-use super::table::{LeaseTable, check_owner};
+use super::table::LeaseTable;
 use crate::fsm::leases::{LeaseCommand, LeaseCounters, LeaseRow};
 
 /// Maximum number of timers that one batch handles.
@@ -101,9 +101,6 @@ impl Batch<'_> {
         let Some(mut row) = self.read(id) else {
             return self.grant(request);
         };
-        if !matches!(request.op, Op::Grant { .. } | Op::Restore { .. }) {
-            check_owner(request.caller, &row)?;
-        }
         let is_open = row.state == LeaseState::Open;
         match &request.op {
             Op::Revoke(nonce) | Op::Remove(nonce) if *nonce != row.nonce => {

@@ -194,7 +194,7 @@ impl LeaseService {
         }
         self.confirm().await?;
         response.leases = match request.op {
-            Op::List(limit) => self.table.lock().list(request.caller, request.id, limit),
+            Op::List(limit) => self.table.lock().list(request.id, limit),
             Op::ClaimEnded(limit) => clock::timeout(CLAIM_WAIT, self.claim(limit))
                 .await
                 .unwrap_or_default(),

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
 use holdfast_common::env::clock::Instant;
@@ -14,7 +14,6 @@ use holdfast_common::proto::lease::{
     Error, Lease, LeaseRefusal, LeaseState, LeaseUse, LeaseVerdict, Op, Request,
 };
 use holdfast_common::types::ids::LeaseId;
-use holdfast_common::types::principal::PrincipalId;
 
 use super::removals::RecentRemovals;
 use super::usage::Usage;
@@ -92,7 +91,6 @@ pub(super) struct LeaseTable {
     pub removals: RecentRemovals,
     pub committed: LeaseCounters,
     entries: BTreeMap<LeaseId, Entry>,
-    by_tenant: BTreeSet<(PrincipalId, LeaseId)>,
     timers: BTreeSet<(u64, LeaseId)>,
     claimable: BTreeSet<OfferOrder>,
     /// The lease clock when the table was loaded. `served` is the time that it has run since.
@@ -156,7 +154,6 @@ impl LeaseTable {
             return Ok(None);
         }
         let entry = self.get(request.id).ok_or(Error::NotFound)?.clone();
-        check_owner(request.caller, &entry.row)?;
         let is_renewal = request.op == Op::KeepAlive;
         if is_renewal {
             // Renew in memory even if the keep-alive needs a log entry, so that the lease does not
@@ -169,10 +166,9 @@ impl LeaseTable {
 
     /// Checks that a lease accepts a key. A lease is open until its end is committed, even after
     /// its deadline: no client can have seen that end.
-    pub(super) fn check(&mut self, LeaseUse { id, caller, key }: &LeaseUse) -> LeaseVerdict {
+    pub(super) fn check(&mut self, LeaseUse { id, key }: &LeaseUse) -> LeaseVerdict {
         let now_ms = self.now_ms();
         let entry = self.entries.get_mut(id).ok_or(LeaseRefusal::NotFound)?;
-        check_owner(Some(*caller), &entry.row).map_err(|_| LeaseRefusal::NotOwner)?;
 
         if entry.row.state != LeaseState::Open {
             // A client now waits for this lease, so it goes before others that ended with it.
@@ -217,24 +213,10 @@ impl LeaseTable {
         }
     }
 
-    /// Returns the leases above `after` that `caller` may use.
-    pub(super) fn list(
-        &self,
-        caller: Option<PrincipalId>,
-        after: LeaseId,
-        limit: u32,
-    ) -> Vec<Lease> {
-        let entries: &mut dyn Iterator<Item = (&LeaseId, &Entry)> = match caller {
-            Some(tenant @ PrincipalId::Tenant(_)) => &mut self
-                .by_tenant
-                .range((
-                    Excluded((tenant, after)),
-                    Included((tenant, LeaseId(u64::MAX))),
-                ))
-                .filter_map(|(_, id)| self.entries.get_key_value(id)),
-            _ => &mut self.entries.range((Excluded(after), Unbounded)),
-        };
-        entries
+    /// Returns the leases above `after`.
+    pub(super) fn list(&self, after: LeaseId, limit: u32) -> Vec<Lease> {
+        self.entries
+            .range((Excluded(after), Unbounded))
             .take(limit.min(MAX_LISTED) as usize)
             .map(|(id, entry)| self.describe(*id, &entry.row))
             .collect()
@@ -322,23 +304,11 @@ impl LeaseTable {
         if let Some(old) = self.entries.remove(&id) {
             self.timers.remove(&(old.timer_ms, id));
             self.claimable.remove(&old.offer_order(id));
-            self.by_tenant.remove(&(old.row.owner, id));
         }
         if let Some(entry) = entry {
             self.timers.insert((entry.timer_ms, id));
-            if entry.row.owner.is_tenant() {
-                self.by_tenant.insert((entry.row.owner, id));
-            }
             self.entries.insert(id, entry);
         }
-    }
-}
-
-/// Fails if `caller` is a tenant that did not grant the lease.
-pub(super) fn check_owner(caller: Option<PrincipalId>, row: &LeaseRow) -> Result<(), Error> {
-    match caller {
-        Some(caller) if caller.is_tenant() && caller != row.owner => Err(Error::NotOwner),
-        _ => Ok(()),
     }
 }
 

@@ -4,7 +4,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::lease::LeaseState::{self, Expired, Open, Revoked};
 use holdfast_common::types::ids::LeaseId;
 use holdfast_common::types::key::Key;
-use holdfast_common::types::principal::PrincipalId::{self, Admin, Tenant};
+use holdfast_common::types::principal::PrincipalId::{self, Tenant};
 use proptest::prelude::*;
 
 use super::usage::{MAX_LEASES, Usage};
@@ -258,26 +258,21 @@ fn unfinished_leases_are_offered_again_behind_new_ones() {
 }
 
 #[test]
-fn only_an_open_lease_accepts_its_owners_keys_in_registered_spans() {
-    let check = |model: &mut Model, caller, key| {
+fn only_an_open_lease_accepts_keys_in_registered_spans() {
+    let check = |model: &mut Model, key| {
         let (id, key) = (LeaseId(1), Key::new(key).unwrap());
-        model.table.check(&LeaseUse { id, caller, key }).err()
+        model.table.check(&LeaseUse { id, key }).err()
     };
     let model = &mut Model::with_lease(60);
     model.send(1, register("a")).unwrap();
     model.elect();
-    assert_eq!(check(model, Tenant(1), "a1"), None);
-    assert_eq!(check(model, Admin(2), "a2"), None);
-    assert_eq!(check(model, Tenant(2), "a1"), Some(LeaseRefusal::NotOwner));
-    assert_eq!(
-        check(model, Tenant(1), "b"),
-        Some(LeaseRefusal::Unregistered)
-    );
+    assert_eq!(check(model, "a1"), None);
+    assert_eq!(check(model, "b"), Some(LeaseRefusal::Unregistered));
 
     model.send(1, Op::Revoke(NONCE)).unwrap();
-    assert_eq!(check(model, Tenant(1), "a1"), Some(LeaseRefusal::Ended));
+    assert_eq!(check(model, "a1"), Some(LeaseRefusal::Ended));
     model.send(1, Op::Remove(NONCE)).unwrap();
-    assert_eq!(check(model, Tenant(1), "a1"), Some(LeaseRefusal::NotFound));
+    assert_eq!(check(model, "a1"), Some(LeaseRefusal::NotFound));
 }
 
 #[test]
@@ -300,24 +295,15 @@ fn requests_of_a_batch_see_each_other() {
 }
 
 #[test]
-fn tenants_are_isolated() {
+fn tenant_cannot_take_all_leases() {
     let mut model = Model::with_lease(60);
     let row = model.rows[&LeaseId(1)].clone();
     (1..MAX_LEASES / 2).for_each(|_| model.table.usage.replace(None, Some(&row)));
     assert_eq!(model.send(2, grant(5)), Err(Error::TooManyLeases));
     model.caller = Tenant(2);
     assert_eq!(model.send(2, grant(5)), Ok(Open));
-    for op in [Op::KeepAlive, Op::Spans, register("a"), Op::Revoke(NONCE)] {
-        assert_eq!(model.send(1, op), Err(Error::NotOwner));
-    }
-    let listed = |(caller, after)| model.table.list(Some(caller), LeaseId(after), 9).len();
-    let lists = [
-        (Tenant(2), 0),
-        (Tenant(2), u64::MAX),
-        (Admin(1), 0),
-        (Admin(1), 1),
-    ];
-    assert_eq!(lists.map(listed), [1, 0, 2, 1]);
+    let listed = |after| model.table.list(LeaseId(after), 9).len();
+    assert_eq!([0, 1, u64::MAX].map(listed), [2, 1, 0]);
 }
 
 #[test]

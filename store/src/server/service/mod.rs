@@ -23,7 +23,6 @@ use holdfast_common::proto::recovery::{RecoveryStatusRequest, RecoveryStatusResp
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{ConnId, ErrorCode, Reply, Request, Service};
 use holdfast_common::types::ids::{IdHash, StoreId};
-use holdfast_common::types::principal::PrincipalId;
 use holdfast_raft::network::{Inbound, is_raft};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -142,25 +141,18 @@ impl StoreService {
 
     fn write(&self, request: &Request, reply: Reply) {
         if let Some((write, reply)) = decode::<WriteRequest>(request, reply) {
-            self.batch_write(request, (write.target, write.caller), write.into(), reply);
+            self.batch_write(request, write.target, write.into(), reply);
         }
     }
 
     fn idempotent_write(&self, request: &Request, reply: Reply) {
         if let Some((idempotent, reply)) = decode::<IdempotentWriteRequest>(request, reply) {
-            let WriteRequest { target, caller, .. } = idempotent.write;
-            self.batch_write(request, (target, caller), idempotent.into(), reply);
+            self.batch_write(request, idempotent.write.target, idempotent.into(), reply);
         }
     }
 
-    fn batch_write(
-        &self,
-        request: &Request,
-        envelope: (TargetRange, PrincipalId),
-        write: Write,
-        reply: Reply,
-    ) {
-        let Some(replica) = writes::enqueue(&self.host, request, envelope, write, reply) else {
+    fn batch_write(&self, request: &Request, target: TargetRange, write: Write, reply: Reply) {
+        let Some(replica) = writes::enqueue(&self.host, request, target, write, reply) else {
             return;
         };
         let mut batch = self.batches.entry(request.conn).or_default();

@@ -7,7 +7,6 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto;
 use holdfast_common::proto::kv::{Error, TargetRange, WriteOutcome};
 use holdfast_common::rpc::{Reply, Request};
-use holdfast_common::types::principal::PrincipalId;
 
 use super::range_not_found;
 use crate::context::flow::WriteAdmission;
@@ -28,7 +27,7 @@ const BUSY: Error = Error::Busy {
 pub(super) fn enqueue(
     host: &Arc<Host>,
     request: &Request,
-    (target, caller): (TargetRange, PrincipalId),
+    target: TargetRange,
     write: Write,
     reply: Reply,
 ) -> Option<Arc<Replica>> {
@@ -42,7 +41,6 @@ pub(super) fn enqueue(
 
     let pending = PendingWrite {
         write,
-        caller,
         responder: Responder::Rpc {
             reply,
             reservation: permit,

@@ -1,17 +1,18 @@
-//! The admin API requests of a whole restore: settings, placement rules and tokens.
+//! The admin API requests of a whole restore: settings, placement rules, users and roles.
 
 use std::collections::BTreeMap;
 
 use anyhow::Context;
 use holdfast_client::Token;
 use holdfast_client::admin::AdminClient;
-use holdfast_client::admin::auth::{CreateTokenRequest, Limits, Role};
-use holdfast_client::admin::backup::{SavedCredential, SavedRule};
+use holdfast_client::admin::auth::{CreateTokenRequest, TokenRole};
+use holdfast_client::admin::backup::SavedRule;
 use holdfast_client::admin::rule::RuleState;
 use holdfast_common::env::clock;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::access::SavedAccess;
 use crate::catalog::{Catalog, RestorePoint};
 use crate::cluster::connection::Cluster;
 use crate::error::Result;
@@ -42,12 +43,8 @@ pub(super) async fn require_auth(
     let name = format!("restore-{}", clock::wall_ms());
     let request = CreateTokenRequest {
         name: name.clone(),
-        role: Role::Admin,
-        prefixes: Vec::new(),
-        prefixes_base64: Vec::new(),
-        ttl_seconds: None,
-        certificate: None,
-        limits: Limits::default(),
+        role: Some(TokenRole::Admin),
+        ..CreateTokenRequest::default()
     };
     // This request is not safe to repeat, so it uses the client without retries.
     let created = cluster.admin.create_token(&request).await?;
@@ -70,7 +67,8 @@ pub(super) struct SavedConfig {
     settings: Value,
     pub(super) auth_required: bool,
     rules: Vec<SavedRule>,
-    tokens: Vec<SavedCredential>,
+    #[serde(flatten)]
+    access: SavedAccess,
 }
 
 impl SavedConfig {
@@ -78,7 +76,7 @@ impl SavedConfig {
         self.settings["split_bytes"].as_u64().unwrap_or(u64::MAX)
     }
 
-    /// Reads the configuration at `point`, without the tokens that were revoked later.
+    /// Reads the configuration at `point`, without the access that was withdrawn later.
     pub(super) async fn read(
         cluster: &Cluster,
         catalog: &Catalog,
@@ -91,26 +89,19 @@ impl SavedConfig {
         let (newest, sequence) = point.newest_config(catalog).await?;
         if sequence < catalog.last || catalog.latest.is_none() {
             cluster.note(
-                "warning: the newest backup is damaged, so recently revoked tokens may become \
-                 valid again",
+                "warning: the newest backup is damaged, so recently withdrawn tokens, passwords \
+                 and roles may become valid again",
             );
         }
 
-        let valid = parse(newest)?.tokens;
-        let is_valid = |token: &SavedCredential| {
-            let identity = (token.id, &token.token_hash, &token.certificate);
-            valid
-                .iter()
-                .any(|other| identity == (other.id, &other.token_hash, &other.certificate))
-        };
-        for SavedCredential { name, .. } in config.tokens.extract_if(.., |token| !is_valid(token)) {
-            cluster.note(format!("skipping token {name:?}, which was revoked later"));
-        }
+        config.access = config
+            .access
+            .as_of(parse(newest)?.access, |note| cluster.note(note))?;
         Ok(config)
     }
 
-    /// Restores the settings, placement rules and tokens, but does not enable authentication.
-    /// Returns a map from old to new token IDs.
+    /// Restores the settings, placement rules, users and roles, but does not enable authentication.
+    /// Returns a map from old to new user IDs.
     pub(super) async fn apply(
         &self,
         cluster: &Cluster,
@@ -122,33 +113,20 @@ impl SavedConfig {
         }
         admin.patch_config(&settings).await?;
 
-        // A conflict with the cluster's own rules or tokens is only a warning.
-        let skip_conflict = |kind: &str, name: &str, error: holdfast_client::Error| {
-            if !error.is_conflict() {
-                return Err(error);
-            }
-            cluster.note(format!("warning: skipping {kind} {name:?}: {error}"));
-            Ok(())
-        };
-
         for SavedRule { name, spec } in &self.rules {
             match admin.set_rule(name, spec, true).await {
                 Ok(rule) if rule.status.state == RuleState::Unsatisfiable => cluster.note(format!(
                     "warning: this cluster cannot satisfy rule {name:?}: see `holdfast rule ls`"
                 )),
                 Ok(_) => {}
-                Err(error) => skip_conflict("rule", name, error)?,
+                Err(error) if error.is_conflict() => {
+                    cluster.note(format!("warning: skipping rule {name:?}: {error}"))
+                }
+                Err(error) => return Err(error.into()),
             }
         }
 
-        let mut ids = BTreeMap::new();
-        for token in &self.tokens {
-            match admin.restore_token(token).await {
-                Ok(restored) => _ = ids.insert(token.id, restored.id),
-                Err(error) => skip_conflict("token", &token.name, error)?,
-            }
-        }
-        Ok(ids)
+        self.access.restore(cluster, admin).await
     }
 }
 
@@ -165,7 +143,7 @@ mod tests {
     use crate::tests::Silent;
 
     const CREATED: &str = r#"{"id":1,"name":"a","role":"admin","kind":"token","created_ms":0,
-        "limits":{},"token":"new"}"#;
+        "user":"a","limits":{},"token":"new"}"#;
 
     #[tokio::test]
     async fn auth_is_enabled_even_if_no_admin_token_was_restored() -> Result {

@@ -7,6 +7,7 @@
 //!
 //! A restore keeps no checkpoint. It resumes by comparing the backup with the cluster.
 
+mod access;
 mod config;
 mod prefix;
 mod splits;

@@ -1,5 +1,5 @@
-//! Browser sessions (`/v1/session`): the console exchanges a token for a cookie, so that no script
-//! has to keep the token.
+//! Browser sessions (`/v1/session`): the console exchanges a token or a password for a cookie, so
+//! that no script has to keep them. Other clients exchange a password for a token (`/v1/login`).
 //!
 //! The cookie identifies a session on this member. The [`resolve_session`]
 //! middleware replaces it with the token, after which the request is handled like any other: this
@@ -18,23 +18,25 @@ use std::time::Duration;
 use axum::Json;
 use axum::body::{Body, to_bytes};
 use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use holdfast_api::auth::{LoginRequest, Permissions, Session};
+use holdfast_api::auth::{LoginRequest, LoginToken, PasswordLogin, Permissions, Session};
 use holdfast_api::key;
 use holdfast_common::env::clock;
 use holdfast_common::http::query::Query;
-use holdfast_common::proto::access::Permission;
-use holdfast_common::security::acl::{AccessAction, AccessDenied, AccessTarget, Principal};
+use holdfast_common::security::acl::{AccessDenied, Principal};
+use holdfast_common::security::password::PasswordError;
 use holdfast_common::types::key::Span;
+use serde::de::DeserializeOwned;
 
 use self::cookie::host;
 use super::middleware::{audit, remote};
 use crate::api::extract::{MAX_BODY_BYTES, parse_body};
 use crate::api::problem::Problem;
 use crate::api::render;
-use crate::api::session_registry::SessionKey;
+use crate::api::session_registry::{SESSION_TTL, SessionKey};
 use crate::api::state::AdminState;
 use crate::coordinator::member::Member;
 
@@ -103,7 +105,7 @@ pub(crate) async fn show(
     Ok(describe(&admin, principal.as_ref().ok()))
 }
 
-/// `POST /v1/session`: starts a session for a token.
+/// `POST /v1/session`: starts a session for a token or a password.
 pub(crate) async fn log_in(
     State(admin): State<AdminState>,
     request: Request,
@@ -116,10 +118,12 @@ pub(crate) async fn log_in(
         )));
     }
 
-    let (head, body) = request.into_parts();
-    let body = to_bytes(body, MAX_BODY_BYTES).await;
-    let body = body.map_err(|error| Problem::invalid(error.to_string()))?;
-    let LoginRequest { token } = parse_body(&body)?;
+    let (head, LoginRequest { token, login }) = read_body(request).await?;
+    let token = match (token, login) {
+        (Some(token), None) => token,
+        (None, Some(login)) => check_password(&admin, &head, login).await?,
+        _ => return Err(Problem::invalid("specify either token or login")),
+    };
     let request = Request::from_parts(head, Body::empty());
     let remote = remote(&request);
 
@@ -136,6 +140,60 @@ pub(crate) async fn log_in(
     let id = admin.sessions.open(principal.id(), token, clock::now());
     let response = describe(&admin, Some(&principal));
     Ok(with_cookie(&admin, &request, response, Some(&id)))
+}
+
+/// `POST /v1/login`: returns a token for a password.
+pub(crate) async fn issue_token(
+    State(admin): State<AdminState>,
+    request: Request,
+) -> Result<Response, Problem> {
+    Query::parse(request.uri().query(), &[])?;
+    let (head, login) = read_body::<PasswordLogin>(request).await?;
+    let principal = admin.access_table().describe_login(&login.name);
+    let token = check_password(&admin, &head, login).await?;
+
+    let request = Request::from_parts(head, Body::empty());
+    audit(&request, &remote(&request), &principal, Ok(()));
+    Ok((
+        [(header::CACHE_CONTROL, "no-store")],
+        Json(LoginToken { token }),
+    )
+        .into_response())
+}
+
+async fn read_body<T: DeserializeOwned>(request: Request) -> Result<(Parts, T), Problem> {
+    let (head, body) = request.into_parts();
+    let body = to_bytes(body, MAX_BODY_BYTES).await;
+    let body = body.map_err(|error| Problem::invalid(error.to_string()))?;
+    Ok((head, parse_body(&body)?))
+}
+
+/// Returns a login token, or audits the failure.
+async fn check_password(
+    admin: &AdminState,
+    head: &Parts,
+    PasswordLogin { name, password }: PasswordLogin,
+) -> Result<String, Problem> {
+    admin.check_rules_are_fresh(None).await?;
+    let (request, table) = (
+        Request::from_parts(head.clone(), Body::empty()),
+        admin.access_table(),
+    );
+    let remote = remote(&request);
+    let from = remote.addr.map_or([0_u8; 4].into(), |addr| addr.ip());
+
+    let result = table
+        .log_in(&admin.hasher, (from, &name), password, SESSION_TTL)
+        .await;
+    if result == Err(PasswordError::Wrong) {
+        audit(
+            &request,
+            &remote,
+            &table.describe_login(&name),
+            Err(AccessDenied::Unknown),
+        );
+    }
+    Ok(result?)
 }
 
 /// `DELETE /v1/session`: ends the session, if there is one.
@@ -196,29 +254,29 @@ fn with_cookie(
 /// Renders a principal and whether it may read all keys, write any keys, and administer the
 /// cluster.
 fn describe(admin: &AdminState, principal: Option<&Principal>) -> Response {
-    let everything = Span::everything();
-    let may = |action, target: AccessTarget<'_>| {
-        principal.is_some_and(|principal| principal.authorize(action, target).is_ok())
-    };
+    let (table, rights) = (admin.access_table(), principal.map(Principal::rights));
+    let (rights, user) = (rights.as_deref(), principal.and_then(Principal::name));
     let credential = principal.and_then(Principal::credential);
-    let (name, role) = match (principal, credential) {
-        (Some(Principal::Admin(name)), _) => (Some(name.to_string()), Some(Permission::Admin)),
-        (_, Some(credential)) => (Some(credential.name.clone()), Some(credential.permission)),
-        (_, None) => (None, None),
-    };
-    let prefixes = credential.iter().flat_map(|found| &found.prefixes);
+    let administer = rights.is_some_and(|it| it.is_admin);
+    let prefixes = user
+        .filter(|_| !administer)
+        .and_then(|user| render::prefixes(table.rules(), user));
 
     let session = Session {
-        required: admin.access_table().is_required(),
+        required: table.is_required(),
         insecure: admin.config.insecure,
-        name,
-        role: role.map(render::role),
-        prefixes: prefixes.map(|prefix| key::encode(prefix).0).collect(),
+        name: credential.map(|it| &*it.name).or(user).map(str::to_owned),
+        role: user.and(rights).map(render::role),
+        prefixes: prefixes
+            .iter()
+            .flatten()
+            .map(|prefix| key::encode(prefix).0)
+            .collect(),
         expires_ms: credential.and_then(|credential| credential.expires_ms),
         may: Permissions {
-            read: may(AccessAction::Read, AccessTarget::Span(&everything)),
-            write: role.map_or(principal.is_some(), |role| role >= Permission::ReadWrite),
-            administer: may(AccessAction::Administer, AccessTarget::Cluster),
+            read: rights.is_some_and(|it| it.read.covers(&Span::everything())),
+            write: rights.is_some_and(|it| !it.write.is_empty()),
+            administer,
         },
     };
     ([(header::CACHE_CONTROL, "no-store")], Json(session)).into_response()

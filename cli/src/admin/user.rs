@@ -1,0 +1,131 @@
+//! `holdfast user`: manages the same users as `etcdctl user`.
+
+use std::io::{self, IsTerminal};
+
+use anyhow::Context;
+use clap::{Args, Subcommand};
+use holdfast_client::admin::auth::{AddUserRequest, PasswordLogin, User};
+use serde_json::json;
+
+use super::print::{self, cells};
+use crate::args::AdminArgs;
+use crate::exit::{CliError, CliResult, ExitKind};
+use crate::output;
+
+const HEADER: [&str; 3] = ["NAME", "ROLES", "PASSWORD"];
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// Add a user; asks for the password, or reads it from standard input
+    Add {
+        #[command(flatten)]
+        user: UserArgs,
+        /// The user authenticates only with certificates or tokens
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// List users
+    #[command(alias = "list")]
+    Ls(AdminArgs),
+    /// Show a user
+    #[command(alias = "get")]
+    Show(UserArgs),
+    /// Delete a user and its tokens
+    Delete(UserArgs),
+    /// Set a user's password and end its logins; asks for it, or reads it from standard input
+    Passwd(UserArgs),
+    /// Grant a role to a user
+    GrantRole(GrantArgs),
+    /// Revoke a role from a user
+    RevokeRole(GrantArgs),
+    /// Log in with a password, and print a token for HOLDFAST_TOKEN
+    Login(UserArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserArgs {
+    /// User name
+    name: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GrantArgs {
+    #[command(flatten)]
+    user: UserArgs,
+    /// Role name; `root` has all rights
+    role: String,
+}
+
+/// Runs a user command.
+pub(crate) async fn run(command: UserCommand) -> CliResult {
+    let (user, admin) = match command {
+        UserCommand::Add {
+            user: UserArgs { name, admin },
+            no_password,
+        } => {
+            let password = (!no_password).then(|| read_password(true)).transpose()?;
+            let request = AddUserRequest {
+                name,
+                password,
+                no_password,
+            };
+            (admin.api()?.add_user(&request).await?, admin)
+        }
+        UserCommand::Ls(admin) => {
+            return print::table(&admin, &admin.api()?.users().await?, &HEADER, row);
+        }
+        UserCommand::Show(UserArgs { name, admin }) => {
+            let mut users = admin.api()?.users().await?.into_iter();
+            let missing = CliError::new(ExitKind::NotFound, format!("user {name:?} not found"));
+            (users.find(|it| it.name == name).ok_or(missing)?, admin)
+        }
+        UserCommand::Delete(UserArgs { name, admin }) => {
+            admin.api()?.delete_user(&name).await?;
+            return print::line(&admin, &json!({"deleted": name}), format!("deleted {name}"));
+        }
+        UserCommand::Passwd(UserArgs { name, admin }) => {
+            let password = read_password(true)?;
+            (admin.api()?.set_password(&name, password).await?, admin)
+        }
+        UserCommand::GrantRole(GrantArgs { user, role }) => (
+            user.admin.api()?.grant_role(&user.name, &role).await?,
+            user.admin,
+        ),
+        UserCommand::RevokeRole(GrantArgs { user, role }) => (
+            user.admin.api()?.revoke_role(&user.name, &role).await?,
+            user.admin,
+        ),
+        UserCommand::Login(UserArgs { name, admin }) => {
+            let login = PasswordLogin {
+                name,
+                password: read_password(false)?,
+            };
+            let response = admin.api()?.log_in(&login).await?;
+            return print::report(&admin, &response, |it| output::line(&it.token));
+        }
+    };
+    print::report(&admin, &user, |user| {
+        print::table(&admin, std::slice::from_ref(user), &HEADER, row)
+    })
+}
+
+/// Reads a password. There is no flag for it, because other users can see command lines.
+fn read_password(is_new: bool) -> CliResult<String> {
+    const FAILED: &str = "cannot read the password";
+    if !io::stdin().is_terminal() {
+        let line = io::stdin().lines().next().transpose().context(FAILED)?;
+        return line.ok_or_else(|| CliError::usage("expected the password on standard input"));
+    }
+    let password = rpassword::prompt_password("Password: ").context(FAILED)?;
+    if is_new && password != rpassword::prompt_password("Repeat it: ").context(FAILED)? {
+        return Err(CliError::usage("the passwords differ"));
+    }
+    Ok(password)
+}
+
+fn row(user: &User) -> Vec<String> {
+    let password = if user.has_password { "set" } else { "none" };
+    cells![user.name, user.roles.join(", "), password]
+}

@@ -1,0 +1,238 @@
+//! Restores users, roles and tokens. Nothing that exists in the new cluster gains or loses rights.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::Context;
+use holdfast_client::admin::auth::{Access, Permission, Role, TokenRole};
+use holdfast_client::admin::backup::{SavedCredential, SavedUser};
+use holdfast_client::admin::{AdminClient, key};
+use holdfast_common::proto::access::{KeyRange, ROOT, TOKEN_NAME_PREFIX};
+use holdfast_common::security::acl::key_tag;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::cluster::connection::Cluster;
+use crate::error::Result;
+
+/// Maximum number of credentials in one request.
+const CREDENTIALS_PER_REQUEST: usize = 32;
+
+/// The access rules in a saved configuration.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct SavedAccess {
+    users: Vec<SavedUser>,
+    roles: Vec<Role>,
+    /// Version 0.1 has only these.
+    tokens: Vec<LegacyCredential>,
+}
+
+/// A credential of version 0.1, which has its own rights.
+#[derive(Deserialize)]
+struct LegacyCredential {
+    role: TokenRole,
+    prefixes_base64: Vec<String>,
+    #[serde(flatten)]
+    credential: SavedCredential,
+}
+
+impl SavedAccess {
+    /// Returns these users and tokens in their state in the `newest` backup, so that restoring an
+    /// earlier point undoes no revocation or password change.
+    pub(super) fn as_of(self, newest: Self, note: impl Fn(String)) -> Result<Self> {
+        let (earlier, mut newest) = (self.upgraded()?, newest.upgraded()?);
+        let mut current = BTreeMap::from_iter(
+            newest
+                .users
+                .drain(..)
+                .map(|it| ((it.id, it.created_ms), it)),
+        );
+
+        for SavedUser {
+            id,
+            name,
+            created_ms,
+            credentials,
+            ..
+        } in earlier.users
+        {
+            let mut user = current.remove(&(id, created_ms));
+            for token in &credentials {
+                if !user
+                    .as_ref()
+                    .is_some_and(|it| it.credentials.contains(token))
+                {
+                    note(format!(
+                        "skipping token {:?}, which was revoked later",
+                        token.name
+                    ));
+                }
+            }
+            match &mut user {
+                Some(user) => user.credentials.retain(|it| credentials.contains(it)),
+                None => note(format!("skipping user {name:?}, which was deleted later")),
+            }
+            newest.users.extend(user);
+        }
+
+        // Users and roles that exist only for skipped tokens are of no use.
+        let is_for_token = |name: &str| name.starts_with(TOKEN_NAME_PREFIX);
+        newest
+            .users
+            .retain(|it| !is_for_token(&it.name) || !it.credentials.is_empty());
+        let granted = BTreeSet::from_iter(newest.users.iter().flat_map(|it| &it.roles));
+        newest
+            .roles
+            .retain(|it| !is_for_token(&it.name) || granted.contains(&it.name));
+        Ok(newest)
+    }
+
+    /// Gives each credential of version 0.1 the user and the role that `token create` creates.
+    fn upgraded(mut self) -> Result<Self> {
+        for LegacyCredential {
+            role,
+            prefixes_base64: mut prefixes,
+            credential,
+        } in self.tokens.drain(..)
+        {
+            let name = format!("{TOKEN_NAME_PREFIX}{}", credential.name);
+            let is_admin = role == TokenRole::Admin;
+            self.users.push(SavedUser {
+                id: credential.id,
+                name: credential.certificate.clone().unwrap_or(name.clone()),
+                created_ms: credential.created_ms,
+                password_hash: None,
+                no_password: true,
+                roles: vec![if is_admin { ROOT.into() } else { name.clone() }],
+                credentials: vec![credential],
+            });
+
+            let access = match role {
+                TokenRole::Admin => continue,
+                TokenRole::ReadOnly => Access::Read,
+                TokenRole::ReadWrite => Access::ReadWrite,
+            };
+            if prefixes.is_empty() {
+                prefixes.push(String::new());
+            }
+            let mut permissions = Vec::new();
+            for prefix in prefixes {
+                let prefix = key::decode("", Some(&prefix)).context("a saved prefix is invalid")?;
+                let keys = KeyRange::prefix(&prefix);
+                permissions.push(Permission::new(access, &keys.key, &keys.range_end));
+            }
+            self.roles.push(Role { name, permissions });
+        }
+        Ok(self)
+    }
+
+    /// Adds the roles and the users. Returns a map from old to new user IDs.
+    pub(super) async fn restore(
+        &self,
+        cluster: &Cluster,
+        admin: &AdminClient,
+    ) -> Result<BTreeMap<u64, u64>> {
+        let renamed = self.restore_roles(cluster, admin).await?;
+
+        let mut ids = BTreeMap::new();
+        for saved in &self.users {
+            let mut user = saved.clone();
+            user.roles = saved
+                .roles
+                .iter()
+                .map(|it| renamed.get(it).unwrap_or(it).clone())
+                .collect();
+
+            let chunks = saved.credentials.chunks(CREDENTIALS_PER_REQUEST);
+            for credentials in chunks.chain(saved.credentials.is_empty().then_some(&[][..])) {
+                user.credentials = credentials.to_vec();
+                match admin.restore_user(&user).await {
+                    Ok(restored) => _ = ids.insert(saved.id, restored.id),
+                    Err(error) if error.is_conflict() => {
+                        cluster.note(format!("warning: skipping user {:?}: {error}", user.name))
+                    }
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Adds the roles. Returns the new names of those that exist with other permissions.
+    async fn restore_roles(
+        &self,
+        cluster: &Cluster,
+        admin: &AdminClient,
+    ) -> Result<BTreeMap<String, String>> {
+        let (existing, users) = (admin.roles().await?, admin.users().await?);
+        let includes =
+            |a: &Role, b: &Role| b.permissions.iter().all(|it| a.permissions.contains(it));
+
+        let mut renamed = BTreeMap::new();
+        for saved in &self.roles {
+            // An interrupted restore leaves a role without users that lacks some permissions.
+            let mut name = saved.name.clone();
+            if let Some(other) = existing.iter().find(|it| it.name == name && name != ROOT) {
+                let is_granted = users.iter().any(|it| it.roles.contains(&name));
+                if !includes(saved, other) || (is_granted && !includes(other, saved)) {
+                    let tag = key_tag(json!(saved).to_string().as_bytes());
+                    name = format!("{name:.56}-restored-{tag}");
+                    cluster.note(format!("restoring role {:?} as {name:?}", saved.name));
+                    renamed.insert(saved.name.clone(), name.clone());
+                }
+            }
+
+            let role = Role {
+                name,
+                permissions: Vec::new(),
+            };
+            if let Err(error) = admin.add_role(&role).await
+                && !error.is_conflict()
+            {
+                return Err(error.into());
+            }
+            for permission in &saved.permissions {
+                admin.grant_permission(&role.name, permission).await?;
+            }
+        }
+        Ok(renamed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn as_of(earlier: Value, newest: Value) -> SavedAccess {
+        let parse = |saved| serde_json::from_value::<SavedAccess>(saved).unwrap();
+        parse(earlier).as_of(parse(newest), drop).unwrap()
+    }
+
+    #[test]
+    fn earlier_point_has_no_old_password_role_or_deleted_user() {
+        let user = |id: u64, name: &str, state: &str| {
+            json!({"id": id, "name": name, "created_ms": 1, "password_hash": state,
+                "no_password": false, "roles": [state], "credentials": []})
+        };
+        let earlier = json!({"users": [user(1, "a", "old"), user(2, "b", "old")]});
+        let newest = json!({"users": [user(1, "a", "new"), user(3, "b", "new")]});
+        assert_eq!(
+            json!(as_of(earlier, newest).users),
+            json!([user(1, "a", "new")])
+        );
+    }
+
+    #[test]
+    fn token_of_version_0_1_keeps_exactly_its_rights() {
+        let saved = json!({"tokens": [{"id": 1, "name": "root", "role": "read-only",
+            "prefixes_base64": ["YS8="], "token_hash": "h", "created_ms": 1, "limits": {}}]});
+        let access = as_of(saved.clone(), saved);
+        assert_eq!(access.users[0].roles, ["token:root"]);
+        assert_eq!(
+            access.roles[0].permissions,
+            [Permission::new(Access::Read, b"a/", b"a0")]
+        );
+    }
+}

@@ -1,0 +1,84 @@
+<script lang="ts">
+  import KeyLabel from '../components/KeyLabel.svelte';
+  import Page from '../components/Page.svelte';
+  import { get } from '../lib/api';
+  import { toBytes } from '../lib/keys';
+  import { Poll } from '../lib/poll.svelte';
+  import { session } from '../lib/session.svelte';
+  import type { Credential, Role, User } from '../lib/types';
+
+  /** Long, because the audit log records each request. */
+  const INTERVAL_MS = 60_000;
+
+  async function list<T>(name: string): Promise<T[]> {
+    if (!session.may.administer) throw new Error('Only admins can see users and roles.');
+    return (await get<{ items: T[] }>(`/v1/${name}`)).items;
+  }
+
+  const access = new Poll(
+    () => Promise.all([list<User>('users'), list<Role>('roles'), list<Credential>('tokens')]),
+    INTERVAL_MS,
+  );
+  const [users, roles, tokens] = $derived(access.value ?? [[], [], []]);
+</script>
+
+<Page
+  title="Users and roles"
+  description="The same for all APIs. Change them with the holdfast command or etcdctl."
+  failure={access.failure}
+>
+  {#if access.value}
+    <section class="panel overflow-x-auto">
+      <table class="data-table">
+        <thead><tr><th>User</th><th>Roles</th><th>Password</th><th>Credentials</th></tr></thead>
+        <tbody>
+          {#each users as user (user.id)}
+            {@const own = tokens.filter((token) => token.user === user.name)}
+            <tr data-user={user.name}>
+              <td class="font-medium">{user.name}</td>
+              <td>{user.roles.join(', ') || '–'}</td>
+              <td>{user.has_password ? 'set' : '–'}</td>
+              <td>{own.map(({ kind, name }) => `${kind} ${name}`).join(', ') || '–'}</td>
+            </tr>
+          {:else}
+            <tr><td colspan="4" class="text-fg-subtle">No users.</td></tr>
+          {/each}
+        </tbody>
+      </table>
+    </section>
+    <section class="panel overflow-x-auto">
+      <table class="data-table">
+        <thead><tr><th>Role</th><th>Permissions</th></tr></thead>
+        <tbody>
+          <tr><td class="font-medium">root</td><td>all keys, and administration</td></tr>
+          {#each roles.filter(({ name }) => name !== 'root') as role (role.name)}
+            <tr>
+              <td class="font-medium">{role.name}</td>
+              <td>
+                {#each role.permissions as { access, keys }}
+                  <div>
+                    {access}
+                    {#if keys.key === '\0' && keys.range_end === '\0'}
+                      all keys
+                    {:else}
+                      <KeyLabel bytes={toBytes(keys.key, keys.key_base64)} maxLength={48} />
+                      {#if keys.range_end === '\0'}
+                        and all later keys
+                      {:else if keys.range_end}
+                        up to
+                        <KeyLabel
+                          bytes={toBytes(keys.range_end, keys.range_end_base64)}
+                          maxLength={48}
+                        />
+                      {/if}
+                    {/if}
+                  </div>
+                {:else}–{/each}
+              </td>
+            </tr>
+          {/each}
+        </tbody>
+      </table>
+    </section>
+  {/if}
+</Page>

@@ -1,0 +1,193 @@
+//! Handlers for users (`/v1/users`), and their form in backups.
+
+use axum::Json;
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use holdfast_api::Page;
+use holdfast_api::auth::{AddUserRequest, RoleName, SetPasswordRequest, User};
+use holdfast_api::backup::{SavedUser, UserRestored};
+use holdfast_common::env::clock;
+use holdfast_common::proto::access::{self, AccessChange, AccessError, AccessRules, Password};
+
+use super::tokens;
+use crate::api::extract::{JsonBody, NoQuery};
+use crate::api::problem::Problem;
+use crate::api::response::Reply;
+use crate::api::state::{AdminState, LeaderContext};
+
+/// `GET /v1/users`
+pub(crate) async fn list(ctx: LeaderContext, _: NoQuery) -> Json<Page<User>> {
+    let items = ctx.state().access.rules.users.iter().map(render).collect();
+    Json(Page {
+        items,
+        next_cursor: None,
+    })
+}
+
+/// `DELETE /v1/users/{name}`
+pub(crate) async fn delete(
+    ctx: LeaderContext,
+    Path(name): Path<String>,
+    _: NoQuery,
+) -> Result<StatusCode, Problem> {
+    ctx.change_access(AccessChange::DeleteUser(name)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// `POST /v1/users`
+pub(crate) async fn add(
+    ctx: LeaderContext,
+    State(admin): State<AdminState>,
+    _: NoQuery,
+    JsonBody(request): JsonBody<AddUserRequest>,
+) -> Reply<User> {
+    let (name, no_password) = (request.name, request.no_password);
+    let password = match request.password {
+        Some(text) => Some(hash(&admin, text, no_password).await?),
+        None => None,
+    };
+    ctx.change_access(AccessChange::AddUser(name.clone(), password, no_password))
+        .await?;
+    show(&ctx, name)
+}
+
+/// `POST /v1/users/{name}/password`
+pub(crate) async fn set_password(
+    ctx: LeaderContext,
+    State(admin): State<AdminState>,
+    Path(name): Path<String>,
+    _: NoQuery,
+    JsonBody(request): JsonBody<SetPasswordRequest>,
+) -> Reply<User> {
+    let no_password = ctx
+        .state()
+        .access
+        .rules
+        .users
+        .get(&name)
+        .is_some_and(|it| it.no_password);
+    let password = hash(&admin, request.password, no_password).await?;
+    ctx.change_access(AccessChange::SetPassword(name.clone(), Some(password)))
+        .await?;
+    show(&ctx, name)
+}
+
+/// `POST /v1/users/{name}/grant`
+pub(crate) async fn grant(
+    ctx: LeaderContext,
+    Path(name): Path<String>,
+    _: NoQuery,
+    JsonBody(RoleName { role }): JsonBody<RoleName>,
+) -> Reply<User> {
+    ctx.change_access(AccessChange::GrantRole(name.clone(), role))
+        .await?;
+    show(&ctx, name)
+}
+
+/// `POST /v1/users/{name}/revoke`
+pub(crate) async fn revoke(
+    ctx: LeaderContext,
+    Path(name): Path<String>,
+    _: NoQuery,
+    JsonBody(RoleName { role }): JsonBody<RoleName>,
+) -> Reply<User> {
+    ctx.change_access(AccessChange::RevokeRole(name.clone(), role))
+        .await?;
+    show(&ctx, name)
+}
+
+/// `POST /v1/restore/users`
+pub(crate) async fn restore(
+    ctx: LeaderContext,
+    _: NoQuery,
+    JsonBody(saved): JsonBody<SavedUser>,
+) -> Reply<UserRestored> {
+    let id = ctx.change_access(from_saved(saved)?).await?;
+    Ok(Json(UserRestored { id }))
+}
+
+fn show(ctx: &LeaderContext, name: String) -> Reply<User> {
+    let found = ctx
+        .state()
+        .access
+        .rules
+        .users
+        .get_key_value(&name)
+        .map(render);
+    Ok(Json(found.ok_or(AccessError::UserNotFound(name))?))
+}
+
+async fn hash(admin: &AdminState, text: String, no_password: bool) -> Result<Password, Problem> {
+    match (no_password, text.is_empty()) {
+        (true, _) => Err(Problem::conflict(
+            "a user with no_password cannot have a password: create it without that option",
+        )),
+        (_, true) => Err(Problem::invalid("the password must not be empty")),
+        _ => Ok(admin.hasher.hash(text).await?),
+    }
+}
+
+fn render((name, user): (&String, &access::User)) -> User {
+    User {
+        id: user.id,
+        name: name.clone(),
+        roles: user.roles.iter().cloned().collect(),
+        has_password: user.password.is_some(),
+    }
+}
+
+/// Returns all users with the hashes of their passwords and tokens.
+pub(super) fn to_saved(rules: &AccessRules) -> Vec<SavedUser> {
+    let mut users = Vec::from_iter(rules.users.iter().map(|(name, user)| {
+        SavedUser {
+            id: user.id,
+            name: name.clone(),
+            created_ms: user.created_ms,
+            password_hash: user
+                .password
+                .map(|it| STANDARD.encode([&it.salt[..], &it.public_key].concat())),
+            no_password: user.no_password,
+            roles: user.roles.iter().cloned().collect(),
+            credentials: Vec::new(),
+        }
+    }));
+    for credential in &rules.credentials {
+        if let Ok(index) = users.binary_search_by(|it| it.name.cmp(&credential.user)) {
+            users[index].credentials.push(tokens::to_saved(credential));
+        }
+    }
+    users.sort_by_key(|user| user.id);
+    users
+}
+
+/// Parses a user from a backup. Its password gets a new generation, so no earlier login is valid.
+pub(crate) fn from_saved(saved: SavedUser) -> Result<AccessChange, Problem> {
+    let decode = |text: String| {
+        let bytes = STANDARD.decode(text).ok()?;
+        let (salt, public_key) = bytes.split_first_chunk()?;
+        Some(Password {
+            generation: (clock::wall_ms(), clock::random_id()),
+            salt: *salt,
+            public_key: public_key.try_into().ok()?,
+        })
+    };
+    let invalid = || Problem::invalid("password_hash must be 48 bytes in base64");
+    let password = saved.password_hash.map(|it| decode(it).ok_or_else(invalid));
+
+    let user = access::User {
+        id: saved.id,
+        created_ms: saved.created_ms,
+        password: password.transpose()?,
+        no_password: saved.no_password,
+        roles: saved.roles.into_iter().collect(),
+        ..access::User::default()
+    };
+    let credentials: Result<_, _> = saved
+        .credentials
+        .into_iter()
+        .map(tokens::from_saved)
+        .collect();
+    Ok(AccessChange::RestoreUser(saved.name, user, credentials?))
+}

@@ -1,0 +1,402 @@
+//! etcd's Auth service. The router checks passwords and serves reads from its own copy of the
+//! rules, and sends changes to the placement driver.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_common::env::clock;
+use holdfast_common::proto::access::{
+    Access, AccessChange as Change, AccessError, ChangeAccessRequest, KeyRange, Password,
+    Permission, ROOT,
+};
+use holdfast_common::proto::{self, method};
+use holdfast_common::security::acl::{AccessDenied, AccessTable, key_tag};
+use holdfast_common::security::password::PasswordError;
+use holdfast_common::types::revision::Revision;
+use holdfast_grpc::authpb::permission::Type;
+use holdfast_grpc::{authpb, etcdserverpb as pb};
+use tonic::{Request, Response, Status};
+
+use super::{Call, Services, status};
+use crate::problem::{Problem, ProblemCode};
+
+/// Time that a response waits for the current revision. Logins must work without the sequencer.
+const HEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Maximum encoded size of a change. No valid one is larger.
+const MAX_CHANGE_BYTES: usize = 16 * 1024;
+
+type Reply<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl pb::auth_server::Auth for Services {
+    async fn auth_status(
+        &self,
+        request: Request<pb::AuthStatusRequest>,
+    ) -> Reply<pb::AuthStatusResponse> {
+        let call = Call::of(&request)?;
+        let table = table(&call).await?;
+        let (rules, header) = (table.rules(), header(&call).await);
+        // etcd starts at 1, and does not count `AuthEnable`.
+        let auth_revision = rules.version.saturating_sub(rules.times_enabled) + 1;
+        Ok(Response::new(pb::AuthStatusResponse {
+            header,
+            enabled: rules.auth_required,
+            auth_revision,
+        }))
+    }
+
+    async fn authenticate(
+        &self,
+        request: Request<pb::AuthenticateRequest>,
+    ) -> Reply<pb::AuthenticateResponse> {
+        let (call, request) = (Call::of(&request)?, request.into_inner());
+        let token = log_in(&call, &request.name, request.password).await?;
+        let header = header(&call).await;
+        Ok(Response::new(pb::AuthenticateResponse { header, token }))
+    }
+
+    async fn auth_enable(
+        &self,
+        request: Request<pb::AuthEnableRequest>,
+    ) -> Reply<pb::AuthEnableResponse> {
+        let (call, _) = from_admin(request)?;
+        let header = commit(&call, Change::EnableForRoot).await?;
+        Ok(Response::new(pb::AuthEnableResponse { header }))
+    }
+
+    async fn auth_disable(
+        &self,
+        request: Request<pb::AuthDisableRequest>,
+    ) -> Reply<pb::AuthDisableResponse> {
+        let (call, _) = from_admin(request)?;
+        let header = commit(&call, Change::SetRequired(false)).await?;
+        Ok(Response::new(pb::AuthDisableResponse { header }))
+    }
+
+    async fn user_add(
+        &self,
+        request: Request<pb::AuthUserAddRequest>,
+    ) -> Reply<pb::AuthUserAddResponse> {
+        let (call, request) = from_admin(request)?;
+        if request.name.is_empty() {
+            return Err(status::user_empty());
+        }
+        let no_password = request.options.is_some_and(|it| it.no_password);
+        let password = match no_password {
+            true => None,
+            false => hash(&call, request.password, &request.hashed_password).await?,
+        };
+        let header = commit(&call, Change::AddUser(request.name, password, no_password)).await?;
+        Ok(Response::new(pb::AuthUserAddResponse { header }))
+    }
+
+    async fn user_get(
+        &self,
+        request: Request<pb::AuthUserGetRequest>,
+    ) -> Reply<pb::AuthUserGetResponse> {
+        let (call, request) = (Call::of(&request)?, request.into_inner());
+        if call.principal.name() != Some(&request.name) {
+            call.authorize_admin()?;
+        }
+        let table = table(&call).await?;
+        let user = table.rules().users.get(&request.name);
+        let user =
+            user.ok_or_else(|| status::access_error(AccessError::UserNotFound(request.name)))?;
+        let roles = user.roles.iter().cloned().collect();
+        let header = header(&call).await;
+        Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+    }
+
+    async fn user_list(
+        &self,
+        request: Request<pb::AuthUserListRequest>,
+    ) -> Reply<pb::AuthUserListResponse> {
+        let (call, _) = from_admin(request)?;
+        let users = table(&call).await?.rules().users.keys().cloned().collect();
+        let header = header(&call).await;
+        Ok(Response::new(pb::AuthUserListResponse { header, users }))
+    }
+
+    async fn user_delete(
+        &self,
+        request: Request<pb::AuthUserDeleteRequest>,
+    ) -> Reply<pb::AuthUserDeleteResponse> {
+        let (call, request) = from_admin(request)?;
+        let header = commit(&call, Change::DeleteUser(request.name)).await?;
+        Ok(Response::new(pb::AuthUserDeleteResponse { header }))
+    }
+
+    async fn user_change_password(
+        &self,
+        request: Request<pb::AuthUserChangePasswordRequest>,
+    ) -> Reply<pb::AuthUserChangePasswordResponse> {
+        let (call, request) = from_admin(request)?;
+        let password = hash(&call, request.password, &request.hashed_password).await?;
+        let header = commit(&call, Change::SetPassword(request.name, password)).await?;
+        Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
+    }
+
+    async fn user_grant_role(
+        &self,
+        request: Request<pb::AuthUserGrantRoleRequest>,
+    ) -> Reply<pb::AuthUserGrantRoleResponse> {
+        let (call, request) = from_admin(request)?;
+        let header = commit(&call, Change::GrantRole(request.user, request.role)).await?;
+        Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
+    }
+
+    async fn user_revoke_role(
+        &self,
+        request: Request<pb::AuthUserRevokeRoleRequest>,
+    ) -> Reply<pb::AuthUserRevokeRoleResponse> {
+        let (call, request) = from_admin(request)?;
+        let header = commit(&call, Change::RevokeRole(request.name, request.role)).await?;
+        Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
+    }
+
+    async fn role_add(
+        &self,
+        request: Request<pb::AuthRoleAddRequest>,
+    ) -> Reply<pb::AuthRoleAddResponse> {
+        let (call, request) = from_admin(request)?;
+        if request.name.is_empty() {
+            return Err(status::role_empty());
+        }
+        let header = commit(&call, Change::AddRole(request.name, Vec::new())).await?;
+        Ok(Response::new(pb::AuthRoleAddResponse { header }))
+    }
+
+    async fn role_get(
+        &self,
+        request: Request<pb::AuthRoleGetRequest>,
+    ) -> Reply<pb::AuthRoleGetResponse> {
+        let (call, name) = (Call::of(&request)?, request.into_inner().role);
+        let table = table(&call).await?;
+        let caller = call
+            .principal
+            .name()
+            .and_then(|it| table.rules().users.get(it));
+        if !caller.is_some_and(|it| it.roles.contains(&name)) {
+            call.authorize_admin()?;
+        }
+
+        let perm = match table.rules().roles.get(&name) {
+            None => return Err(status::access_error(AccessError::RoleNotFound(name))),
+            Some(_) if name == ROOT => vec![authpb::Permission {
+                perm_type: Type::Readwrite.into(),
+                key: Bytes::new(),
+                range_end: Bytes::from_static(&[0]),
+            }],
+            Some(role) => role.permissions.iter().map(encode_permission).collect(),
+        };
+        let header = header(&call).await;
+        Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+    }
+
+    async fn role_list(
+        &self,
+        request: Request<pb::AuthRoleListRequest>,
+    ) -> Reply<pb::AuthRoleListResponse> {
+        let (call, _) = from_admin(request)?;
+        let roles = table(&call).await?.rules().roles.keys().cloned().collect();
+        let header = header(&call).await;
+        Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
+    }
+
+    async fn role_delete(
+        &self,
+        request: Request<pb::AuthRoleDeleteRequest>,
+    ) -> Reply<pb::AuthRoleDeleteResponse> {
+        let (call, request) = from_admin(request)?;
+        let header = commit(&call, Change::DeleteRole(request.role)).await?;
+        Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
+    }
+
+    async fn role_grant_permission(
+        &self,
+        request: Request<pb::AuthRoleGrantPermissionRequest>,
+    ) -> Reply<pb::AuthRoleGrantPermissionResponse> {
+        let (call, request) = from_admin(request)?;
+        let permission = decode_permission(request.perm.ok_or_else(status::permission_not_given)?)?;
+        let header = commit(&call, Change::GrantPermission(request.name, permission)).await?;
+        Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
+            header,
+        }))
+    }
+
+    async fn role_revoke_permission(
+        &self,
+        request: Request<pb::AuthRoleRevokePermissionRequest>,
+    ) -> Reply<pb::AuthRoleRevokePermissionResponse> {
+        let (call, request) = from_admin(request)?;
+        let keys = KeyRange {
+            key: request.key,
+            range_end: request.range_end,
+        };
+        let header = commit(&call, Change::RevokePermission(request.role, keys)).await?;
+        Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
+            header,
+        }))
+    }
+}
+
+/// Returns a call and its message if the client is an admin.
+fn from_admin<T>(request: Request<T>) -> Result<(Call, T), Status> {
+    let call = Call::of(&request)?;
+    call.authorize_admin()?;
+    Ok((call, request.into_inner()))
+}
+
+async fn table(call: &Call) -> Result<Arc<AccessTable>, Status> {
+    let authorizer = &call.service.authorizer;
+    authorizer
+        .wait_until_ready(call.deadline().saturating_duration_since(clock::now()))
+        .await;
+    authorizer
+        .fresh_table()
+        .map_err(|error| status::not_admitted(error.into()))
+}
+
+async fn header(call: &Call) -> Option<pb::ResponseHeader> {
+    let deadline = call.deadline().min(clock::now() + HEADER_TIMEOUT);
+    let bounds = call.sender().revision_bounds(deadline).await;
+    call.header(bounds.map_or(Revision::ZERO, |it| it.current))
+}
+
+/// Returns the token for a user name and a password.
+async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Status> {
+    let table = table(call).await?;
+    if table.is_open_to(call.certificate()) {
+        return Err(status::auth_not_enabled());
+    }
+
+    // Most etcd clients can send a token only as a password.
+    let as_token = table.authenticate(Some(&format!("Bearer {password}")), None, clock::wall_ms());
+    if as_token.is_ok_and(|it| it.credential().is_some()) {
+        return Ok(password.trim().to_owned());
+    }
+
+    let (service, client) = (&call.service, (call.remote_addr.ip(), name));
+    let checking = table.log_in(
+        &service.authorizer.hasher,
+        client,
+        password,
+        service.login_ttl,
+    );
+    let result = clock::timeout_at(call.deadline(), checking)
+        .await
+        .unwrap_or(Err(PasswordError::Busy));
+
+    let principal = table.describe_login(name);
+    match result {
+        Ok(_) => call.audit_auth_call(&principal, "login"),
+        Err(_) => call.audit_denial(&principal, "login", String::new(), AccessDenied::Unknown),
+    }
+    let no_password = table
+        .rules()
+        .users
+        .get(name)
+        .is_some_and(|it| it.no_password);
+    result.map_err(|error| match error {
+        PasswordError::Wrong if no_password => {
+            Status::unknown("auth: authentication failed, password was given for no password user")
+        }
+        _ => status::password_error(error),
+    })
+}
+
+/// Hashes a new password. An empty one is no password, and allows no login.
+async fn hash(call: &Call, password: String, hashed: &str) -> Result<Option<Password>, Status> {
+    let hasher = &call.service.authorizer.hasher;
+    match (password.is_empty(), hashed.is_empty()) {
+        (true, true) => Ok(None),
+        (true, false) => Err(Status::invalid_argument(
+            "Holdfast does not accept bcrypt hashes: send the password",
+        )),
+        (false, _) => hasher
+            .hash(password)
+            .await
+            .map(Some)
+            .map_err(status::password_error),
+    }
+}
+
+/// Audits and commits a change, and waits until it is in force on this router.
+async fn commit(call: &Call, change: Change) -> Result<Option<pb::ResponseHeader>, Status> {
+    if proto::encoded_len(&change) > MAX_CHANGE_BYTES {
+        return Err(status::request_too_large());
+    }
+    call.audit_auth_call(&call.principal.to_string(), &describe(&change));
+
+    let request = ChangeAccessRequest {
+        change,
+        nonce: clock::random_id(),
+        client: call.principal.proof().clone(),
+    };
+    let placement = &call.service.membership.placement;
+    let result: Result<u64, _> = placement
+        .call(method::PLACEMENT_CHANGE_ACCESS, &request, call.deadline())
+        .await
+        .map_err(|error| Problem::new(ProblemCode::OutcomeUnknown, error.to_string()))?;
+
+    let version = result.map_err(status::access_error)?;
+    let applied = call.service.authorizer.wait_for_version(version);
+    clock::timeout_at(call.deadline(), applied)
+        .await
+        .map_err(|_| status::timed_out())?;
+    Ok(header(call).await)
+}
+
+/// Describes the object of a change for the audit log, without keys or passwords.
+fn describe(change: &Change) -> String {
+    let tags = |it: &KeyRange| {
+        format!(
+            "key_tag={} end_key_tag={}",
+            key_tag(&it.key),
+            key_tag(&it.range_end)
+        )
+    };
+    match change {
+        Change::AddUser(user, ..) | Change::DeleteUser(user) | Change::SetPassword(user, _) => {
+            format!("user={user}")
+        }
+        Change::GrantRole(user, role) | Change::RevokeRole(user, role) => {
+            format!("user={user} role={role}")
+        }
+        Change::AddRole(role, _) | Change::DeleteRole(role) => format!("role={role}"),
+        Change::GrantPermission(role, it) => {
+            format!("role={role} access={:?} {}", it.access, tags(&it.keys))
+        }
+        Change::RevokePermission(role, keys) => format!("role={role} {}", tags(keys)),
+        _ => String::new(),
+    }
+}
+
+fn decode_permission(permission: authpb::Permission) -> Result<Permission, Status> {
+    let access = match Type::try_from(permission.perm_type) {
+        Ok(Type::Read) => Access::Read,
+        Ok(Type::Write) => Access::Write,
+        Ok(Type::Readwrite) => Access::ReadWrite,
+        Err(_) => return Err(status::invalid_auth_management()),
+    };
+    let (key, range_end) = (permission.key, permission.range_end);
+    Ok(Permission {
+        access,
+        keys: KeyRange { key, range_end },
+    })
+}
+
+fn encode_permission(Permission { access, keys }: &Permission) -> authpb::Permission {
+    let perm_type = match access {
+        Access::Read => Type::Read,
+        Access::Write => Type::Write,
+        Access::ReadWrite => Type::Readwrite,
+    };
+    authpb::Permission {
+        perm_type: perm_type.into(),
+        key: keys.key.clone(),
+        range_end: keys.range_end.clone(),
+    }
+}

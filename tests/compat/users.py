@@ -1,0 +1,223 @@
+"""Compares users, roles and permission checks with etcd's, using random requests.
+
+Each request goes to a random router, so a change must be in force on all of them once it returns.
+The responses of Auth calls are compared in full, and otherwise only the errors.
+"""
+
+import base64
+import collections
+import json
+import random
+import urllib.error
+import urllib.request
+
+import grpc
+from aetcd import rpc
+from differential import exclusions
+from differential.generator import SPLIT_KEYS, Generator
+from differential.server import Error
+from harness import TIMEOUT, Etcd, Holdfast, log
+
+USERS = ["ann", "bo b", "cy/d"]
+ROLES = ["r1", "r2", "r3"]
+PASSWORDS = ["first-secret", "second\nsecret"]
+BOUNDS = [b"\0", b"a", b"b", b"c", b"c\0", b"c/1", b"d", b"f", b"h"]
+
+
+class FixedEtcd(Etcd):
+    # Older versions lack the checks on leases and nested transactions.
+    tool = "etcd-latest"
+
+
+def run(sandbox, options):
+    seed = getattr(options, "seed", None) or (1 if options.short else random.randrange(1, 10**6))
+    etcd = FixedEtcd(sandbox, "--unsafe-no-fsync", "--max-txn-ops=1024", "--bcrypt-cost=4")
+    holdfast = Holdfast(sandbox)
+    holdfast.split(*SPLIT_KEYS)
+    log(f"etcd {etcd.version}; repeat with: differential users --seed {seed}")
+    test = Comparison([Cluster(sandbox, it) for it in (etcd, holdfast)], random.Random(seed))
+    test.set_up()
+    while test.results.total() < (1_500 if options.short else 10_000):
+        test.step()
+    for (method, result), count in sorted(test.results.items()):
+        log(f"{count:7} {method}: {result}")
+
+    logs = "".join(path.read_text() for path in sandbox.logs.glob("[rp]*"))
+    assert "Auth/UserAdd" in logs, "changes are audited"
+    assert "secret" not in logs and "hf_login" not in logs
+
+
+def encode(key):
+    return base64.b64encode(key).decode()
+
+
+class Cluster:
+    """Connections to all endpoints, and the latest token of each user."""
+
+    def __init__(self, sandbox, cluster):
+        self.urls, self.tokens, self.stubs = cluster.urls, {}, []
+        for endpoint in cluster.endpoints:
+            channel = sandbox.enter_context(grpc.insecure_channel(endpoint))
+            stubs = rpc.KVStub, rpc.LeaseStub, rpc.WatchStub
+            self.stubs.append(collections.ChainMap(*(vars(stub(channel)) for stub in stubs)))
+
+    def post(self, user, path, body):
+        """Calls the JSON gateway. Returns the response or an Error."""
+        headers = {"Authorization": self.tokens[user]} if user in self.tokens else {}
+        url = f"{random.choice(self.urls)}/v3/{path}"
+        request = urllib.request.Request(url, json.dumps(body).encode(), headers)
+        try:
+            with urllib.request.urlopen(request, timeout=TIMEOUT) as reply:
+                response = json.load(reply)
+        except urllib.error.HTTPError as reply:
+            error = json.load(reply)
+            # etcd's Lock and Election services lose the codes.
+            return Error(path.startswith("auth/") and error["code"], error["message"])
+
+        del response["header"]
+        if "token" in response:
+            self.tokens[body["name"]] = response.pop("token")
+        response.get("perm", []).sort(key=lambda it: sorted(it.items()))
+        if path == "lock/lock":
+            return self.post(user, "lock/unlock", response)
+        if path == "election/campaign":
+            calls = "election/proclaim", "election/resign"
+            return [self.post(user, call, response) for call in calls]
+        return response
+
+    def call(self, user, method, request):
+        """Calls gRPC. Returns an Error or None."""
+        metadata = [("token", self.tokens[user])] if user in self.tokens else []
+        is_stream = method in ("Watch", "LeaseKeepAlive")
+        try:
+            stub = random.choice(self.stubs)[method]
+            reply = stub(iter([request]) if is_stream else request, TIMEOUT, metadata)
+            reason = is_stream and getattr(next(reply), "cancel_reason", None)
+        except grpc.RpcError as error:
+            return Error(error.code().name, error.details())
+        if is_stream:
+            reply.cancel()
+        return Error(None, reason) if reason else None
+
+
+class ValidKeys(Generator):
+    """Avoids revisions, which differ, and empty ranges, for which Holdfast needs no rights."""
+
+    def some_revision(self):
+        return 0
+
+    def span(self, single, wide):
+        span = super().span(single, wide)
+        is_empty = b"\0" < span.get("range_end", b"") <= span["key"]
+        return {"key": span["key"]} if is_empty else span
+
+
+class Comparison:
+    def __init__(self, clusters, rng):
+        self.clusters, self.rng = clusters, rng
+        self.generator = ValidKeys(rng)
+        self.results = collections.Counter()
+        self.passwords = {}
+
+    def send(self, user, method, request):
+        """Sends a request to both clusters, compares the results and returns etcd's."""
+        send = Cluster.post if "/" in method else Cluster.call
+        expected, actual = (send(cluster, user, method, request) for cluster in self.clusters)
+        assert expected == actual, (
+            f"{method} by {user}: {request!s:.2000}\netcd: {expected}\nholdfast: {actual}"
+        )
+        self.results[method, expected.text if isinstance(expected, Error) else "ok"] += 1
+        return expected
+
+    def auth(self, path, caller="root", **body):
+        result = self.send(caller, f"auth/{path}", body)
+        if path in ("user/add", "user/changepw") and result == {}:
+            self.passwords[body["name"]] = body["password"]
+        return result
+
+    def log_in(self, name):
+        return self.auth("authenticate", None, name=name, password=self.passwords[name]) == {}
+
+    def set_up(self):
+        self.auth("enable")
+        self.auth("user/add", name="root", password=PASSWORDS[0])
+        self.auth("enable")
+        self.auth("user/grant", user="root", role="root")
+        self.auth("user/add", name="cert", password="", options={"no_password": True})
+        self.auth("user/changepw", name="cert", password=PASSWORDS[0])
+        for user, role in zip(USERS, ROLES):
+            self.auth("role/add", name=role)
+            self.auth("user/add", name=user, password=PASSWORDS[1])
+            self.auth("user/grant", user=user, role=role)
+        self.log_in("root")
+        self.enable()
+
+        self.log_in("cert")
+        for name in "ann", "unknown":
+            self.auth("authenticate", None, name=name, password="secondsecret")
+        for path in "user/delete", "user/revoke", "role/get", "role/add", "role/delete":
+            self.auth(path, name="root", role="root")
+        self.auth("role/grant", name="r1")
+        for path in "user/add", "role/add":
+            self.auth(path, name="")
+
+    def enable(self):
+        self.auth("enable")
+        for user in "root", *USERS:
+            self.check_token(user)
+            self.log_in(user)
+
+    def check_token(self, user):
+        self.send(user, "Range", rpc.RangeRequest(key=b"a"))
+
+    def step(self):
+        user, choice = self.rng.choice([*USERS, *USERS, "root"]), self.rng.random()
+        if choice < 0.002:
+            self.auth("disable")
+            self.check_token(user)
+            self.enable()
+        elif choice < 0.008 and user != "root":
+            self.change_password(user)
+        elif choice < 0.15:
+            self.manage(self.rng.choice([user, "root", "root"]))
+        elif choice < 0.2:
+            self.send(user, "Watch", rpc.WatchRequest(create_request=self.generator.span(0.3, 0.2)))
+        elif choice < 0.25:
+            path = self.rng.choice(["lock/lock", "election/campaign", "election/leader"])
+            name = encode(self.rng.choice(BOUNDS) + b"lock")
+            self.send("root", "LeaseGrant", rpc.LeaseGrantRequest(ID=1, TTL=100_000))
+            self.send(user, path, {"name": name, "lease": 1})
+        else:
+            method, request = self.generator.request()
+            if not exclusions.is_documented_difference(request):
+                self.send(user, method, request)
+
+    def change_password(self, user):
+        for path in self.rng.choice([["user/changepw"], ["user/delete", "user/get", "user/add"]]):
+            self.auth(path, name=user, password=self.rng.choice(PASSWORDS))
+            self.check_token(user)
+        self.auth("user/grant", user=user, role=self.rng.choice(ROLES))
+        assert self.log_in(user)
+
+    def manage(self, caller):
+        user, role = self.rng.choice(USERS), self.rng.choice(ROLES)
+        # Each key has one range in a role, because etcd can otherwise list a range twice.
+        key = self.rng.choice(BOUNDS)
+        end = (BOUNDS * 2)[BOUNDS.index(key) + ROLES.index(role) + 1] if key != b"c" else b""
+        keys = {"key": encode(key), "range_end": encode(end)}
+        choices = {
+            "role/grant": (20, {"name": role, "perm": {"permType": self.rng.randrange(3), **keys}}),
+            "role/revoke": (5, {"role": role, **keys}),
+            "role/add": (4, {"name": role}),
+            "role/delete": (0.3, {"role": role}),
+            "role/get": (4, {"role": role}),
+            "role/list": (1, {}),
+            "user/grant": (6, {"user": user, "role": role}),
+            "user/revoke": (2, {"name": user, "role": role}),
+            "user/add": (0.3, {"name": user, "password": ""}),
+            "user/get": (3, {"name": user}),
+            "user/list": (1, {}),
+        }
+        [path] = self.rng.choices(list(choices), [weight for weight, _ in choices.values()])
+        self.auth(path, caller, **choices[path][1])
+        self.auth("status")
