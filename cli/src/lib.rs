@@ -26,6 +26,8 @@ use std::process::ExitCode;
 
 use crate::command::Cli;
 use crate::exit::ExitKind;
+#[cfg(feature = "testing")]
+pub use crate::kv::import::testing;
 
 /// Parses the process arguments, runs the command and returns its exit code.
 pub fn main() -> ExitCode {

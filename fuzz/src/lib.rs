@@ -12,9 +12,11 @@
 //! caused a failure.
 #![forbid(unsafe_code)]
 
+mod backup;
 mod frames;
 mod grpc;
 mod http;
+mod import;
 mod input;
 mod log;
 mod memory;
@@ -41,7 +43,7 @@ pub struct Target {
 }
 
 /// All fuzz targets.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 15] = [
     Target {
         name: "frames",
         run: frames::target,
@@ -113,6 +115,25 @@ pub const TARGETS: [Target; 12] = [
         run: placement::target,
         base_memory_bytes: 256 << 10,
         memory_per_input_byte: 2048,
+    },
+    Target {
+        name: "import",
+        run: import::target,
+        base_memory_bytes: 2 << 20,
+        // gzip expands its input up to 1,032 times.
+        memory_per_input_byte: 16 << 10,
+    },
+    Target {
+        name: "backup",
+        run: backup::target,
+        base_memory_bytes: 256 << 10,
+        memory_per_input_byte: 1024,
+    },
+    Target {
+        name: "archive",
+        run: backup::archive_target,
+        base_memory_bytes: 256 << 10,
+        memory_per_input_byte: 16,
     },
 ];
 

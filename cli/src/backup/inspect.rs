@@ -12,7 +12,7 @@ use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
-    /// Backup location: `file:///PATH` or `s3://BUCKET/PREFIX`
+    /// `file:///PATH`, `s3://BUCKET/PREFIX`, or a file from `etcdctl snapshot save`
     #[arg(value_name = "URL")]
     location: String,
     /// Output format

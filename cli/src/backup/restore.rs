@@ -13,7 +13,7 @@ use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// Backup location: `file:///PATH` or `s3://BUCKET/PREFIX`
+    /// `file:///PATH`, `s3://BUCKET/PREFIX`, or a file from `etcdctl snapshot save`
     #[arg(value_name = "URL")]
     location: String,
     /// Restore the state at this revision instead of the newest one

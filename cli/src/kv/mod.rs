@@ -7,7 +7,7 @@ mod file_format;
 mod framing;
 mod get;
 mod history;
-mod import;
+pub(crate) mod import;
 mod put;
 pub(crate) mod rows;
 mod scan;

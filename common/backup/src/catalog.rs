@@ -220,6 +220,11 @@ impl Catalog {
         };
 
         let (mut earlier, mut last) = (Vec::new(), self.manifest(base.sequence).await?);
+        if (last.kind, last.end) != (Kind::Full, base.position) {
+            let reason = "not the full backup that a manifest builds on";
+            return Err(damaged(&manifest_name(base.sequence), reason));
+        }
+
         let mut later = self.manifests(base.sequence + 1..=self.last);
         let position = loop {
             let next = later.try_next().await;

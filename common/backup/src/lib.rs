@@ -2,8 +2,8 @@
 //!
 //! A backup location ([`storage`]) holds numbered manifests and the data files that they name
 //! ([`mod@format`]). A [`writer`] appends manifests, and the [`catalog`] finds those that a
-//! revision needs. [`inspect`] checks a location, and [`prune`] deletes old backups. See
-//! `docs/adr/0031-logical-backups.md`.
+//! revision needs. [`inspect`] checks a location, and [`prune`] deletes old backups. A [`snapshot`]
+//! is a location in one file. See `docs/adr/0031-logical-backups.md`.
 //!
 //! The `cluster` feature adds `create` and `restore`, which copy data from and to a cluster through
 //! its public APIs. They sort changes in a temporary fjall database. Without the feature, the crate
@@ -22,6 +22,7 @@ pub mod inspect;
 mod progress;
 pub mod prune;
 pub mod scope;
+pub mod snapshot;
 pub mod storage;
 #[cfg(test)]
 #[cfg(feature = "cluster")]

@@ -23,6 +23,7 @@ use crate::inspect::Report;
 use crate::progress::{Observer, Progress};
 use crate::prune;
 use crate::scope::Scope;
+use crate::snapshot::SnapshotWriter;
 use crate::storage::Storage;
 use crate::writer::Writer;
 
@@ -154,11 +155,32 @@ fn failure<T>(result: Result<T>) -> Option<Failure> {
     result.err().map(classify)
 }
 
-/// A server can write a backup only if the writer's futures are `Send`.
 #[tokio::test]
-async fn writer_runs_in_a_spawned_task() -> Result {
-    let storage = tokio::spawn(fill(InMemory::new())).await.unwrap()?;
-    assert_eq!(revision(&storage, Target::Latest).await, Ok(30));
+async fn only_an_intact_snapshot_opens() -> Result {
+    let mut writer = SnapshotWriter::new("cluster", at(7), "true".into()).await?;
+    writer.commit().await?;
+    let mut intact = Vec::from_iter(std::iter::from_fn(|| writer.read(100)).flatten());
+    intact.extend(writer.trailer());
+    assert_eq!(intact.len() % 512, 32);
+
+    let file = tempfile::NamedTempFile::new()?;
+    let open = |contents: &[u8]| {
+        std::fs::write(&file, contents)?;
+        Storage::open(file.path().to_str().unwrap(), false)
+    };
+    let storage = open(&intact)?;
+    assert_eq!(revision(&storage, Target::Latest).await, Ok(7));
+    assert!(verify(&storage).await?.problems.is_empty());
+    assert_eq!(failure(storage.delete(LATEST).await), Some(InvalidInput));
+
+    for offset in (0..intact.len()).step_by(32) {
+        let mut flipped = intact.clone();
+        flipped[offset] ^= 1;
+        assert_eq!(failure(open(&flipped)), Some(Corrupt), "{offset}");
+        assert_eq!(failure(open(&intact[..offset])), Some(Corrupt), "{offset}");
+    }
+    let bolt = open(&[&[0; 16][..], b"\xed\xda\x0c\xed"].concat());
+    assert!(bolt.is_err_and(|error| error.to_string().contains("--from-etcd")));
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Appends backups to a location: data files first, then the manifest, then `LATEST`.
 
-use holdfast_common::env::clock;
+use bytes::Bytes;
+use holdfast_common::env::{blocking, clock};
 
 use crate::catalog::{Catalog, Target, if_intact};
 use crate::error::{Error, Result};
@@ -142,7 +143,7 @@ impl Writer {
         }
     }
 
-    async fn put(&self, contents: bytes::Bytes) -> Result<DataFile> {
+    async fn put(&self, contents: Bytes) -> Result<DataFile> {
         let file = DataFile::new(self.next_sequence(), &contents);
         self.storage.put(&file.name(), contents).await?;
         Ok(file)
@@ -162,10 +163,13 @@ impl Writer {
     pub async fn flush(&mut self) -> Result {
         let entries = std::mem::take(&mut self.entries);
         self.buffered_bytes = 0;
-        let keys = entries.iter().map(|entry| &entry.key);
-        if let (Some(min_key), Some(max_key)) = (keys.clone().min().cloned(), keys.max().cloned()) {
-            let file = self.put(format::encode(&entries)?).await?;
+        // A key can share its buffer with a whole page, which the manifest must not keep.
+        let keys = || entries.iter().map(|entry| &entry.key[..]);
+        let bounds = [keys().min(), keys().max()].map(|key| key.map(Bytes::copy_from_slice));
+        if let [Some(min_key), Some(max_key)] = bounds {
             let rows = entries.len() as u32;
+            let encoded = blocking::run(move || format::encode(&entries)).await;
+            let file = self.put(encoded.map_err(anyhow::Error::from)??).await?;
             self.chunks.push(Chunk {
                 file,
                 rows,

@@ -133,6 +133,12 @@ pub mod method {
     pub const PLACEMENT_CHANGE_ACCESS: u16 = 0x0329;
     /// [`super::relay::LinkReport`] → `Result<(), placement::Error>`, from any role.
     pub const PLACEMENT_REPORT_LINKS: u16 = 0x0330;
+    /// `()` → `Result<String, placement::Error>`, from a router: the JSON configuration for a
+    /// backup.
+    pub const PLACEMENT_BACKUP_CONFIG: u16 = 0x0331;
+    /// `(Revision, u64)` → `Result<(), placement::Error>`, from a router: the revision of a backup
+    /// that it has sent, and its time in milliseconds since the Unix epoch.
+    pub const PLACEMENT_REPORT_BACKUP: u16 = 0x0332;
 
     /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
@@ -220,6 +226,8 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         method::PLACEMENT_ROUTER_HEARTBEAT
             | method::PLACEMENT_ROUTER_STOPPING
             | method::PLACEMENT_HEALTH
+            | method::PLACEMENT_BACKUP_CONFIG
+            | method::PLACEMENT_REPORT_BACKUP
             | method::PLACEMENT_LEAVE
             | method::PLACEMENT_WATCH_ACCESS
             | method::PLACEMENT_CHANGE_ACCESS

@@ -7,6 +7,7 @@ mod cluster;
 mod data;
 mod disk;
 mod external;
+mod files;
 mod grpc;
 mod txn;
 
@@ -38,6 +39,7 @@ pub fn all() -> Vec<Seed> {
     seeds.extend(cluster::seeds());
     seeds.extend(disk::seeds());
     seeds.extend(txn::seeds());
+    seeds.extend(files::seeds());
     seeds.extend(grpc::seeds());
     seeds
 }

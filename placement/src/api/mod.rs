@@ -46,6 +46,7 @@ pub(crate) use self::proxy::relay::fetch_text;
 use self::proxy::upstream::reject_cross_site;
 pub use self::state::AdminState;
 use self::state::LeaderContext;
+pub(crate) use self::v1::backup::backup_config_json;
 
 /// Maximum length of a client-supplied request ID, in bytes.
 const MAX_REQUEST_ID_BYTES: usize = 128;

@@ -11,6 +11,7 @@ use holdfast_common::proto::router::{
 };
 use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget, decision_name};
 use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::revision::Revision;
 
 use crate::api::auth::audit_object::describe_target;
 use crate::cluster::routers::RouterState;
@@ -18,7 +19,7 @@ use crate::cluster::view::{ClusterView, store_state};
 use crate::coordinator::access;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
-use crate::fsm::state::StoreIntent;
+use crate::fsm::state::{BackupStatus, StoreIntent};
 use crate::schedule::precheck::plan_evacuation;
 
 /// Records a heartbeat that arrived from `source`, and registers the router if it is new.
@@ -128,6 +129,26 @@ pub(super) fn qualify(address: &str, source: Option<SocketAddr>) -> String {
 pub(super) async fn deregister(member: &Member, incarnation: u64) -> Result<(), Error> {
     member.leader_state()?;
     let command = Command::RemoveRouter { incarnation };
+    member.group.propose(&command).await.map(drop)
+}
+
+/// Records a snapshot as the latest backup, unless that would hide a newer one or end the
+/// monitoring of a continuous one.
+pub(super) async fn report_backup(
+    member: &Member,
+    revision: Revision,
+    time_ms: u64,
+) -> Result<(), Error> {
+    member.leader_state()?;
+    let last = member.state().backup;
+    if last.is_some_and(|last| last.is_continuous || last.time_ms > time_ms) {
+        return Ok(());
+    }
+    let command = Command::ReportBackup(BackupStatus {
+        revision: revision.0,
+        time_ms: time_ms.min(clock::wall_ms()),
+        is_continuous: false,
+    });
     member.group.propose(&command).await.map(drop)
 }
 

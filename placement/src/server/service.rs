@@ -28,6 +28,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{access_watch, links, routers};
+use crate::api::backup_config_json;
 use crate::cluster::view::StoreHealth;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
@@ -224,6 +225,13 @@ impl PlacementService {
             method::PLACEMENT_ROUTER_STOPPING => {
                 let (id, reply) = decode_request(request, reply)?;
                 tasks.spawn(reply, async move { routers::deregister(&member, id).await });
+            }
+            method::PLACEMENT_BACKUP_CONFIG => respond(reply, &backup_config_json(member)),
+            method::PLACEMENT_REPORT_BACKUP => {
+                let ((revision, time_ms), reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move {
+                    routers::report_backup(&member, revision, time_ms).await
+                });
             }
             method::PLACEMENT_HEALTH => respond(reply, &routers::health(&member)),
             method::PLACEMENT_STORES => respond(reply, &routers::stores(&member)),

@@ -101,6 +101,14 @@ fn client_address(address: &str, summary: &ClusterSummary, dialed: Option<&Autho
 
 #[tonic::async_trait]
 impl pb::maintenance_server::Maintenance for Services {
+    type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
+
+    async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Reply<Self::SnapshotStream> {
+        super::snapshot::start(Call::of(&request)?)
+            .await
+            .map(Response::new)
+    }
+
     async fn status(&self, request: Request<pb::StatusRequest>) -> Reply<pb::StatusResponse> {
         let call = Call::of(&request)?;
         let deadline = call.deadline().min(clock::now() + STATUS_TIMEOUT);

@@ -131,6 +131,8 @@ methods! {
         Read Other unary(Cluster::member_list);
     "/etcdserverpb.Maintenance/Defragment" ["maintenance/defragment"]
         Read Other unary(Maintenance::defragment);
+    "/etcdserverpb.Maintenance/Snapshot" ["maintenance/snapshot"]
+        LongLived Other server_stream(Maintenance::snapshot);
     "/etcdserverpb.Maintenance/Status" ["maintenance/status"] Read Other unary(Maintenance::status);
     "/etcdserverpb.Maintenance/Alarm" ["maintenance/alarm"] Read Other unary(Maintenance::alarm);
     "/etcdserverpb.Auth/AuthStatus" ["auth/status"] Public Other unary(Auth::auth_status);
@@ -192,11 +194,6 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
         "Cluster/",
         "cluster/member/",
         "start or stop routers, and manage stores with `holdfast store`",
-    ),
-    (
-        "Maintenance/Snapshot",
-        "maintenance/snapshot",
-        "use `holdfast backup create`",
     ),
     (
         "Maintenance/Hash",

@@ -14,6 +14,7 @@ mod gzip;
 mod kv;
 mod lease;
 mod methods;
+mod snapshot;
 mod status;
 mod streams;
 #[cfg(any(test, feature = "testing"))]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use holdfast_common::env::clock;
 use holdfast_common::security::budget::Budget;
 use http::StatusCode;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::attribution;
@@ -33,6 +34,10 @@ const MAX_IN_FLIGHT_OPS: usize = 65_536;
 /// Maximum number of concurrent exports. Each one holds back the compact revision.
 pub(crate) const MAX_EXPORTS: usize = 16;
 
+/// Maximum number of concurrent `Snapshot` calls. Each needs about 50 MiB outside the memory
+/// budget.
+const MAX_SNAPSHOTS: usize = 2;
+
 /// Maximum time without data on a watch response.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -57,6 +62,7 @@ pub(crate) struct Service {
     pub remaining_counts: Arc<RemainingCountCache>,
     pub foreground_load: Arc<ForegroundLoad>,
     pub exports: Budget,
+    pub snapshots: Arc<Semaphore>,
     pub watches: Budget,
     pub feeds: Arc<Feeds>,
     pub keepalive_interval: Duration,
@@ -108,6 +114,7 @@ impl Service {
             remaining_counts: Arc::default(),
             foreground_load: Arc::new(ForegroundLoad::new(clock::now())),
             exports: Budget::new(MAX_EXPORTS),
+            snapshots: Arc::new(Semaphore::new(MAX_SNAPSHOTS)),
             watches: Budget::new(limits.max_watches),
             // Send keepalives before an idle watch response would hit the idle timeout.
             keepalive_interval: KEEPALIVE_INTERVAL
@@ -141,6 +148,7 @@ impl Service {
             remaining_counts: self.remaining_counts.clone(),
             foreground_load: self.foreground_load.clone(),
             exports: self.exports.clone(),
+            snapshots: self.snapshots.clone(),
             watches: self.watches.clone(),
             keepalive_interval: self.keepalive_interval,
             idempotency_window_ms: self.idempotency_window_ms,

@@ -7,10 +7,14 @@ use futures::TryStreamExt;
 use holdfast_client::{Client, ClientOptions, Scan, ScanItem, Token};
 use holdfast_common::proto::sequencer::initial_revision;
 use holdfast_common::types::limits::MAX_VALUE_BYTES;
+use holdfast_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use holdfast_grpc::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use holdfast_tests::{Cluster, ClusterOptions};
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::process::Command;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Streaming};
 
 use crate::history::next_changes;
 use crate::start_cluster;
@@ -59,6 +63,19 @@ impl User<'_> {
         let body = json!({"name": name, "role": role});
         let created = self.admin(Method::POST, "/v1/tokens", body).await?;
         Ok(created["token"].as_str().context("no token")?.to_owned())
+    }
+
+    /// Starts a snapshot, of which the router can send only 64 KiB ahead.
+    async fn snapshot(self) -> Result<tonic::Result<Streaming<SnapshotResponse>>> {
+        let endpoint = Channel::from_shared(self.0.client().url().to_owned())?;
+        let channel = endpoint
+            .initial_stream_window_size(1 << 16)
+            .connect()
+            .await?;
+        let mut request = Request::new(SnapshotRequest {});
+        request.metadata_mut().insert("token", self.1.parse()?);
+        let response = MaintenanceClient::new(channel).snapshot(request).await;
+        Ok(response.map(tonic::Response::into_inner))
     }
 
     /// Runs `holdfast backup`, checks its exit code, and returns its output if that is JSON.
@@ -195,6 +212,74 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
 
     check_prefix_restore(User(&target, &app), &restore).await?;
     target.assert_no_errors()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
+    let options = ClusterOptions {
+        stores: 1,
+        ..ClusterOptions::default()
+    };
+    let source = start_cluster(options).await?;
+    let root = User(&source, "").create_token("root", "admin").await?;
+    let admin = User(&source, &root);
+    let app = admin.create_token("app", "read-write").await?;
+    let tenant = User(&source, &app).connect().await?;
+    let denied = User(&source, &app).snapshot().await?;
+    ensure!(denied.is_err_and(|status| status.code() == Code::PermissionDenied));
+
+    // The first key fills a chunk, so the router reads the others only after the client has it.
+    let noise = Vec::from_iter((0..1 << 16).flat_map(|_| rand::random::<[u8; 4]>()));
+    tenant.put("big", noise.repeat(16)).await?;
+    let lease = tenant.grant_lease(600).await?.id;
+    tenant.write("leased", "l").lease(lease).send().await?;
+    tenant.write("ttl", "").ttl(600).send().await?;
+    let rows = scan(&tenant).await?;
+    let (stream, doomed) = (admin.snapshot().await??, admin.snapshot().await??);
+    let later = tenant.put("ttl", "later").await?.revision;
+    let http = source.client();
+    let compact = http
+        .request(Method::POST, "/v3/kv/compaction")
+        .bearer_auth(&root);
+    ensure!(
+        http.send(compact.json(&json!({"revision": later})))
+            .await?
+            .status
+            == 200
+    );
+    ensure!(admin.get("/v1/cluster").await?["backup"].is_null());
+
+    let messages: Vec<_> = stream.try_collect().await?;
+    ensure!(messages.iter().position(|it| it.remaining_bytes == 0) == Some(messages.len() - 1));
+    let contents = Vec::from_iter(messages.into_iter().map(|it| it.blob)).concat();
+    ensure!(admin.get("/v1/cluster").await?["backup"]["continuous"] == false);
+    admin.client()?.discard_history(later).await?;
+    ensure!(doomed.try_collect::<Vec<_>>().await.is_err());
+
+    // A snapshot does not hide a continuous backup that has stalled.
+    let stalled = json!({"revision": "1", "time_ms": 1, "continuous": true});
+    admin
+        .admin(Method::PUT, "/v1/backup", stalled.clone())
+        .await?;
+    admin.snapshot().await??.try_collect::<Vec<_>>().await?;
+    ensure!(admin.get("/v1/cluster").await?["backup"] == stalled);
+
+    let (target, file) = (
+        source.start_another(options)?,
+        source.dir().join("snapshot.db"),
+    );
+    let (anonymous, restore) = (User(&target, ""), format!("restore {}", file.display()));
+    std::fs::write(&file, &contents[..contents.len() - 512])?;
+    anonymous.backup(&restore, 7).await?;
+    ensure!(anonymous.get("/v1/restore").await?["restore"].is_null());
+
+    std::fs::write(&file, contents)?;
+    anonymous.backup(&restore, 0).await?;
+    ensure!(anonymous.get("/v1/restore").await?["status"] == 401);
+    let restored = User(&target, &app).connect().await?;
+    ensure!(scan(&restored).await? == rows);
+    ensure!(restored.keep_alive(lease).await?.ttl == 600);
+    source.assert_no_errors()
 }
 
 async fn check_prefix_restore(user: User<'_>, restore: &str) -> Result<()> {

@@ -17,11 +17,11 @@ const DEPENDENCIES: &[(&str, &str)] = &[
     ),
     ("client", "api"),
     ("common", ""),
-    ("fuzz", "api common placement raft router store"),
+    ("fuzz", "api backup cli common placement raft router store"),
     ("grpc", ""),
     ("placement", "api common raft"),
     ("raft", "common"),
-    ("router", "common grpc"),
+    ("router", "backup common grpc"),
     ("store", "common raft"),
     (
         "tests",

@@ -6,6 +6,8 @@
 mod fields;
 mod input;
 mod parse;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod writer;

@@ -1,5 +1,6 @@
-//! Access to the files of a backup location, in a directory or an S3 bucket.
+//! Access to the files of a backup location, in a directory, an S3 bucket or a snapshot.
 
+pub(crate) mod archive;
 mod lock;
 mod s3;
 
@@ -18,6 +19,7 @@ use reqwest::Url;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::archive::Archive;
 use crate::error::{Error, Result};
 use crate::format::{self, DATA, DataFile, MANIFESTS, MAX_FILE_BYTES, damaged};
 
@@ -27,13 +29,20 @@ pub(crate) const CONCURRENT_READS: usize = 4;
 /// A backup location. Writes are atomic and durable.
 #[derive(Clone)]
 pub struct Storage {
-    store: Arc<dyn ObjectStore>,
+    backend: Backend,
     directory: Option<PathBuf>,
+}
+
+#[derive(Clone)]
+enum Backend {
+    Store(Arc<dyn ObjectStore>),
+    Snapshot(Arc<Archive>),
 }
 
 impl Storage {
     /// Opens `s3://BUCKET/PREFIX`, `file:///PATH` or a plain path. If `create` is set, missing
-    /// directories are created, with access only for their owner.
+    /// directories are created, with access only for their owner. Otherwise the path can also name
+    /// a snapshot, which is read-only. Opening one reads all of it, and fails if it is damaged.
     pub fn open(location: &str, create: bool) -> Result<Self> {
         // The message omits the URL, which may contain a secret.
         let message = "invalid backup URL: expected file:///PATH or s3://BUCKET/PREFIX";
@@ -41,16 +50,14 @@ impl Storage {
         let url = match Url::parse(location) {
             Ok(url) => url,
             Err(_) if location.contains("://") => return Err(invalid()),
-            Err(_) => return Self::open_directory(location.into(), create),
+            Err(_) => return Self::open_path(location.into(), create),
         };
         if url.query().or(url.fragment()).is_some() || url.authority().contains(['@', ':']) {
             return Err(invalid());
         }
 
         match (url.scheme(), url.host_str()) {
-            ("file", _) => {
-                Self::open_directory(url.to_file_path().map_err(|()| invalid())?, create)
-            }
+            ("file", _) => Self::open_path(url.to_file_path().map_err(|()| invalid())?, create),
             ("s3", Some(bucket)) if bucket.bytes().all(is_bucket_character) => {
                 let prefix = Path::from_url_path(url.path()).map_err(|_| invalid())?;
                 let bucket =
@@ -64,16 +71,23 @@ impl Storage {
     /// Uses any object store as a location. It must support [`PutMode::Create`].
     pub fn remote(store: impl ObjectStore) -> Self {
         Self {
-            store: Arc::new(store),
+            backend: Backend::Store(Arc::new(store)),
             directory: None,
         }
     }
 
-    fn open_directory(path: PathBuf, create: bool) -> Result<Self> {
+    fn open_path(path: PathBuf, create: bool) -> Result<Self> {
         let unusable = |error| Error::InvalidInput(format!("{}: {error}", path.display()));
         let is_new = !path.try_exists().map_err(unusable)?;
         if is_new && !create {
             return Err(Error::NoBackup);
+        }
+        if path.is_file() && !create {
+            let backend = Backend::Snapshot(Arc::new(Archive::open(&path)?));
+            return Ok(Self {
+                backend,
+                directory: None,
+            });
         }
 
         if create {
@@ -93,13 +107,28 @@ impl Storage {
 
         let store = LocalFileSystem::new_with_prefix(&path)?.with_fsync(true);
         Ok(Self {
-            store: Arc::new(store),
+            backend: Backend::Store(Arc::new(store)),
             directory: Some(path),
         })
     }
 
-    async fn get(&self, name: &str) -> Result<Option<Bytes>> {
-        match self.store.get(&name.into()).await {
+    /// Returns true if the location is a snapshot.
+    pub fn is_snapshot(&self) -> bool {
+        matches!(self.backend, Backend::Snapshot(_))
+    }
+
+    fn store(&self) -> Result<&dyn ObjectStore> {
+        match &self.backend {
+            Backend::Store(store) => Ok(&**store),
+            Backend::Snapshot(_) => Err(Error::InvalidInput("a snapshot is read-only".into())),
+        }
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>> {
+        if let Backend::Snapshot(archive) = &self.backend {
+            return archive.get(name);
+        }
+        match self.store()?.get(&name.into()).await {
             Ok(file) if file.meta.size > MAX_FILE_BYTES as u64 => Err(damaged(name, "too large")),
             Ok(file) => Ok(Some(file.bytes().await?)),
             Err(StoreError::NotFound { .. }) => Ok(None),
@@ -148,7 +177,7 @@ impl Storage {
 
     /// Creates or replaces a file that is already encoded.
     pub async fn put(&self, name: &str, contents: Bytes) -> Result {
-        self.store.put(&name.into(), contents.into()).await?;
+        self.store()?.put(&name.into(), contents.into()).await?;
         Ok(())
     }
 
@@ -156,7 +185,7 @@ impl Storage {
     pub async fn write_new(&self, name: &str, value: &impl Serialize) -> Result {
         let (path, contents) = (name.into(), format::encode(value)?);
         match self
-            .store
+            .store()?
             .put_opts(&path, contents.clone().into(), PutMode::Create.into())
             .await
         {
@@ -172,7 +201,7 @@ impl Storage {
 
     /// Deletes a file, which need not exist.
     pub async fn delete(&self, name: &str) -> Result {
-        match self.store.delete(&name.into()).await {
+        match self.store()?.delete(&name.into()).await {
             Ok(()) | Err(StoreError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -185,14 +214,18 @@ impl Storage {
         directory: &str,
         select: impl Fn(u64, &str, u64) -> Option<T>,
     ) -> Result<Vec<T>> {
-        let files = self
-            .store
-            .list(Some(&directory.into()))
-            .try_filter_map(|file| {
-                let name = file.location.as_ref();
-                let sequence = format::sequence_of(name);
-                future::ok(sequence.and_then(|sequence| select(sequence, name, file.size)))
-            });
+        let select = |name: &str, size| select(format::sequence_of(name)?, name, size);
+        if let Backend::Snapshot(archive) = &self.backend {
+            let files = archive
+                .list()
+                .filter(|(name, _)| name.starts_with(directory));
+            return Ok(files
+                .filter_map(|(name, size)| select(name, size))
+                .collect());
+        }
+        let files = self.store()?.list(Some(&directory.into()));
+        let files =
+            files.try_filter_map(|file| future::ok(select(file.location.as_ref(), file.size)));
         Ok(files.try_collect().await?)
     }
 }

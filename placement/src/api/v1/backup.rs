@@ -1,5 +1,6 @@
 //! Handlers for the configuration that a backup saves, and for the status of backups and restores.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::RawQuery;
@@ -8,6 +9,7 @@ use holdfast_api::backup::{BackupConfig, BackupStatus, Restore, RestoreStatus, S
 use holdfast_common::env::clock;
 use holdfast_common::http::query::Query;
 use holdfast_common::proto::access::Proof;
+use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::sequencer::{self, Request, skip_revisions};
 use holdfast_common::security::acl::{AccessTable, Principal};
 use holdfast_common::sequencer_client::SequencerClient;
@@ -17,6 +19,7 @@ use crate::api::extract::{JsonBody, NoQuery, parse_number};
 use crate::api::problem::Problem;
 use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
+use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult, check_text};
 use crate::fsm::state::{self, RestoreRecord};
 
@@ -25,6 +28,22 @@ const SEQUENCER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `GET /v1/backup/config`
 pub(crate) async fn config(ctx: LeaderContext, _: NoQuery) -> Reply<BackupConfig> {
+    read_config(&ctx)
+}
+
+/// Returns the body of `GET /v1/backup/config` for a router that writes a snapshot.
+pub(crate) fn backup_config_json(member: Arc<Member>) -> Result<String, Error> {
+    let leader_state = member.leader_state()?;
+    match read_config(&LeaderContext {
+        member,
+        leader_state,
+    }) {
+        Ok(Json(config)) => Ok(serde_json::json!(config).to_string()),
+        Err(problem) => Err(Error::Unavailable(problem.detail().to_owned())),
+    }
+}
+
+fn read_config(ctx: &LeaderContext) -> Reply<BackupConfig> {
     ctx.check_config_is_current()?;
     let state = ctx.state();
     if state.unfinished_restore.is_some() {

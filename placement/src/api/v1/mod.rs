@@ -1,6 +1,6 @@
 //! Handlers of the `/v1` admin API, one module per resource.
 
-mod backup;
+pub(super) mod backup;
 mod cluster;
 mod compaction;
 mod consistency_check;

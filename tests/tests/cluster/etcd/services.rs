@@ -108,11 +108,7 @@ async fn gateway(client: &Client) -> Result<()> {
     );
     let (_, login) = post(client, "auth/authenticate", json!({"password": "p"})).await?;
     assert_eq!(login["error"], "etcdserver: authentication is not enabled");
-    for (route, status) in [
-        ("kv/put", 400),
-        ("maintenance/snapshot", 501),
-        ("other", 404),
-    ] {
+    for (route, status) in [("kv/put", 400), ("maintenance/hash", 501), ("other", 404)] {
         assert_eq!(post(client, route, json!({"key": "!"})).await?.0, status);
     }
     for (name, value) in [("host", "example.com"), ("origin", "http://example.com")] {

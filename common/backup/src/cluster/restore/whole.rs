@@ -163,6 +163,9 @@ fn check_target(
 /// read-only or has a damaged count must still be restorable.
 async fn count_restore(restore: &Restore, is_new: bool) -> Result<u64> {
     let (storage, cluster) = (&restore.catalog.storage, &restore.cluster);
+    if storage.is_snapshot() {
+        return Ok(1);
+    }
     let warn = |error: Error| {
         cluster.note(format!(
             "warning: cannot count the restores from this location, so two of them may use the \
