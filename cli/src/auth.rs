@@ -114,6 +114,11 @@ impl AuthArgs {
         }
     }
 
+    /// Returns the files of the CA, the client certificate and its key.
+    pub(crate) fn tls_files(&self) -> [Option<&Path>; 3] {
+        [&self.ca, &self.cert, &self.key].map(Option::as_deref)
+    }
+
     /// Returns the bearer token, if one is configured.
     pub(crate) fn token(&self) -> CliResult<Option<String>> {
         let raw = match (&self.token, &self.token_file) {

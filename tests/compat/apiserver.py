@@ -30,23 +30,31 @@ def version_of(item):
 
 
 class ApiServer:
-    """Connects to a cluster with TLS as described in docs/guide/kubernetes.md."""
+    """Connects to a cluster with the certificates of `kubeadm`, or else with the cluster's own."""
 
-    def __init__(self, sandbox, cluster, *flags):
+    def __init__(self, sandbox, cluster, *flags, kubeadm=None, name="kube-apiserver"):
         self.programs = tools.install("kubernetes")
-        directory = sandbox.directory
+        directory = sandbox.directory / name
+        directory.mkdir()
         address = free_address()
         self.url = f"https://{address}"
         self.token = secrets.token_hex()
         (directory / "tokens.csv").write_text(f"{self.token},admin,admin,system:masters\n")
-        serving_cert, serving_key = cluster.certificate("create-node", "serving", "--role=router")
-        self.tls = ssl.create_default_context(cafile=cluster.ca)
-        cert, key = cluster.client_certificate("kubernetes", role="admin")
+        if kubeadm:
+            ca, etcd_ca = kubeadm.pki / "ca.crt", kubeadm.etcd_ca
+            serving = kubeadm.pair("apiserver")
+            cert, key = kubeadm.pair("apiserver-etcd-client")
+        else:
+            ca = etcd_ca = cluster.ca
+            serving = cluster.certificate("create-node", "serving", "--role=router")
+            cert, key = cluster.client_certificate("kubernetes", role="admin")
+        serving_cert, serving_key = serving
+        self.tls = ssl.create_default_context(cafile=ca)
         self.process = sandbox.spawn(
-            "kube-apiserver",
+            name,
             self.programs / "kube-apiserver",
             f"--etcd-servers={','.join(cluster.urls)}",
-            f"--etcd-cafile={cluster.ca}",
+            f"--etcd-cafile={etcd_ca}",
             f"--etcd-certfile={cert}",
             f"--etcd-keyfile={key}",
             "--bind-address=127.0.0.1",
@@ -65,7 +73,17 @@ class ApiServer:
             env={**os.environ, "KUBE_WATCHCACHE_CONSISTENCY_CHECKER": "true"},
         )
         self.kubeconfig = directory / "kubeconfig"
-        self._write_kubeconfig(cluster.ca)
+        self._write_kubeconfig(ca)
+        self._wait_until_ready()
+
+    def restart_on(self, cluster):
+        """Changes `--etcd-servers` and nothing else."""
+        self.process.kill()
+        self.process.argv[1] = f"--etcd-servers={','.join(cluster.urls)}"
+        self.process.start()
+        self._wait_until_ready()
+
+    def _wait_until_ready(self):
         self.process.wait_for("readiness", lambda: self.text("/readyz") == "ok")
         self.process.wait_for("its namespaces", lambda: self.get("/api/v1/namespaces/default"))
 

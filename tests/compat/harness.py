@@ -12,6 +12,7 @@ import re
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import tempfile
 import threading
@@ -79,8 +80,8 @@ def command(*argv, timeout=TIMEOUT, **options):
     return done.stdout
 
 
-def http_get(url):
-    with urllib.request.urlopen(url, timeout=TIMEOUT) as response:
+def http_get(url, tls=None):
+    with urllib.request.urlopen(url, timeout=TIMEOUT, context=tls) as response:
         return response.read().decode()
 
 
@@ -237,14 +238,49 @@ class Etcdctl:
         return json.loads(command(*self.argv, "--write-out=json", *arguments, **options))
 
 
+class Kubeadm:
+    """Runs kubeadm. `pki` has the certificates that it makes for a control plane and its etcd."""
+
+    def __init__(self, sandbox):
+        self.directory = sandbox.directory
+        self.pki = self.directory / "kubeadm"
+        self.etcd_ca = self.pki / "etcd/ca.crt"
+        self.phase("certs", "all")
+
+    def pair(self, name):
+        return self.pki / f"{name}.crt", self.pki / f"{name}.key"
+
+    def phase(self, *arguments, **settings):
+        """Runs a phase of `kubeadm init`, and returns all of its output."""
+        settings.update(
+            kind="ClusterConfiguration",
+            kubernetesVersion="v1.34.3",
+            certificatesDir=str(self.pki),
+            apiServer={"certSANs": ["127.0.0.1"]},
+        )
+        node = {"kind": "InitConfiguration", "localAPIEndpoint": {"advertiseAddress": "192.0.2.1"}}
+        documents = [{"apiVersion": "kubeadm.k8s.io/v1beta4", **it} for it in (node, settings)]
+        config = self.directory / "kubeadm.yaml"
+        config.write_text("\n---\n".join(map(json.dumps, documents)))
+        argv = [tools.install("kubernetes") / "kubeadm", "init", "phase", *arguments]
+        environment = {**os.environ, "KUBEADM_INIT_DRYRUN_DIR": self.directory}
+        return command("sh", "-c", '"$@" 2>&1', "sh", *argv, "--config", config, env=environment)
+
+
 class Etcd:
     """A real etcd with one member. `endpoints` are `HOST:PORT`, and `urls` add the scheme."""
 
     tool = "etcd"
 
-    def __init__(self, sandbox, *flags):
-        self.endpoints = [free_address()]
-        self.urls = [f"http://{self.endpoints[0]}"]
+    def __init__(self, sandbox, *flags, kubeadm=None):
+        self.endpoints, tls = [free_address()], None
+        self.urls = [f"{'https' if kubeadm else 'http'}://{self.endpoints[0]}"]
+        if kubeadm:
+            cert, key = kubeadm.pair("etcd/server")
+            flags += (f"--cert-file={cert}", f"--key-file={key}")
+            flags += (f"--trusted-ca-file={kubeadm.etcd_ca}", "--client-cert-auth")
+            tls = ssl.create_default_context(cafile=kubeadm.etcd_ca)
+            tls.load_cert_chain(cert, key)
         self.process = sandbox.spawn(
             "etcd",
             tools.install(self.tool) / "etcd",
@@ -254,20 +290,21 @@ class Etcd:
             f"--listen-peer-urls=http://{free_address()}",
             *flags,
         )
-        self.process.wait_for("health", lambda: "true" in http_get(f"{self.urls[0]}/health"))
-        self.version = json.loads(http_get(f"{self.urls[0]}/version"))["etcdserver"]
+        self.process.wait_for("health", lambda: "true" in http_get(f"{self.urls[0]}/health", tls))
+        self.version = json.loads(http_get(f"{self.urls[0]}/version", tls))["etcdserver"]
 
 
 class Holdfast:
     """A Holdfast cluster. `endpoints` are the routers' `HOST:PORT`, and `urls` add the scheme.
 
-    With `tls`, the cluster also requires credentials.
+    With `tls`, the cluster also requires credentials. With `kubeadm` too, the routers use the
+    certificates of its etcd, and authentication stays off.
     """
 
     # The default budget assumes that a store has the machine to itself.
     store_settings = {"HOLDFAST_STORE_MEMORY_BYTES": "1GiB"}
 
-    def __init__(self, sandbox, stores=3, routers=2, tls=False):
+    def __init__(self, sandbox, stores=3, routers=2, tls=False, kubeadm=None):
         self.sandbox = sandbox
         self.tls = tls
         self.pki = sandbox.directory / "pki"
@@ -287,17 +324,25 @@ class Holdfast:
                 HOLDFAST_CA=self.ca, HOLDFAST_CERT=cert, HOLDFAST_CERT_KEY=key
             )
 
+        router_flags = []
+        if kubeadm:
+            cert, key = kubeadm.pair("etcd/server")
+            router_flags += ["--auth", f"--client-ca={kubeadm.etcd_ca}"]
+            router_flags += [f"--client-tls-cert={cert}", f"--client-tls-key={key}"]
+            both = self.cli_environment["HOLDFAST_CA"] = self.pki / "both.pem"
+            both.write_text(self.ca.read_text() + kubeadm.etcd_ca.read_text())
+
         bootstrap = [f"--rpc={rpc}", f"--members=placement-1={rpc}", "--bootstrap"]
         self.join = f"--placement={rpc}"
         self.placement = self._spawn("placement", 1, admin, *bootstrap)
         self.stores = [self.spawn_store(number) for number in range(1, stores + 1)]
         self.routers = [
-            self._spawn("router", number, endpoint, self.join)
+            self._spawn("router", number, endpoint, self.join, *router_flags)
             for number, endpoint in enumerate(self.endpoints, 1)
         ]
         self.processes = [self.placement, *self.stores, *self.routers]
         self.wait_until_ready()
-        if tls:
+        if tls and not kubeadm:
             self.cli("token", "create", "--name=root", "--role=admin")
 
     def certificate(self, kind, name, *flags):

@@ -28,7 +28,7 @@ DEFAULT_TESTS = [
     "differential",
     "users",
     "kubernetes",
-    "kubernetes_restore",
+    "kubeadm",
     "backup",
 ]
 # These need a lot of disk space or an idle machine, so they run only when named.

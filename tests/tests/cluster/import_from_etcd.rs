@@ -128,6 +128,18 @@ async fn import_copies_follows_and_cuts_over() -> Result<()> {
             .await
             .is_err_and(|error| error.is_lease_not_found())
     );
+
+    // The final comparison finds the writes of another client.
+    let mut import = Process::start(&cluster, &command, &["--follow", "--prune"])?;
+    import.wait_for("following changes").await?;
+    target.put("app/1", "changed").await?;
+    target.put("app/10x", "added").await?;
+    target.delete("app/2").await?;
+    import.signal(Signal::INT)?;
+    import
+        .wait_for("differ in key app/1, key app/10x, key app/2;")
+        .await?;
+    import.expect_exit(4).await?;
     cluster.assert_no_errors()
 }
 

@@ -3,8 +3,14 @@
 //!
 //! A pass makes the target equal to one revision of the source, and then applies the events of a
 //! watch. If the source compacts a revision that is still needed, or a lease ends too early on the
-//! target, another pass starts. It writes only the keys that differ.
+//! target, another pass starts. It writes only the keys that differ. A pass ends by reading both
+//! sides again and comparing them.
+//!
+//! Users and roles have no watch, so they are copied before the first pass and after the last.
 
+mod access;
+mod accounts;
+mod connection;
 mod leases;
 mod queues;
 mod source;
@@ -15,20 +21,24 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
+use bytes::Bytes;
 use clap::Args;
 use futures::{StreamExt, TryStreamExt};
-use holdfast_client::{Client, Scan, ScanItem};
+use holdfast_client::{Client, Record, Scan, ScanItem};
+use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::limits::MAX_BATCH_OPS;
-use holdfast_grpc::mvccpb::Event;
+use holdfast_grpc::mvccpb::{Event, KeyValue};
 use indicatif::ProgressBar;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::access::Access;
 use self::leases::Leases;
 use self::queues::Queues;
 use self::source::{Page, Source};
 use self::writes::{LeasedKey, Write};
+use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 use crate::signals::StopSignals;
@@ -51,10 +61,13 @@ const RESPONSES_PER_STEP: usize = 1_024;
 /// Interval at which the leases are compared with the source's.
 const LEASE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Number of differing keys after which the comparison stops.
+const MAX_DIFFERENCES: usize = 10;
+
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Import from etcd")]
 pub(super) struct EtcdArgs {
-    /// Copy keys and leases from this etcd client URL; requires the admin role in Holdfast
+    /// Copy keys, leases, users and roles from this etcd client URL; requires an admin of Holdfast
     #[arg(long, value_name = "URL")]
     from_etcd: Option<String>,
     /// After the copy, apply changes until Ctrl-C, then catch up and exit
@@ -63,6 +76,9 @@ pub(super) struct EtcdArgs {
     /// Delete the Holdfast keys (within --prefix) that etcd does not have
     #[arg(long)]
     prune: bool,
+    /// Do not copy or compare users and roles
+    #[arg(long)]
+    skip_users: bool,
     /// CA certificate (PEM) used to verify etcd; required for https
     #[arg(long, value_name = "FILE")]
     etcd_ca: Option<PathBuf>,
@@ -116,6 +132,8 @@ struct Import<'a> {
     source: &'a Source,
     target: &'a Client,
     leases: Leases<'a>,
+    /// `None` with `--skip-users`.
+    access: Option<Access<'a>>,
     queues: Queues,
     /// True if keys that the source does not have may be deleted.
     prune: bool,
@@ -128,23 +146,34 @@ struct Import<'a> {
     progress: ProgressBar,
 }
 
-/// Imports the keys with `prefix`. `timeout` limits the retries of each request to the source.
+/// Imports the keys with `prefix`.
 pub(super) async fn run(
     args: EtcdArgs,
     prefix: &[u8],
     target: Client,
-    timeout: Duration,
+    conn: &ConnectionArgs,
 ) -> CliResult {
     let span = Span::prefix(prefix.to_vec());
-    let source = Source::new(&args, span, timeout)?;
+    let source = Source::new(&args, span, conn.timeout)?;
     let existing = target.scan(Scan::prefix(prefix.to_vec()).keys_only().limit(1));
     let is_empty = pin!(existing).try_next().await?.is_none();
+
+    // A wrong etcd credential must fail before anything is written.
+    if let Err(PassError::Fatal(error)) = source.revision().await {
+        return Err(error);
+    }
+    let mut access =
+        Some(Access::connect(&source, &args, conn).await?).filter(|_| !args.skip_users);
+    if let Some(access) = &mut access {
+        access.copy().await?;
+    }
 
     let cutover = CancellationToken::new();
     let mut import = Import {
         source: &source,
         target: &target,
         leases: Leases::new(&source, &target, prefix.is_empty()),
+        access,
         queues: Queues::default(),
         prune: args.prune || is_empty,
         cutover: args.follow.then(|| cutover.clone()),
@@ -174,6 +203,14 @@ pub(super) async fn run(
             output::note(format!(
                 "imported {keys} keys and {leases} leases as of etcd revision {revision}"
             ));
+            output::note(match import.access.map(|access| access.copied) {
+                Some(copied) => format!(
+                    "compared both sides: the keys, values, leases, {} users and {} roles match",
+                    copied.users.len(),
+                    copied.roles.len()
+                ),
+                None => "compared both sides: the keys, values and leases match".to_owned(),
+            });
             Ok(())
         }
         Err(error) if import.advanced_to == 0 => Err(error),
@@ -224,9 +261,60 @@ impl Import<'_> {
             ));
             position = self.follow(position, &cutover).await?;
         }
+
+        self.progress.set_message("comparing both sides");
+        let mut differences = self.compare_keys(position.revision).await?;
+        if let Some(access) = &mut self.access {
+            differences.extend(access.copy().await?);
+        }
+
+        // Deletes are expected, because the leases of stopped applications expire.
+        let current = self.source.revision().await?;
+        if current > position.revision && self.last_put(current).await?.revision > position.revision
+        {
+            let late = format!(
+                "keys that were written to etcd after revision {}",
+                position.revision
+            );
+            match self.cutover {
+                Some(_) => differences.push(late),
+                None => self.note(format!("warning: the copy lacks {late}; see --follow")),
+            }
+        }
+
+        // This compares the leases. It comes last, because it restarts their TTLs.
         self.leases.finish().await?;
         self.advance(self.source.revision().await?).await?;
+        if !differences.is_empty() {
+            let message = format!("etcd and Holdfast differ in {}", differences.join(", "));
+            return Err(CliError::new(ExitKind::PreconditionFailed, message).into());
+        }
         Ok(position)
+    }
+
+    /// Names the first keys whose value or lease differs from the source's at `revision`.
+    async fn compare_keys(&self, revision: i64) -> PassResult<Vec<String>> {
+        let mut keys = Vec::new();
+        let mut pages = pin!(self.source.pages(revision, false));
+        while keys.len() < MAX_DIFFERENCES
+            && let Some(Page { span, kvs }) = pages.try_next().await?
+        {
+            let mut missing = BTreeMap::from_iter(kvs.iter().map(|kv| (kv.key.clone(), kv)));
+            let mut copies = pin!(self.target.scan(span));
+            while keys.len() < MAX_DIFFERENCES
+                && let Some(ScanItem { key, record }) = copies.try_next().await?
+            {
+                if missing
+                    .remove(&key)
+                    .map_or(self.prune, |kv| !is_copy(&record, kv))
+                {
+                    keys.push(key);
+                }
+            }
+            keys.extend(missing.into_keys().take(MAX_DIFFERENCES - keys.len()));
+        }
+        let describe = |key: &Bytes| format!("key {:.200}", escape::field(key));
+        Ok(keys.iter().map(describe).collect())
     }
 
     /// Ensures that later writes to the target get revisions above the source's `revision`.
@@ -264,10 +352,7 @@ impl Import<'_> {
                 match rows.get_mut(&key) {
                     Some((kv, created, is_current)) => {
                         *created = record.create_revision;
-                        *is_current = record.value == kv.value
-                            && record.lease.unwrap_or(0) == kv.lease.cast_unsigned()
-                            && record.expires_ms.is_none()
-                            && record.revision > kv.mod_revision.unsigned_abs();
+                        *is_current = is_copy(&record, kv);
                     }
                     None if self.prune => batch.push(Write::delete(key)),
                     None => extra_keys += 1,
@@ -421,4 +506,12 @@ impl Import<'_> {
     fn note(&self, text: String) {
         self.progress.suspend(|| output::note(text));
     }
+}
+
+/// Returns true if `record` has the value and the lease of `kv`, and a higher revision.
+fn is_copy(record: &Record, kv: &KeyValue) -> bool {
+    record.value == kv.value
+        && record.lease.unwrap_or(0) == kv.lease.cast_unsigned()
+        && record.expires_ms.is_none()
+        && record.revision > kv.mod_revision.unsigned_abs()
 }

@@ -56,7 +56,7 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     let (client, started) = (args.conn.client()?, clock::now());
     let prefix = args.prefix.unwrap_or_default().into_encoded_bytes();
     let Some(file) = args.file else {
-        return etcd::run(args.etcd, &prefix, client, args.conn.timeout).await;
+        return etcd::run(args.etcd, &prefix, client, &args.conn).await;
     };
 
     let mut parser = args.parse;
