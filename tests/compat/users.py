@@ -29,12 +29,16 @@ class FixedEtcd(Etcd):
     tool = "etcd-latest"
 
 
+def add_arguments(parser):
+    parser.add_argument("--users-seed", type=int, help="users: seed (default random)")
+
+
 def run(sandbox, options):
-    seed = getattr(options, "seed", None) or (1 if options.short else random.randrange(1, 10**6))
+    seed = options.users_seed or (1 if options.short else random.randrange(1, 10**6))
     etcd = FixedEtcd(sandbox, "--unsafe-no-fsync", "--max-txn-ops=1024", "--bcrypt-cost=4")
     holdfast = Holdfast(sandbox)
     holdfast.split(*SPLIT_KEYS)
-    log(f"etcd {etcd.version}; repeat with: differential users --seed {seed}")
+    log(f"etcd {etcd.version}; repeat with --users-seed {seed}")
     test = Comparison([Cluster(sandbox, it) for it in (etcd, holdfast)], random.Random(seed))
     test.set_up()
     while test.results.total() < (1_500 if options.short else 10_000):
@@ -105,6 +109,13 @@ class ValidKeys(Generator):
 
     def some_revision(self):
         return 0
+
+    def use_one_key(self, txn):
+        super().use_one_key(txn)
+        reads = [op.request_range for op in (*txn.success, *txn.failure)]
+        for part in (*txn.compare, *reads):
+            if b"\0" < part.range_end <= part.key:
+                part.range_end = b""
 
     def span(self, single, wide):
         span = super().span(single, wide)
@@ -181,7 +192,10 @@ class Comparison:
         elif choice < 0.15:
             self.manage(self.rng.choice([user, "root", "root"]))
         elif choice < 0.2:
-            self.send(user, "Watch", rpc.WatchRequest(create_request=self.generator.span(0.3, 0.2)))
+            # etcd 3.5.30 checks only the first key of a watch without an upper bound.
+            span = self.generator.span(0.3, 0.2)
+            if span.get("range_end") != b"\0":
+                self.send(user, "Watch", rpc.WatchRequest(create_request=span))
         elif choice < 0.25:
             path = self.rng.choice(["lock/lock", "election/campaign", "election/leader"])
             name = encode(self.rng.choice(BOUNDS) + b"lock")

@@ -4,11 +4,17 @@ export type paths = Record<string, never>;
 export type webhooks = Record<string, never>;
 export interface components {
   schemas: {
+    Access: 'read' | 'write' | 'readwrite';
     AddMembersRequest: {
       members: string[];
     };
     AddNodeRequest: {
       node_id: string;
+    };
+    AddUserRequest: {
+      name: string;
+      no_password?: boolean;
+      password?: string | null;
     };
     AuthStatus: {
       credentials: number;
@@ -19,9 +25,10 @@ export interface components {
     };
     BackupConfig: {
       auth_required: boolean;
+      roles: components['schemas']['Role'][];
       rules: components['schemas']['SavedRule'][];
       settings: components['schemas']['Settings'];
-      tokens: components['schemas']['SavedCredential'][];
+      users: components['schemas']['SavedUser'][];
     };
     BackupStatus: {
       continuous: boolean;
@@ -108,8 +115,9 @@ export interface components {
       name: string;
       prefixes?: string[];
       prefixes_base64?: string[];
-      role: components['schemas']['Role'];
+      role?: null | components['schemas']['TokenRole'];
       ttl_seconds?: number | null;
+      user?: string | null;
     };
     CreatedCredential: components['schemas']['Credential'] & {
       token?: string;
@@ -124,12 +132,10 @@ export interface components {
       name: string;
       prefixes?: string[];
       prefixes_base64?: string[];
-      role: components['schemas']['Role'];
+      role: components['schemas']['TokenRole'];
+      user: string;
     };
     CredentialKind: 'token' | 'certificate';
-    CredentialRestored: {
-      id: number;
-    };
     Credentials: {
       items: components['schemas']['Credential'][];
       next_cursor: string | null;
@@ -208,6 +214,12 @@ export interface components {
       key: string;
       key_base64?: string;
     };
+    KeyRange: {
+      key: string;
+      key_base64?: string | null;
+      range_end?: string;
+      range_end_base64?: string | null;
+    };
     Latency: null | components['schemas']['LatencySummary'];
     LatencySummary: {
       count: number;
@@ -237,6 +249,10 @@ export interface components {
       term: number;
     };
     LoginRequest: {
+      login?: null | components['schemas']['PasswordLogin'];
+      token?: string | null;
+    };
+    LoginToken: {
       token: string;
     };
     Member: {
@@ -289,6 +305,14 @@ export interface components {
     };
     OperatorState: 'running' | 'done' | 'failed' | 'cancelled' | 'timed_out';
     Outcome: 'done' | 'added' | 'removed';
+    PasswordLogin: {
+      name: string;
+      password: string;
+    };
+    Permission: {
+      access: components['schemas']['Access'];
+      keys: components['schemas']['KeyRange'];
+    };
     Permissions: {
       administer: boolean;
       read: boolean;
@@ -482,7 +506,13 @@ export interface components {
       current_revision?: string;
       restore: null | components['schemas']['Restore'];
     };
-    Role: 'read-only' | 'read-write' | 'admin';
+    Role: {
+      name: string;
+      permissions?: components['schemas']['Permission'][];
+    };
+    RoleName: {
+      role: string;
+    };
     Router: {
       address: string;
       state: components['schemas']['RouterState'];
@@ -525,15 +555,13 @@ export interface components {
       warnings: string[];
     };
     SavedCredential: {
-      certificate?: string | null;
+      certificate: string | null;
       created_ms: number;
-      expires_ms?: number | null;
+      expires_ms: number | null;
       id: number;
       limits: components['schemas']['Limits'];
       name: string;
-      prefixes_base64: string[];
-      role: components['schemas']['Role'];
-      token_hash?: string | null;
+      token_hash: string | null;
     };
     SavedRule: {
       forbid: string[];
@@ -544,6 +572,15 @@ export interface components {
       require: string[];
     } & {
       name: string;
+    };
+    SavedUser: {
+      created_ms: number;
+      credentials: components['schemas']['SavedCredential'][];
+      id: number;
+      name: string;
+      no_password: boolean;
+      password_hash?: string | null;
+      roles: string[];
     };
     Schedulers: {
       balance: boolean;
@@ -578,7 +615,10 @@ export interface components {
       name: string | null;
       prefixes: string[];
       required: boolean;
-      role: null | components['schemas']['Role'];
+      role: null | components['schemas']['TokenRole'];
+    };
+    SetPasswordRequest: {
+      password: string;
     };
     Settings: {
       heartbeat_interval_ms: number;
@@ -754,6 +794,7 @@ export interface components {
       replica_id: number;
       store_id: number;
     };
+    TokenRole: 'read-only' | 'read-write' | 'admin';
     Traffic: {
       bytes_in: number;
       bytes_out: number;
@@ -767,6 +808,15 @@ export interface components {
     };
     TransferRangeLeaderRequest: {
       to_store: number;
+    };
+    User: {
+      has_password: boolean;
+      id: number;
+      name: string;
+      roles: string[];
+    };
+    UserRestored: {
+      id: number;
     };
     Utilization: {
       cpu_percent: number;
@@ -796,8 +846,10 @@ export interface components {
   headers: never;
   pathItems: never;
 }
+export type Access = components['schemas']['Access'];
 export type AddMembersRequest = components['schemas']['AddMembersRequest'];
 export type AddNodeRequest = components['schemas']['AddNodeRequest'];
+export type AddUserRequest = components['schemas']['AddUserRequest'];
 export type AuthStatus = components['schemas']['AuthStatus'];
 export type AuthSwitch = components['schemas']['AuthSwitch'];
 export type BackupConfig = components['schemas']['BackupConfig'];
@@ -816,7 +868,6 @@ export type CreateTokenRequest = components['schemas']['CreateTokenRequest'];
 export type CreatedCredential = components['schemas']['CreatedCredential'];
 export type Credential = components['schemas']['Credential'];
 export type CredentialKind = components['schemas']['CredentialKind'];
-export type CredentialRestored = components['schemas']['CredentialRestored'];
 export type Credentials = components['schemas']['Credentials'];
 export type Decision = components['schemas']['Decision'];
 export type DecisionVerdict = components['schemas']['DecisionVerdict'];
@@ -830,6 +881,7 @@ export type HeatmapMetric = components['schemas']['HeatmapMetric'];
 export type HotKey = components['schemas']['HotKey'];
 export type IntervalStats = components['schemas']['IntervalStats'];
 export type Key = components['schemas']['Key'];
+export type KeyRange = components['schemas']['KeyRange'];
 export type Latency = components['schemas']['Latency'];
 export type LatencySummary = components['schemas']['LatencySummary'];
 export type LauncherError = components['schemas']['LauncherError'];
@@ -838,6 +890,7 @@ export type Limits = components['schemas']['Limits'];
 export type LoadSplit = components['schemas']['LoadSplit'];
 export type LogPosition = components['schemas']['LogPosition'];
 export type LoginRequest = components['schemas']['LoginRequest'];
+export type LoginToken = components['schemas']['LoginToken'];
 export type Member = components['schemas']['Member'];
 export type MemberRemoved = components['schemas']['MemberRemoved'];
 export type MemberRole = components['schemas']['MemberRole'];
@@ -847,6 +900,8 @@ export type Nodes = components['schemas']['Nodes'];
 export type Operator = components['schemas']['Operator'];
 export type OperatorState = components['schemas']['OperatorState'];
 export type Outcome = components['schemas']['Outcome'];
+export type PasswordLogin = components['schemas']['PasswordLogin'];
+export type Permission = components['schemas']['Permission'];
 export type Permissions = components['schemas']['Permissions'];
 export type Plan = components['schemas']['Plan'];
 export type PlanRequest = components['schemas']['PlanRequest'];
@@ -878,6 +933,7 @@ export type RequestLatency = components['schemas']['RequestLatency'];
 export type Restore = components['schemas']['Restore'];
 export type RestoreStatus = components['schemas']['RestoreStatus'];
 export type Role = components['schemas']['Role'];
+export type RoleName = components['schemas']['RoleName'];
 export type Router = components['schemas']['Router'];
 export type RouterRemoved = components['schemas']['RouterRemoved'];
 export type RouterState = components['schemas']['RouterState'];
@@ -888,11 +944,13 @@ export type RuleState = components['schemas']['RuleState'];
 export type RuleStatus = components['schemas']['RuleStatus'];
 export type SavedCredential = components['schemas']['SavedCredential'];
 export type SavedRule = components['schemas']['SavedRule'];
+export type SavedUser = components['schemas']['SavedUser'];
 export type Schedulers = components['schemas']['Schedulers'];
 export type Sequencer = components['schemas']['Sequencer'];
 export type SequencerReplica = components['schemas']['SequencerReplica'];
 export type ServerInfo = components['schemas']['ServerInfo'];
 export type Session = components['schemas']['Session'];
+export type SetPasswordRequest = components['schemas']['SetPasswordRequest'];
 export type Settings = components['schemas']['Settings'];
 export type SettingsPatch = components['schemas']['SettingsPatch'];
 export type SlowCall = components['schemas']['SlowCall'];
@@ -911,9 +969,12 @@ export type StoreState = components['schemas']['StoreState'];
 export type StoreStats = components['schemas']['StoreStats'];
 export type StoreSummary = components['schemas']['StoreSummary'];
 export type Survivor = components['schemas']['Survivor'];
+export type TokenRole = components['schemas']['TokenRole'];
 export type Traffic = components['schemas']['Traffic'];
 export type TransferLeaderRequest = components['schemas']['TransferLeaderRequest'];
 export type TransferRangeLeaderRequest = components['schemas']['TransferRangeLeaderRequest'];
+export type User = components['schemas']['User'];
+export type UserRestored = components['schemas']['UserRestored'];
 export type Utilization = components['schemas']['Utilization'];
 export type Violation = components['schemas']['Violation'];
 export type ViolationKind = components['schemas']['ViolationKind'];

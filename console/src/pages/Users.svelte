@@ -61,13 +61,16 @@
                     {#if keys.key === '\0' && keys.range_end === '\0'}
                       all keys
                     {:else}
-                      <KeyLabel bytes={toBytes(keys.key, keys.key_base64)} maxLength={48} />
+                      <KeyLabel
+                        bytes={toBytes(keys.key, keys.key_base64 ?? undefined)}
+                        maxLength={48}
+                      />
                       {#if keys.range_end === '\0'}
                         and all later keys
                       {:else if keys.range_end}
                         up to
                         <KeyLabel
-                          bytes={toBytes(keys.range_end, keys.range_end_base64)}
+                          bytes={toBytes(keys.range_end, keys.range_end_base64 ?? undefined)}
                           maxLength={48}
                         />
                       {/if}

@@ -356,7 +356,7 @@ async fn operational_endpoints_need_no_token() {
 #[tokio::test]
 async fn conditional_write_needs_read_access() {
     let (_cluster, router, mut client) = start_with_auth().await;
-    let batch = br#"{"ops":[{"delete":{"key":"a/k","if":{"revision":"5"}}}]}"#;
+    let batch = br#"{"ops":[{"delete":{"key":"a/k","if":{"value_equals":"guess"}}}]}"#;
     let response = send_as(&mut client, "write-only", "POST", "/v1/batch", batch).await;
     assert_eq!(response.json()["results"][0]["status"], 403, "{response:?}");
     router.stop().await;

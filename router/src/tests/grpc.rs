@@ -158,7 +158,7 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
         (PUT, vec![1, 0, 0, 0, 0], Unimplemented, "compress"),
         (PUT, put(1_001), InvalidArgument, "request is too large"),
         (PUT, put(2 << 20), InvalidArgument, "request is too large"),
-        (CHECK, put(2_000), InvalidArgument, "request is too large"),
+        (CHECK, put(9_000), InvalidArgument, "request is too large"),
         (
             TXN,
             operations(70_000),

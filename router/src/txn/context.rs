@@ -239,13 +239,7 @@ mod tests {
 
     #[test]
     fn smallest_key_is_anchor() {
-        let ctx = TxnContext::new(
-            txn(),
-            PrincipalId::Anonymous,
-            None,
-            holdfast_common::env::clock::now(),
-        )
-        .expect("keys");
+        let ctx = TxnContext::new(txn(), None, holdfast_common::env::clock::now()).expect("keys");
         assert_eq!((ctx.anchor, ctx.keys.len()), (key("a"), 6));
     }
 }

@@ -337,7 +337,7 @@ mod tests {
                 action("z", ActionKind::Delete),
             ],
         };
-        TxnContext::new(txn, Default::default(), None, clock::now()).expect("keys")
+        TxnContext::new(txn, None, clock::now()).expect("keys")
     }
 
     fn route(start: &'static str) -> CachedRoute {
