@@ -28,7 +28,7 @@
   failure={access.failure}
 >
   {#if access.value}
-    <section class="panel overflow-x-auto">
+    <section class="panel mb-4 overflow-x-auto">
       <table class="data-table">
         <thead><tr><th>User</th><th>Roles</th><th>Password</th><th>Credentials</th></tr></thead>
         <tbody>
