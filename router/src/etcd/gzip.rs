@@ -66,7 +66,9 @@ pub(super) async fn read_request(
 ) -> Result<(Bytes, Option<Reservation>), Status> {
     let len = declared_len(&compressed, limit)?;
     call.charge_bytes(len.saturating_sub(compressed.len()));
-    let decompress_within = async |bytes| {
+    let decompress_within = async |bytes: usize| {
+        // Empty blocks take much CPU time without output, and the work outlives a canceled call.
+        let bytes = bytes.max(compressed.len());
         let (memory, input) = (call.reserve_decoding(bytes).await?, compressed.clone());
         let work = move || decompress(&input, len).map(|message| (message, memory));
         match len.max(compressed.len()) {
