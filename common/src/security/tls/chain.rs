@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
+use x509_parser::asn1_rs::{BmpString, Tag};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Error};
 
 use super::files::{Error, invalid_file, read_chain, read_key};
@@ -117,6 +118,21 @@ pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, String> {
 
 pub(super) fn not_after(certificate: &X509Certificate<'_>) -> i64 {
     certificate.validity().not_after.timestamp()
+}
+
+/// Returns the common name. Of several, etcd uses the last.
+pub(super) fn common_name(certificate: &X509Certificate<'_>) -> Option<String> {
+    let name = certificate.subject().iter_common_name().last()?;
+    // Older CAs use these encodings for a name with a character such as `_` or `@`.
+    match name.attr_value().tag() {
+        Tag::TeletexString => Some(name.as_slice().iter().copied().map(char::from).collect()),
+        Tag::BmpString => Some(
+            BmpString::try_from(name.attr_value().clone())
+                .ok()?
+                .string(),
+        ),
+        _ => name.as_str().ok().map(str::to_owned),
+    }
 }
 
 /// Names a certificate in an error. The names are truncated, because a peer can choose them.

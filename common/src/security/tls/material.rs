@@ -3,7 +3,7 @@
 use rustls::Side;
 use rustls::pki_types::CertificateDer;
 
-use super::chain::{OwnChain, describe, parse};
+use super::chain::{OwnChain, common_name, describe, parse};
 use super::files::{ClientTlsFiles, Error, TlsFiles, invalid_file};
 use super::identity::{CertIdentity, IdentityKind};
 use super::revocation::RevokedSet;
@@ -44,7 +44,7 @@ pub(super) enum PeerKind {
 /// A peer whose certificate is trusted.
 #[derive(Clone, Debug)]
 pub(super) struct VerifiedPeer {
-    /// `None` if the certificate has no name and is not [`IdentityKind::External`].
+    /// `None` if the peer is treated like one without a certificate.
     pub(super) identity: Option<CertIdentity>,
     /// See [`TrustPath::not_after`].
     pub(super) not_after: i64,
@@ -80,8 +80,14 @@ impl TlsMaterial {
         let public = client_files.cert_and_key.as_ref().map(|(cert, key)| {
             let cas = &client_roots.as_ref().unwrap_or(&node.roots).certificates;
             let chain = OwnChain::read((cert, key), cas, now)?;
-            if let Some(issuer) = old.and_then(|old| chain.lost_issuer(old.public.as_ref()?)) {
-                let reason = format!("incomplete chain: append the certificate of '{issuer}'");
+
+            // A chain also gets shorter when its CA drops a cross-signature.
+            let usable = old.and_then(|old| old.public.as_ref().filter(|it| now <= it.not_after));
+            if let Some(issuer) = usable.and_then(|old| chain.lost_issuer(old)) {
+                let reason = format!(
+                    "incomplete chain: append the certificate of '{issuer}', or restart the \
+                     router if clients trust that CA"
+                );
                 return Err(invalid_file(cert, reason));
             }
             Ok(chain)
@@ -141,23 +147,22 @@ impl TlsMaterial {
             false => None,
         };
 
-        // Only the common name of any other certificate counts. Of several, etcd uses the last.
+        // Only the common name of any other certificate counts.
         let roots = self.client_roots.as_ref().unwrap_or(&self.node.roots);
         let revoked = [&self.revoked, &self.client_revoked];
         let path = roots.verify(chain, Side::Client, &revoked, now);
         let path = path.map_err(|error| member_error.unwrap_or(error))?;
-        let name = leaf.subject().iter_common_name().last();
-        let name = name.and_then(|name| name.as_str().ok()).unwrap_or_default();
+        let name = common_name(&leaf).unwrap_or_default();
 
         // A placement member forwards the console's requests, so its certificate must give them no
         // rights even if only the client CA file still trusts it.
         let is_process = claimed
             .is_ok_and(|it| matches!(it.kind, IdentityKind::Node(role) if role != Role::Admin));
         let kind = match self.client_roots {
-            Some(_) if !is_process => Some(IdentityKind::External),
-            _ => (!name.is_empty()).then_some(IdentityKind::Client),
+            _ if is_process => None,
+            Some(_) => Some(IdentityKind::External),
+            None => (!name.is_empty()).then_some(IdentityKind::Client),
         };
-        let name = name.to_owned();
         Ok(VerifiedPeer {
             identity: kind.map(|kind| CertIdentity {
                 cluster,
@@ -206,12 +211,21 @@ impl NodeMaterial {
             roots,
         };
 
+        // Peers that still have a certificate like the old one accept only its intermediates.
         let issuer = |node: &Self| parse(&node.path.issuers[0]).map(|it| names(&it));
+        let is_accepted_by =
+            |old: &Self| match new
+                .roots
+                .verify(&old.chain.key.cert, Side::Client, &[], now)
+            {
+                Ok(path) => path.intermediate_names() == new.path.intermediate_names(),
+                Err(_) => issuer(old) == issuer(&new),
+            };
         let reason = match old {
             Some(old) if old.identity != new.identity => {
                 format!("the identity is {}, not {}", new.identity, old.identity)
             }
-            Some(old) if new.path.issuers.len() > 1 && issuer(old) != issuer(&new) => {
+            Some(old) if new.path.issuers.len() > 1 && !is_accepted_by(old) => {
                 new.other_intermediate(&new.path)
             }
             _ => return Ok(new),
@@ -228,17 +242,19 @@ impl NodeMaterial {
         )
     }
 
-    /// Fails if a client CA could issue node certificates. A file that also holds this node's CA is
+    /// Fails if a client CA could issue node certificates. A file with this node's direct issuer is
     /// exempt, because it is not meant to be separate.
     fn check_separate(&self, client: &Roots) -> Result<(), Error> {
-        let own = [self.path.issuers.first(), self.path.issuers.last()];
-        if own.into_iter().flatten().any(|der| client.has_key_of(der)) {
+        if client.has_key_of(&self.path.issuers[0]) {
             return Ok(());
         }
 
+        // Both files can have the same roots, but that exempts no intermediate.
+        let shared = self.path.issuers.last().filter(|it| client.has_key_of(it));
         let intermediates = self.path.intermediate_names();
         for der in &client.certificates {
             if let Ok(ca) = parse(der)
+                && shared.is_none_or(|root| root != der && ca.subject() != ca.issuer())
                 && (self.roots.has_key_of(der) || intermediates.contains(&names(&ca)))
             {
                 let reason = format!(

@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    SanType, SigningKey, date_time_ymd,
+    BasicConstraints, CertificateParams, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, SanType, SigningKey, date_time_ymd,
 };
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -241,7 +241,7 @@ fn client_ca_never_issues_a_node_or_an_admin() {
         let store = Tls::load(node.files()).unwrap();
         for (uri, user) in [
             (ADMIN, ALICE),
-            (ROUTER, "holdfast://7/client/alice"),
+            (ROUTER, "anonymous"),
             ("holdfast://7/client/root", ALICE),
         ] {
             let forged = issuers[0].leaf(uri);
@@ -265,6 +265,14 @@ fn client_ca_that_the_cluster_trusts_is_refused() {
     let node = Secret::new(&[&root], &leaf, &[&nodes]);
     let refused = node.load_with(&client_secret(&[&namesake]));
     assert_contains(refused.unwrap_err(), "could issue");
+
+    // A CA file often includes the root, which the two CAs can share.
+    let users = ca("users", Some(&root));
+    let trusting = Secret::new(&[&root, &users], &leaf, &[&nodes]);
+    for (node, issuer) in [(&node, &namesake), (&trusting, &users)] {
+        let refused = node.load_with(&client_secret(&[issuer, &root]));
+        assert_contains(refused.map(drop).unwrap_err(), "could issue");
+    }
 
     let tls = node.load_with(&client).unwrap();
     node.write(&[&root, &other], &leaf, &[&nodes]);
@@ -296,7 +304,18 @@ fn ordinary_certificate_is_its_common_name() {
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         })
     };
-    let cases: [(&[&Cert], &str); 15] = [
+    let [teletex, bmp] = [
+        DnValue::TeletexString("alice".try_into().unwrap()),
+        DnValue::BmpString("alice".try_into().unwrap()),
+    ]
+    .map(|name| {
+        Cert::new("", Some(&root), |it| {
+            it.distinguished_name.push(DnType::CommonName, name)
+        })
+    });
+    let cases: [(&[&Cert], &str); 17] = [
+        (&[&teletex], ALICE),
+        (&[&bmp], ALICE),
         (&[&named("system:node a")], "/external/system:node a"),
         (&[&named("")], "/external/"),
         (&[&twice], ALICE),
@@ -415,6 +434,8 @@ fn intermediate_can_change_its_key_but_a_new_name_must_be_listed() {
         assert_eq!(identify(&tls, MEMBER, &[&old.leaf(ADMIN), &old]), ADMIN);
         errors
     };
+    // Peers whose intermediate is listed accept no unlisted one.
+    assert_contains(renew(&[&root, &old], &rekeyed), "add them all");
     assert_eq!(renew(&[&root], &rekeyed), "");
     assert_contains(renew(&[&root], &renamed), "add them all");
     assert_eq!(renew(&[&root, &old, &renamed], &renamed), "");
@@ -456,6 +477,19 @@ fn server_chain_is_kept_complete_and_has_the_earliest_expiry() {
     );
     assert_eq!(reload(&tls, wall_seconds()), "");
     assert_eq!(tls.current().not_after(), year(2800));
+}
+
+#[test]
+fn shorter_server_chain_replaces_an_expired_one() {
+    let (nodes, root) = (ca("nodes", None), ca("root", None));
+    let cross_signed = ca("old root", None).reissue(&root, 2001, 2900);
+    let node = Secret::new(&[&nodes], &nodes.leaf(ROUTER), &[]);
+    let client = Secret::new(&[&nodes], &root.leaf("x:y"), &[&cross_signed]);
+    let tls = node.load_with(&client).unwrap();
+
+    client.write(&[&nodes], &root.leaf("x:y"), &[]);
+    assert_contains(reload(&tls, year(2899)), "incomplete chain");
+    assert_eq!(reload(&tls, year(2901)), "");
 }
 
 /// Runs a handshake with a router in memory.
