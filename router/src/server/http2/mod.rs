@@ -3,7 +3,6 @@
 //! It uses `h2` directly, because hyper cannot report when a response has been written or reset a
 //! stalled stream ([ADR 21](../../../../docs/adr/0021-http2-connection-task.md)).
 
-mod batching;
 mod date;
 mod response;
 
@@ -23,7 +22,6 @@ use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use http::Request;
 
-use self::batching::BatchingSocket;
 use super::handler;
 use crate::request::Service;
 use crate::request::id::X_REQUEST_ID;
@@ -70,7 +68,7 @@ impl Http2Connection<'_> {
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(window_bytes)
             .max_header_list_size(MAX_HEAD_BYTES as u32)
-            .handshake(BatchingSocket::new(socket))
+            .handshake(socket)
             .await?;
 
         let mut close_requested = pin!(self.conn_state.close_requested().fuse());
