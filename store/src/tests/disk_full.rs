@@ -132,8 +132,11 @@ async fn full_follower_is_needed_while_others_lag() {
 async fn full_store_reclaims_space_of_deleted_keys() {
     let cluster = Cluster::with_first_range(1).await;
     let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    // Random characters, so that compression does not shrink the SSTs.
+    let random = |_| char::from(holdfast_common::env::clock::random_below(128) as u8);
+    let value: String = (0..1 << 20).map(random).collect();
     for name in names {
-        cluster.write(name, &"v".repeat(1 << 20)).await;
+        cluster.write(name, &value).await;
     }
     cluster.write("small", "1").await;
     cluster.fill_disk(1);

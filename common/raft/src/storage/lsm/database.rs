@@ -20,7 +20,7 @@ use std::time::Duration;
 use std::{io, mem};
 
 use bytes::Bytes;
-use fjall::config::{CompressionPolicy, PartitioningPolicy};
+use fjall::config::{BlockSizePolicy, CompressionPolicy, PartitioningPolicy};
 use fjall::{
     CompressionType, Error, KeyspaceCreateOptions, OwnedWriteBatch, PersistMode, Result, SeqNo,
 };
@@ -44,6 +44,10 @@ const MAX_WAL_FILES: usize = 3;
 
 /// Upper bound for the memtable size, in bytes. It bounds the WAL that a restart replays.
 const MAX_MEMTABLE_BYTES: u64 = 512 << 20;
+
+/// Size of an SST's data blocks before compression, in bytes. With fjall's 4 KiB, a scan of typical
+/// objects looks up a block for every second value.
+const BLOCK_BYTES: u32 = 16 << 10;
 
 /// An open fjall database and its background threads.
 pub(super) struct FjallDatabase {
@@ -90,26 +94,29 @@ impl BackgroundSignals {
 impl FjallDatabase {
     pub(super) fn open(dir: &Path, options: &Options) -> Result<Self> {
         let control = Arc::new(CompactionControl::new(dir));
-        let mut builder = fjall::Database::builder(dir)
+        let compression = match options.compression {
+            true => CompressionType::Lz4,
+            false => CompressionType::None,
+        };
+        let db = fjall::Database::builder(dir)
+            .journal_compression(compression)
             .cache_size(options.cache_bytes)
             .worker_threads(1)
             .manual_journal_persist(true)
             .max_journaling_size(u64::MAX)
-            .with_compaction_filter_factories(compaction::filters(&control, options));
+            .with_compaction_filter_factories(compaction::filters(&control, options))
+            .open()?;
 
         // With an unpartitioned index, a compaction keeps all uncompressed input of an SST in
         // memory. An unpartitioned filter is read as a whole on every cache miss.
         let below_l0 = PartitioningPolicy::new([false, true]);
-        let mut create = KeyspaceCreateOptions::default()
+        let create = KeyspaceCreateOptions::default()
+            .data_block_size_policy(BlockSizePolicy::all(BLOCK_BYTES))
+            .data_block_compression_policy(CompressionPolicy::all(compression))
             .index_block_partitioning_policy(below_l0.clone())
             .filter_block_partitioning_policy(below_l0)
             .max_memtable_size(u64::MAX)
             .compaction_strategy(compaction::disabled());
-        if !options.compression {
-            builder = builder.journal_compression(CompressionType::None);
-            create = create.data_block_compression_policy(CompressionPolicy::disabled());
-        }
-        let db = builder.open()?;
 
         let mut keyspaces = Vec::new();
         for (name, filter) in &options.keyspaces {

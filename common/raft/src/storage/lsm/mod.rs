@@ -66,7 +66,7 @@ pub struct Options {
     /// Size at which a memtable is flushed, in bytes. Commits stall while a flush is running and
     /// the memtables of the keyspace hold four times as much.
     pub memtable_bytes: u64,
-    /// Enables LZ4 for large WAL records and for the lower levels.
+    /// Enables LZ4 for large WAL records and for SSTs.
     pub compression: bool,
     /// True if the garbage filters drop most rows. A compaction then starts even if the disk has no
     /// space for a copy of its input.

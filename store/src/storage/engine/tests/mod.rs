@@ -569,7 +569,7 @@ async fn prefetched_rows_are_served_from_the_block_cache() {
     loaded();
     let (even, odd): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(|key| key[3] % 2 == 0);
     futures::future::join(engine.prefetch(even, true), engine.prefetch(odd, false)).await;
-    assert!(loaded() > 50, "the prefetch loaded blocks from the SST");
+    assert!(loaded() > 20, "the prefetch loaded blocks from the SST");
     for key in &keys {
         assert_eq!(engine.get(key).unwrap(), Some(value.clone()));
     }
