@@ -17,9 +17,9 @@ const OFFLOAD_MIN_BYTES: usize = 32 * 1024;
 pub(crate) struct GzipStream(GzEncoder<Vec<u8>>);
 
 impl GzipStream {
-    /// Creates a compressor at the fastest level.
+    /// Creates a compressor at the fastest level that adapts its codes to the data.
     pub(crate) fn new() -> Self {
-        Self(GzEncoder::new(Vec::new(), Compression::fast()))
+        Self(GzEncoder::new(Vec::new(), Compression::new(2)))
     }
 
     /// Compresses and flushes one chunk. The last chunk finishes the gzip stream.
