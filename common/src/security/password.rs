@@ -30,6 +30,9 @@ const PASSES: u32 = 2;
 const MAX_RUNNING: usize = 2;
 const MAX_WAITING: usize = 4096;
 
+/// Number of queues over which user names are spread.
+const QUEUES: usize = 1024;
+
 /// The failures that one address may cause for one user name, and for all names: a burst, and then
 /// one per interval.
 const NAME_LIMIT: (u32, Duration) = (10, Duration::from_secs(1));
@@ -59,6 +62,8 @@ pub enum PasswordError {
 pub struct PasswordHasher {
     running: Arc<Semaphore>,
     waiting: Semaphore,
+    /// Only the head of each queue waits for `running`. The first queue is for new passwords.
+    queues: Vec<Arc<Semaphore>>,
     failures: Arc<Mutex<Failures>>,
 }
 
@@ -67,6 +72,7 @@ impl Default for PasswordHasher {
         Self {
             running: Arc::new(Semaphore::new(MAX_RUNNING)),
             waiting: Semaphore::new(MAX_WAITING),
+            queues: (0..=QUEUES).map(|_| Arc::new(Semaphore::new(1))).collect(),
             failures: Arc::default(),
         }
     }
@@ -81,7 +87,7 @@ impl PasswordHasher {
         if text.len() > MAX_PASSWORD_BYTES {
             return Err(PasswordError::TooLong);
         }
-        let (slot, salt) = (self.slot().await?, clock::random_secret());
+        let (slot, salt) = (self.slot(0).await?, clock::random_secret());
         let hashing = blocking::run(move || {
             let _slot = slot;
             derive_key(&text, &salt)?
@@ -108,7 +114,8 @@ impl PasswordHasher {
         // The second check counts the failures of the attempts that were ahead in the queue.
         let source = self.failures.lock().source(from, name);
         self.failures.lock().check(source, clock::now())?;
-        let slot = self.slot().await?;
+        let name_hash = self.failures.lock().hasher.hash_one(name);
+        let slot = self.slot(1 + name_hash as usize % QUEUES).await?;
         self.failures.lock().check(source, clock::now())?;
 
         // The task keeps the slot and records the result even if the client disconnects.
@@ -123,8 +130,15 @@ impl PasswordHasher {
         checking.await.unwrap_or(Err(PasswordError::Busy))
     }
 
-    async fn slot(&self) -> Result<OwnedSemaphorePermit, PasswordError> {
+    /// Waits until a hash may run. The queues take turns, and each leaves as many places free as it
+    /// uses, so that one user's logins cannot keep the others out.
+    async fn slot(&self, queue: usize) -> Result<OwnedSemaphorePermit, PasswordError> {
+        let queue = self.queues[queue].clone();
+        if Arc::strong_count(&queue) > self.waiting.available_permits() {
+            return Err(PasswordError::Busy);
+        }
         let _waiting = self.waiting.try_acquire().or(Err(PasswordError::Busy))?;
+        let _head = queue.acquire().await.or(Err(PasswordError::Busy))?;
         self.running
             .clone()
             .acquire_owned()
@@ -205,7 +219,22 @@ impl Failures {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    #[test]
+    fn one_user_cannot_keep_another_waiting() {
+        let hasher = PasswordHasher::default();
+        let running = hasher.running.try_acquire_many(MAX_RUNNING as u32).unwrap();
+        let mut flood = Vec::from_iter((0..MAX_WAITING).map(|_| Box::pin(hasher.slot(1))));
+        flood.retain_mut(|it| it.as_mut().now_or_never().is_none());
+
+        let mut other = Box::pin(hasher.slot(2));
+        assert!(other.as_mut().now_or_never().is_none());
+        drop(running);
+        assert!(matches!(other.now_or_never(), Some(Ok(_))));
+    }
 
     #[test]
     fn failures_limit_only_their_own_address() {
