@@ -82,6 +82,7 @@ fn cases_for(prefix: &'static str) -> Vec<AccessCase> {
     let end = prefix.replace('/', "0");
     let read = [(READ, prefix)];
     let write = [(WRITE, prefix)];
+    let both = [(READ, prefix), (WRITE, prefix)];
     let everything = [(READ, "")];
     let put = json!({"key": key, "value": "v"});
     vec![
@@ -132,12 +133,12 @@ fn cases_for(prefix: &'static str) -> Vec<AccessCase> {
         case("GET", "/v1/export", "", &everything),
         case("GET", &format!("/v1/watch?prefix={prefix}"), "", &read),
         case("GET", "/v1/watch", "", &everything),
-        case("DELETE", &format!("/v1/kv?prefix={prefix}"), "", &write),
+        case("DELETE", &format!("/v1/kv?prefix={prefix}"), "", &both),
         case(
             "DELETE",
             &format!("/v1/kv?start={prefix}k&end={prefix}l"),
             "",
-            &write,
+            &both,
         ),
         case(
             "DELETE",

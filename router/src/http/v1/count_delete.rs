@@ -81,11 +81,11 @@ impl BulkOp {
         options: ScanOptions,
         timeout: Duration,
     ) -> Result<Self, Problem> {
-        let action = match op_kind {
-            BulkOpKind::Count => AccessAction::Read,
-            BulkOpKind::Delete => AccessAction::Write,
-        };
-        ctx.authorize_span(action, options.span.as_ref())?;
+        if op_kind == BulkOpKind::Delete {
+            ctx.authorize_span(AccessAction::Write, options.span.as_ref())?;
+        }
+        // A delete also reads, because its cursor contains the next key.
+        ctx.authorize_span(AccessAction::Read, options.span.as_ref())?;
         let permit = ctx.reserve_scan()?;
         if let (BulkOpKind::Delete, Some(span)) = (op_kind, &options.span) {
             ctx.audit_range_delete(span);
