@@ -367,3 +367,29 @@ async fn change_from_a_router_needs_a_current_admin() {
         assert_eq!(result.is_ok(), is_allowed);
     }
 }
+
+#[tokio::test]
+async fn member_that_requires_a_credential_relays_no_stranger_to_open_processes() {
+    let mut placement = TestPlacement::started(3).await;
+    let follower = (placement.leader().await + 1) % 3;
+    placement.stop(follower).await;
+    placement.configs[follower].auth = true;
+    placement.start(follower);
+    wait_until("the follower to be ready", async || {
+        let ready = placement
+            .request(follower, Method::GET, "/ready", None)
+            .await;
+        ready.is_some_and(|(status, _)| status == StatusCode::OK)
+    })
+    .await;
+
+    for path in ["/v1/users", "/router/v1/kv/a"] {
+        let route = (Method::GET, path);
+        let (status, _) =
+            request_with_token(&placement, follower, "hf_login_x", route, Value::Null).await;
+        assert_eq!(status, StatusCode::UNAUTHORIZED, "{path}");
+    }
+    for i in 0..3 {
+        placement.stop(i).await;
+    }
+}

@@ -25,6 +25,7 @@ use holdfast_common::http::acceptor::RemotePeer;
 use holdfast_common::security::acl::{
     AccessAction, AccessDenied, AccessTarget, Principal, count_decision,
 };
+use holdfast_common::security::login::LOGIN_PREFIX;
 use holdfast_common::security::redact::without_secrets;
 use holdfast_common::security::tls::{CertIdentity, IdentityKind};
 use holdfast_common::types::key::Span;
@@ -129,6 +130,9 @@ pub(crate) async fn authorize(
         permitted.map(|()| principal)
     });
 
+    // While authentication is off, a leader that requires no credential ignores logins.
+    let leader_can_verify =
+        table.rules().auth_required || !header.is_some_and(|it| it.contains(LOGIN_PREFIX));
     match result {
         Ok(principal) => {
             if action == AccessAction::Administer || !request.method().is_safe() {
@@ -145,7 +149,9 @@ pub(crate) async fn authorize(
             while_permitted(next.run(request).await, admin, Some(principal), session_key)
         }
         Err(AccessDenied::Unknown)
-            if request.uri().path().starts_with("/v1/") && !admin.is_leader() =>
+            if leader_can_verify
+                && request.uri().path().starts_with("/v1/")
+                && !admin.is_leader() =>
         {
             // The leader logs the decision, but it sees this member's address, not the client's.
             write_audit_line(&request, &remote, "unknown", "forwarded", None);

@@ -8,10 +8,13 @@ use std::sync::atomic::Ordering;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Uri, header};
 use axum::response::{IntoResponse, Response};
+use holdfast_common::env::clock;
+use holdfast_common::security::acl::{AccessAction, AccessTarget};
 use holdfast_common::security::csrf;
 use holdfast_common::types::role::Role;
 
 use super::relay::{ProxyConnection, ProxyError};
+use crate::api::auth::middleware::remote;
 use crate::api::problem::Problem;
 use crate::api::state::AdminState;
 use crate::cluster::routers::RouterState;
@@ -57,6 +60,17 @@ pub(crate) async fn router(
     State(admin): State<AdminState>,
     request: Request,
 ) -> Result<Response, Problem> {
+    // While authentication is off, a router on loopback gives all rights to this member's clients.
+    let table = admin.access_table();
+    if table.is_required() && !table.rules().auth_required {
+        let token = request.headers().get(header::AUTHORIZATION);
+        let token = token.map(|value| value.to_str().unwrap_or_default());
+        table
+            .authenticate(token, remote(&request).identity.as_ref(), clock::wall_ms())
+            .and_then(|it| it.authorize(AccessAction::Administer, AccessTarget::Cluster))
+            .map_err(Problem::denied)?;
+    }
+
     let request = strip_path_prefix(request, "/router")?;
     let connection = connect_router(&admin).await?;
     Ok(sandbox_response(connection.send(request).await?))
