@@ -43,7 +43,7 @@ pub struct Config {
     pub accept_rollback: bool,
     /// Allow plaintext connections on non-loopback addresses.
     pub insecure: bool,
-    /// Require a credential for every admin API request, even before the first token is created.
+    /// Require a credential for every admin API request, even while authentication is off.
     pub auth: bool,
     /// Trusted CA certificates (PEM). Together with [`Config::tls_cert`] and [`Config::tls_key`],
     /// enables TLS on all connections.

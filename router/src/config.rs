@@ -33,7 +33,7 @@ pub struct Config {
     /// Allow plaintext on a non-loopback address.
     #[serde(default)]
     pub insecure: bool,
-    /// Require a credential on every request, even before the first token is created.
+    /// Require a credential on every request, even while authentication is off.
     #[serde(default)]
     pub auth: bool,
     /// Trusted CA certificates (PEM). Together with [`Config::tls_cert`] and [`Config::tls_key`],

@@ -17,8 +17,7 @@ const HEADER: [&str; 8] = [
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
-    /// Create a token and print it once; the first token must have the admin role and enables
-    /// authentication
+    /// Create a token and print it once; with --role, the first token enables authentication
     Create(CreateArgs),
     /// List tokens and certificate grants
     #[command(alias = "list")]
@@ -35,7 +34,7 @@ pub(crate) enum TokenCommand {
     },
     /// Enable or disable authentication
     Require {
-        /// `on` to require credentials for all requests, `off` to allow anonymous access
+        /// `on` to require credentials for all requests, `off` for anonymous access on loopback
         #[arg(value_enum)]
         required: Switch,
         #[command(flatten)]
@@ -110,8 +109,8 @@ pub(crate) async fn run(command: TokenCommand) -> CliResult {
             let text = if response.required {
                 "authentication enabled"
             } else {
-                "authentication disabled: any client that can reach the cluster can read and \
-                 modify it"
+                "authentication disabled: loopback clients (without --auth) and certificates from \
+                 --client-ca have all rights"
             };
             print::line(&admin, &response, text)
         }

@@ -54,7 +54,7 @@ struct PlacementFlags {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     accept_rollback: bool,
-    /// Require credentials even before the first token is created; always on if the listen address
+    /// Require credentials even while authentication is off; always on if the listen address
     /// is reachable from other hosts
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -29,7 +29,7 @@ struct RouterFlags {
     /// Unique address at which the placement driver reaches this router, if different from --http
     #[arg(long, value_name = "ADDR")]
     advertise: Option<String>,
-    /// Require credentials even before the first token is created; always on if the listen address
+    /// Require credentials even while authentication is off; always on if the listen address
     /// is reachable from other hosts
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]

@@ -298,7 +298,7 @@ pub enum AccessError {
     /// The change would leave the cluster without an admin.
     #[error(
         "authentication requires an admin with a password or a non-expiring credential: create \
-         one first, or disable authentication (PUT /v1/auth)"
+         one first, or have authentication off"
     )]
     LastAdmin,
     /// The change is invalid or exceeds a limit.

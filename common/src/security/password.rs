@@ -111,8 +111,10 @@ impl PasswordHasher {
         text: String,
         stored: Option<Password>,
     ) -> Result<Ed25519KeyPair, PasswordError> {
+        let salt = stored.unwrap_or_default().salt;
+        let source = self.failures.lock().source(from, name, (&text, salt));
+
         // The second check counts the failures of the attempts that were ahead in the queue.
-        let source = self.failures.lock().source(from, name);
         self.failures.lock().check(source, clock::now())?;
         let name_hash = self.failures.lock().hasher.hash_one(name);
         let slot = self.slot(1 + name_hash as usize % QUEUES).await?;
@@ -122,7 +124,7 @@ impl PasswordHasher {
         let (failures, now) = (self.failures.clone(), clock::now());
         let checking = blocking::run(move || {
             let _slot = slot;
-            let key = derive_key(&text, &stored.unwrap_or_default().salt)
+            let key = derive_key(&text, &salt)
                 .filter(|key| stored.is_some_and(|it| key.public_key().as_ref() == it.public_key));
             failures.lock().record(source, key.is_some(), now);
             key.ok_or(PasswordError::Wrong)
@@ -156,11 +158,12 @@ fn derive_key(text: &str, salt: &[u8; 16]) -> Option<Ed25519KeyPair> {
     Ed25519KeyPair::from_seed_unchecked(&seed).ok()
 }
 
-/// The hashes of a client's address, and of that address together with a user name.
+/// The hashes of a client's address, of that with a user name, and of both with a password.
 #[derive(Clone, Copy)]
 struct Source {
     address: u64,
     name: u64,
+    guess: u64,
 }
 
 /// The rate limits on failed logins. Both include the address, so that an attacker cannot lock a
@@ -172,10 +175,13 @@ struct Failures {
     recovers_at: HashMap<u64, Instant>,
     /// Users who have logged in from an address. The failures of other names do not limit them.
     succeeded: HashSet<u64>,
+    /// Wrong guesses, whose repeats are not counted. A client that keeps retrying an old password
+    /// would otherwise lock out those at its address that have the new one.
+    wrong: HashSet<u64>,
 }
 
 impl Failures {
-    fn source(&self, from: IpAddr, name: &str) -> Source {
+    fn source(&self, from: IpAddr, name: &str, salted: (&str, [u8; 16])) -> Source {
         // One IPv6 host can use a whole /64.
         let address = match from.to_canonical() {
             IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64).into(),
@@ -184,21 +190,26 @@ impl Failures {
         Source {
             address: self.hasher.hash_one(address),
             name: self.hasher.hash_one((address, name)),
+            guess: self.hasher.hash_one((address, name, salted)),
         }
     }
 
-    fn check(&self, Source { address, name }: Source, now: Instant) -> Result<(), PasswordError> {
+    fn check(&self, source: Source, now: Instant) -> Result<(), PasswordError> {
+        let Source { address, name, .. } = source;
         let exceeds = |key, (burst, interval): (u32, Duration)| {
             self.recovers_at.get(&key) > Some(&(now + interval * (burst - 1)))
         };
         let is_limited = exceeds(name, NAME_LIMIT)
             || (exceeds(address, ADDRESS_LIMIT) && !self.succeeded.contains(&name));
-        (!is_limited)
-            .then_some(())
-            .ok_or(PasswordError::TooManyFailures)
+        match is_limited {
+            true => Err(PasswordError::TooManyFailures),
+            false if self.wrong.contains(&source.guess) => Err(PasswordError::Wrong),
+            false => Ok(()),
+        }
     }
 
-    fn record(&mut self, Source { address, name }: Source, is_success: bool, now: Instant) {
+    fn record(&mut self, source: Source, is_success: bool, now: Instant) {
+        let Source { address, name, .. } = source;
         if is_success {
             if self.succeeded.len() >= MAX_TRACKED {
                 self.succeeded.clear();
@@ -206,6 +217,11 @@ impl Failures {
             self.succeeded.insert(name);
             return;
         }
+
+        if self.wrong.len() >= MAX_TRACKED {
+            self.wrong.clear();
+        }
+        self.wrong.insert(source.guess);
 
         // Each entry costs a hash and lasts seconds, so the table stays far below its limit.
         self.recovers_at.retain(|_, at| *at > now);
@@ -240,7 +256,8 @@ mod tests {
     fn failures_limit_only_their_own_address() {
         let (mut failures, start) = (Failures::default(), clock::now());
         let mut attempt = |host: u8, name: &str, is_right, seconds| {
-            let source = failures.source([10, 0, 0, host].into(), name);
+            let source =
+                failures.source([10, 0, 0, host].into(), name, ("", clock::random_secret()));
             let now = start + Duration::from_secs(seconds);
             let checked = failures.check(source, now);
             checked
@@ -261,9 +278,26 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn concurrent_attempts_do_not_exceed_the_limit() {
         let hasher = PasswordHasher::default();
-        let attempt = |_| hasher.check(([10, 0, 0, 1].into(), "root"), String::new(), None);
+        let attempt = |n: u8| hasher.check(([10, 0, 0, 1].into(), "root"), n.to_string(), None);
         let mut results = futures::future::join_all((0..30).map(attempt)).await;
         results.retain(|it| matches!(it, Err(PasswordError::Wrong)));
         assert!((10..10 + MAX_RUNNING).contains(&results.len()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_of_an_old_password_do_not_block_the_new_one() {
+        let (hasher, client) = (
+            PasswordHasher::default(),
+            (IpAddr::from([10, 0, 0, 1]), "app"),
+        );
+        let stored = hasher.hash("new".into()).await.ok();
+        for _ in 0..30 {
+            let result = hasher.check(client, "old".into(), stored).await;
+            assert_eq!(result.err(), Some(PasswordError::Wrong));
+        }
+        assert!(hasher.check(client, "new".into(), stored).await.is_ok());
+
+        let reverted = hasher.hash("old".into()).await.ok();
+        assert!(hasher.check(client, "old".into(), reverted).await.is_ok());
     }
 }

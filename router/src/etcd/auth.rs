@@ -274,7 +274,7 @@ async fn log_in(call: &Call, name: &str, password: String) -> Result<String, Sta
 
     // Most etcd clients can send a token only as a password.
     let as_token = table.authenticate(Some(&format!("Bearer {password}")), None, clock::wall_ms());
-    if as_token.is_ok_and(|it| it.credential().is_some()) {
+    if as_token.is_ok() {
         return Ok(password.trim().to_owned());
     }
 

@@ -230,9 +230,15 @@ impl Call {
 
     /// Fails if the principal would no longer be admitted.
     pub(super) fn check_credential(&self) -> Result<(), Status> {
+        // A client with a password logs in again for a new stream, but Go clients resume their
+        // watches only after `Unavailable`.
+        let may_log_in = self.0.method.is_stream() && self.principal.credential().is_none();
         self.revalidate()
             .inspect_err(|problem| self.service.record_rejection(problem))
-            .map_err(status::not_admitted)
+            .map_err(|problem| match problem.code {
+                ProblemCode::Unauthenticated if may_log_in => Status::unavailable(problem.detail),
+                _ => status::not_admitted(problem),
+            })
     }
 
     /// Charges one message of a stream as a request. Waits while the principal is over its rate,

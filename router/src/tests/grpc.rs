@@ -8,8 +8,10 @@ use flate2::read::GzEncoder;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use holdfast_common::env::clock;
+use holdfast_common::security::acl::AccessTable;
+use holdfast_common::security::password::PasswordHasher;
 use holdfast_grpc::etcdserverpb::request_op::Request as Op;
-use holdfast_grpc::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use holdfast_grpc::etcdserverpb::{AuthenticateRequest, PutRequest, RequestOp, TxnRequest};
 use http::Request;
 use prost::Message;
 use tonic::{Code, Status};
@@ -359,4 +361,39 @@ async fn stream_holds_its_quota_slot_until_its_token_is_revoked() {
     rules.credentials.remove(1);
     publish(rules);
     assert_eq!(status_of(stream).await.code(), Code::Unauthenticated);
+}
+
+#[tokio::test]
+async fn stream_can_resume_after_authentication_is_turned_on() {
+    let (_cluster, router, _http) = start_with(Limits::default()).await;
+    let client = connect_with_window(&router, 1 << 16).await;
+    let stream = send(&client, HEALTH_WATCH, &[], frame(b"")).await;
+    let update = AccessUpdate::Rules(access::rules(1));
+    router.rules.send(update).expect("router is running");
+    assert_eq!(status_of(stream).await.code(), Code::Unavailable);
+
+    let anonymous = call(&client, HEALTH_WATCH, &[], frame(b"")).await;
+    assert_eq!(anonymous, Code::InvalidArgument);
+}
+
+#[tokio::test]
+async fn login_token_is_accepted_as_a_password() {
+    let (hasher, mut rules) = (PasswordHasher::default(), access::rules(1));
+    let user = rules.users.get_mut("writer").expect("user exists");
+    user.password = hasher.hash("p".into()).await.ok();
+    let (table, ttl) = (AccessTable::new(&rules, false), std::time::Duration::MAX);
+    let login = table.log_in(&hasher, ([10, 0, 0, 1].into(), "writer"), "p".into(), ttl);
+    let request = AuthenticateRequest {
+        name: "any".into(),
+        password: login.await.expect("log in"),
+    };
+
+    let (_cluster, router, mut http) = start_with(Limits::default()).await;
+    let update = AccessUpdate::Rules(rules);
+    router.rules.send(update).expect("router is running");
+    while http.get("/v1/kv/k").await.status != 401 {}
+    let client = connect_with_window(&router, 1 << 16).await;
+    let body = frame(&request.encode_to_vec());
+    let code = call(&client, "etcdserverpb.Auth/Authenticate", &[], body).await;
+    assert_eq!(code, Code::Ok);
 }
