@@ -480,6 +480,15 @@ fn malformed_file_with_a_valid_checksum_does_not_panic() {
 }
 
 #[test]
+fn file_name_with_a_colon_is_not_a_url() -> Result {
+    // Only a relative path is ambiguous.
+    let file = tempfile::NamedTempFile::with_prefix_in("etcd-10:00", ".")?;
+    let name = file.path().file_name().unwrap().to_str().unwrap();
+    assert_eq!(failure(Storage::open(name, false)), Some(Corrupt));
+    Ok(())
+}
+
+#[test]
 fn unsupported_urls_are_rejected() {
     for url in [
         "gs://bucket",

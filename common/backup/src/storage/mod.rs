@@ -44,6 +44,11 @@ impl Storage {
     /// directories are created, with access only for their owner. Otherwise the path can also name
     /// a snapshot, which is read-only. Opening one reads all of it, and fails if it is damaged.
     pub fn open(location: &str, create: bool) -> Result<Self> {
+        // A file name with a time, such as `etcd-10:00.db`, also parses as a URL.
+        if PathBuf::from(location).is_file() {
+            return Self::open_path(location.into(), create);
+        }
+
         // The message omits the URL, which may contain a secret.
         let message = "invalid backup URL: expected file:///PATH or s3://BUCKET/PREFIX";
         let invalid = || Error::InvalidInput(message.into());
