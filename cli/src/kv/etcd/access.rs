@@ -149,10 +149,19 @@ impl<'a> Access<'a> {
             ));
         }
 
+        // A user that etcd deleted after an earlier import looks like one of Holdfast's own.
+        let current = read(&self.target).await.map_err(target_failure)?;
+        let differences = wanted.differences(&current);
+        let extra = current.extra_users(&wanted, &self.source.span);
+        if !extra.is_empty() {
+            output::note(format!(
+                "warning: these users were not imported, but keep their rights in Holdfast \
+                 (see `holdfast user delete`): {extra:?}"
+            ));
+        }
+
         self.copied = wanted;
-        Ok(self
-            .copied
-            .differences(&read(&self.target).await.map_err(target_failure)?))
+        Ok(differences)
     }
 }
 

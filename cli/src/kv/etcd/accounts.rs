@@ -3,14 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use holdfast_common::proto::access::{ROOT, TOKEN_NAME_PREFIX};
 use holdfast_common::types::key::Span;
 use holdfast_grpc::authpb::Permission;
 use holdfast_grpc::authpb::permission::Type;
 
 use super::source::bound;
-
-/// The role that has all rights, whatever its grants are.
-pub(super) const ROOT: &str = "root";
 
 /// The key and the range end of a permission, in etcd's encoding.
 pub(super) type KeyRange = (Bytes, Bytes);
@@ -71,6 +69,15 @@ impl Accounts {
                 });
         self.users = kept;
         removed.into_keys().collect()
+    }
+
+    /// Returns the users that an earlier import of `span` may have created and that `source` lacks.
+    pub(super) fn extra_users(mut self, source: &Self, span: &Span) -> Vec<String> {
+        self.restrict(span);
+        self.users
+            .into_keys()
+            .filter(|name| !source.users.contains_key(name) && !name.starts_with(TOKEN_NAME_PREFIX))
+            .collect()
     }
 
     /// Names the users and roles that `other` lacks, or has with other rights.
@@ -224,6 +231,16 @@ mod tests {
         assert_eq!(plan(&source, &copied, &copied), Ok(changes));
         let shared = accounts(&[("u", "r"), ("own", "r")], &[("r", "b")]);
         assert!(plan(&source, &copied, &shared).is_err());
+    }
+
+    #[test]
+    fn user_deleted_between_two_imports_is_reported() {
+        let roles = [("a", "a/1"), ("b", "b/1")];
+        let source = accounts(&[("app", "a")], &roles);
+        let users = [("app", "a"), ("old", "a"), ("own", "b"), ("token:t", "a")];
+        let extra = |span: Span| accounts(&users, &roles).extra_users(&source, &span);
+        assert_eq!(extra(Span::everything()), ["old", "own"]);
+        assert_eq!(extra(Span::prefix("a/")), ["old"]);
     }
 
     #[test]

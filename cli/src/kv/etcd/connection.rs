@@ -146,6 +146,7 @@ fn channel(url: &str, [ca, cert, key]: [Option<&Path>; 3]) -> anyhow::Result<Cha
 
 pub(super) fn is_transient(status: &Status) -> bool {
     // tonic reports broken connections as `Unknown`, `Internal` or `Cancelled`.
+    // A rejected watch has only a text.
     matches!(
         status.code(),
         Code::Unavailable
@@ -156,8 +157,7 @@ pub(super) fn is_transient(status: &Status) -> bool {
             | Code::ResourceExhausted
             | Code::Unauthenticated
     ) || status.message().ends_with("revision of auth store is old")
-// A rejected watch has only a text.
-|| status.message().ends_with("invalid auth token")
+        || status.message().ends_with("invalid auth token")
 }
 
 /// Describes the failure of `action`.
