@@ -268,12 +268,9 @@ impl Import<'_> {
             differences.extend(access.copy().await?);
         }
 
-        // Deletes are expected, because the leases of stopped applications expire.
-        let current = self.source.revision().await?;
-        if current > position.revision && self.last_put(current).await?.revision > position.revision
-        {
+        if self.has_changes_after(position).await? {
             let late = format!(
-                "keys that were written to etcd after revision {}",
+                "changes that were made in etcd after revision {}",
                 position.revision
             );
             match self.cutover {
@@ -290,6 +287,25 @@ impl Import<'_> {
             return Err(CliError::new(ExitKind::PreconditionFailed, message).into());
         }
         Ok(position)
+    }
+
+    /// Returns true if the source has changed since `position`. Deletes of leased keys do not
+    /// count, because the leases of stopped applications expire.
+    async fn has_changes_after(&self, position: Position) -> PassResult<bool> {
+        let current = self.source.revision().await?;
+        if current == position.revision {
+            return Ok(false);
+        }
+        let count_unleased = |revision| {
+            let pages = self.source.pages(revision, false);
+            pages.try_fold(0, |count, page| async move {
+                Ok(count + page.kvs.iter().filter(|kv| kv.lease == 0).count())
+            })
+        };
+        let last = self.last_put(current).await?;
+        Ok(last.revision > position.revision
+            || (last.keys != position.keys
+                && count_unleased(current).await? != count_unleased(position.revision).await?))
     }
 
     /// Names the first keys whose value or lease differs from the source's at `revision`.
