@@ -369,7 +369,7 @@ async fn change_from_a_router_needs_a_current_admin() {
 }
 
 #[tokio::test]
-async fn member_that_requires_a_credential_relays_no_stranger_to_open_processes() {
+async fn member_that_requires_a_credential_relays_no_anonymous_client() {
     let mut placement = TestPlacement::started(3).await;
     let follower = (placement.leader().await + 1) % 3;
     placement.stop(follower).await;
