@@ -172,14 +172,14 @@ enum ExportWriter {
     Terminal(Stdout),
     Stdout(BufWriter<Stdout>),
     Plain(BufWriter<File>),
-    Gzip(GzEncoder<BufWriter<File>>),
+    Gzip(Box<GzEncoder<BufWriter<File>>>),
 }
 
 impl ExportWriter {
     fn create(file: &Path, gzip: bool) -> io::Result<Self> {
         let file = BufWriter::new(File::create(file)?);
         Ok(match gzip {
-            true => Self::Gzip(GzEncoder::new(file, Compression::default())),
+            true => Self::Gzip(GzEncoder::new(file, Compression::default()).into()),
             false => Self::Plain(file),
         })
     }

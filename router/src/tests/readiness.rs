@@ -47,7 +47,7 @@ async fn readiness_needs_the_sequencer() {
         ("/livez?verbose=1", 200, "[+]serializable_read ok\nok\n"),
     ] {
         let response = client.get(path).await;
-        assert_eq!((response.status, &*response.text()), (status, text));
+        assert_eq!((response.status, response.text()), (status, text));
     }
     assert_eq!(client.get("/livez/linearizable_read").await.status, 404);
 }

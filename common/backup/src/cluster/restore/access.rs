@@ -39,7 +39,7 @@ struct LegacyCredential {
 impl SavedAccess {
     /// Returns these users and tokens in their state in the `newest` backup, so that restoring an
     /// earlier point undoes no revocation or password change.
-    pub(super) fn as_of(self, newest: Self, note: impl Fn(String)) -> Result<Self> {
+    pub(super) fn updated_to(self, newest: Self, note: impl Fn(String)) -> Result<Self> {
         let (earlier, mut newest) = (self.upgraded()?, newest.upgraded()?);
         let mut current = BTreeMap::from_iter(
             newest
@@ -205,9 +205,9 @@ mod tests {
 
     use super::*;
 
-    fn as_of(earlier: Value, newest: Value) -> SavedAccess {
+    fn updated_to(earlier: Value, newest: Value) -> SavedAccess {
         let parse = |saved| serde_json::from_value::<SavedAccess>(saved).unwrap();
-        parse(earlier).as_of(parse(newest), drop).unwrap()
+        parse(earlier).updated_to(parse(newest), drop).unwrap()
     }
 
     #[test]
@@ -219,7 +219,7 @@ mod tests {
         let earlier = json!({"users": [user(1, "a", "old"), user(2, "b", "old")]});
         let newest = json!({"users": [user(1, "a", "new"), user(3, "b", "new")]});
         assert_eq!(
-            json!(as_of(earlier, newest).users),
+            json!(updated_to(earlier, newest).users),
             json!([user(1, "a", "new")])
         );
     }
@@ -228,7 +228,7 @@ mod tests {
     fn token_of_version_0_1_keeps_exactly_its_rights() {
         let saved = json!({"tokens": [{"id": 1, "name": "root", "role": "read-only",
             "prefixes_base64": ["YS8="], "token_hash": "h", "created_ms": 1, "limits": {}}]});
-        let access = as_of(saved.clone(), saved);
+        let access = updated_to(saved.clone(), saved);
         assert_eq!(access.users[0].roles, ["token:root"]);
         assert_eq!(
             access.roles[0].permissions,

@@ -96,7 +96,7 @@ impl SavedConfig {
 
         config.access = config
             .access
-            .as_of(parse(newest)?.access, |note| cluster.note(note))?;
+            .updated_to(parse(newest)?.access, |note| cluster.note(note))?;
         Ok(config)
     }
 
