@@ -5,13 +5,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-use super::{Proposal, Scheduler, all_schedulers};
+use super::{EvacuateStores, Proposal, Scheduler, all_schedulers};
 use crate::cluster::view::{ClusterView, Millis, StoreHealth};
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, OperatorStep};
 
 /// Time for which a scheduler backs off from a range after one of its operators there failed or
 /// timed out.
 const BACKOFF_MS: Millis = 60_000;
+
+/// The same for a leader transfer of `evacuate`. It is cheap, and a drain or a fault waits for it.
+const EVACUATION_BACKOFF_MS: Millis = 10_000;
 
 /// Time for which a store is penalized after a new replica on it timed out. A penalized store
 /// receives a missing replica only if no other store can.
@@ -119,8 +122,15 @@ impl OperatorController {
         now: Millis,
     ) {
         if let OperatorStatus::Failed(_) | OperatorStatus::TimedOut(_) = status {
-            let key = (operator.intent.source.clone(), operator.range());
-            self.backoff_until.insert(key, now + BACKOFF_MS);
+            let OperatorIntent { kind, source, .. } = &operator.intent;
+            let backoff = match kind {
+                OperatorKind::TransferLeader { .. } if source == EvacuateStores.name() => {
+                    EVACUATION_BACKOFF_MS
+                }
+                _ => BACKOFF_MS,
+            };
+            self.backoff_until
+                .insert((source.clone(), operator.range()), now + backoff);
         }
 
         let step = operator.current_step();
@@ -237,6 +247,7 @@ mod tests {
     use super::*;
     use crate::cluster::reports::StoreReports;
     use crate::fsm::command::{Command, PlacementResult};
+    use crate::fsm::state::StoreIntent;
     use crate::schedule::MAX_PROPOSALS;
     use crate::schedule::decision::{DecisionLog, DecisionOutcome};
     use crate::tests::mock_cluster::{MockCluster, recovery};
@@ -557,6 +568,28 @@ mod tests {
         assert_eq!(start_admitted(&mut controller, &mut cluster), add(2));
         // The first operator never finishes.
         assert_eq!(start_admitted(&mut controller, &mut cluster), add(3));
+    }
+
+    #[test]
+    fn failed_transfer_delays_a_drain_only_briefly() {
+        let mut cluster = MockCluster::new(&["a"; 2]);
+        repair_only(&mut cluster);
+        let mut controller = OperatorController::default();
+        start_admitted(&mut controller, &mut cluster);
+        cluster.run();
+        cluster.state.stores.get_mut(&StoreId(1)).unwrap().intent = StoreIntent::Draining;
+
+        let transfer = [OperatorKind::TransferLeader { to: StoreId(2) }];
+        assert_eq!(start_admitted(&mut controller, &mut cluster), transfer);
+        let operator = cluster.state.operators.running().next().unwrap().clone();
+        let (id, now_ms) = (operator.id, cluster.now);
+        let status = OperatorStatus::Failed("injected failure".into());
+        controller.on_operator_finished(&operator, &status, now_ms);
+        cluster.apply(Command::EndOperator { id, status, now_ms });
+
+        assert_eq!(start_admitted(&mut controller, &mut cluster), []);
+        (0..11).for_each(|_| cluster.heartbeats());
+        assert_eq!(start_admitted(&mut controller, &mut cluster), transfer);
     }
 
     #[test]
