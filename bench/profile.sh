@@ -16,7 +16,9 @@ out=${CARGO_TARGET_DIR:-$here/../target}/profile
 mkdir -p "$out"
 
 work=$(mktemp -d)
-"$1" --alone --rounds 1 --seconds $((seconds + 3)) --dir "$work" --rows "${@:2}" >"$work/log" 2>&1 &
+# Separate processes let the report attribute each sample to a role.
+"$1" --alone --separate --rounds 1 --seconds $((seconds + 3)) --dir "$work" --rows "${@:2}" \
+    >"$work/log" 2>&1 &
 compare=$!
 trap 'kill "$compare" 2>/dev/null || true; wait; echo; cat "$work/log"; rm -r "$work"' EXIT
 

@@ -10,6 +10,7 @@ fn every_row_passes_its_checks_on_one_range_and_on_several() {
     let file = tempfile::NamedTempFile::new().expect("create a file");
     let status = Command::new(env!("CARGO_BIN_EXE_compare"))
         .args("--seconds 0.2 --warm-up 0 --rounds 1 --objects 1000".split(' '))
+        .args(["--spread", "--baseline-separate"])
         .args(["--baseline-ranges", "8", "--baseline"])
         .arg(holdfast)
         .arg("--json")

@@ -1,9 +1,10 @@
-//! A local Holdfast cluster started with `holdfast up`.
+//! A local Holdfast cluster: three servers, or the separate processes of `holdfast up`.
 //!
 //! The baseline may be an older release. This module therefore reads only the JSON fields that it
 //! needs, and not the current types of the admin API.
 
 use std::fs;
+use std::net::{Ipv4Addr, TcpListener};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -19,6 +20,9 @@ use crate::usage::Servers;
 /// Maximum number of split keys per request.
 const SPLIT_BATCH_SIZE: usize = 250;
 
+/// The offsets of the servers' base ports. A server uses two adjacent ports for RPC.
+const SERVER_OFFSETS: [u16; 3] = [0, 2, 4];
+
 /// A running cluster.
 pub(crate) struct HoldfastCluster<'a> {
     supervisor: &'a Supervisor,
@@ -26,9 +30,10 @@ pub(crate) struct HoldfastCluster<'a> {
     members: Vec<Member>,
 }
 
-/// A member in the launcher's `cluster.json`.
-#[derive(Deserialize)]
+/// One role of a process, as in the launcher's `cluster.json`.
+#[derive(Clone, Deserialize)]
 struct Member {
+    name: String,
     role: String,
     http: String,
     pid: u32,
@@ -37,13 +42,58 @@ struct Member {
 #[derive(Deserialize)]
 struct Range {
     state: String,
+    leader_store: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Store {
+    id: u64,
+    name: String,
 }
 
 impl<'a> HoldfastCluster<'a> {
+    /// Starts three servers and waits until they are ready. A `base_port` of 0 selects free ports.
+    pub(crate) async fn start_servers(
+        name: &str,
+        supervisor: &'a Supervisor,
+        command: impl Fn() -> Command,
+        base_port: u16,
+    ) -> anyhow::Result<Self> {
+        let base_port = if base_port == 0 {
+            free_base_port()?
+        } else {
+            base_port
+        };
+        let ports = SERVER_OFFSETS.map(|offset| base_port + offset);
+        let initial_cluster = ports.map(|port| format!("127.0.0.1:{port}")).join(",");
+
+        let mut members = Vec::new();
+        for (port, number) in ports.into_iter().zip(1..) {
+            let (name, mut command) = (format!("{name}-{number}"), command());
+            command.args(["server", "--name", &name, "--base-port", &port.to_string()]);
+            command.args(["--initial-cluster", &initial_cluster]);
+            command
+                .arg("--data-dir")
+                .arg(supervisor.scratch().join(&name));
+            let pid = supervisor.spawn(&name, &mut command)?;
+            for (role, offset) in [("router", 0), ("placement", 10), ("store", 20)] {
+                members.push(Member {
+                    name: name.clone(),
+                    role: role.to_owned(),
+                    http: format!("http://127.0.0.1:{}", port + offset),
+                    pid,
+                });
+            }
+        }
+        supervisor
+            .retry(|| Self::connect(supervisor, members.clone()))
+            .await
+    }
+
     /// Starts the launcher and waits until the router is ready. The data directory is placed in the
     /// scratch directory, not in the launcher's temporary one, because it must be on the same disk
     /// as the reference system and it holds the member list.
-    pub(crate) async fn start(
+    pub(crate) async fn start_separate(
         name: &str,
         supervisor: &'a Supervisor,
         mut command: Command,
@@ -57,32 +107,66 @@ impl<'a> HoldfastCluster<'a> {
         // The launcher starts the router last, so a list that has the router is complete.
         let connect = async || {
             let file = fs::read(data_dir.join("cluster.json")).context("no cluster.json")?;
-            let http = reqwest::Client::builder().no_proxy().timeout(SETUP_TIMEOUT);
-            let cluster = Self {
-                supervisor,
-                http: http.build()?,
-                members: parse_list(&file, "members")?,
-            };
-            let ready = format!("{}/ready", cluster.url("router")?);
-            cluster.http.get(ready).send().await?.error_for_status()?;
-            Ok(cluster)
+            Self::connect(supervisor, parse_list(&file, "members")?).await
         };
         supervisor.retry(connect).await
     }
 
-    /// Returns the URL of the first member with this role.
-    pub(crate) fn url(&self, role: &str) -> anyhow::Result<&str> {
-        let member = self.members.iter().find(|member| member.role == role);
-        Ok(&member
-            .with_context(|| format!("no {role} is running"))?
-            .http)
+    /// Fails unless there is a router, and all routers are ready.
+    async fn connect(supervisor: &'a Supervisor, members: Vec<Member>) -> anyhow::Result<Self> {
+        let http = reqwest::Client::builder().no_proxy().timeout(SETUP_TIMEOUT);
+        let cluster = Self {
+            supervisor,
+            http: http.build()?,
+            members,
+        };
+        cluster.url("router")?;
+        for url in cluster.urls("router") {
+            let response = cluster.http.get(format!("{url}/ready")).send().await?;
+            response.error_for_status()?;
+        }
+        Ok(cluster)
+    }
+
+    /// Returns the URLs of the members with this role.
+    pub(crate) fn urls(&self, role: &str) -> Vec<String> {
+        let members = self.members.iter().filter(|member| member.role == role);
+        members.map(|member| member.http.clone()).collect()
+    }
+
+    fn url(&self, role: &str) -> anyhow::Result<String> {
+        let first = self.urls(role).into_iter().next();
+        first.with_context(|| format!("no {role} is running"))
+    }
+
+    /// Returns the URL of the server that leads the most ranges, or of the separate router.
+    pub(crate) async fn leader_url(&self) -> anyhow::Result<String> {
+        let ranges: Vec<Range> = self.list("/v1/ranges?limit=1000").await?;
+        let stores: Vec<Store> = self.list("/v1/stores").await?;
+        let led_by = |router: &&Member| {
+            let id = stores.iter().find(|store| store.name == router.name)?.id;
+            Some(
+                ranges
+                    .iter()
+                    .filter(|it| it.leader_store == Some(id))
+                    .count(),
+            )
+        };
+        let routers = self.members.iter().filter(|member| member.role == "router");
+        Ok(routers
+            .max_by_key(led_by)
+            .context("no router")?
+            .http
+            .clone())
     }
 
     pub(crate) fn servers(&self) -> Servers {
-        let stores = self.members.iter().filter(|member| member.role == "store");
+        // The roles of a server are adjacent, and its process must count once.
+        let mut pids = Vec::from_iter(self.members.iter().map(|member| member.pid));
+        pids.dedup();
         Servers {
-            pids: self.members.iter().map(|member| member.pid).collect(),
-            replica_urls: stores.map(|store| store.http.clone()).collect(),
+            pids,
+            replica_urls: self.urls("store"),
             entries_metric: "holdfast_wal_group_commit_entries_sum",
         }
     }
@@ -145,6 +229,15 @@ impl<'a> HoldfastCluster<'a> {
         };
         self.supervisor.retry(attempt).await
     }
+}
+
+/// Returns the first of 100 free ports, below those that the OS gives to outgoing connections.
+fn free_base_port() -> anyhow::Result<u16> {
+    let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
+    (0..100)
+        .map(|_| 100 * rand::random_range(100..320u16))
+        .find(|base| (*base..base + 100).all(is_free))
+        .context("no free ports; pass --base-port")
 }
 
 /// Parses the array in one field of a JSON object.

@@ -53,6 +53,12 @@ struct Args {
     /// Number of clients [default: depends on the row]
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1000))]
     clients: Option<u16>,
+    /// Spread the connections over all members of each system, instead of using its leader
+    #[arg(long)]
+    spread: bool,
+    /// Run Holdfast's roles as separate processes, with one router, instead of three servers
+    #[arg(long)]
+    separate: bool,
     /// Number of ranges that Holdfast starts with
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     ranges: u32,
@@ -86,6 +92,9 @@ struct Args {
     /// Number of ranges that the baseline starts with [default: same as --ranges]
     #[arg(long, requires = "baseline", value_parser = clap::value_parser!(u32).range(1..=1000))]
     baseline_ranges: Option<u32>,
+    /// Like --separate, for the baseline
+    #[arg(long, requires = "baseline")]
+    baseline_separate: bool,
     /// An environment variable for the baseline only (repeatable)
     #[arg(long, requires = "baseline", value_name = "NAME=VALUE")]
     baseline_env: Vec<String>,
@@ -128,7 +137,7 @@ async fn compare(args: &Args, supervisor: &Supervisor) -> Result<()> {
     );
     let systems = start(args, supervisor).await?;
     for system in &systems {
-        let mut apis = rounds::connect(&system.url(supervisor).await?, 1).await?;
+        let mut apis = rounds::connect(&system.urls(args, supervisor).await?, 1).await?;
         workloads::load_objects(&mut apis[0], objects).await?;
     }
 
@@ -148,7 +157,7 @@ async fn compare(args: &Args, supervisor: &Supervisor) -> Result<()> {
                     objects,
                     window: args.warm_up..args.warm_up + args.seconds,
                 };
-                results[index].push(systems[index].measure(round, supervisor).await?);
+                results[index].push(systems[index].measure(round, args, supervisor).await?);
             }
         }
         rows.push(RowResult {
@@ -197,30 +206,42 @@ struct System<'a> {
 
 /// Starts Holdfast, and then the system that it is compared with.
 async fn start<'a>(args: &Args, supervisor: &'a Supervisor) -> Result<Vec<System<'a>>> {
-    let start_holdfast = async |name, path, env: &[String], port_offset: u16, ranges| {
+    let start_holdfast = async |name, path, env: &[String], port_offset: u16, ranges, separate| {
         let program = binaries::holdfast(path)?;
-        let mut command = Command::new(&program);
-        for variable in env {
-            command.envs([variable.split_once('=').context("expected NAME=VALUE")?]);
-        }
+        let env: Option<Vec<_>> = env.iter().map(|it| it.split_once('=')).collect();
+        let env = env.context("expected NAME=VALUE")?;
+        let command = || {
+            let mut command = Command::new(&program);
+            command.envs(env.clone());
+            command
+        };
+
         let port = args.base_port.map_or(0, |port| port + port_offset);
-        let cluster = HoldfastCluster::start(name, supervisor, command, port).await?;
+        let (layout, cluster) = if separate {
+            let cluster = HoldfastCluster::start_separate(name, supervisor, command(), port);
+            ("separate processes", cluster.await?)
+        } else {
+            let cluster = HoldfastCluster::start_servers(name, supervisor, command, port);
+            ("three servers", cluster.await?)
+        };
         cluster.prepare(args.config.clone(), ranges).await?;
 
         let (version, profile) = (binaries::version(&program)?, binaries::profile(&program));
         anyhow::Ok(System {
             name,
-            build: format!("{version}, {profile} profile"),
+            build: format!("{version}, {profile} profile, {layout}"),
             servers: cluster.servers(),
             holdfast: Some(cluster),
         })
     };
 
     let path = args.holdfast.as_deref();
-    let mut systems = vec![start_holdfast("holdfast", path, &[], 0, args.ranges).await?];
+    let mut systems =
+        vec![start_holdfast("holdfast", path, &[], 0, args.ranges, args.separate).await?];
     if let path @ Some(_) = args.baseline.as_deref() {
         let ranges = args.baseline_ranges.unwrap_or(args.ranges);
-        systems.push(start_holdfast("baseline", path, &args.baseline_env, 100, ranges).await?);
+        let (env, separate) = (&args.baseline_env, args.baseline_separate);
+        systems.push(start_holdfast("baseline", path, env, 100, ranges, separate).await?);
     } else if !args.alone {
         let program = binaries::etcd(args.etcd.as_deref())?;
         systems.push(System {
@@ -234,24 +255,34 @@ async fn start<'a>(args: &Args, supervisor: &'a Supervisor) -> Result<Vec<System
 }
 
 impl System<'_> {
-    /// Returns the URL of the router, or of etcd's current leader, which saves etcd a hop.
-    async fn url(&self, supervisor: &Supervisor) -> Result<String> {
+    /// Returns the URLs for the clients: by default that of the current leader, which saves a hop.
+    async fn urls(&self, args: &Args, supervisor: &Supervisor) -> Result<Vec<String>> {
         let leader = || etcd_cluster::agreed_leader(&self.servers.replica_urls);
-        match &self.holdfast {
-            Some(cluster) => Ok(cluster.url("router")?.to_owned()),
-            None => supervisor.retry(leader).await,
-        }
+        let (leader, all) = match &self.holdfast {
+            Some(cluster) => (cluster.leader_url().await?, cluster.urls("router")),
+            None => (
+                supervisor.retry(leader).await?,
+                self.servers.replica_urls.clone(),
+            ),
+        };
+        let others = all.into_iter().filter(|url| args.spread && *url != leader);
+        Ok(std::iter::once(leader.clone()).chain(others).collect())
     }
 
     /// Runs a round and prints its result.
-    async fn measure(&self, mut round: Round, supervisor: &Supervisor) -> Result<Measurement> {
+    async fn measure(
+        &self,
+        mut round: Round,
+        args: &Args,
+        supervisor: &Supervisor,
+    ) -> Result<Measurement> {
         supervisor.check()?;
         if round.workload == Workload::HttpPut && self.holdfast.is_none() {
             round.workload = Workload::Put;
         }
 
-        let url = self.url(supervisor).await?;
-        let result = round.measure(&url, &self.servers).await;
+        let urls = self.urls(args, supervisor).await?;
+        let result = round.measure(&urls, &self.servers).await;
         let result = result.with_context(|| format!("{} on {}", round.name, self.name))?;
         eprintln!(
             " {:<8} {:>7.0} ops/s  p50 {:>7.2} ms  other cores {:.2}",

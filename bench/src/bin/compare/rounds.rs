@@ -59,21 +59,25 @@ pub(crate) struct Measurement {
     pub(crate) errors: BTreeMap<String, u64>,
 }
 
-/// Connects `clients` clients over [`CONNECTIONS`] connections.
-pub(crate) async fn connect(url: &str, clients: usize) -> Result<Vec<Api>> {
-    let target = EtcdTarget::new(url)?.with_clients_per_connection(clients.div_ceil(CONNECTIONS));
-    let sessions = target.sessions(clients).await?;
-    Ok(sessions.into_iter().map(Api).collect())
+/// Connects `clients` clients over [`CONNECTIONS`] connections, which go to `urls` in turn.
+pub(crate) async fn connect(urls: &[String], clients: usize) -> Result<Vec<Api>> {
+    let (share, mut apis) = (clients.div_ceil(CONNECTIONS), Vec::new());
+    for (first, url) in (0..clients).step_by(share).zip(urls.iter().cycle()) {
+        let target = EtcdTarget::new(url)?.with_clients_per_connection(share);
+        let sessions = target.sessions(share.min(clients - first)).await?;
+        apis.extend(sessions.into_iter().map(Api));
+    }
+    Ok(apis)
 }
 
 impl Round {
-    /// Sends the load to `url`, and measures the resources that `servers` use.
-    pub(crate) async fn measure(&self, url: &str, servers: &Servers) -> Result<Measurement> {
-        let apis = connect(url, self.clients).await?;
+    /// Sends the load to `urls`, and measures the resources that `servers` use.
+    pub(crate) async fn measure(&self, urls: &[String], servers: &Servers) -> Result<Measurement> {
+        let apis = connect(urls, self.clients).await?;
         let (run, mut clients) =
             Run::prepare(self.workload, self.name.clone(), self.objects, apis).await?;
         let watch = match self.workload {
-            Workload::Watch => Some(watch_everything(url).await?),
+            Workload::Watch => Some(watch_everything(&urls[0]).await?),
             _ => None,
         };
 

@@ -76,9 +76,11 @@ fn read_proc<T>(file: &str, parse: impl Fn(&str) -> Option<T>) -> Result<T> {
     parse(&text).with_context(|| format!("cannot parse {path}"))
 }
 
-/// Returns the number at the end of the first line that starts with `name`.
+/// Returns the number at the end of the first line that starts with `name`. Skips the series of a
+/// server's placement member, which has a Raft log of its own.
 fn counter(text: &str, name: &str) -> Option<f64> {
-    let line = text.lines().find(|line| line.starts_with(name))?;
+    let mut lines = text.lines().filter(|line| !line.contains("\"placement\""));
+    let line = lines.find(|line| line.starts_with(name))?;
     line.rsplit(' ').next()?.parse().ok()
 }
 
