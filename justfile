@@ -44,7 +44,7 @@ rust-checks: lint docs
 
 [private]
 short-live-tests: browser-test (compat "tutorials" "differential" "users" "--short")
-    {{just_executable()}} optimized= faults --smoke
+    {{just_executable()}} optimized= faults --smoke --servers 4
 
 [private]
 short-simulations:
@@ -57,7 +57,8 @@ nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "f
 nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat")
 
 # Run the nightly simulations and fault tests
-nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults")
+nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults" \
+    "'faults --servers 3'" "'faults --servers 5'")
 
 # Runs each recipe even if an earlier one failed, and lists the failures at the end.
 [private]

@@ -28,14 +28,7 @@ impl DiskSnapshot {
     /// Rolls the directory back. As with a volume snapshot, `IDENTITY` keeps its inode, so the
     /// process cannot recognize the directory as a copy.
     pub fn restore(self) -> anyhow::Result<()> {
-        for entry in fs::read_dir(&self.dir)? {
-            let path = entry?.path();
-            if path.is_dir() {
-                fs::remove_dir_all(path)?;
-            } else if !path.ends_with("IDENTITY") {
-                fs::remove_file(path)?;
-            }
-        }
+        remove_all_but_identity(&self.dir)?;
         copy_contents(&self.copy, &self.dir)?;
         Ok(fs::remove_dir_all(&self.copy)?)
     }
@@ -51,6 +44,21 @@ pub fn was_quarantined(dir: &Path) -> bool {
             .to_lowercase()
             .starts_with("quarantine")
     })
+}
+
+fn remove_all_but_identity(dir: &Path) -> anyhow::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.ends_with("store") || path.ends_with("placement") {
+            // A server has one data directory for each of these roles.
+            remove_all_but_identity(&path)?;
+        } else if path.is_dir() {
+            fs::remove_dir_all(path)?;
+        } else if !path.ends_with("IDENTITY") {
+            fs::remove_file(path)?;
+        }
+    }
+    Ok(())
 }
 
 fn copy_contents(from: &Path, to: &Path) -> anyhow::Result<()> {

@@ -86,7 +86,12 @@ impl LinkFault {
 
 /// A network in which links can break.
 pub trait Network {
-    /// Starts a fault. Servers are identified by name, and routers by `HOST:PORT`.
+    /// Returns the two processes to separate for a fault between the roles with these names.
+    fn link(&self, ends: [String; 2]) -> [String; 2] {
+        ends
+    }
+
+    /// Starts a fault. Processes are identified by name, and separate routers by `HOST:PORT`.
     fn inject(&mut self, fault: &LinkFault<String>) -> anyhow::Result<()>;
 
     /// Ends the fault.
@@ -119,10 +124,15 @@ impl LinkTest<'_> {
         admin
             .wait_until("no link is broken", REPORT_TIMEOUT, is_repaired)
             .await?;
-        let named = match fault {
-            LinkFault::Cut(a, b) => LinkFault::Cut(self.name(a).await?, self.name(b).await?),
-            LinkFault::OneWay(a, b) => LinkFault::OneWay(self.name(a).await?, self.name(b).await?),
-            LinkFault::NoInbound(end) => LinkFault::NoInbound(self.name(end).await?),
+        let [one, other] = fault.ends();
+        let one_name = self.name(*one).await?;
+        let named = if let LinkFault::NoInbound(_) = fault {
+            LinkFault::NoInbound(one_name)
+        } else {
+            match (fault, network.link([one_name, self.name(*other).await?])) {
+                (LinkFault::Cut(..), [one, other]) => LinkFault::Cut(one, other),
+                (_, [from, to]) => LinkFault::OneWay(from, to),
+            }
         };
 
         // The clients start first, so that the fault hits open connections and running leases.

@@ -22,6 +22,9 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// make the leader unreachable and must still end on time.
 const LEADER_TIMEOUT_DURING_FAULT: Duration = Duration::from_secs(1);
 
+/// Time after the last fault within which a wiped member must rejoin.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Statistics of an executed schedule.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NemesisSummary {
@@ -57,6 +60,8 @@ enum UndoAction {
 pub struct Nemesis<'a> {
     cluster: &'a mut NetnsCluster,
     active: Vec<ActiveFault>,
+    /// A wiped member that has not rejoined yet, and the ID of its old store.
+    wiped: Option<(MemberIndex, u64)>,
     summary: NemesisSummary,
 }
 
@@ -66,6 +71,7 @@ impl<'a> Nemesis<'a> {
         Self {
             cluster,
             active: Vec::new(),
+            wiped: None,
             summary: NemesisSummary::default(),
         }
     }
@@ -89,6 +95,9 @@ impl<'a> Nemesis<'a> {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             self.undo_expired(Instant::now())?;
+            if self.active.is_empty() {
+                self.check_rejoined().await;
+            }
             let result = self.inject(scheduled.fault).await;
             (previous, previous_ms) = (Instant::now(), scheduled.at_ms);
             match result {
@@ -110,7 +119,36 @@ impl<'a> Nemesis<'a> {
             self.undo_expired(Instant::now())?;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+
+        let deadline = Instant::now() + REJOIN_TIMEOUT;
+        while let Some((member, _)) = self.wiped {
+            let name = self.cluster.name(member);
+            ensure!(Instant::now() < deadline, "{name} did not rejoin");
+            self.check_exits()?;
+            self.check_rejoined().await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         Ok(self.summary)
+    }
+
+    async fn check_rejoined(&mut self) {
+        if let Some((member, old)) = self.wiped
+            && self.store_id(member).await.is_ok_and(|id| id > old)
+        {
+            self.wiped = None;
+        }
+    }
+
+    /// Returns the ID of a member's store. Fails unless the store is running.
+    async fn store_id(&self, member: MemberIndex) -> anyhow::Result<u64> {
+        let stores = self.query_placement("/v1/stores").await?;
+        let stores = stores["items"].as_array().into_iter().flatten();
+        stores
+            .filter(|store| store["name"] == self.cluster.name(member))
+            .filter(|store| matches!(store["state"].as_str(), Some("up" | "draining" | "drained")))
+            .filter_map(|store| store["id"].as_u64())
+            .max()
+            .context("the store is not up")
     }
 
     fn undo_expired(&mut self, now: Instant) -> anyhow::Result<()> {
@@ -121,7 +159,8 @@ impl<'a> Nemesis<'a> {
         self.check_exits()
     }
 
-    /// Fails if a member has exited, unless its fsyncs are being made to fail.
+    /// Fails if a member has exited, unless its fsyncs are being made to fail. A wiped member may
+    /// refuse to rejoin during other faults, and is restarted as a service manager would do.
     fn check_exits(&mut self) -> anyhow::Result<()> {
         for member in self.cluster.exited() {
             let expected = self.active.iter().any(|fault| {
@@ -130,6 +169,10 @@ impl<'a> Nemesis<'a> {
                     UndoAction::RestartAfterFailedSync(_, victim) if victim == member
                 )
             });
+            if !expected && self.wiped.is_some_and(|(wiped, _)| wiped == member) {
+                self.cluster.restart(member)?;
+                continue;
+            }
             ensure!(
                 expected,
                 "{} exited unexpectedly",
@@ -188,6 +231,7 @@ impl<'a> Nemesis<'a> {
             | Fault::SlowSync(victim, _)
             | Fault::FailSync(victim)
             | Fault::DiskRollback(victim)
+            | Fault::Wipe(victim)
             | Fault::DiskFull(victim) => Some(self.resolve_victim(victim).await?),
             Fault::KillAll
             | Fault::KillStoresExcept(_)
@@ -199,6 +243,12 @@ impl<'a> Nemesis<'a> {
         let undo = match (fault, victim) {
             (Fault::Kill(_), Some(victim)) => {
                 self.cluster.kill(victim)?;
+                UndoAction::Restart(vec![victim])
+            }
+            (Fault::Wipe(_), Some(victim)) => {
+                let old = self.wait_for_leader(|| self.store_id(victim)).await?;
+                self.cluster.wipe(victim)?;
+                self.wiped = Some((victim, old));
                 UndoAction::Restart(vec![victim])
             }
             (Fault::Stop(_), Some(victim)) => {
@@ -248,14 +298,7 @@ impl<'a> Nemesis<'a> {
                 stores.remove(number % stores.len());
                 self.kill(stores)?
             }
-            (_, _) => {
-                let roles =
-                    [MemberRole::Placement, MemberRole::Store, MemberRole::Router].into_iter();
-                let all = roles
-                    .flat_map(|role| self.cluster.with_role(role))
-                    .collect();
-                self.kill(all)?
-            }
+            (_, _) => self.kill(self.cluster.members())?,
         };
         Ok((undo, name))
     }
@@ -312,9 +355,9 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Retries `find`, because the previous fault may have caused an election.
-    async fn wait_for_leader<F>(&self, find: impl Fn() -> F) -> anyhow::Result<MemberIndex>
+    async fn wait_for_leader<T, F>(&self, find: impl Fn() -> F) -> anyhow::Result<T>
     where
-        F: Future<Output = anyhow::Result<MemberIndex>>,
+        F: Future<Output = anyhow::Result<T>>,
     {
         let timeout = if self.active.is_empty() {
             LEADER_TIMEOUT
@@ -366,10 +409,18 @@ impl<'a> Nemesis<'a> {
         &self,
         partition: Partition,
     ) -> anyhow::Result<BTreeSet<(MemberIndex, MemberIndex)>> {
-        let [placements, stores, routers] =
-            [MemberRole::Placement, MemberRole::Store, MemberRole::Router]
+        let [servers, stores, routers] =
+            [MemberRole::Server, MemberRole::Store, MemberRole::Router]
                 .map(|role| self.cluster.with_role(role));
-        let all: Vec<MemberIndex> = [&placements[..], &stores, &routers].concat();
+        let placements = async || match servers[..] {
+            [] => anyhow::Ok(self.cluster.with_role(MemberRole::Placement)),
+            _ => Ok(vec![self.resolve_victim(Victim::PlacementLeader).await?]),
+        };
+        let with_router = |store, router: usize| match servers[..] {
+            [] => vec![store, routers[router % routers.len()]],
+            _ => vec![store],
+        };
+        let all = self.cluster.members();
         let others = |side: &[MemberIndex]| -> Vec<MemberIndex> {
             let others = all.iter().copied();
             others.filter(|member| !side.contains(member)).collect()
@@ -380,17 +431,11 @@ impl<'a> Nemesis<'a> {
                 between(&leader, &others(&leader))
             }
             Partition::IsolateLeaderWithRouter(prefix) => {
-                let pair = [
-                    self.find_leader(prefix).await?,
-                    routers[prefix % routers.len()],
-                ];
+                let pair = with_router(self.find_leader(prefix).await?, prefix);
                 between(&pair, &others(&pair))
             }
             Partition::IsolateSequencerWithRouter(router) => {
-                let pair = [
-                    self.resolve_victim(Victim::Sequencer).await?,
-                    routers[router % routers.len()],
-                ];
+                let pair = with_router(self.resolve_victim(Victim::Sequencer).await?, router);
                 between(&pair, &others(&pair))
             }
             Partition::Halves => {
@@ -398,11 +443,11 @@ impl<'a> Nemesis<'a> {
                 between(&half, &others(&half))
             }
             Partition::Ring => {
-                let opposite_links = |(index, from): (usize, &MemberIndex)| {
-                    let opposite = stores[(index + stores.len() / 2) % stores.len()];
-                    between(&[*from], &[opposite])
-                };
-                stores.iter().enumerate().flat_map(opposite_links).collect()
+                let (first, second) = stores.split_at(stores.len() / 2);
+                let pairs = first.iter().zip(second);
+                pairs
+                    .flat_map(|(one, opposite)| between(&[*one], &[*opposite]))
+                    .collect()
             }
             Partition::DropFromLeader(prefix) => {
                 let leader = [self.find_leader(prefix).await?];
@@ -413,13 +458,17 @@ impl<'a> Nemesis<'a> {
                 one_way(&others(&leader), &leader)
             }
             Partition::BetweenStores => one_way(&stores, &stores),
-            Partition::RouterFromLeader(prefix) => between(
-                &[self.find_leader(prefix).await?],
-                &[routers[prefix % routers.len()]],
-            ),
-            Partition::PlacementFromRouters => between(&placements, &routers),
-            Partition::PlacementFromStores => between(&placements, &stores),
-            Partition::IsolatePlacement => between(&placements, &others(&placements)),
+            Partition::RouterFromLeader(prefix) => {
+                let leader = self.find_leader(prefix).await?;
+                let remote = Vec::from_iter(routers.iter().filter(|router| **router != leader));
+                between(&[leader], &[*remote[prefix % remote.len()]])
+            }
+            Partition::PlacementFromRouters => between(&placements().await?, &routers),
+            Partition::PlacementFromStores => between(&placements().await?, &stores),
+            Partition::IsolatePlacement => {
+                let placements = placements().await?;
+                between(&placements, &others(&placements))
+            }
         })
     }
 }

@@ -6,7 +6,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 
-/// The target of a fault.
+/// The target of a fault. On servers, the fault hits all roles of the target's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
     /// The store that currently leads the range of the key prefix with this index.
@@ -24,7 +24,8 @@ pub enum Victim {
 }
 
 /// A network partition. A variant's index selects a key prefix, and "the leader" is the leader of
-/// that prefix's range.
+/// that prefix's range. On servers, a leader is isolated with its own router, and "the placement
+/// members" are the server of the placement leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Partition {
     /// Isolates the leader from all other members.
@@ -36,7 +37,7 @@ pub enum Partition {
     IsolateSequencerWithRouter(usize),
     /// Separates every second member from the rest.
     Halves,
-    /// Each store can reach only its two neighbors among the stores.
+    /// Arranges the stores in a ring, and separates each from the opposite one.
     Ring,
     /// Drops all packets from the leader.
     DropFromLeader(usize),
@@ -85,6 +86,9 @@ pub enum Fault {
     /// Takes a disk snapshot, and restarts the process from it when the fault ends. Detection needs
     /// a reachable peer, so [`schedule`] does not mix this fault with the others.
     DiskRollback(Victim),
+    /// Kills a store or a server, and restarts it with an empty disk when the fault ends. Losing
+    /// two disks can lose data, so [`schedule`] does not use this fault.
+    Wipe(Victim),
 }
 
 /// A fault with its start time and duration.

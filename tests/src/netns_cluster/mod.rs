@@ -20,15 +20,15 @@ use crate::disk_snapshot::DiskSnapshot;
 use crate::link_faults::{LinkFault, Network};
 use crate::{Admin, Client};
 
+/// Number of placement members that vote.
+const PLACEMENT_VOTERS: usize = 3;
+
 /// Size and configuration of a [`NetnsCluster`].
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct NetnsOptions {
-    /// Number of stores.
-    pub stores: usize,
-    /// Number of placement members.
-    pub placements: usize,
-    /// Number of routers.
-    pub routers: usize,
+    /// Number of servers, at least 3. `None` runs three placement members, four stores and two
+    /// routers as separate processes.
+    pub servers: Option<usize>,
     /// Value of the `FAILPOINTS` environment variable for the stores.
     pub failpoints: String,
     /// The binary of another version. If set, members switch between the two versions at every
@@ -36,19 +36,6 @@ pub struct NetnsOptions {
     pub other_version: Option<PathBuf>,
     /// Number of worker threads of each store and router, at least 1. `None` keeps their defaults.
     pub threads: Option<usize>,
-}
-
-impl Default for NetnsOptions {
-    fn default() -> Self {
-        Self {
-            stores: 4,
-            placements: 3,
-            routers: 2,
-            failpoints: String::new(),
-            other_version: None,
-            threads: None,
-        }
-    }
 }
 
 /// The index of a member in a [`NetnsCluster`].
@@ -87,17 +74,44 @@ impl NetnsCluster {
         }
         cluster
             .admin()
-            .wait_settled(options.stores.min(3), Duration::from_secs(60))
+            .wait_settled(3, Duration::from_secs(60))
             .await
             .context("the cluster did not start")?;
         for router in cluster.with_role(MemberRole::Router) {
             cluster.wait_for_router(router).await?;
         }
+        cluster.wait_for_placement().await?;
         Ok(cluster)
     }
 
+    /// Waits until the placement driver has all its members, and exactly three of them vote.
+    ///
+    /// # Errors
+    /// Fails after a minute.
+    pub async fn wait_for_placement(&self) -> anyhow::Result<()> {
+        let (admin, mut members) = (self.admin(), Vec::new());
+        let expected = (
+            self.with_role(MemberRole::Placement).len(),
+            PLACEMENT_VOTERS,
+        );
+        let is_complete = async || {
+            let cluster = admin.cluster().await.unwrap_or_default();
+            members = cluster["members"].as_array().cloned().unwrap_or_default();
+            let voters = members
+                .iter()
+                .filter(|member| member["role"] == "leader" || member["role"] == "follower");
+            Ok((members.len(), voters.count()) == expected)
+        };
+        let timeout = Duration::from_secs(60);
+        let result = admin
+            .wait_until("three members vote", timeout, is_complete)
+            .await;
+        result.with_context(|| format!("placement members: {members:?}"))
+    }
+
     async fn wait_for_router(&self, router: MemberIndex) -> anyhow::Result<()> {
-        let (client, started) = (Client::new(self.processes[router].url()), Instant::now());
+        let client = Client::new(self.processes[router].url(MemberRole::Router));
+        let started = Instant::now();
         while client
             .get("0")
             .await
@@ -119,11 +133,16 @@ impl NetnsCluster {
         &self.dir
     }
 
-    /// Returns the members with this role, in order.
+    /// Returns the members with this role, in order. A server has every role.
     pub fn with_role(&self, role: MemberRole) -> Vec<MemberIndex> {
         (0..self.processes.len())
-            .filter(|member| self.processes[*member].role == role)
+            .filter(|member| self.processes[*member].has_role(role))
             .collect()
+    }
+
+    /// Returns all members.
+    pub fn members(&self) -> Vec<MemberIndex> {
+        (0..self.processes.len()).collect()
     }
 
     /// Returns a member's name.
@@ -131,17 +150,20 @@ impl NetnsCluster {
         &self.processes[member].name
     }
 
-    /// Returns the member with this name.
+    /// Returns the member with this name, or the router at this `HOST:PORT`.
     pub fn find_by_name(&self, name: &str) -> Option<MemberIndex> {
+        let url = format!("http://{name}");
         self.processes
             .iter()
-            .position(|process| process.name == name)
+            .position(|process| process.name == name || process.url(MemberRole::Router) == url)
     }
 
     /// Returns the base URLs of the routers.
     pub fn router_urls(&self) -> Vec<String> {
         let routers = self.with_role(MemberRole::Router).into_iter();
-        routers.map(|router| self.processes[router].url()).collect()
+        routers
+            .map(|router| self.processes[router].url(MemberRole::Router))
+            .collect()
     }
 
     /// Returns a client for the first placement member.
@@ -153,13 +175,18 @@ impl NetnsCluster {
     pub fn admins(&self) -> Vec<Admin> {
         let members = self.with_role(MemberRole::Placement).into_iter();
         members
-            .map(|member| Admin::new(self.processes[member].url()))
+            .map(|member| Admin::new(self.processes[member].url(MemberRole::Placement)))
             .collect()
     }
 
     /// Sends SIGKILL to a member.
     pub fn kill(&mut self, member: MemberIndex) -> anyhow::Result<()> {
         self.processes[member].kill()
+    }
+
+    /// Kills a store or a server, and erases its disk.
+    pub fn wipe(&mut self, member: MemberIndex) -> anyhow::Result<()> {
+        self.processes[member].wipe()
     }
 
     /// Sends SIGTERM to a member, which transfers its leaders away and exits. Does not wait.
@@ -248,7 +275,7 @@ impl NetnsCluster {
         std::fs::create_dir_all(to)?;
         for process in &mut self.processes {
             process.kill()?;
-            if process.role != MemberRole::Router {
+            if process.data_dir.exists() {
                 let from = process.data_dir.display().to_string();
                 network::run("cp", &["-a", &from, &to.display().to_string()])?;
             }
@@ -275,15 +302,22 @@ pub enum SyncFault {
 }
 
 impl Network for NetnsCluster {
+    fn link(&self, ends: [String; 2]) -> [String; 2] {
+        let servers = self.with_role(MemberRole::Server).len();
+        match ends.each_ref().map(|name| self.find_by_name(name)) {
+            [Some(one), Some(other)] if servers > 0 => {
+                // If one server has both roles, break its link to the next server.
+                let other = (other + usize::from(one == other)) % servers;
+                [one, other].map(|server| self.name(server).to_owned())
+            }
+            _ => ends,
+        }
+    }
+
     fn inject(&mut self, fault: &LinkFault<String>) -> anyhow::Result<()> {
         let find = |name: &str| {
-            let has_address = |member: &_| name.starts_with(&network::address(*member));
-            let router = self
-                .with_role(MemberRole::Router)
-                .into_iter()
-                .find(has_address);
-            let member = self.find_by_name(name).or(router);
-            member.ok_or_else(|| anyhow::anyhow!("unknown member {name}"))
+            let member = self.find_by_name(name);
+            member.with_context(|| format!("unknown member {name}"))
         };
         match fault {
             LinkFault::Cut(one, other) => {

@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::network::{self, address, namespace};
-use super::{MemberIndex, NetnsOptions};
+use super::{MemberIndex, NetnsOptions, PLACEMENT_VOTERS};
 
 /// The role of a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,16 @@ pub enum MemberRole {
     Store,
     /// A router.
     Router,
+    /// A server, which has the other three roles.
+    Server,
 }
+
+/// The roles of a cluster without servers, and the number of processes of each.
+const SEPARATE_ROLES: [(MemberRole, usize); 3] = [
+    (MemberRole::Placement, PLACEMENT_VOTERS),
+    (MemberRole::Store, 4),
+    (MemberRole::Router, 2),
+];
 
 /// Size of a store's tmpfs, followed by its free-space reserve. Both are small so that tests can
 /// fill the disk.
@@ -29,7 +38,7 @@ const DISK_RESERVE_BYTES: u64 = 128 << 20;
 
 /// A member's configuration and, while it is running, its process.
 pub(super) struct MemberProcess {
-    pub(super) role: MemberRole,
+    role: MemberRole,
     pub(super) name: String,
     pub(super) data_dir: PathBuf,
     program: PathBuf,
@@ -55,39 +64,57 @@ pub(super) fn configure_members(
     dir: &Path,
     options: &NetnsOptions,
 ) -> Vec<MemberProcess> {
-    let roles = std::iter::repeat_n(MemberRole::Placement, options.placements)
-        .chain(std::iter::repeat_n(MemberRole::Store, options.stores))
-        .chain(std::iter::repeat_n(MemberRole::Router, options.routers));
+    let roles = match options.servers {
+        Some(count) => vec![(MemberRole::Server, count)],
+        None => SEPARATE_ROLES.to_vec(),
+    };
     let rpc = |member: usize| format!("{}:7450", address(member));
-    let placements: Vec<String> = (0..options.placements).map(rpc).collect();
-    let mut numbers = [0; 3];
+    let list = |entry: &dyn Fn(usize) -> String| {
+        Vec::from_iter((0..PLACEMENT_VOTERS).map(entry)).join(",")
+    };
+
     roles
+        .into_iter()
+        .flat_map(|(role, count)| (1..=count).map(move |number| (role, number)))
         .enumerate()
-        .map(|(member, role)| {
-            numbers[role as usize] += 1;
-            let (role_name, number) = (role.as_str(), numbers[role as usize]);
+        .map(|(member, (role, number))| {
+            let role_name = role.as_str();
             let name = format!("{role_name}-{number}");
             let data_dir = dir.join(&name);
             let mut arguments = vec![role_name.to_owned(), "--insecure".to_owned()];
             let mut add_flag =
                 |flag: &str, value: String| arguments.extend([format!("--{flag}"), value]);
-            add_flag("http", format!("{}:{}", address(member), role.http_port()));
+
+            if role == MemberRole::Server {
+                add_flag("listen", address(member));
+            } else {
+                add_flag("http", http_address(member, role));
+            }
             if role != MemberRole::Router {
                 add_flag("name", name.clone());
                 add_flag("data-dir", data_dir.display().to_string());
-                add_flag("rpc", rpc(member));
             }
-            if role == MemberRole::Placement {
-                let members: Vec<String> = (0..options.placements)
-                    .map(|member| format!("placement-{}={}", member + 1, rpc(member)))
-                    .collect();
-                add_flag("members", members.join(","));
-            } else {
-                add_flag("placement", placements.join(","));
-                if let Some(threads) = options.threads {
-                    add_flag("threads", threads.to_string());
+            if let Some(threads) = options.threads.filter(|_| role != MemberRole::Placement) {
+                add_flag("threads", threads.to_string());
+            }
+            match role {
+                MemberRole::Placement => {
+                    add_flag("rpc", rpc(member));
+                    add_flag(
+                        "members",
+                        list(&|it| format!("placement-{}={}", it + 1, rpc(it))),
+                    );
+                }
+                MemberRole::Store => {
+                    add_flag("rpc", rpc(member));
+                    add_flag("placement", list(&rpc));
+                }
+                MemberRole::Router => add_flag("placement", list(&rpc)),
+                MemberRole::Server => {
+                    add_flag("initial-cluster", list(&|it| http_address(it, role)))
                 }
             }
+
             MemberProcess {
                 role,
                 member,
@@ -97,7 +124,7 @@ pub(super) fn configure_members(
                 other_version: options.other_version.clone(),
                 starts: 0,
                 failpoints: match role {
-                    MemberRole::Store => options.failpoints.clone(),
+                    MemberRole::Store | MemberRole::Server => options.failpoints.clone(),
                     MemberRole::Placement | MemberRole::Router => String::new(),
                 },
                 clock_file: dir.join(format!("{name}.clock")),
@@ -116,22 +143,35 @@ impl MemberRole {
             Self::Placement => "placement",
             Self::Store => "store",
             Self::Router => "router",
-        }
-    }
-
-    fn http_port(self) -> u16 {
-        match self {
-            Self::Placement => 7410,
-            Self::Store => 7420,
-            Self::Router => 7400,
+            Self::Server => "server",
         }
     }
 }
 
+fn http_address(member: MemberIndex, role: MemberRole) -> String {
+    let port = match role {
+        MemberRole::Placement => 7410,
+        MemberRole::Store => 7420,
+        MemberRole::Router | MemberRole::Server => 7400,
+    };
+    format!("{}:{port}", address(member))
+}
+
 impl MemberProcess {
-    /// Returns the base URL of the HTTP server.
-    pub(super) fn url(&self) -> String {
-        format!("http://{}:{}", address(self.member), self.role.http_port())
+    pub(super) fn has_role(&self, role: MemberRole) -> bool {
+        self.role == role || self.role == MemberRole::Server
+    }
+
+    /// Returns the base URL of the HTTP server of one of its roles.
+    pub(super) fn url(&self, role: MemberRole) -> String {
+        format!("http://{}", http_address(self.member, role))
+    }
+
+    /// Kills the process and replaces its tmpfs with an empty one.
+    pub(super) fn wipe(&mut self) -> anyhow::Result<()> {
+        self.kill()?;
+        network::run("umount", &[&self.data_dir.display().to_string()])?;
+        self.prepare()
     }
 
     /// Returns the process ID, if the member is running.
@@ -142,7 +182,7 @@ impl MemberProcess {
     /// Creates the clock offset file and, for a store, mounts its tmpfs.
     pub(super) fn prepare(&self) -> anyhow::Result<()> {
         self.set_clock_offset(0)?;
-        if self.role == MemberRole::Store {
+        if self.has_role(MemberRole::Store) {
             let dir = self.data_dir.display().to_string();
             std::fs::create_dir_all(&self.data_dir)?;
             network::run(
@@ -170,10 +210,10 @@ impl MemberProcess {
             .arg(self.next_program())
             .args(&self.arguments)
             .env("FAILPOINTS", &self.failpoints)
-            .env(
-                "HOLDFAST_STORE_DISK_RESERVE_BYTES",
-                DISK_RESERVE_BYTES.to_string(),
-            )
+            .envs(["STORE", "SERVER"].map(|role| {
+                let name = format!("HOLDFAST_{role}_DISK_RESERVE_BYTES");
+                (name, DISK_RESERVE_BYTES.to_string())
+            }))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log);
@@ -285,7 +325,7 @@ impl MemberProcess {
 impl Drop for MemberProcess {
     fn drop(&mut self) {
         let _ = self.kill();
-        if self.role == MemberRole::Store {
+        if self.has_role(MemberRole::Store) {
             let _ = network::run("umount", &[&self.data_dir.display().to_string()]);
         }
     }

@@ -37,8 +37,7 @@ pub(crate) async fn run(scenario: Scenario, args: &Args, seed: u64) -> anyhow::R
 
     let options = NetnsOptions {
         failpoints: failpoints.to_owned(),
-        threads: args.threads,
-        ..NetnsOptions::default()
+        ..args.cluster_options()
     };
     let dir = create_run_dir(&format!("{seed}-{scenario:?}"))?;
     let mut cluster = NetnsCluster::start(&args.program, &dir, options).await?;

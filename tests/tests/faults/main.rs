@@ -29,6 +29,9 @@ struct Args {
     /// Seed for all random choices [default: a random seed, which is printed]
     #[arg(long)]
     seed: Option<u64>,
+    /// Run this many servers instead of a separate process for each role
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=9))]
+    servers: Option<u8>,
     /// Number of faults that may be active at the same time
     #[arg(long, default_value_t = 1)]
     concurrent_faults: u8,
@@ -53,6 +56,17 @@ struct Args {
     /// Keep the data even if the run passes
     #[arg(long)]
     keep: bool,
+}
+
+impl Args {
+    fn cluster_options(&self) -> NetnsOptions {
+        NetnsOptions {
+            servers: self.servers.map(usize::from),
+            failpoints: format!("answer-lost={}%return", self.lost_responses),
+            other_version: self.mixed_version.clone(),
+            threads: self.threads,
+        }
+    }
 }
 
 fn main() -> ExitCode {
@@ -87,13 +101,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
         return run_smoke_test(args, seed).await;
     }
     let dir = create_run_dir(&format!("{seed}"))?;
-    let options = NetnsOptions {
-        failpoints: format!("answer-lost={}%return", args.lost_responses),
-        other_version: args.mixed_version.clone(),
-        threads: args.threads,
-        ..NetnsOptions::default()
-    };
-    let mut cluster = NetnsCluster::start(&args.program, &dir, options).await?;
+    let mut cluster = NetnsCluster::start(&args.program, &dir, args.cluster_options()).await?;
     let (started, mut total, mut number) = (Instant::now(), FaultReport::default(), 0);
     let link_faults = LinkFault::all();
     let first = seed as usize % link_faults.len();
@@ -105,7 +113,7 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
             ROUND_DURATION.as_millis() as u64,
             args.concurrent_faults,
         );
-        let faults = after_disk_rollback(faults, number);
+        let faults = after_disk_loss(faults, seed + number, args);
         let round = Round {
             number,
             seed: seed + number,
@@ -124,11 +132,16 @@ async fn run(args: &Args) -> anyhow::Result<bool> {
     finish_run(cluster, &total, args.keep, started.elapsed())
 }
 
-/// Puts a disk rollback before `faults`, which then interfere with the rebuild. Stores and
-/// placement members alternate by round.
-fn after_disk_rollback(mut faults: Vec<ScheduledFault>, round: u64) -> Vec<ScheduledFault> {
-    let victims = [Victim::PlacementLeader, Victim::Leader(round as usize)];
-    let fault = Fault::DiskRollback(victims[round as usize % victims.len()]);
+/// Puts a rollback or a wipe of one disk before `faults`, which then interfere with the rebuild.
+/// Consecutive values of `turn` cycle through the kinds.
+fn after_disk_loss(mut faults: Vec<ScheduledFault>, turn: u64, args: &Args) -> Vec<ScheduledFault> {
+    let fault = match turn % 4 {
+        0 => Fault::DiskRollback(Victim::PlacementLeader),
+        // A separate placement member does not replace itself.
+        1 if args.servers.is_some() => Fault::Wipe(Victim::PlacementLeader),
+        2 => Fault::DiskRollback(Victim::Leader(turn as usize)),
+        _ => Fault::Wipe(Victim::Sequencer),
+    };
     faults.iter_mut().for_each(|fault| fault.at_ms += 6_000);
     faults.insert(
         0,
@@ -143,9 +156,8 @@ fn after_disk_rollback(mut faults: Vec<ScheduledFault>, round: u64) -> Vec<Sched
 
 /// Runs one round with a fixed sequence of faults.
 async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
-    let kinds = [
+    let mut kinds = vec![
         (Fault::DiskRollback(Victim::Leader(1)), 2_000),
-        (Fault::DiskRollback(Victim::PlacementLeader), 2_000),
         (Fault::Partition(Partition::IsolateLeader(0)), 4_000),
         (Fault::Partition(Partition::DropFromLeader(1)), 4_000),
         (Fault::Partition(Partition::DropToLeader(2)), 4_000),
@@ -160,13 +172,19 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         ),
         (Fault::Pause(Victim::Leader(4)), 2_000),
         (Fault::Partition(Partition::IsolatePlacement), 4_000),
-        (
+    ];
+    if args.servers.is_none() {
+        // On servers, the faults above include these.
+        kinds.insert(1, (Fault::DiskRollback(Victim::PlacementLeader), 2_000));
+        kinds.push((
             Fault::Partition(Partition::IsolateLeaderWithRouter(0)),
             4_000,
-        ),
-    ];
+        ));
+    }
+    kinds.push((Fault::Wipe(Victim::Store(0)), 500));
+
     let mut at_ms = 2_000;
-    let faults = kinds.map(|(fault, duration_ms)| {
+    let faults = kinds.into_iter().map(|(fault, duration_ms)| {
         let scheduled = ScheduledFault {
             at_ms,
             duration_ms,
@@ -175,12 +193,10 @@ async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
         at_ms += duration_ms + 2_000;
         scheduled
     });
+    let faults = Vec::from_iter(faults);
+
     let dir = create_run_dir(&format!("{seed}-smoke"))?;
-    let options = NetnsOptions {
-        threads: args.threads,
-        ..NetnsOptions::default()
-    };
-    let mut cluster = NetnsCluster::start(&args.program, &dir, options).await?;
+    let mut cluster = NetnsCluster::start(&args.program, &dir, args.cluster_options()).await?;
     let started = Instant::now();
     let round = Round {
         number: 1,

@@ -112,6 +112,7 @@ impl Round<'_> {
         let writable = liveness::wait_writable(&cluster.router_urls()).await;
         report.admin_ops = admin_ops_task.await?;
         let replicated = liveness::wait_replicated(&cluster.admin()).await;
+        let replicated = cluster.wait_for_placement().await.and(replicated);
         if replicated.is_ok() {
             self.break_links(cluster, report).await;
         }
