@@ -22,6 +22,7 @@ DEFAULT_TESTS = [
     "grpcurl",
     "examples",
     "tutorials",
+    "three_hosts",
     "migration",
     "traefik",
     "patroni",
@@ -40,6 +41,7 @@ LARGE_TESTS = [
     "network_benchmark",
     "round_trip_benchmark",
     "scale_benchmark",
+    "server_benchmark",
 ]
 # These write to the repository, so they also run only when named.
 GENERATORS = ["format_fixture"]
