@@ -345,7 +345,7 @@ impl std::fmt::Debug for SequencerClient {
 
 /// Sends one batch at a time until all clones of the client are dropped.
 async fn run_batches(transport: Arc<Transport>, mut queue: mpsc::UnboundedReceiver<Caller>) {
-    let metrics = SequencerMetrics::register();
+    let metrics = SequencerMetrics::register(transport.client.role());
     let mut batch = Vec::new();
     while let Some(first) = queue.recv().await {
         // The batch is closed before its request is sent. A caller that joined a request in flight

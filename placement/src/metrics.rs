@@ -6,7 +6,7 @@ use bytes::Bytes;
 use holdfast_api::operator::ChangeKind;
 use holdfast_api::range::RangeHealth;
 use holdfast_api::store::StoreState;
-use holdfast_common::telemetry::declare::LabelValue;
+use holdfast_common::types::role::Role;
 use holdfast_common::{declare_labels, declare_metrics};
 
 /// Renders the process's metrics in the Prometheus text format.
@@ -17,11 +17,11 @@ pub(crate) static METRICS: LazyLock<PlacementMetrics> = LazyLock::new(PlacementM
 /// Creates the placement driver's series. Call it after the recorder is installed.
 pub(crate) fn init() {
     LazyLock::force(&METRICS);
-    holdfast_raft::metrics::init();
+    holdfast_raft::metrics::init(Role::Placement);
 }
 
 declare_metrics! {
-    /// Only the leader reports cluster-wide metrics. They are NaN on other members.
+    /// Only the leader reports cluster-wide metrics. They are NaN or absent on other members.
     pub(crate) struct PlacementMetrics {
         /// 1 if this member is the placement leader, otherwise 0.
         leader: Gauge = "holdfast_placement_leader",
@@ -36,6 +36,11 @@ declare_metrics! {
         /// Number of stores by state. Reported by the leader.
         stores: Gauge[state: StoreState] = "holdfast_placement_stores",
 
+        /// 1 for the current state of each store that is neither removed nor replaced. Reported by
+        /// the leader.
+        store_state: ScopedGauge[store: "store name", state: StoreState] =
+            "holdfast_placement_store_state",
+
         /// Number of ranges by health: healthy, over- or under-replicated, with a replica on a down
         /// store, or leaderless. Each range counts in its worst state. Reported by the leader.
         ranges: Gauge[health: RangeHealth] = "holdfast_placement_ranges",
@@ -44,8 +49,8 @@ declare_metrics! {
         /// aim for. Reported by the leader.
         sequencer_voters: Gauge[kind: VoterCount] = "holdfast_placement_sequencer_voters",
 
-        /// ID of the store that leads the sequencer, or 0 if none is known. Reported by the leader.
-        sequencer_leader: Gauge = "holdfast_placement_sequencer_leader_store",
+        /// 1 for the store that leads the sequencer. Reported by the leader.
+        sequencer_leader: ScopedGauge[store: "store name"] = "holdfast_placement_sequencer_leader",
 
         /// Age of the newest data in the last backup; 0 if there is none. Reported by the leader.
         backup_age: Gauge = "holdfast_placement_backup_age_seconds",
@@ -68,26 +73,28 @@ declare_metrics! {
         /// Number of running operators by type. Reported by the leader.
         pending: Gauge[type: ChangeKind] = "holdfast_placement_operators_pending",
 
-        /// Time since a store's last heartbeat; NaN for a removed store. Reported by the leader.
-        heartbeat_age: Gauge[store: "store ID"] = "holdfast_placement_heartbeat_age_seconds",
+        /// Time since a store's last heartbeat. Reported by the leader.
+        heartbeat_age: ScopedGauge[store: "store name"] =
+            "holdfast_placement_heartbeat_age_seconds",
 
         /// Per-store replica count, leader count, and load in work units per second. Reported by
         /// the leader.
-        store_score: Gauge[store: "store ID", kind: ScoreKind] = "holdfast_placement_store_score",
+        store_score: ScopedGauge[store: "store name", kind: ScoreKind] =
+            "holdfast_placement_store_score",
 
         /// Utilization of a store, from 0 to 1. `cpu`: its CPU allowance or worker threads; `disk`:
         /// time with writes queued for the disk; `pool`: its CPUs or cgroup quota, including other
         /// processes. Reported by the leader.
-        store_utilization: Gauge[store: "store ID", resource: Resource] =
+        store_utilization: ScopedGauge[store: "store name", resource: Resource] =
             "holdfast_placement_store_utilization_ratio",
 
         /// 1 while load is spread because a store is or was recently busy, and 0 while leaders
         /// gather on the sequencer's store. Reported by the leader.
         spreading: Gauge = "holdfast_placement_spreading",
 
-        /// Operations per second of the hottest ranges, by rank. Use the admin API to identify the
-        /// ranges. Reported by the leader.
-        hot_ranges: Gauge[rank: Rank, direction: Direction] =
+        /// Operations per second of the five most read and the five most written ranges. Reported
+        /// by the leader.
+        hot_ranges: ScopedGauge[direction: Direction, range: "range ID", store: "leader's name"] =
             "holdfast_placement_hot_range_ops_per_second",
     }
 }
@@ -99,26 +106,4 @@ declare_labels! {
     pub(crate) enum ScoreKind { Replicas, Leaders, Load }
     pub(crate) enum Resource { Cpu, Disk, Pool }
     pub(crate) enum Direction { Read, Write }
-}
-
-/// The position of a range among the 20 hottest, from 0. The label counts from 1.
-#[derive(Clone, Copy)]
-pub(crate) struct Rank(usize);
-
-impl Rank {
-    /// Returns all ranks, hottest first.
-    pub(crate) fn all() -> impl Iterator<Item = Self> {
-        (0..Self::NAMES.len()).map(Self)
-    }
-}
-
-impl LabelValue for Rank {
-    const NAMES: &'static [&'static str] = &[
-        "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15", "16",
-        "17", "18", "19", "20",
-    ];
-
-    fn position(self) -> usize {
-        self.0
-    }
 }

@@ -1,6 +1,5 @@
 //! Store metrics. For the Raft log and network, see [`holdfast_raft::metrics`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use holdfast_common::proto::consistency_check::CheckOutcome;
@@ -8,15 +7,15 @@ use holdfast_common::proto::kv::Error;
 use holdfast_common::proto::lease;
 use holdfast_common::proto::placement::Capacity;
 use holdfast_common::proto::sequencer::{Rejection, Request, Response, RevisionBounds};
+use holdfast_common::types::role;
 use holdfast_common::{declare_labels, declare_metrics};
-use parking_lot::Mutex;
 
 pub(crate) static METRICS: LazyLock<StoreMetrics> = LazyLock::new(StoreMetrics::register);
 
 /// Creates the store's series. Call it after the recorder is installed.
 pub(crate) fn init() {
     LazyLock::force(&METRICS);
-    holdfast_raft::metrics::init();
+    holdfast_raft::metrics::init(role::Role::Store);
 }
 
 declare_metrics! {
@@ -73,10 +72,10 @@ declare_metrics! {
 
         /// Hibernated replicas on this store: their timers are stopped, but they still serve
         /// requests. They are also included in `holdfast_raft_groups`. Learners count as followers.
-        hibernating: Gauge[role: HibernationRole] = "holdfast_raft_hibernating",
+        hibernating: Gauge[state: HibernationRole] = "holdfast_raft_hibernating",
 
         /// Times that a replica on this store hibernated.
-        hibernations: Counter[role: HibernationRole] = "holdfast_raft_hibernations_total",
+        hibernations: Counter[state: HibernationRole] = "holdfast_raft_hibernations_total",
 
         /// Times that a hibernated replica on this store woke. `stalled_request`: a request made no
         /// progress; `read`: a stale read on the leader; `message`: a Raft message from a replica
@@ -115,7 +114,7 @@ declare_metrics! {
 
         /// Maximum follower lag in log entries on each peer store, over all ranges that this store
         /// leads.
-        max_lag: Gauge[peer_store: "peer store ID; `other` for all peers after the first 64"] =
+        max_lag: ScopedGauge[peer: "the peer's name"] =
             "holdfast_raft_replication_lag_max_entries",
 
         /// Time to confirm the freshness of a batch of reads: by leader lease, by a ReadIndex
@@ -318,19 +317,6 @@ impl StoreMetrics {
     pub(crate) fn set_lease_totals(&self, open: usize, ended: usize) {
         self.leases[LeaseState::Open].set(open as f64);
         self.leases[LeaseState::Ended].set(ended as f64);
-    }
-
-    /// Sets the maximum follower lag for each peer store. Peers missing from `by_peer` are reset to
-    /// zero.
-    pub(crate) fn set_max_replication_lag(&self, by_peer: &BTreeMap<String, u64>) {
-        static EXPORTED_PEERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-
-        let mut peers = EXPORTED_PEERS.lock();
-        peers.extend(by_peer.keys().cloned());
-        for peer in peers.iter() {
-            let entries = by_peer.get(peer).copied().unwrap_or(0);
-            self.max_lag.with(peer.clone()).set(entries as f64);
-        }
     }
 
     /// Sets the capacity gauges from the disk guard's view, so that alerts use the space that the

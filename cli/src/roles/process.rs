@@ -79,9 +79,11 @@ where
     let count = settings::take::<usize>(&mut settings, "threads")?;
     let count = count.unwrap_or_else(|| threads.default_count());
     let insecure = settings.get("insecure").and_then(toml::Value::as_bool) == Some(true);
+    let name = settings.get("name").and_then(toml::Value::as_str);
+    let name = name.unwrap_or_default().to_owned();
     let config = settings::parse(settings)?;
 
-    let metrics = Metrics::install(role).map_err(anyhow::Error::from)?;
+    let metrics = Metrics::install(role, &name).map_err(anyhow::Error::from)?;
     telemetry::init_logs(format).map_err(anyhow::Error::from)?;
     raise_fd_limit();
     telemetry::report_insecure(insecure);

@@ -115,6 +115,8 @@ pub enum Process {
     Store(u64),
     /// A placement member, by name.
     Placement(String),
+    /// A server, by name. Its three roles are not listed separately.
+    Server(String),
 }
 
 /// The response of `GET /v1/heatmap`: load by key range and time.

@@ -1,20 +1,28 @@
-//! Metrics of the Raft log and the Raft network, shared by stores and placement members.
+//! Metrics of the Raft log, the Raft network and the disk, shared by stores and placement members.
 
-use std::sync::LazyLock;
+use std::sync::OnceLock;
 
-use holdfast_common::telemetry::disk;
+use holdfast_common::types::role::Role;
 use holdfast_common::{declare_labels, declare_metrics};
 
-pub(crate) static METRICS: LazyLock<RaftMetrics> = LazyLock::new(RaftMetrics::register);
+/// Returns the metrics of the placement member or of the store. The first call creates the series.
+pub(crate) fn of(role: Role) -> &'static RaftMetrics {
+    static METRICS: [OnceLock<RaftMetrics>; 2] = [const { OnceLock::new() }; 2];
+    METRICS[usize::from(role == Role::Placement)].get_or_init(|| RaftMetrics::register(role))
+}
 
-/// Creates the Raft and disk series. Call it after the recorder is installed.
-pub fn init() {
-    LazyLock::force(&METRICS);
-    disk::init();
+/// Creates the series of `role`. Call it after the recorder is installed.
+pub fn init(role: Role) {
+    of(role);
+}
+
+/// Records that `role` wrote `bytes` to a WAL.
+pub fn record_wal_write(role: Role, bytes: u64) {
+    of(role).record_write(DiskIoKind::Wal, bytes);
 }
 
 declare_metrics! {
-    pub(crate) struct RaftMetrics {
+    pub(crate) struct RaftMetrics(role) {
         /// Time from a log append until it is durable locally, including the wait for the previous
         /// batch and the fsync. This is the second stage of a write. On the leader it runs
         /// concurrently with replication.
@@ -37,9 +45,10 @@ declare_metrics! {
         dropped: Counter[reason: DropReason] = "holdfast_raft_messages_dropped_total",
 
         /// Round-trip time of a Raft heartbeat batch.
-        peer_rtt: Histogram[
-            peer_store: "the peer's ID, or `other` for all peers after the first 64",
-        ] = "holdfast_raft_peer_rtt_seconds",
+        rtt: Histogram = "holdfast_raft_peer_rtt_seconds",
+
+        /// Round-trip time of the last Raft heartbeat batch to a peer; absent if it failed.
+        last_rtt: ScopedGauge[peer: "the peer's name"] = "holdfast_raft_peer_last_rtt_seconds",
 
         /// Finished snapshot transfers, by direction and result. `cancelled` means that the other
         /// side did not complete the transfer.
@@ -63,10 +72,28 @@ declare_metrics! {
 
         /// Bytes made durable by one fsync.
         commit_bytes: Histogram = "holdfast_wal_group_commit_bytes",
+
+        /// Bytes read from and written to files, including page cache hits. `wal`: the WALs of the
+        /// Raft log and of the data; `flush`: SSTs written by memtable flushes and snapshot
+        /// ingestion; `compaction`: input and output SSTs of compactions; `snapshot`: snapshot
+        /// transfer files; `foreground`: SST blocks read for requests on a block cache miss.
+        io_bytes: Counter[dir: IoDirection, kind: DiskIoKind] = "holdfast_disk_io_bytes_total",
+    }
+}
+
+impl RaftMetrics {
+    pub(crate) fn record_read(&self, kind: DiskIoKind, bytes: u64) {
+        self.io_bytes[IoDirection::Read][kind].increment(bytes);
+    }
+
+    pub(crate) fn record_write(&self, kind: DiskIoKind, bytes: u64) {
+        self.io_bytes[IoDirection::Write][kind].increment(bytes);
     }
 }
 
 declare_labels! {
+    pub(crate) enum IoDirection { Read, Write }
+    pub(crate) enum DiskIoKind { Wal, Flush, Compaction, Snapshot, Foreground }
     pub(crate) enum MessageType { Append, Vote, PreVote, Transfer, Heartbeats, Snapshot }
     pub(crate) enum Direction { Send, Receive }
     pub(crate) enum TransferResult { Ok, Failed, Cancelled }

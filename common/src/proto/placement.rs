@@ -222,7 +222,7 @@ pub struct Capacity {
 /// A store's use of its resources, averaged over a few seconds. Percentages are 0 to 100.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Utilization {
-    /// CPU time of the process relative to its allowance, or the busy time of its worker threads if
+    /// CPU time of the store relative to its allowance, or the busy time of its worker threads if
     /// that is higher.
     pub cpu_percent: u8,
     /// Share of the time in which writes were queued for the disk or limited by flow control.

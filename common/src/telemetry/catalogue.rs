@@ -12,6 +12,9 @@ pub enum MetricKind {
     Counter,
     /// Can increase and decrease.
     Gauge,
+    /// A gauge whose series [come and go](super::scoped).
+    #[strum(serialize = "gauge")]
+    ScopedGauge,
     /// Counts observations in buckets.
     Histogram,
 }
@@ -33,6 +36,14 @@ pub struct Label {
     pub name: &'static str,
     /// The label's possible values.
     pub values: LabelValues,
+}
+
+impl Label {
+    /// The label of metrics that several roles of a server record.
+    pub const ROLE: Self = Self {
+        name: "role",
+        values: LabelValues::Dynamic("the role that recorded it"),
+    };
 }
 
 /// The definition of a metric.
@@ -71,6 +82,7 @@ pub fn describe(metrics: &[Metric]) {
         match metric.kind {
             MetricKind::Counter => metrics::describe_counter!(name, unit, help),
             MetricKind::Gauge => metrics::describe_gauge!(name, unit, help),
+            MetricKind::ScopedGauge => {}
             MetricKind::Histogram => metrics::describe_histogram!(name, unit, help),
         }
     }

@@ -25,9 +25,11 @@
 //!
 //! A label with a type is [`Fixed`], and a label with a description is [`Dynamic`].
 //!
+//! Metrics that several roles record are declared as `struct ExampleMetrics(role)`. Then `register`
+//! takes the role, and adds it to every series as a label.
+//!
 //! Handles belong to the recorder that is installed when `register` runs, and do nothing if there
-//! is none. Registering again returns handles to the same series and keeps their values, so several
-//! roles in one process can share a declaration.
+//! is none. Registering again returns handles to the same series and keeps their values.
 
 use std::marker::PhantomData;
 use std::ops::Index;
@@ -36,13 +38,16 @@ use metrics::SharedString;
 pub use metrics::{Counter, Gauge, Histogram};
 use strum::{VariantArray, VariantNames};
 
+pub use super::scoped::ScopedGauge;
+use crate::types::role::Role;
+
 /// Declares a struct of metric handles, and a `DEFINITIONS` constant that describes them. A field's
 /// doc comment is the metric's help text. See [`crate::telemetry::declare`] for an example.
 #[macro_export]
 macro_rules! declare_metrics {
     (
         $(#[$attribute:meta])*
-        $visibility:vis struct $metrics:ident {$(
+        $visibility:vis struct $metrics:ident $(($role:ident))? {$(
             $(#[doc = $help:literal])+
             $field:ident: $kind:ident $([$($label:ident: $values:tt),+ $(,)?])? = $name:literal,
         )+}
@@ -50,13 +55,14 @@ macro_rules! declare_metrics {
         /// The name, type, labels and help text of each metric in this module.
         pub const DEFINITIONS: &[$crate::telemetry::catalogue::Metric] = {
             use $crate::telemetry::catalogue::{Label, Metric, MetricKind};
+            const SKIP_ROLE: usize = stringify!($($role)?).is_empty() as usize;
             &[$(Metric {
                 name: $name,
                 kind: MetricKind::$kind,
-                labels: &[$($(Label {
+                labels: [Label::ROLE, $($(Label {
                     name: stringify!($label),
                     values: $crate::declare_metrics!(@values $values),
-                }),+)?] as &[Label],
+                }),+)?].split_at(SKIP_ROLE).1,
                 help: concat!($($help),+).trim_ascii_start(),
             }),+]
         };
@@ -70,11 +76,17 @@ macro_rules! declare_metrics {
         impl $metrics {
             /// Describes the metrics to the installed recorder, and creates every series whose
             /// labels are all fixed.
-            $visibility fn register() -> Self {
+            $visibility fn register($($role: $crate::types::role::Role)?) -> Self {
                 use $crate::telemetry::declare::{Handle, SeriesKey};
                 $crate::telemetry::catalogue::describe(DEFINITIONS);
+                let labels = Vec::from([$($crate::telemetry::declare::role_label($role))?]);
                 Self {$(
-                    $field: Handle::register(SeriesKey::new($name, &[$($(stringify!($label)),+)?])),
+                    $field: Handle::register(SeriesKey::new(
+                        $name,
+                        concat!($($help),+).trim_ascii_start(),
+                        &[$($(stringify!($label)),+)?],
+                        labels.clone(),
+                    )),
                 )+}
             }
         }
@@ -135,30 +147,43 @@ impl<E: Copy + PartialEq + VariantArray + VariantNames> LabelValue for E {
 
 /// A metric's name and the values of its first labels. It identifies one series once every label
 /// has a value.
-#[derive(Clone)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SeriesKey {
-    name: &'static str,
-    label_names: &'static [&'static str],
-    labels: Vec<metrics::Label>,
+    pub(super) name: &'static str,
+    pub(super) labels: Vec<metrics::Label>,
+    pub(super) help: &'static str,
+    /// The labels that have no value yet.
+    unset: &'static [&'static str],
 }
 
 impl SeriesKey {
-    /// Creates a key in which no label has a value yet.
-    pub fn new(name: &'static str, label_names: &'static [&'static str]) -> Self {
+    /// Creates a key with `labels`, in which the labels named in `unset` have no value yet.
+    pub fn new(
+        name: &'static str,
+        help: &'static str,
+        unset: &'static [&'static str],
+        labels: Vec<metrics::Label>,
+    ) -> Self {
         Self {
             name,
-            label_names,
-            labels: Vec::new(),
+            labels,
+            help,
+            unset,
         }
     }
 
     /// Returns a copy in which the next label has `value`.
     fn with(&self, value: SharedString) -> Self {
         let mut key = self.clone();
-        let name = self.label_names[self.labels.len()];
-        key.labels.push(metrics::Label::new(name, value));
+        key.labels.push(metrics::Label::new(self.unset[0], value));
+        key.unset = &self.unset[1..];
         key
     }
+}
+
+/// Returns the `role` label.
+pub fn role_label(role: Role) -> metrics::Label {
+    metrics::Label::new("role", format!("{role:?}").to_lowercase())
 }
 
 /// A handle to one series, or to all series that share the values of their first labels.
@@ -223,8 +248,8 @@ impl<L: LabelValue, H> Index<L> for Fixed<L, H> {
     }
 }
 
-/// The handles of a label whose values are known only at run time. Series are never removed, so the
-/// caller must bound the number of values.
+/// The handles of a label whose values are known only at run time. Only a [`ScopedGauge`] is ever
+/// removed, so for other types the caller must bound the number of values.
 pub struct Dynamic<H>(SeriesKey, PhantomData<H>);
 
 impl<H: Handle> Dynamic<H> {

@@ -24,18 +24,16 @@ use crate::text::escape;
 mod buckets;
 pub mod catalogue;
 pub mod declare;
-pub mod disk;
 mod log_escape;
 mod log_limit;
 mod log_writer;
-mod peers;
 pub mod process;
 mod render_cache;
 pub mod resources;
+pub mod scoped;
 pub mod sequencer;
 
 pub use log_limit::LogLimit;
-pub use peers::peer_label;
 
 /// The format of log output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,9 +152,10 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Installs the global recorder and publishes the build information, labeled with `role`. Call
-    /// it first, because handles that are registered earlier record nothing.
-    pub fn install(role: &'static str) -> Result<Self, Error> {
+    /// Installs the global recorder and publishes the build information, labeled with the
+    /// process's `role` and `name`. Call it first, because handles that are registered earlier
+    /// record nothing.
+    pub fn install(role: &'static str, name: &str) -> Result<Self, Error> {
         let recorder = buckets::recorder_builder()?.install_recorder()?;
         let upkeep = recorder.clone();
         thread::Builder::new()
@@ -173,7 +172,7 @@ impl Metrics {
         let version = env!("CARGO_PKG_VERSION");
         let commit = option_env!("HOLDFAST_COMMIT").unwrap_or("unknown");
         let build_info = metrics.build_info.with(version).with(commit).with(role);
-        build_info.set(1);
+        build_info.with(name.to_owned()).set(1);
         catalogue::describe(resources::DEFINITIONS);
 
         Ok(Self {
@@ -196,7 +195,7 @@ impl Metrics {
             self.recorder.render().replace(
                 "# TYPE process_cpu_seconds_total gauge",
                 "# TYPE process_cpu_seconds_total counter",
-            )
+            ) + &scoped::render()
         })
     }
 }
@@ -242,7 +241,7 @@ mod tests {
 
     #[test]
     fn render_includes_histograms_and_process_metrics() {
-        let metrics = Metrics::install("test").unwrap();
+        let metrics = Metrics::install("test", "a").unwrap();
         metrics::histogram!("holdfast_example_seconds").record(0.003);
         let text = String::from_utf8(metrics.render().into()).expect("valid UTF-8");
         assert!(

@@ -18,7 +18,8 @@ declare_metrics! {
         build_info: Gauge[
             version: "the build version",
             commit: "the commit that was built, or `unknown`",
-            role: "`placement`, `store` or `router`",
+            role: "`server`, `placement`, `store` or `router`",
+            name: "the name of the process",
         ] = "holdfast_build_info",
 
         /// 1 if the process was started with `--insecure`, so that its traffic can be read and
@@ -29,12 +30,13 @@ declare_metrics! {
         /// members.
         access_decisions: Counter[decision: AccessDecision] = "holdfast_access_decisions_total",
 
-        /// Attempts to reload changed TLS certificate files, by result.
+        /// Attempts to reload changed TLS certificate files, by result. Each role of a server
+        /// makes its own.
         tls_reloads: Counter[result: ReloadResult] = "holdfast_tls_reloads_total",
 
         /// Earliest expiry time of the process's certificates and their issuers, in seconds since
-        /// the Unix epoch; 0 without a certificate.
-        certificate_not_after: Gauge = "holdfast_tls_certificate_not_after_seconds",
+        /// the Unix epoch; absent without a certificate.
+        certificate_not_after: ScopedGauge = "holdfast_tls_certificate_not_after_seconds",
 
         /// Log lines dropped because standard error was not read fast enough.
         log_lines_dropped: Counter = "holdfast_log_lines_dropped_total",

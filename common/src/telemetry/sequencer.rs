@@ -3,7 +3,7 @@
 use crate::declare_metrics;
 
 declare_metrics! {
-    pub(crate) struct SequencerMetrics {
+    pub(crate) struct SequencerMetrics(role) {
         /// Latency of batched requests to the sequencer. Every write waits for one.
         batch_duration: Histogram = "holdfast_sequencer_batch_duration_seconds",
 

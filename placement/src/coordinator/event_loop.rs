@@ -14,6 +14,7 @@ use holdfast_common::env::clock::Instant;
 use holdfast_common::proto::placement::{Error, LeaderStats, Step, StepError};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
+use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::testing::failpoint;
 use holdfast_common::types::ids::{OperatorId, StoreId};
 use holdfast_common::types::load::Load;
@@ -156,6 +157,7 @@ async fn coordinate(member: &Arc<Member>) {
     tracing::info!(member = %member.name, "became placement leader");
 
     let conf_change = ConfChangeInFlight::default();
+    let mut gauges = Vec::new();
     let (mut ticks, mut last_scheduled, mut last_stats_update) =
         (clock::every(TICK_INTERVAL), None, None);
     let mut schedule_interval = interval::MIN_INTERVAL;
@@ -191,7 +193,7 @@ async fn coordinate(member: &Arc<Member>) {
         let previous = last_stats_update;
         if is_due(&mut last_stats_update, stats_interval) {
             let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
-            let busy = update_stats(member, &leader, elapsed).await;
+            let busy = update_stats(member, &leader, elapsed, &mut gauges).await;
             METRICS.work_duration[WorkKind::Stats].record(busy);
             stats_interval = interval::next_interval(busy, false).max(STATS_INTERVAL);
         }
@@ -201,7 +203,12 @@ async fn coordinate(member: &Arc<Member>) {
 
 /// Updates the metrics, the load sampling threshold and the heatmap, requeues reports that the map
 /// has missed, and drops the data of removed ranges, stores and routers. Returns the time spent.
-async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) -> Duration {
+async fn update_stats(
+    member: &Member,
+    leader: &LeaderState,
+    elapsed: Duration,
+    gauges: &mut Vec<GaugeGuard>,
+) -> Duration {
     let mut scans = ScanPacer::default();
     let lag = scans
         .run(|| member.with_view(leader, LagTracker::observe))
@@ -212,7 +219,7 @@ async fn update_stats(member: &Member, leader: &LeaderState, elapsed: Duration) 
     leader.reports().history = history;
 
     scans.run(|| observe::health(&member.health(leader))).await;
-    scans
+    *gauges = scans
         .run(|| member.with_view(leader, observe::cluster))
         .await;
     scans.run(|| update_loads(member, leader, elapsed)).await;

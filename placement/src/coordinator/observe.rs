@@ -1,19 +1,21 @@
 //! Derives the cluster-wide metrics from the leader's state.
 
-use std::collections::BTreeSet;
-use std::iter;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
-use holdfast_common::types::ids::StoreId;
-use parking_lot::Mutex;
+use holdfast_common::telemetry::scoped::GaugeGuard;
+use holdfast_common::types::ids::RangeId;
 
 use crate::cluster::health::{self, ClusterHealth};
-use crate::cluster::view::{ClusterView, store_state};
-use crate::fsm::state::BackupStatus;
-use crate::metrics::{Direction, FinalState, METRICS, Rank, Resource, ScoreKind, VoterCount};
+use crate::cluster::view::{ClusterView, StoreHealth, store_state};
+use crate::fsm::state::{BackupStatus, StoreRecord};
+use crate::metrics::{Direction, FinalState, METRICS, Resource, ScoreKind, VoterCount};
 use crate::operator::{Operator, OperatorStatus};
 use crate::schedule::store_load::current_store_loads;
+
+/// Number of ranges whose read rate is exported, and likewise their write rate.
+const HOT_RANGES: usize = 5;
 
 /// Records an operator that has ended.
 pub(super) fn operator_ended(operator: &Operator, status: &OperatorStatus, duration: Duration) {
@@ -37,7 +39,6 @@ pub(crate) fn reset_leader_gauges() {
         &METRICS.health,
         &METRICS.backup_age,
         &METRICS.backup_continuous,
-        &METRICS.sequencer_leader,
         &METRICS.spreading,
     ];
     single
@@ -46,12 +47,10 @@ pub(crate) fn reset_leader_gauges() {
         .chain(METRICS.ranges.iter())
         .chain(METRICS.pending.iter())
         .chain(METRICS.sequencer_voters.iter())
-        .chain(METRICS.hot_ranges.iter().flat_map(|rank| rank.iter()))
         .for_each(|gauge| gauge.set(f64::NAN));
     for check in health::check_names() {
         METRICS.check_failing.with(check).set(f64::NAN);
     }
-    reset_absent_stores(BTreeSet::new());
 }
 
 /// Updates the health gauges.
@@ -63,9 +62,10 @@ pub(super) fn health(health: &ClusterHealth) {
     }
 }
 
-/// Updates the gauges from the leader's view of the cluster.
-pub(super) fn cluster(view: &ClusterView<'_>) {
-    set_stores(view);
+/// Updates the gauges from the leader's view of the cluster, and returns those that name a store or
+/// a range.
+pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
+    let mut gauges = stores(view);
     set_backup(view.state.backup);
     METRICS
         .spreading
@@ -83,19 +83,16 @@ pub(super) fn cluster(view: &ClusterView<'_>) {
     let kinds = running.map(|operator| operator.intent.kind.change_kind());
     METRICS.pending.set_counts(kinds);
 
-    let (reads, writes) = map
-        .iter()
-        .filter_map(|range| view.reports.leader_stats(range.id))
-        .map(|stats| (stats.reads_per_second, stats.writes_per_second))
-        .unzip();
-    set_hot_ranges(Direction::Read, reads);
-    set_hot_ranges(Direction::Write, writes);
+    gauges.extend(hot_ranges(view, Direction::Read));
+    gauges.extend(hot_ranges(view, Direction::Write));
 
     if let Some(range) = map.system() {
-        let leader = view.leader(range.id);
-        let store = leader.map_or(StoreId::NONE, |leader| leader.store);
-        set_sequencer(view.live_voters(range), view.target_voters(range), store);
+        METRICS.sequencer_voters[VoterCount::Live].set(view.live_voters(range) as f64);
+        METRICS.sequencer_voters[VoterCount::Target].set(view.target_voters(range) as f64);
+        let leader = leader_name(view, range.id);
+        gauges.extend(leader.map(|name| METRICS.sequencer_leader.with(name).export(1)));
     }
+    gauges
 }
 
 fn set_backup(backup: Option<BackupStatus>) {
@@ -105,55 +102,97 @@ fn set_backup(backup: Option<BackupStatus>) {
     METRICS.backup_continuous.set(u8::from(is_continuous));
 }
 
-fn set_sequencer(live: usize, target: usize, leader: StoreId) {
-    METRICS.sequencer_voters[VoterCount::Live].set(live as f64);
-    METRICS.sequencer_voters[VoterCount::Target].set(target as f64);
-    METRICS.sequencer_leader.set(leader.0 as f64);
-}
+fn stores(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
+    let state = |store: &StoreRecord| store_state(store.intent, view.store_health(store.id));
+    METRICS
+        .stores
+        .set_counts(view.state.stores.values().map(state));
 
-fn set_stores(view: &ClusterView<'_>) {
-    let stores = view.state.stores.values();
-    let states = stores.map(|store| store_state(store.intent, view.store_health(store.id)));
-    METRICS.stores.set_counts(states);
-
+    // A replacement has the name of a lost store and a higher ID, so it takes over the series.
+    let by_name = BTreeMap::from_iter(view.state.present_stores().map(|it| (&it.name, it)));
     let (leaders, loads) = (view.reports.leader_counts(), current_store_loads(view));
-    let present: BTreeSet<_> = view.state.live_stores().map(|store| store.id).collect();
-    for &id in &present {
+    let mut gauges = Vec::new();
+    for (name, store) in by_name {
+        gauges.push(METRICS.store_state.with(name.clone())[state(store)].export(1));
+        if !store.is_alive() {
+            continue;
+        }
+
+        let id = store.id;
         let age = Duration::from_millis(view.heartbeat_age(id));
-        METRICS.heartbeat_age.with(id.to_string()).set(age);
-        let scores = METRICS.store_score.with(id.to_string());
-        scores[ScoreKind::Replicas].set(view.replica_count(id) as f64);
-        scores[ScoreKind::Leaders].set(leaders.get(&id).copied().unwrap_or(0) as f64);
-        scores[ScoreKind::Load].set(loads.get(&id).copied().unwrap_or(0.0));
+        let scores = METRICS.store_score.with(name.clone());
+        gauges.extend([
+            METRICS.heartbeat_age.with(name.clone()).export(age),
+            scores[ScoreKind::Replicas].export(view.replica_count(id) as f64),
+            scores[ScoreKind::Leaders].export(leaders.get(&id).copied().unwrap_or(0) as f64),
+            scores[ScoreKind::Load].export(loads.get(&id).copied().unwrap_or(0.0)),
+        ]);
 
-        let used = view.reports.utilization(id);
-        let gauges = METRICS.store_utilization.with(id.to_string());
-        gauges[Resource::Cpu].set(f64::from(used.cpu_percent) / 100.0);
-        gauges[Resource::Disk].set(f64::from(used.disk_percent) / 100.0);
-        gauges[Resource::Pool].set(f64::from(used.pool_percent) / 100.0);
+        // The last report of a store that is not up says nothing about the present.
+        if view.store_health(id) == StoreHealth::Up {
+            let used = view.reports.utilization(id);
+            let utilization = METRICS.store_utilization.with(name.clone());
+            gauges.extend([
+                utilization[Resource::Cpu].export(f64::from(used.cpu_percent) / 100.0),
+                utilization[Resource::Disk].export(f64::from(used.disk_percent) / 100.0),
+                utilization[Resource::Pool].export(f64::from(used.pool_percent) / 100.0),
+            ]);
+        }
     }
-    reset_absent_stores(present);
+    gauges
 }
 
-/// Clears the gauges of stores that are not in `present`, so that they show no load and no overdue
-/// heartbeat.
-fn reset_absent_stores(present: BTreeSet<StoreId>) {
-    static EXPORTED_STORES: Mutex<BTreeSet<StoreId>> = Mutex::new(BTreeSet::new());
+/// Ranges are identified by ID. Their bounds are user keys, and `/metrics` needs no credentials.
+fn hot_ranges(view: &ClusterView<'_>, direction: Direction) -> Vec<GaugeGuard> {
+    let mut rates = Vec::from_iter(view.state.map.iter().filter_map(|range| {
+        let stats = view.reports.leader_stats(range.id)?;
+        let rate = match direction {
+            Direction::Read => stats.reads_per_second,
+            Direction::Write => stats.writes_per_second,
+        };
+        (rate >= 1.0).then_some((range.id, rate))
+    }));
+    rates.sort_by(|(_, a), (_, b)| b.total_cmp(a));
 
-    let mut exported = EXPORTED_STORES.lock();
-    for absent in exported.difference(&present) {
-        METRICS.heartbeat_age.with(absent.to_string()).set(f64::NAN);
-        let scores = METRICS.store_score.with(absent.to_string());
-        scores.iter().for_each(|score| score.set(f64::NAN));
-        let gauges = METRICS.store_utilization.with(absent.to_string());
-        gauges.iter().for_each(|gauge| gauge.set(f64::NAN));
-    }
-    *exported = present;
+    let gauges = rates.into_iter().filter_map(|(range, rate)| {
+        let gauge = METRICS.hot_ranges[direction].with(range.to_string());
+        Some(gauge.with(leader_name(view, range)?).export(rate))
+    });
+    gauges.take(HOT_RANGES).collect()
 }
 
-fn set_hot_ranges(direction: Direction, mut rates: Vec<f64>) {
-    rates.sort_by(|a, b| b.total_cmp(a));
-    for (rank, rate) in Rank::all().zip(rates.into_iter().chain(iter::repeat(0.0))) {
-        METRICS.hot_ranges[rank][direction].set(rate);
+fn leader_name(view: &ClusterView<'_>, range: RangeId) -> Option<String> {
+    let store = view.state.stores.get(&view.leader(range)?.store)?;
+    Some(store.name.clone())
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::telemetry::scoped;
+
+    use super::*;
+    use crate::fsm::state::StoreIntent;
+    use crate::tests::mock_cluster::MockCluster;
+
+    #[test]
+    fn replaced_and_removed_stores_have_no_series() {
+        let mut mock = MockCluster::with_sequencer(&["a", "b", "c"]);
+        let mut states = |intents: [StoreIntent; 3]| {
+            let names = ["observed-a", "observed-a", "observed-b"];
+            for (i, store) in mock.state.stores.values_mut().enumerate() {
+                (store.name, store.intent) = (names[i].to_owned(), intents[i]);
+            }
+            let _gauges = cluster(&mock.view());
+            let prefix = "holdfast_placement_store_state{store=\"observed-";
+            let text = scoped::render();
+            Vec::from_iter(text.lines().filter_map(|it| it.strip_prefix(prefix))).join(" ")
+        };
+
+        use StoreIntent::{Active, Lost, Removed};
+        assert_eq!(
+            states([Lost, Active, Lost]),
+            r#"a",state="up"} 1 b",state="lost"} 1"#
+        );
+        assert_eq!(states([Removed, Active, Removed]), r#"a",state="up"} 1"#);
     }
 }

@@ -148,7 +148,7 @@ async fn serve(
     let client = Client::new(client_config, cluster.clone(), identity.clone());
 
     let staging_dir = dir.join("staging");
-    let staging = SnapshotStaging::open(&staging_dir, SnapshotLimits::default());
+    let staging = SnapshotStaging::open(&staging_dir, Role::Placement, SnapshotLimits::default());
     let staging = staging.map_err(|source| Error::Io {
         path: staging_dir,
         source,
@@ -453,6 +453,7 @@ fn group_error(error: impl ToString) -> Error {
 
 async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
     let options = LogOptions {
+        role: Role::Placement,
         block_cache_bytes: 4 << 20,
         group_cache_bytes: 8 << 20,
         total_cache_bytes: 16 << 20,

@@ -97,7 +97,7 @@ async fn scrape(
     let scrape_one = |(source, address): (ScrapeTarget, String)| async move {
         let role = match source {
             ScrapeTarget::Router(_) => Role::Router,
-            ScrapeTarget::Store(_) => Role::Store,
+            ScrapeTarget::Store(_) | ScrapeTarget::Server(..) => Role::Store,
             ScrapeTarget::Placement(_) => Role::Placement,
         };
         let tls_role = tls.map(|tls| (tls, role));

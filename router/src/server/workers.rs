@@ -35,7 +35,7 @@ impl Workers {
                 .build()?;
             workers.runtimes.push(runtime.handle().clone());
             let shutdown = workers.shutdown.clone();
-            let thread = thread::Builder::new().name(format!("worker-{number}"));
+            let thread = thread::Builder::new().name(format!("router-{number}"));
             workers
                 .threads
                 .push(thread.spawn(move || runtime.block_on(shutdown.cancelled()))?);

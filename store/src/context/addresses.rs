@@ -16,9 +16,13 @@ use parking_lot::RwLock;
 /// Key prefix in the Raft log database: store ID (8 bytes, big endian) → address.
 const ADDRESS_PREFIX: &[u8] = b"address/";
 
-/// Map from store ID to RPC address.
+/// Map from store ID to RPC address and name.
 #[derive(Debug, Default)]
-pub(crate) struct StoreAddresses(RwLock<BTreeMap<StoreId, Arc<str>>>);
+pub(crate) struct StoreAddresses {
+    addresses: RwLock<BTreeMap<StoreId, Arc<str>>>,
+    /// Not persisted.
+    names: RwLock<BTreeMap<StoreId, Option<String>>>,
+}
 
 impl StoreAddresses {
     /// Loads the persisted addresses. Skips records that fail to decode, because the next routing
@@ -35,17 +39,25 @@ impl StoreAddresses {
             .into_iter()
             .filter_map(decode)
             .collect();
-        Ok(Self(RwLock::new(addresses)))
+        Ok(Self {
+            addresses: RwLock::new(addresses),
+            names: RwLock::default(),
+        })
     }
 
     /// Returns the address of `store`, if known.
     pub(crate) fn get(&self, store: StoreId) -> Option<Arc<str>> {
-        self.0.read().get(&store).cloned()
+        self.addresses.read().get(&store).cloned()
+    }
+
+    /// Returns the name of `store`, unless it is lost or removed, or no routing map has arrived.
+    pub(crate) fn name(&self, store: StoreId) -> Option<String> {
+        self.names.read().get(&store)?.clone()
     }
 
     /// Returns the addresses of all stores but `local`.
     pub(crate) fn peers_of(&self, local: StoreId) -> Vec<Arc<str>> {
-        let addresses = self.0.read();
+        let addresses = self.addresses.read();
         let peers = addresses.iter().filter(|(store, _)| **store != local);
         peers.map(|(_, address)| address.clone()).collect()
     }
@@ -59,16 +71,19 @@ impl StoreAddresses {
     ) -> Result<(), log::Error> {
         let mut writes = Vec::new();
         for StoreRoute {
-            id, rpc_address, ..
+            id,
+            name,
+            rpc_address,
         } in stores
         {
-            if self.0.read().get(&id).map(|current| &**current) != Some(&*rpc_address) {
+            self.names.write().insert(id, name);
+            if self.addresses.read().get(&id).map(|current| &**current) != Some(&*rpc_address) {
                 let key = [ADDRESS_PREFIX, &id.0.to_be_bytes()].concat().into();
                 writes.push(LocalWrite::Put(
                     key,
                     Bytes::copy_from_slice(rpc_address.as_bytes()),
                 ));
-                self.0.write().insert(id, rpc_address.into());
+                self.addresses.write().insert(id, rpc_address.into());
             }
         }
         if writes.is_empty() {

@@ -53,8 +53,8 @@ impl MemoryBudget {
         let log = log::LogOptions {
             block_cache_bytes: part(1),
             memtable_bytes: part(2).min(MAX_LOG_MEMTABLE_BYTES),
-            group_cache_bytes: log::LogOptions::default().group_cache_bytes,
             total_cache_bytes: size(4),
+            ..log::LogOptions::default()
         };
         Self {
             engine,

@@ -182,7 +182,7 @@ impl Store {
         unsafe_recovery::resume(&db).await?;
         let replicas = startup::recover(&db).await?;
         let staging = dir.join("snapshots");
-        let staging = SnapshotStaging::open(&staging, SnapshotLimits::default())
+        let staging = SnapshotStaging::open(&staging, Role::Store, SnapshotLimits::default())
             .map_err(io_error(staging.display()))?;
 
         let sequencer = Sequencer::new();

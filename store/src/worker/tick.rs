@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::telemetry::peer_label;
+use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::StoreId;
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +38,7 @@ const RANGE_SIZE_TICKS: u32 = 50;
 pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
     let mut ticks = clock::every(TICK_INTERVAL);
     let mut tick = 0u32;
+    let mut _peer_gauges;
     let mut disk_usage = disk_status::DiskStatusState::default();
     let mut slow_disk_detector = slow_disk::SlowDiskDetector::default();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
@@ -56,7 +57,7 @@ pub(crate) async fn run(host: Arc<Host>, shutdown: CancellationToken) {
         }
 
         if tick.is_multiple_of(METRICS_TICKS) {
-            record_group_metrics(&host);
+            _peer_gauges = record_group_metrics(&host);
             let (bytes, streams) = host.ctx.subscriptions.lock().usage();
             METRICS.feed_bytes.set(bytes as f64);
             METRICS.feed_streams.set(streams as f64);
@@ -118,7 +119,8 @@ fn update_flow_control(host: &Host, now: Instant) {
     METRICS.l0_runs.set(pressure.l0_runs as f64);
 }
 
-fn record_group_metrics(host: &Host) {
+/// Updates the gauges of the Raft groups, and returns those of the peer stores.
+fn record_group_metrics(host: &Host) -> Vec<GaugeGuard> {
     let mut groups = Vec::new();
     let mut max_lag = BTreeMap::new();
     let mut hibernating = Vec::new();
@@ -150,13 +152,11 @@ fn record_group_metrics(host: &Host) {
     METRICS.groups.set_counts(groups);
     METRICS.hibernating.set_counts(hibernating);
 
-    // Peers beyond the limit share one label.
-    let mut labeled = BTreeMap::new();
-    for (store, lag) in max_lag {
-        let max = labeled.entry(peer_label(store)).or_default();
-        *max = lag.max(*max);
-    }
-    METRICS.set_max_replication_lag(&labeled);
+    let gauges = max_lag.into_iter().filter_map(|(store, lag)| {
+        let name = host.ctx.addresses.name(store)?;
+        Some(METRICS.max_lag.with(name).export(lag as f64))
+    });
+    gauges.collect()
 }
 
 /// Records the replication lag of each follower of a range, and tracks the maximum per store.

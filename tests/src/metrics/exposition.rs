@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use holdfast_common::telemetry::catalogue::{Label, LabelValues, Metric};
+use holdfast_common::telemetry::catalogue::{Label, LabelValues, Metric, MetricKind};
 
 /// Maximum number of series that a process may expose. Prometheus storage and scrape time grow with
 /// this number.
@@ -140,8 +140,9 @@ impl Exposition {
 
 /// Returns true if all labels have fixed values, so that every series exists from startup.
 fn has_fixed_labels(metric: &Metric) -> bool {
-    let is_fixed = |label: &Label| matches!(label.values, LabelValues::OneOf(_));
-    metric.labels.iter().all(is_fixed)
+    let is_fixed =
+        |label: &Label| matches!(label.values, LabelValues::OneOf(_)) || *label == Label::ROLE;
+    metric.kind != MetricKind::ScopedGauge && metric.labels.iter().all(is_fixed)
 }
 
 fn allows(metric: &Metric, labels: &Labels) -> bool {
@@ -163,7 +164,6 @@ fn combinations(metric: &Metric) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_common::telemetry::catalogue::MetricKind;
     use holdfast_common::telemetry::{process, resources};
 
     use super::*;

@@ -4,26 +4,25 @@
 use std::fmt::Write as _;
 
 use holdfast_common::telemetry::catalogue::{Label, LabelValues, Metric};
-use holdfast_common::telemetry::{disk, process, resources, sequencer};
+use holdfast_common::telemetry::{process, resources, sequencer};
 
 pub mod exposition;
 
 /// A section of the reference: its title and its metrics.
 type Section = (&'static str, &'static [Metric]);
 
-const SECTIONS: [Section; 7] = [
+const SECTIONS: [Section; 6] = [
     ("All processes", process::DEFINITIONS),
     ("Router", holdfast_router::metrics::DEFINITIONS),
     ("Store", holdfast_store::metrics::DEFINITIONS),
     (
-        "Raft log and network (stores and placement members)",
+        "Raft log, network and disk (stores and placement members)",
         holdfast_raft::metrics::DEFINITIONS,
     ),
     (
         "Sequencer client (stores and routers)",
         sequencer::DEFINITIONS,
     ),
-    ("Disk (stores and placement members)", disk::DEFINITIONS),
     ("Placement driver", holdfast_placement::metrics::DEFINITIONS),
 ];
 
@@ -35,14 +34,15 @@ text for Prometheus. Tests check the page against the code and against running p
 
 * Names end in their unit (seconds, bytes, or the thing counted). Counters end in `_total`.
 * Every series is initialized to zero at startup, so dashboards are not empty on an idle cluster.
-  The exceptions have a label whose values are only known at run time, such as a peer store's ID.
+  The exceptions have a label whose values are only known at run time, such as a store's name.
   The tables describe those values instead of listing them.
-* To bound cardinality, no label identifies a range or a key. Per-range statistics are in the admin
-  API; the 20 hottest ranges are exported here by rank. A process has at most 3,000 series.
+* A server exposes the metrics of all three roles. Those that roles share have a `role` label.
+* No label contains a key, and only the hottest ranges have series. Other per-range statistics are
+  in the admin API. The series of a store disappear when it is removed.
 * Latency histograms have buckets from 0.1 ms to 10 s, or from 10 ms to 1 h for operators and
   snapshots.
-* Cluster-wide `holdfast_placement_*` metrics are reported by the placement leader and are NaN on
-  followers. Aggregate them with `max`.
+* Cluster-wide `holdfast_placement_*` metrics are reported by the placement leader and are NaN or
+  absent on followers. Aggregate them with `max`.
 
 Each stage of the write path has a histogram. In order: `holdfast_raft_propose_wait_seconds` →
 `holdfast_raft_log_append_seconds` (concurrent with replication) →
@@ -57,7 +57,7 @@ Dashboards, recording rules and alerts are in [`grafana/`](../../grafana). The
 /// Returns the tables of all metrics that a process with this role exports.
 ///
 /// # Panics
-/// Panics if `role` is not `router`, `store` or `placement`.
+/// Panics if `role` is not `server`, `router`, `store` or `placement`.
 pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
     let role_tables = match role {
         "router" => vec![
@@ -68,13 +68,12 @@ pub fn role_metrics(role: &str) -> Vec<&'static [Metric]> {
             holdfast_store::metrics::DEFINITIONS,
             sequencer::DEFINITIONS,
             holdfast_raft::metrics::DEFINITIONS,
-            disk::DEFINITIONS,
         ],
         "placement" => vec![
             holdfast_placement::metrics::DEFINITIONS,
             holdfast_raft::metrics::DEFINITIONS,
-            disk::DEFINITIONS,
         ],
+        "server" => SECTIONS.map(|(_, metrics)| metrics).to_vec(),
         other => panic!("unknown role {other}"),
     };
     [
@@ -140,6 +139,8 @@ fn format_label(label: &Label) -> String {
 mod tests {
     use std::collections::BTreeSet;
 
+    use holdfast_common::telemetry::catalogue::MetricKind;
+
     use super::*;
 
     const COMMITTED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/metrics.md");
@@ -176,7 +177,12 @@ mod tests {
             assert!(metric.help.ends_with('.'), "{}", metric.name);
             let by_range =
                 |label: &Label| matches!(label.name, "range" | "range_id" | "key" | "le");
-            assert!(!metric.labels.iter().any(by_range), "{}", metric.name);
+            let is_bounded = metric.kind == MetricKind::ScopedGauge;
+            assert!(
+                is_bounded || !metric.labels.iter().any(by_range),
+                "{}",
+                metric.name
+            );
         }
     }
 }

@@ -99,7 +99,7 @@ async fn write(
 async fn wait_for_hibernated(cluster: &Cluster, replicas: usize) -> anyhow::Result<()> {
     let started_at = Instant::now();
     loop {
-        let hibernated = sum_metric(cluster, "holdfast_raft_hibernating", "role", "").await?;
+        let hibernated = sum_metric(cluster, "holdfast_raft_hibernating", "state", "").await?;
         if hibernated == replicas as f64 {
             return Ok(());
         }

@@ -44,7 +44,7 @@ async fn processes_expose_exactly_the_documented_metrics() -> anyhow::Result<()>
         let count = format!("holdfast_raft_{stage}_seconds_count");
         let has_samples = |line: &str| {
             line.strip_prefix(&count)
-                .is_some_and(|count| count.trim() != "0")
+                .is_some_and(|count| !count.ends_with(" 0"))
         };
         // Poll, because a process briefly caches its rendered metrics.
         let is_observed = async || {

@@ -20,7 +20,6 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
-use holdfast_common::telemetry::disk;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
 use tokio::runtime::Handle;
@@ -32,7 +31,7 @@ use super::error::Error;
 use super::health::LogHealth;
 use super::keys::{self, GroupId};
 use super::queue::{LogWrite, LogWriteQueue, TakeResult};
-use crate::metrics::METRICS;
+use crate::metrics::{DiskIoKind, RaftMetrics};
 use crate::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
 
 /// Minimum fsync latency of a simulated disk. The maximum is twice as long.
@@ -51,6 +50,7 @@ struct WrittenBatch {
 
 /// State owned by the committer thread.
 pub(super) struct LogCommitter {
+    pub(super) metrics: &'static RaftMetrics,
     pub(super) database: Arc<LogDatabase>,
     pub(super) queue: Arc<LogWriteQueue>,
     pub(super) health: Arc<LogHealth>,
@@ -179,7 +179,7 @@ impl LogCommitter {
         self.database.commit(rows.drain(..))?;
         failpoint::reached(CrashPoint::LogWritten);
 
-        disk::record_write(disk::DiskIoKind::Wal, bytes as u64);
+        self.metrics.record_write(DiskIoKind::Wal, bytes as u64);
         self.commits.store(batch_number, Ordering::Relaxed);
         Ok(WrittenBatch {
             batch_number,
@@ -199,9 +199,9 @@ impl LogCommitter {
         self.database.sync()?;
         failpoint::reached(CrashPoint::LogSynced);
         let elapsed = clock::now().saturating_duration_since(started);
-        METRICS.commit_entries.record(batch.entries as f64);
-        METRICS.commit_bytes.record(batch.bytes as f64);
-        METRICS.fsync_duration.record(elapsed);
+        self.metrics.commit_entries.record(batch.entries as f64);
+        self.metrics.commit_bytes.record(batch.bytes as f64);
+        self.metrics.fsync_duration.record(elapsed);
 
         // Publish the batch number only after the fsync. Otherwise a crash could lose a published
         // batch: the next start would report corruption, and peers a disk rollback.
@@ -245,7 +245,7 @@ impl LogCommitter {
     fn complete_writes(&self, writes: &mut Vec<LogWrite>) {
         let now = clock::now();
         for write in writes.drain(..) {
-            write.completion.succeed(now);
+            write.completion.succeed(now, self.metrics);
         }
     }
 

@@ -9,20 +9,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use holdfast_common::env::{blocking, data_dir};
 
-use crate::metrics::METRICS;
+use crate::metrics::RaftMetrics;
 
 /// Measures one log's directory.
 pub(super) struct LogDiskUsage {
     dir: PathBuf,
+    metrics: &'static RaftMetrics,
     /// Prevents concurrent measurements, so that a stalled disk blocks one thread rather than one
     /// per call.
     is_measuring: AtomicBool,
 }
 
 impl LogDiskUsage {
-    pub(super) fn new(dir: &Path) -> Arc<Self> {
+    pub(super) fn new(dir: &Path, metrics: &'static RaftMetrics) -> Arc<Self> {
         Arc::new(Self {
             dir: dir.to_owned(),
+            metrics,
             is_measuring: AtomicBool::new(false),
         })
     }
@@ -36,7 +38,7 @@ impl LogDiskUsage {
         blocking::spawn(move || {
             // Errors are ignored: the next commit reports a failing disk.
             if let Ok(bytes) = data_dir::size(&this.dir) {
-                METRICS.log_bytes.set(bytes as f64);
+                this.metrics.log_bytes.set(bytes as f64);
             }
             this.is_measuring.store(false, Ordering::Relaxed);
         });

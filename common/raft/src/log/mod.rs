@@ -65,6 +65,7 @@ use self::health::LogHealth;
 pub use self::keys::GroupId;
 use holdfast_common::env::blocking;
 use holdfast_common::proto;
+use holdfast_common::types::role::Role;
 
 use self::keys::GroupRow;
 use self::queue::{LogWrite, LogWriteQueue, WriteCompletion};
@@ -81,9 +82,11 @@ pub const MAX_LOCAL_KEY_BYTES: usize = 256;
 /// entries that are still in SSTs.
 const DROP_BATCH_ENTRIES: usize = 1024;
 
-/// Memory limits of the Raft log.
+/// The owner and memory limits of the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogOptions {
+    /// The log's owner, which labels its metrics.
+    pub role: Role,
     /// Size of fjall's block cache, in bytes.
     pub block_cache_bytes: u64,
     /// Size at which a memtable is flushed, in bytes. Commits stall at four times as much.
@@ -99,6 +102,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         const MIB: usize = 1024 * 1024;
         Self {
+            role: Role::Store,
             block_cache_bytes: 16 * MIB as u64,
             memtable_bytes: 32 * MIB as u64,
             group_cache_bytes: 2 * MIB,
@@ -145,6 +149,7 @@ struct CommitterHandle {
 
 /// State shared by the engine and its groups.
 struct LogShared {
+    role: Role,
     database: Arc<LogDatabase>,
     queue: Arc<LogWriteQueue>,
     health: Arc<LogHealth>,
@@ -416,7 +421,7 @@ impl LogEngine {
         self.shared.disk_usage.measure();
         let mut trackers = self.shared.sst_stats.lock();
         for (tracker, stats) in trackers.iter_mut().zip(self.shared.database.stats()) {
-            tracker.observe(&stats).record_metrics();
+            tracker.observe(&stats).record_metrics(self.shared.role);
         }
     }
 

@@ -18,7 +18,7 @@ use super::database::LogRow;
 use super::error::Error;
 use super::group::GroupInner;
 use super::state::StoredWatermark;
-use crate::metrics::METRICS;
+use crate::metrics::RaftMetrics;
 use crate::types::{TypeConfig, Vote};
 
 /// Maximum size of a batch, in bytes, unless a single write is larger.
@@ -94,7 +94,7 @@ impl WriteCompletion {
 
     /// Records the success in the group's state and notifies the waiter, which may have stopped
     /// waiting. The group is released first, so that the waiter can reload it.
-    pub(super) fn succeed(self, now: Instant) {
+    pub(super) fn succeed(self, now: Instant, metrics: &RaftMetrics) {
         match self {
             Self::Detached { .. } => {}
             Self::Append {
@@ -105,7 +105,7 @@ impl WriteCompletion {
             } => {
                 group.on_entries_stored(watermark);
                 drop(group);
-                METRICS
+                metrics
                     .append_duration
                     .record(now.saturating_duration_since(submitted_at));
                 callback.io_completed(Ok(()));

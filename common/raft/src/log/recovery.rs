@@ -54,7 +54,9 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
     let commits = Arc::new(AtomicU64::new(last_batch));
     let last_durable = watch::Sender::new(last_batch);
     let sst_stats = database.stats().each_ref().map(SstStatsTracker::new);
+    let metrics = crate::metrics::of(options.role);
     let committer = LogCommitter {
+        metrics,
         database: Arc::clone(&database),
         queue: Arc::clone(&queue),
         health: Arc::clone(&health),
@@ -66,6 +68,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
     };
 
     let mut shared = LogShared {
+        role: options.role,
         database,
         queue,
         health,
@@ -76,7 +79,7 @@ pub(super) fn open(dir: &Path, options: LogOptions) -> Result<OpenedLog, OpenErr
         groups: Mutex::new(HashMap::new()),
         commits,
         last_durable,
-        disk_usage: LogDiskUsage::new(dir),
+        disk_usage: LogDiskUsage::new(dir, metrics),
         sst_stats: Mutex::new(sst_stats),
         read_permits: Arc::new(Semaphore::new(MAX_BLOCKING_READS as usize)),
     };

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_common::env::blocking;
+use holdfast_common::types::role::Role;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -39,6 +40,8 @@ impl Default for SnapshotLimits {
 /// A directory for snapshots in transit, and the process-wide limits on them.
 #[derive(Debug)]
 pub struct SnapshotStaging {
+    /// The owner, which labels the metrics of the Raft network.
+    pub(super) role: Role,
     dir: PathBuf,
     next_file_number: AtomicU64,
     pub(super) outgoing: Arc<Semaphore>,
@@ -47,13 +50,13 @@ pub struct SnapshotStaging {
 }
 
 impl SnapshotStaging {
-    /// Opens `dir` for exclusive use by this process, creating it if necessary, and deletes the
+    /// Opens `dir` for exclusive use by `role`, creating it if necessary, and deletes the
     /// files left by an earlier run. A store that needs such a file to finish installing a snapshot
     /// must do so first.
     ///
     /// # Errors
     /// The directory cannot be created or emptied.
-    pub fn open(dir: &Path, limits: SnapshotLimits) -> io::Result<Arc<Self>> {
+    pub fn open(dir: &Path, role: Role, limits: SnapshotLimits) -> io::Result<Arc<Self>> {
         fs::create_dir_all(dir)?;
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
@@ -62,6 +65,7 @@ impl SnapshotStaging {
             }
         }
         Ok(Arc::new(Self {
+            role,
             dir: dir.to_owned(),
             next_file_number: AtomicU64::new(1),
             outgoing: Arc::new(Semaphore::new(limits.outgoing.max(1))),
@@ -122,7 +126,8 @@ mod tests {
     fn leftover_and_dropped_files_are_removed() {
         let dir = tempfile::tempdir().expect("tempdir");
         fs::write(dir.path().join("7.spool"), b"left").expect("write");
-        let staging = SnapshotStaging::open(dir.path(), SnapshotLimits::default()).expect("open");
+        let staging = SnapshotStaging::open(dir.path(), Role::Store, SnapshotLimits::default())
+            .expect("open");
         let count = || fs::read_dir(dir.path()).expect("read").count();
         assert_eq!(count(), 0);
         let file = staging.temp_file("spool");

@@ -11,9 +11,10 @@
 
 use std::collections::HashMap;
 
-use holdfast_common::telemetry::disk;
+use holdfast_common::types::role::Role;
 
 use super::lsm::{KeyspaceStats, LEVELS};
+use crate::metrics::{self, DiskIoKind};
 
 /// Number of SSTs in level 0 that triggers a compaction.
 const L0_COMPACTION_TRIGGER: usize = 4;
@@ -83,12 +84,13 @@ impl SstStatsTracker {
 }
 
 impl IoDelta {
-    /// Adds the byte counts to the process's disk I/O metrics.
-    pub fn record_metrics(&self) {
-        disk::record_write(disk::DiskIoKind::Flush, self.flushed_bytes);
-        disk::record_read(disk::DiskIoKind::Compaction, self.compaction_read_bytes);
-        disk::record_write(disk::DiskIoKind::Compaction, self.compaction_written_bytes);
-        disk::record_read(disk::DiskIoKind::Foreground, self.loaded_bytes);
+    /// Adds the byte counts to the disk I/O metrics of `role`.
+    pub fn record_metrics(&self, role: Role) {
+        let metrics = metrics::of(role);
+        metrics.record_write(DiskIoKind::Flush, self.flushed_bytes);
+        metrics.record_read(DiskIoKind::Compaction, self.compaction_read_bytes);
+        metrics.record_write(DiskIoKind::Compaction, self.compaction_written_bytes);
+        metrics.record_read(DiskIoKind::Foreground, self.loaded_bytes);
     }
 }
 

@@ -33,6 +33,7 @@ use super::peer_leases::PeerLeases;
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::security::tls::Tls;
+use crate::types::role::Role;
 
 /// Selects which connection to a peer a call uses. Each lane has its own socket, so a snapshot on
 /// one lane cannot delay a heartbeat on the other (head-of-line blocking).
@@ -135,6 +136,11 @@ impl Client {
     /// Returns this process's cluster ID.
     pub(crate) fn cluster(&self) -> &ClusterIdCell {
         &self.pool.shared.cluster
+    }
+
+    /// Returns the role that this client identifies itself with.
+    pub fn role(&self) -> Role {
+        self.pool.shared.identity.role
     }
 
     /// Returns the lease durations and protocol versions that peer stores reported in their

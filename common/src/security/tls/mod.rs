@@ -37,6 +37,7 @@ pub use self::verified_stream::VerifiedStream;
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::telemetry::process::{METRICS, ReloadResult};
+use crate::telemetry::scoped::GaugeGuard;
 use crate::types::ids::ClusterId;
 use crate::types::role::Role;
 
@@ -52,6 +53,7 @@ struct ReloadState {
     files: TlsFiles,
     client_files: ClientTlsFiles,
     material: Arc<TlsMaterial>,
+    expiry: GaugeGuard,
     stamps: Vec<Option<FileStamp>>,
     /// The errors of the last reload.
     errors: Vec<String>,
@@ -81,10 +83,10 @@ impl Tls {
     fn load_all(files: TlsFiles, client_files: ClientTlsFiles) -> Result<Self, Error> {
         let stamps = stamps(&files, &client_files);
         let (material, _) = TlsMaterial::read(&files, &client_files, None, wall_seconds())?;
-        report_expiry(&material);
         Ok(Self(Arc::new(Mutex::new(ReloadState {
             files,
             client_files,
+            expiry: export_expiry(&material),
             material: Arc::new(material),
             stamps,
             errors: Vec::new(),
@@ -172,7 +174,7 @@ impl ReloadState {
             );
             METRICS.tls_reloads[ReloadResult::Ok].increment(1);
         }
-        report_expiry(&new);
+        self.expiry = export_expiry(&new);
         (self.material, self.stamps, self.errors) = (Arc::new(new), stamps, errors);
     }
 }
@@ -181,9 +183,10 @@ fn wall_seconds() -> i64 {
     (clock::wall_ms() / 1_000).cast_signed()
 }
 
-fn report_expiry(material: &TlsMaterial) {
+/// The roles of a server each load their own files, and the gauge shows the earliest expiry.
+fn export_expiry(material: &TlsMaterial) -> GaugeGuard {
     let not_after = material.not_after();
-    METRICS.certificate_not_after.set(not_after as f64);
+    METRICS.certificate_not_after.export(not_after as f64)
 }
 
 fn stamps(files: &TlsFiles, client: &ClientTlsFiles) -> Vec<Option<FileStamp>> {

@@ -55,12 +55,21 @@ pub(crate) enum ScrapeTarget {
     Store(StoreId),
     /// A placement member, by name.
     Placement(String),
+    /// A server, by name, with the ID of its store.
+    Server(String, StoreId),
+}
+
+/// The part of the system that a latency is measured in. Both have a `read` and a `write`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Layer {
+    Router,
+    Store,
 }
 
 /// The cumulative counters and histograms of one process.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ScrapedMetrics {
-    histograms: BTreeMap<&'static str, ScrapedHistogram>,
+    histograms: BTreeMap<(Layer, &'static str), ScrapedHistogram>,
     counters: BTreeMap<&'static str, f64>,
     /// Resident memory. For an interval, the largest value that was scraped.
     memory_bytes: u64,
@@ -91,7 +100,7 @@ impl ScrapedMetrics {
                 };
                 *self.counters.entry(name).or_default() += series.value;
             }
-            STORE_WRITES => *self.counters.entry("write").or_default() += series.value,
+            STORE_WRITES => *self.counters.entry("stored").or_default() += series.value,
             CPU_SECONDS => *self.counters.entry("cpu").or_default() += series.value,
             MEMORY_BYTES => self.memory_bytes = series.value as u64,
             // Health checks and scrapes are not client traffic.
@@ -157,7 +166,7 @@ impl ScrapedMetrics {
         self.memory_bytes = self.memory_bytes.max(other.memory_bytes);
         self.seconds += other.seconds;
         for (name, histogram) in &other.histograms {
-            self.histograms.entry(name).or_default().add(histogram);
+            self.histograms.entry(*name).or_default().add(histogram);
         }
         for (name, count) in &other.counters {
             *self.counters.entry(name).or_default() += count;
@@ -168,8 +177,8 @@ impl ScrapedMetrics {
         self.counters.get(name).copied().unwrap_or(0.0)
     }
 
-    fn summaries(&self, names: &[&str]) -> BTreeMap<String, Latency> {
-        let summary = |name: &str| self.histograms.get(name)?.summary();
+    fn summaries(&self, layer: Layer, names: &[&'static str]) -> BTreeMap<String, Latency> {
+        let summary = |name| self.histograms.get(&(layer, name))?.summary();
         let summaries = names
             .iter()
             .map(|&name| (name.to_owned(), Latency(summary(name))));
@@ -193,10 +202,14 @@ fn histogram_part(name: &str) -> Option<(&str, HistogramPart)> {
 }
 
 /// Returns the stage or operation class that a histogram belongs to.
-fn histogram_name(metric: &str, series: &Series<'_>) -> Option<&'static str> {
+fn histogram_name(metric: &str, series: &Series<'_>) -> Option<(Layer, &'static str)> {
     if metric == ROUTER_SECONDS {
-        return Some(op_class(series));
+        return Some((Layer::Router, op_class(series)));
     }
+    if series.label("role").is_some_and(|role| role != "store") {
+        return None;
+    }
+
     let matches_stage = |stage_metric: &str| match stage_metric.split_once('/') {
         Some((stage_metric, op)) => stage_metric == metric && series.label("op") == Some(op),
         None => stage_metric == metric,
@@ -204,7 +217,7 @@ fn histogram_name(metric: &str, series: &Series<'_>) -> Option<&'static str> {
     STAGES
         .iter()
         .find(|(_, stage_metric)| matches_stage(stage_metric))
-        .map(|(name, _)| *name)
+        .map(|(name, _)| (Layer::Store, *name))
 }
 
 fn op_class(series: &Series<'_>) -> &'static str {
@@ -297,26 +310,27 @@ pub(super) fn summarize(
     stages: &[&'static str],
 ) -> IntervalStats {
     let seconds = seconds.max(0.001);
-    let (mut clients, mut pipeline) = (ScrapedMetrics::default(), ScrapedMetrics::default());
+    let mut total = ScrapedMetrics::default();
     let (mut routers, mut stores, mut processes) = (0, Vec::new(), Vec::new());
 
     for (source, delta) in increases {
+        total.add(delta);
+        if let ScrapeTarget::Router(_) | ScrapeTarget::Server(..) = source {
+            routers += 1;
+        }
+        if let ScrapeTarget::Store(id) | ScrapeTarget::Server(_, id) = source {
+            stores.push(StoreStats {
+                id: id.0,
+                writes: delta.counter("stored") / seconds,
+                stages: delta.summaries(Layer::Store, stages),
+            });
+        }
+
         let process = match source {
-            ScrapeTarget::Router(address) => {
-                routers += 1;
-                clients.add(delta);
-                Process::Router(address.clone())
-            }
-            ScrapeTarget::Store(id) => {
-                stores.push(StoreStats {
-                    id: id.0,
-                    writes: delta.counter("write") / seconds,
-                    stages: delta.summaries(stages),
-                });
-                pipeline.add(delta);
-                Process::Store(id.0)
-            }
+            ScrapeTarget::Router(address) => Process::Router(address.clone()),
+            ScrapeTarget::Store(id) => Process::Store(id.0),
             ScrapeTarget::Placement(name) => Process::Placement(name.clone()),
+            ScrapeTarget::Server(name, _) => Process::Server(name.clone()),
         };
         processes.push(ProcessUsage {
             process,
@@ -325,7 +339,7 @@ pub(super) fn summarize(
         });
     }
 
-    let per_second = |name: &str| clients.counter(name) / seconds;
+    let per_second = |name: &str| total.counter(name) / seconds;
     IntervalStats {
         seconds,
         routers,
@@ -337,8 +351,8 @@ pub(super) fn summarize(
             bytes_in: per_second("in"),
             bytes_out: per_second("out"),
         },
-        latency: clients.summaries(&OP_CLASSES),
-        stages: pipeline.summaries(stages),
+        latency: total.summaries(Layer::Router, &OP_CLASSES),
+        stages: total.summaries(Layer::Store, stages),
         stores,
         processes,
     }
@@ -402,6 +416,27 @@ mod tests {
         assert_eq!(sample["traffic"]["reads"], 0.0);
         assert_eq!(sample["latency"]["write"]["count"], 20.0);
         assert_eq!(sample["latency"]["read"], Value::Null);
+    }
+
+    #[test]
+    fn roles_of_a_server_are_kept_apart() {
+        let mut metrics = ScrapedMetrics::parse(
+            "holdfast_store_key_writes_total 7\n\
+             holdfast_wal_fsync_seconds_bucket{role=\"placement\",le=\"+Inf\"} 100\n",
+        );
+        metrics.add(&router(10, 0));
+        metrics.add(&store(3));
+        let target = ScrapeTarget::Server("a".to_owned(), StoreId(1));
+        let scrapes = [ScrapedMetrics::default(), metrics];
+        let sample = &samples(scrapes.map(|it| Scrape::from([(target.clone(), it)])), 1)[0];
+
+        assert_eq!(sample["routers"], 1);
+        assert_eq!(sample["traffic"]["writes"], 10.0);
+        assert_eq!(sample["latency"]["write"]["count"], 10.0);
+        assert_eq!(sample["stores"][0]["writes"], 7.0);
+        assert_eq!(sample["stages"]["write"]["count"], 3.0);
+        assert_eq!(sample["stages"]["fsync"]["count"], 3.0);
+        assert_eq!(sample["processes"][0]["role"], "server");
     }
 
     #[test]

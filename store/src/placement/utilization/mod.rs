@@ -2,6 +2,7 @@
 
 mod cpu_pool;
 
+use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -38,6 +39,8 @@ pub(crate) struct UtilizationMeter {
 #[derive(Clone, Copy, Default)]
 struct Reading {
     process_seconds: f64,
+    /// The part of `process_seconds` that the other roles of a server used.
+    other_roles_seconds: f64,
     /// Mean busy time of the runtime's worker threads.
     worker_seconds: f64,
     pool: Option<CpuPool>,
@@ -91,7 +94,8 @@ impl UtilizationMeter {
         let cores = new.pool.map_or(f64::INFINITY, |pool| pool.cores);
         let process = new.process_seconds - old.process_seconds;
         let workers = new.worker_seconds - old.worker_seconds;
-        add(&mut self.cpu, workers.max(process / cores));
+        let other_roles = (new.other_roles_seconds - old.other_roles_seconds).max(0.0);
+        add(&mut self.cpu, workers.max((process - other_roles) / cores));
         add(&mut self.disk, f64::from(new.is_disk_busy) * seconds);
 
         // The process may have been moved to another pool.
@@ -109,10 +113,26 @@ fn measure_cpu() -> Reading {
     let process = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime));
     Reading {
         process_seconds: process.unwrap_or_default().as_secs_f64(),
+        other_roles_seconds: other_roles_seconds(Path::new("/proc/self/task")),
         worker_seconds: busy.sum::<Duration>().as_secs_f64() / workers as f64,
         pool: CpuPool::read(Path::new("/")),
         ..Reading::default()
     }
+}
+
+/// Returns the CPU time of the threads in `tasks` that are named after a server's other roles.
+/// Moving ranges does not move their work, so it counts only toward the pool, as it would in
+/// separate processes.
+fn other_roles_seconds(tasks: &Path) -> f64 {
+    let threads = fs::read_dir(tasks).into_iter().flatten().flatten();
+    let ticks = threads.filter_map(|thread| {
+        let stat = fs::read_to_string(thread.path().join("stat")).ok()?;
+        let (name, fields) = stat.split_once('(')?.1.rsplit_once(") ")?;
+        let user_and_system = fields.split(' ').skip(11).take(2);
+        (name.starts_with("router") || name.starts_with("placement"))
+            .then(|| user_and_system.flat_map(str::parse::<f64>).sum::<f64>())
+    });
+    ticks.sum::<f64>() / rustix::param::clock_ticks_per_second() as f64
 }
 
 /// Returns the CPU time of a store that can serve `capacity` load units per second.

@@ -1,5 +1,3 @@
-use std::fs;
-
 use holdfast_common::env::clock;
 
 use super::*;
@@ -51,12 +49,13 @@ fn pool_is_the_lowest_of_affinity_and_all_quotas() {
 #[test]
 fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
     // The arguments are in cores.
-    let percents = |cores, process: f64, worker: f64, all: f64| {
+    let percents = |cores, process: f64, worker: f64, all: f64, router: f64| {
         let (mut meter, start) = (UtilizationMeter::default(), clock::now());
         for seconds in (0..30).map(f64::from) {
             let used_seconds = Some(all * seconds);
             let reading = Reading {
                 process_seconds: process * seconds,
+                other_roles_seconds: router * seconds,
                 worker_seconds: worker * seconds,
                 pool: Some(CpuPool {
                     id: 1,
@@ -69,7 +68,24 @@ fn cpu_is_relative_to_the_allowance_and_the_worker_threads() {
         }
         (meter.get().cpu_percent, meter.get().pool_percent)
     };
-    assert_eq!(percents(0.12, 0.09, 0.05, 0.09), (75, 75), "quota");
-    assert_eq!(percents(4.0, 1.2, 0.9, 1.2), (90, 30), "one busy thread");
-    assert_eq!(percents(2.0, 0.5, 0.3, 2.0), (30, 100), "shared host");
+    assert_eq!(percents(0.12, 0.09, 0.05, 0.09, 0.0), (75, 75), "quota");
+    assert_eq!(
+        percents(4.0, 1.2, 0.9, 1.2, 0.0),
+        (90, 30),
+        "one busy thread"
+    );
+    assert_eq!(percents(2.0, 0.5, 0.3, 2.0, 0.0), (30, 100), "shared host");
+    assert_eq!(percents(2.0, 1.8, 0.1, 1.8, 1.4), (20, 90), "busy router");
+}
+
+#[test]
+fn other_roles_are_recognized_by_thread_name() {
+    let tasks = tempfile::tempdir().unwrap();
+    for name in ["router", "router-2", "placement", "store", "raft-log"] {
+        let dir = tasks.path().join(name);
+        fs::create_dir(&dir).unwrap();
+        let stat = format!("7 ({name}) S 1 7 7 0 -1 64 9 9 9 9 150 50 9 9 20");
+        fs::write(dir.join("stat"), stat).unwrap();
+    }
+    assert_eq!(other_roles_seconds(tasks.path()), 6.0);
 }

@@ -13,9 +13,9 @@ use std::{io, mem, thread};
 use bytes::Bytes;
 use fjall::PersistMode;
 use holdfast_common::env::clock;
-use holdfast_common::telemetry::disk;
 use holdfast_common::testing::failpoint;
 use holdfast_common::testing::failpoint::CrashPoint;
+use holdfast_common::types::role::Role;
 use holdfast_raft::storage::lsm::{Database, KeyspaceWrite};
 use holdfast_raft::storage::stats::SstStatsTracker;
 use holdfast_raft::storage::wal::{AckFile, MARKER_KEY, SequenceMarker};
@@ -334,7 +334,7 @@ impl CommitWorker {
         shared
             .deleted_records
             .fetch_add(deleted_records, Ordering::Relaxed);
-        disk::record_write(disk::DiskIoKind::Wal, bytes as u64);
+        holdfast_raft::metrics::record_wal_write(Role::Store, bytes as u64);
 
         // Run at least once even with no evictable rows: this also advances the overlay's committed
         // sequence number.

@@ -39,6 +39,7 @@ use committer::{Committer, CommitterRequest, EngineShared};
 pub(crate) use cursor::Cursor;
 pub use error::{Error, OpenError};
 use holdfast_common::env::{blocking, clock};
+use holdfast_common::types::role::Role;
 use holdfast_raft::storage::lsm::{KeyspaceId, KeyspaceStats};
 use holdfast_raft::storage::stats::CompactionBacklog;
 pub use ingest::IngestRequest;
@@ -248,7 +249,7 @@ impl Engine {
     /// Adds the SST and block cache activity since the last call to the metrics.
     pub(crate) fn record_metrics(&self) {
         let activity = self.0.shared.sst_stats.lock().observe(&self.stats());
-        activity.record_metrics();
+        activity.record_metrics(Role::Store);
         METRICS.cache_requests[Cache::Blocks][Lookup::Hit].increment(activity.blocks_cached);
         METRICS.cache_requests[Cache::Blocks][Lookup::Miss].increment(activity.blocks_loaded);
     }

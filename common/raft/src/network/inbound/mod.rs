@@ -27,7 +27,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use self::snapshots::SnapshotReceiver;
 use self::votes::PendingVotes;
 use super::{SnapshotStaging, convert};
-use crate::metrics::{DropReason, METRICS};
+use crate::metrics::{self, DropReason, RaftMetrics};
 use crate::rollback::RollbackDetector;
 use crate::types::{Raft, StateMachine};
 
@@ -124,11 +124,13 @@ pub struct Inbound<SM: StateMachine> {
     snapshots: SnapshotReceiver<SM>,
     pending_votes: PendingVotes<SM>,
     task_permits: Arc<Semaphore>,
+    metrics: &'static RaftMetrics,
 }
 
 impl<SM: StateMachine> Inbound<SM> {
     /// Creates the receiver.
     pub fn new(groups: Arc<dyn RaftGroups<SM>>, staging: Arc<SnapshotStaging>) -> Self {
+        let metrics = metrics::of(staging.role);
         let snapshots = SnapshotReceiver::new(groups.clone(), staging);
         let pending_votes = PendingVotes::new(groups.clone());
         let task_permits = Arc::new(Semaphore::new(MAX_TASKS));
@@ -137,6 +139,7 @@ impl<SM: StateMachine> Inbound<SM> {
             snapshots,
             pending_votes,
             task_permits,
+            metrics,
         }
     }
 
@@ -158,23 +161,23 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_append(&self, request: Request, reply: Reply) {
         let append = match AppendRequest::decode(request.body) {
             Ok(append) => append,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         let (route, term) = (append.route, append.term);
         let append = match convert::from_append(append) {
             Ok(append) => append,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         match self.find_follower(route, term) {
             Ok(raft) => appends::submit(raft, append, reply),
-            Err(rejection) => reject(reply, rejection),
+            Err(rejection) => reject(self.metrics, reply, rejection),
         }
     }
 
     fn handle_vote(&self, request: &Request, reply: Reply) {
         let message: VoteRequest = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         let admitted = self.admit_voter(message.route, votes::transfer_term(&message));
         if let Err(RaftRejection::UnknownReplica) = admitted
@@ -182,29 +185,30 @@ impl<SM: StateMachine> Inbound<SM> {
                 .pending_votes
                 .wait_for_voter(&message, request.deadline)
         {
+            let metrics = self.metrics;
             tokio::spawn(async move {
                 match pending.await {
                     Ok(admitted) => votes::handle(admitted, message, reply).await,
-                    Err(rejection) => reject(reply, rejection),
+                    Err(rejection) => reject(metrics, reply, rejection),
                 }
             });
             return;
         }
         match admitted {
             Ok(admitted) => drop(tokio::spawn(votes::handle(admitted, message, reply))),
-            Err(rejection) => reject(reply, rejection),
+            Err(rejection) => reject(self.metrics, reply, rejection),
         }
     }
 
     fn handle_transfer(&self, request: &Request, reply: Reply) {
         let message: TransferRequest = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         // A replica that may not vote may not campaign either.
         let (raft, permit) = match self.admit_voter(message.route, Some(message.term)) {
             Ok(admitted) => admitted,
-            Err(rejection) => return reject(reply, rejection),
+            Err(rejection) => return reject(self.metrics, reply, rejection),
         };
         tokio::spawn(async move {
             let _permit = permit;
@@ -219,11 +223,11 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_heartbeats(&self, request: &Request, reply: Reply) {
         let message = match heartbeats::decode_batch(&request.body) {
             Ok(message) => message,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         let permit = match self.acquire_permit() {
             Ok(permit) => permit,
-            Err(rejection) => return reject(reply, rejection),
+            Err(rejection) => return reject(self.metrics, reply, rejection),
         };
         let heartbeats = message
             .heartbeats
@@ -245,7 +249,7 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_wal_position(&self, request: &Request, reply: Reply) {
         let report = match proto::decode(&request.body) {
             Ok(report) => report,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         let detector = self.groups.rollback_detector().ok_or(RaftRejection::Busy);
         respond(
@@ -257,10 +261,10 @@ impl<SM: StateMachine> Inbound<SM> {
     fn handle_snapshot(&self, request: &Request, reply: Reply) {
         let message = match proto::decode(&request.body) {
             Ok(message) => message,
-            Err(error) => return reject_malformed(reply, &error),
+            Err(error) => return reject_malformed(self.metrics, reply, &error),
         };
         if let Err((reply, rejection)) = self.snapshots.handle(message, reply) {
-            reject(reply, rejection);
+            reject(self.metrics, reply, rejection);
         }
     }
 
@@ -288,13 +292,13 @@ impl<SM: StateMachine> Inbound<SM> {
     }
 }
 
-fn reject_malformed(reply: Reply, error: &dyn Display) {
-    METRICS.dropped[DropReason::Malformed].increment(1);
+fn reject_malformed(metrics: &RaftMetrics, reply: Reply, error: &dyn Display) {
+    metrics.dropped[DropReason::Malformed].increment(1);
     reply.fail(ErrorCode::BadRequest, &error.to_string());
 }
 
 /// Sends a rejection and counts the message as dropped.
-fn reject(reply: Reply, rejection: RaftRejection) {
+fn reject(metrics: &RaftMetrics, reply: Reply, rejection: RaftRejection) {
     let reason = match &rejection {
         RaftRejection::UnknownReplica => DropReason::UnknownReplica,
         RaftRejection::NotVotingYet => DropReason::NotVotingYet,
@@ -303,7 +307,7 @@ fn reject(reply: Reply, rejection: RaftRejection) {
             DropReason::Busy
         }
     };
-    METRICS.dropped[reason].increment(1);
+    metrics.dropped[reason].increment(1);
     respond::<()>(reply, &Err(rejection));
 }
 

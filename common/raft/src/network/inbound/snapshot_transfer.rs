@@ -13,12 +13,11 @@ use holdfast_common::proto::raft::{
     MAX_CHUNK_BYTES, RaftRejection, SnapshotAck, SnapshotHeader, Vote,
 };
 use holdfast_common::rpc::Reply;
-use holdfast_common::telemetry::disk;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 use super::{RaftGroups, respond};
-use crate::metrics::{Direction, METRICS, SnapshotPhase, TransferResult};
+use crate::metrics::{Direction, DiskIoKind, RaftMetrics, SnapshotPhase, TransferResult};
 use crate::network::convert;
 use crate::network::staging::TempFile;
 use crate::storage::hash_file;
@@ -56,6 +55,7 @@ pub(super) struct IncomingTransfer<SM: StateMachine> {
     header: SnapshotHeader,
     phase: TransferPhase,
     started_at: Instant,
+    metrics: &'static RaftMetrics,
 }
 
 enum TransferPhase {
@@ -96,6 +96,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         header: SnapshotHeader,
         temp_file: TempFile,
         slot: Arc<ReceiveSlot>,
+        metrics: &'static RaftMetrics,
     ) -> Self {
         let staged = StagedFile {
             temp_file,
@@ -111,6 +112,7 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
                 received: 0,
             },
             started_at: clock::now(),
+            metrics,
         }
     }
 
@@ -129,13 +131,13 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
         let route = self.header.route;
         match (failure, &self.phase) {
             (Some(failure), _) => {
-                METRICS.snapshots[Direction::Receive][TransferResult::Failed].increment(1);
+                self.metrics.snapshots[Direction::Receive][TransferResult::Failed].increment(1);
                 tracing::warn!(?route, %failure, "failed to receive snapshot");
             }
             // An empty offer only reserves a slot while the sender spools the snapshot.
             (None, _) if self.header.len == 0 => {}
             (None, TransferPhase::Receiving { received, .. }) => {
-                METRICS.snapshots[Direction::Receive][TransferResult::Cancelled].increment(1);
+                self.metrics.snapshots[Direction::Receive][TransferResult::Cancelled].increment(1);
                 tracing::info!(
                     ?route,
                     received,
@@ -191,8 +193,8 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .await
             .map_err(|error| file_error("cannot be written", &error))?;
         *received += len;
-        METRICS.snapshot_bytes[Direction::Receive].increment(len);
-        disk::record_write(disk::DiskIoKind::Snapshot, len);
+        self.metrics.snapshot_bytes[Direction::Receive].increment(len);
+        self.metrics.record_write(DiskIoKind::Snapshot, len);
         Ok(())
     }
 
@@ -214,8 +216,9 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             return Err(RaftRejection::Snapshot("checksum mismatch".to_owned()));
         }
         // The file is read twice: for the checksum and for installation.
-        disk::record_read(disk::DiskIoKind::Snapshot, 2 * self.header.len);
-        METRICS.snapshot_duration[SnapshotPhase::Receive].record(self.started_at.elapsed());
+        self.metrics
+            .record_read(DiskIoKind::Snapshot, 2 * self.header.len);
+        self.metrics.snapshot_duration[SnapshotPhase::Receive].record(self.started_at.elapsed());
         let verified_at = clock::now();
 
         // The replica may have been destroyed, or the disk filled, since the offer was accepted.
@@ -242,8 +245,8 @@ impl<SM: StateMachine> IncomingTransfer<SM> {
             .await
             .map_err(|_| RaftRejection::Stopped)?;
 
-        METRICS.snapshot_duration[SnapshotPhase::Install].record(verified_at.elapsed());
-        METRICS.snapshots[Direction::Receive][TransferResult::Ok].increment(1);
+        self.metrics.snapshot_duration[SnapshotPhase::Install].record(verified_at.elapsed());
+        self.metrics.snapshots[Direction::Receive][TransferResult::Ok].increment(1);
         tracing::info!(
             ?route,
             bytes = self.header.len,

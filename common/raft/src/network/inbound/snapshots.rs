@@ -145,7 +145,9 @@ impl<SM: StateMachine> SnapshotReceiver<SM> {
             self.staging.temp_file("staged"),
         );
         let weak_slot = Arc::downgrade(&slot);
-        let transfer = IncomingTransfer::new(self.groups.clone(), raft, header, file, slot);
+        let metrics = crate::metrics::of(self.staging.role);
+        let transfer =
+            IncomingTransfer::new(self.groups.clone(), raft, header, file, slot, metrics);
         Ok((transfer, weak_slot))
     }
 

@@ -9,7 +9,7 @@ use holdfast_common::types::ids::StoreId;
 use openraft::errors::{NetworkError, RPCError, Timeout, Unreachable};
 use openraft::network::RPCTypes;
 
-use crate::metrics::{DropReason, METRICS};
+use crate::metrics::{DropReason, RaftMetrics};
 use crate::network::convert::{InvalidInbound, InvalidOutbound};
 use crate::types::TypeConfig;
 
@@ -46,7 +46,7 @@ pub(super) enum SendFailure {
 
 impl SendFailure {
     /// Counts the message as dropped, unless it was withheld on purpose.
-    pub(super) fn record(&self) {
+    pub(super) fn record(&self, metrics: &RaftMetrics) {
         let reason = match self {
             Self::HeartbeatsSuppressed | Self::BehindPurgeWatermark | Self::ReplicationPaused => {
                 return;
@@ -59,7 +59,7 @@ impl SendFailure {
             }
             _ => DropReason::Unreachable,
         };
-        METRICS.dropped[reason].increment(1);
+        metrics.dropped[reason].increment(1);
     }
 
     /// Converts the failure for openraft. It retries immediately after a timeout or a lost

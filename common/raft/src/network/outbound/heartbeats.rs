@@ -23,16 +23,15 @@ use holdfast_common::proto::raft::{
 use holdfast_common::proto::{self, DecodeError, method};
 use holdfast_common::rpc;
 use holdfast_common::rpc::Lane;
-use holdfast_common::telemetry::peer_label;
+use holdfast_common::telemetry::scoped::GaugeGuard;
 use holdfast_common::types::ids::StoreId;
-use metrics::Histogram;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::OutboundShared;
 use super::failure::SendFailure;
 use super::per_store::PerStore;
-use crate::metrics::{METRICS, MessageType};
+use crate::metrics::MessageType;
 
 /// Batching delay added for each group that shares the batcher.
 const BATCH_DELAY_PER_GROUP: Duration = Duration::from_micros(200);
@@ -58,7 +57,7 @@ pub(super) struct HeartbeatBatcher {
     /// Number of live senders that use this batcher.
     senders: AtomicU32,
     queue: Mutex<HeartbeatQueue>,
-    rtt: Histogram,
+    last_rtt: Mutex<Option<GaugeGuard>>,
 }
 
 #[derive(Default)]
@@ -120,7 +119,7 @@ impl HeartbeatBatcher {
             store,
             senders: AtomicU32::new(0),
             queue: Mutex::default(),
-            rtt: METRICS.peer_rtt.with(peer_label(store)),
+            last_rtt: Mutex::default(),
         }
     }
 
@@ -159,17 +158,19 @@ impl HeartbeatBatcher {
                 heartbeats: pending.iter().map(|pending| pending.heartbeat).collect(),
             };
             let sent_at = clock::now();
-            METRICS.sent[MessageType::Heartbeats].increment(1);
-            let batcher = self.clone();
+            shared.metrics.sent[MessageType::Heartbeats].increment(1);
+            let (batcher, metrics, info) = (self.clone(), shared.metrics, peer.info());
             // openraft abandons a heartbeat that gets no response within one interval.
             peer.call_with(
                 method::RAFT_HEARTBEATS,
                 proto::encode(&message),
                 sent_at + shared.timings.heartbeat,
                 move |result| {
-                    if result.is_ok() {
-                        batcher.rtt.record(sent_at.elapsed());
-                    }
+                    *batcher.last_rtt.lock() = info.filter(|_| result.is_ok()).map(|info| {
+                        let rtt = sent_at.elapsed();
+                        metrics.rtt.record(rtt);
+                        metrics.last_rtt.with(info.name.clone()).export(rtt)
+                    });
                     distribute_responses(pending, result);
                 },
             );

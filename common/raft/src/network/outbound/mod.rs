@@ -33,6 +33,7 @@ use holdfast_common::rpc;
 use holdfast_common::types::ids::{RangeId, ReplicaId, StoreId};
 
 use super::{RaftTimings, SnapshotStaging};
+use crate::metrics::{self, RaftMetrics};
 use crate::types::{Node, TypeConfig};
 
 /// Resolves store IDs to their current RPC addresses.
@@ -48,6 +49,7 @@ pub struct Outbound(Arc<OutboundShared>);
 
 /// State shared by all Raft senders in a process.
 struct OutboundShared {
+    metrics: &'static RaftMetrics,
     client: rpc::Client,
     resolver: Arc<dyn AddressResolver>,
     staging: Arc<SnapshotStaging>,
@@ -66,6 +68,7 @@ impl Outbound {
         timings: RaftTimings,
     ) -> Self {
         Self(Arc::new(OutboundShared {
+            metrics: metrics::of(staging.role),
             client,
             resolver,
             staging,

@@ -30,7 +30,7 @@ use super::heartbeats::HeartbeatSender;
 use super::pipeline::{Pipeline, Transport};
 use super::snapshot::SnapshotSendError;
 use super::{GroupNetwork, snapshot};
-use crate::metrics::{Direction, METRICS, MessageType, TransferResult};
+use crate::metrics::{Direction, MessageType, TransferResult};
 use crate::network::convert;
 use crate::types::{LogId, Snapshot, SnapshotData, TypeConfig, Vote};
 
@@ -101,7 +101,7 @@ impl PeerReplica {
         let body = convert::append(self.route, rpc)?.encode();
         let deadline = clock::now() + self.group.shared.timings.append_timeout;
         let len = body.len();
-        METRICS.sent[MessageType::Append].increment(1);
+        self.group.shared.metrics.sent[MessageType::Append].increment(1);
         let call = self.peer()?.call(method::RAFT_APPEND, body, deadline);
         Ok((AppendCall::Sent(call), len))
     }
@@ -150,12 +150,12 @@ impl PeerReplica {
     ) -> Result<A, RPCError<TypeConfig>> {
         let exchange = async {
             let body = proto::encode(&request?);
-            METRICS.sent[kind].increment(1);
+            self.group.shared.metrics.sent[kind].increment(1);
             let response = self.peer()?.call(method, body, clock::now() + ttl).await?;
             proto::decode::<Result<A, RaftRejection>>(&response)?.map_err(SendFailure::from)
         };
         exchange.await.map_err(|failure: SendFailure| {
-            failure.record();
+            failure.record(self.group.shared.metrics);
             failure.into_rpc_error(action, self.route, ttl)
         })
     }
@@ -187,13 +187,13 @@ impl Transport for PeerReplica {
     }
 
     fn record_failure(&self, failure: SendFailure) -> RPCError<TypeConfig> {
-        failure.record();
+        failure.record(self.group.shared.metrics);
         let timeout = self.group.shared.timings.append_timeout;
         failure.into_rpc_error(RPCTypes::AppendEntries, self.route, timeout)
     }
 
     fn record_ack(&self, elapsed: Duration) {
-        METRICS.follower_ack.record(elapsed);
+        self.group.shared.metrics.follower_ack.record(elapsed);
     }
 
     fn lag(&mut self) -> &mut Lag {
@@ -296,7 +296,7 @@ impl RaftNetworkV2<TypeConfig> for PeerReplica {
         }
 
         let sending = snapshot::send(&self.group.shared, self.route, self.store, vote, snapshot);
-        let transfers = &METRICS.snapshots[Direction::Send];
+        let transfers = &self.group.shared.metrics.snapshots[Direction::Send];
         tokio::select! {
             biased;
             closed = cancel => {

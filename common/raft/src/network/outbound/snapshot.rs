@@ -23,13 +23,12 @@ use holdfast_common::proto::raft::{
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Call, Lane, Peer};
-use holdfast_common::telemetry::disk;
 use holdfast_common::types::ids::StoreId;
 use openraft::errors::StreamingError;
 
 use super::OutboundShared;
 use super::failure::SendFailure;
-use crate::metrics::{Direction, METRICS, MessageType, SnapshotPhase, TransferResult};
+use crate::metrics::{Direction, DiskIoKind, MessageType, SnapshotPhase, TransferResult};
 use crate::network::convert;
 use crate::network::staging::{SnapshotStaging, TempFile};
 use crate::storage::hash_file;
@@ -116,10 +115,14 @@ pub(super) async fn send(
     let content = SpooledFile::spool(&shared.staging, spool)
         .await
         .map_err(SnapshotSendError::Spool)?;
-    METRICS.snapshot_duration[SnapshotPhase::Build].record(started.elapsed());
+    shared.metrics.snapshot_duration[SnapshotPhase::Build].record(started.elapsed());
     // The file was written once and read back for its checksum.
-    disk::record_write(disk::DiskIoKind::Snapshot, content.len);
-    disk::record_read(disk::DiskIoKind::Snapshot, content.len);
+    shared
+        .metrics
+        .record_write(DiskIoKind::Snapshot, content.len);
+    shared
+        .metrics
+        .record_read(DiskIoKind::Snapshot, content.len);
 
     let started = clock::now();
     let mut transfer = OutgoingTransfer {
@@ -129,8 +132,8 @@ pub(super) async fn send(
         acknowledged: 0,
     };
     let vote = transfer.run().await?;
-    METRICS.snapshot_duration[SnapshotPhase::Send].record(started.elapsed());
-    METRICS.snapshots[Direction::Send][TransferResult::Ok].increment(1);
+    shared.metrics.snapshot_duration[SnapshotPhase::Send].record(started.elapsed());
+    shared.metrics.snapshots[Direction::Send][TransferResult::Ok].increment(1);
     tracing::info!(
         ?route,
         %store,
@@ -270,14 +273,15 @@ impl OutgoingTransfer<'_> {
                     .read_chunk(offset)
                     .await
                     .map_err(SnapshotSendError::Read)?;
-                disk::record_read(disk::DiskIoKind::Snapshot, data.len() as u64);
+                let metrics = self.target.shared.metrics;
+                metrics.record_read(DiskIoKind::Snapshot, data.len() as u64);
                 self.target
                     .shared
                     .staging
                     .rate_limiter
                     .acquire(data.len())
                     .await;
-                METRICS.snapshot_bytes[Direction::Send].increment(data.len() as u64);
+                metrics.snapshot_bytes[Direction::Send].increment(data.len() as u64);
 
                 let SnapshotHeader {
                     route, transfer_id, ..
@@ -342,7 +346,7 @@ impl SnapshotTarget<'_> {
     }
 
     fn call(&self, peer: &Peer, message: &SnapshotMessage) -> Call {
-        METRICS.sent[MessageType::Snapshot].increment(1);
+        self.shared.metrics.sent[MessageType::Snapshot].increment(1);
         peer.call(
             method::RAFT_SNAPSHOT,
             proto::encode(message),
@@ -356,7 +360,7 @@ impl SnapshotTarget<'_> {
             proto::decode::<Result<SnapshotAck, RaftRejection>>(&body)?.map_err(SendFailure::from)
         };
         result.await.map_err(|failure: SendFailure| {
-            failure.record();
+            failure.record(self.shared.metrics);
             SnapshotSendError::Failed(failure)
         })
     }

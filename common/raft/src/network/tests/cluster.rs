@@ -209,8 +209,8 @@ pub(super) struct Process {
 impl Process {
     async fn start(network: &Arc<TestNetwork>, store: StoreId) -> Self {
         let dir = tempfile::tempdir().expect("tempdir");
-        let staging =
-            SnapshotStaging::open(dir.path(), SnapshotLimits::default()).expect("staging");
+        let staging = SnapshotStaging::open(dir.path(), Role::Store, SnapshotLimits::default())
+            .expect("staging");
         let cluster = ClusterIdCell::known(ClusterId(1));
         let identity = PeerInfo::new(Role::Store, store.0, format!("store-{store}"));
 
