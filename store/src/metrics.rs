@@ -303,10 +303,10 @@ impl StoreMetrics {
             lease::Op::Grant { .. } | lease::Op::Restore { .. } => LeaseOp::Grant,
             lease::Op::KeepAlive => LeaseOp::KeepAlive,
             lease::Op::Get => LeaseOp::Get,
-            lease::Op::Spans => LeaseOp::Spans,
+            lease::Op::Spans | lease::Op::Fence => LeaseOp::Spans,
             lease::Op::List(_) => LeaseOp::List,
             lease::Op::Register(_) => LeaseOp::Register,
-            lease::Op::Revoke(_) => LeaseOp::Revoke,
+            lease::Op::Revoke(..) => LeaseOp::Revoke,
             lease::Op::Remove(_) => LeaseOp::Remove,
             lease::Op::ClaimEnded(_) => LeaseOp::ClaimEnded,
         };

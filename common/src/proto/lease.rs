@@ -77,8 +77,9 @@ pub enum Op {
     List(u32),
     /// Lets the lease accept keys in this span, if it is open. Returns the lease.
     Register(Span),
-    /// Moves the lease with this nonce from `Open` to `Revoked`. Returns the lease.
-    Revoke(u64),
+    /// Moves the lease with this nonce from `Open` to `Revoked`. Returns the lease, which stays
+    /// open if the request has a [`Response::fence`] that the lease has lost.
+    Revoke(u64, Option<u64>),
     /// Removes the ended lease with this nonce, whose keys have been deleted.
     Remove(u64),
     /// Waits up to a second for ended leases, and returns up to this many. The leader offers each
@@ -93,6 +94,9 @@ pub enum Op {
         /// As in `Grant`.
         ttl_seconds: u64,
     },
+    /// Like `Spans`, but also returns [`Response::fence`], and delays puts with the lease for a
+    /// second. The lease loses the fence with its next put or leader.
+    Fence,
 }
 
 /// The result of a [`Request`].
@@ -102,6 +106,8 @@ pub struct Response {
     pub leases: Vec<Lease>,
     /// The spans that contain all keys of the lease.
     pub spans: SpanSet,
+    /// The ID of the fence that [`Op::Fence`] has set or extended.
+    pub fence: Option<u64>,
 }
 
 /// A put with a lease. The sequencer checks it when it allocates the revision of the put.
@@ -122,8 +128,8 @@ pub enum LeaseRefusal {
     /// Neither the lease nor any of its keys exists.
     #[error("it does not exist")]
     NotFound,
-    /// The lease has ended, but its keys may still exist. The write must be evaluated again once
-    /// they are deleted.
+    /// The lease has ended or is [about to](Op::Fence), but its keys may still exist. The write
+    /// must be evaluated again.
     #[error("it has ended")]
     Ended,
     /// The router must first [register](Op::Register) a span that contains the key.

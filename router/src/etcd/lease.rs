@@ -52,10 +52,7 @@ impl lease_server::Lease for Services {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let (call, id) = (Call::of(&request)?, lease_id(request.get_ref().id));
-        call.authorize_lease(AccessAction::Write, id, call.deadline())
-            .await?;
-        let _slot = call.reserve_txn()?;
-        lease::revoke(call.sender(), call.caller(), id, call.deadline()).await?;
+        call.revoke_lease(id, call.deadline()).await?;
         // The header is read afterwards, so that its revision includes the deletes. If that fails,
         // the lease is already revoked, so the error must not mean "not applied".
         let header = header(&call).await.map_err(|_| status::timed_out())?;

@@ -180,20 +180,27 @@ pub(crate) async fn keys(
     }
 }
 
-/// Ends a lease and deletes its keys at one revision.
+/// Ends `lease` and deletes its keys at one revision. Returns false, and changes nothing, if the
+/// lease has lost `fence`.
 pub(crate) async fn revoke(
     sender: &TxnSender,
     caller: PrincipalId,
-    id: LeaseId,
+    lease: Lease,
+    fence: Option<u64>,
     deadline: Instant,
-) -> Result<(), RequestError> {
+) -> Result<bool, RequestError> {
     // The nonce keeps a delayed request from revoking a later lease with the same ID.
-    let nonce = get(sender, caller, id, deadline).await?.nonce;
+    let Lease { id, nonce, .. } = require_open(sender, lease, deadline).await?;
     let call = LeaseCall::new(sender, Some(caller), id, deadline);
-    found(call.send(Op::Revoke(nonce)).await).map_err(outcome_unknown_if_unavailable)?;
+    let revoked = found(call.lease(Op::Revoke(nonce, fence)).await);
+    let revoked = revoked.map_err(outcome_unknown_if_unavailable)?;
+    if revoked.is_some_and(|lease| lease.state == LeaseState::Open) {
+        return Ok(false);
+    }
+
     let cleanup = clean_up_if_ended(sender, id, deadline).await;
     // The lease has ended, so the error must not mean "not applied".
-    cleanup.map_err(|error| RequestError {
+    cleanup.map(|()| true).map_err(|error| RequestError {
         code: FailureCode::OutcomeUnknown,
         ..error
     })

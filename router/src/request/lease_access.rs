@@ -15,10 +15,10 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::span_set::SpanSet;
 
 use super::Requester;
-use crate::dispatch::lease_call::LeaseCall;
+use crate::dispatch::lease_call::{LeaseCall, only_lease};
 use crate::dispatch::sender::RequestError;
 use crate::kv::key_list::KeyLister;
-use crate::lease::found;
+use crate::lease::{found, revoke};
 use crate::problem::Problem;
 
 /// Maximum number of leases that one request checks at once.
@@ -37,6 +37,28 @@ impl Requester {
             Box::pin(self.check_lease(action, id, BTreeSet::new(), deadline)).await?;
         }
         Ok(())
+    }
+
+    /// Revokes a lease, if the principal may write all keys that it has at that moment.
+    pub(crate) async fn revoke_lease(&self, id: LeaseId, deadline: Instant) -> Result<(), Problem> {
+        // A fence delays other clients, so only a principal that passes the check may set one.
+        let authorize = || self.authorize_lease(AccessAction::Write, id, deadline);
+        authorize().await?;
+        let _slot = self.reserve_txn()?;
+
+        let (sender, caller) = (&self.service.sender, self.principal.id());
+        loop {
+            let op = match self.is_restricted(AccessAction::Write) {
+                true => Op::Fence,
+                false => Op::Get,
+            };
+            let response = self.lease_call(id, deadline).send(op).await?;
+            let lease = only_lease(&response)?;
+            authorize().await?;
+            if revoke(sender, caller, lease, response.fence, deadline).await? {
+                return Ok(());
+            }
+        }
     }
 
     /// Checks that the principal may attach each key, which it may write, to its lease. Skips

@@ -101,7 +101,7 @@ async fn deposed_leader_renews_nothing() {
     grant(&cluster, 1, 600).await;
     let old = cluster.await_leader(SYSTEM).await;
     cluster.isolate(old).await;
-    send(&cluster, 1, Op::Revoke(NONCE)).await.unwrap();
+    send(&cluster, 1, Op::Revoke(NONCE, None)).await.unwrap();
     let (address, request) = (cluster.address(old), request(1, Op::KeepAlive));
     let result: LeaseResult = cluster
         .call(&address, method::LEASE, &request)

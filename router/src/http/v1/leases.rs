@@ -93,9 +93,7 @@ pub(crate) async fn handle(
         (LeaseRoute::Lease(id), Method::GET | Method::HEAD) => get(ctx, valid(id)?).await,
         (LeaseRoute::Lease(id), Method::DELETE) => {
             let deadline = ctx.started + timeout(ctx)?;
-            ctx.authorize_lease(Write, valid(id)?, deadline).await?;
-            let _in_flight = ctx.reserve_txn()?;
-            lease::revoke(sender, caller, valid(id)?, deadline).await?;
+            ctx.revoke_lease(valid(id)?, deadline).await?;
             Ok(kv::empty_response(StatusCode::NO_CONTENT))
         }
         (LeaseRoute::KeepAlive(id), Method::POST) => {

@@ -103,7 +103,7 @@ impl Batch<'_> {
         };
         let is_open = row.state == LeaseState::Open;
         match &request.op {
-            Op::Revoke(nonce) | Op::Remove(nonce) if *nonce != row.nonce => {
+            Op::Revoke(nonce, _) | Op::Remove(nonce) if *nonce != row.nonce => {
                 return Err(Error::NotFound);
             }
             Op::KeepAlive if is_open => {
@@ -132,7 +132,11 @@ impl Batch<'_> {
                     self.write(id, Some(row.clone()));
                 }
             }
-            Op::Revoke(_) if is_open => self.end(id, &mut row, LeaseState::Revoked),
+            Op::Revoke(_, fence)
+                if is_open && fence.is_none_or(|it| self.table.keep_fence(id, it)) =>
+            {
+                self.end(id, &mut row, LeaseState::Revoked);
+            }
             Op::Remove(_) if !is_open => self.write(id, None),
             _ => {}
         }

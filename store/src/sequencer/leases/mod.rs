@@ -198,11 +198,15 @@ impl LeaseService {
             Op::ClaimEnded(limit) => clock::timeout(CLAIM_WAIT, self.claim(limit))
                 .await
                 .unwrap_or_default(),
-            Op::Spans => {
+            Op::Spans | Op::Fence => {
+                let sets_fence = request.op == Op::Fence;
                 let lease = self.execute_on_lease(request).await?;
-                let table = self.table.lock();
+                let mut table = self.table.lock();
                 let entry = table.get(lease.id).filter(|it| it.row.nonce == lease.nonce);
                 response.spans = entry.ok_or(Error::NotFound)?.row.spans.clone();
+                if sets_fence {
+                    response.fence = table.set_fence(lease.id, clock::random_id());
+                }
                 vec![lease]
             }
             _ => vec![self.execute_on_lease(request).await?],

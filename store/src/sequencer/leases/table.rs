@@ -38,6 +38,9 @@ const ELECTION_GRACE_MS: u64 = 2_000;
 /// offers the lease to the routers again.
 const FINISH_TIMEOUT_MS: u64 = 2_000;
 
+/// Time for which a [`Fence`] delays puts, so that they cannot starve a revocation.
+const FENCE_MS: u64 = 1_000;
+
 /// Maximum number of leases in a response.
 const MAX_LISTED: u32 = 10_000;
 
@@ -53,6 +56,16 @@ pub(super) struct Entry {
     /// The time of the lease's next checkpoint, expiry or offer to the routers.
     timer_ms: u64,
     offers: u32,
+    fence: Option<Fence>,
+}
+
+/// Shows that a lease has accepted no put since a router began to check the rights to its keys.
+#[derive(Clone, Copy)]
+struct Fence {
+    /// Chosen by the leader, so that a delayed request cannot bring back a lost fence.
+    id: u64,
+    /// The lease refuses puts until this time. A later put removes the fence.
+    until_ms: u64,
 }
 
 impl Entry {
@@ -150,7 +163,7 @@ impl LeaseTable {
 
     /// Serves a keep-alive or a read from memory. Returns `None` if the request needs a log entry.
     pub(super) fn try_serve(&mut self, request: &Request) -> Result<Option<Lease>, Error> {
-        if !matches!(request.op, Op::KeepAlive | Op::Get | Op::Spans) {
+        if !matches!(request.op, Op::KeepAlive | Op::Get | Op::Spans | Op::Fence) {
             return Ok(None);
         }
         let entry = self.get(request.id).ok_or(Error::NotFound)?.clone();
@@ -178,9 +191,33 @@ impl LeaseTable {
             }
             return Err(LeaseRefusal::Ended);
         }
+
+        entry.fence.take_if(|fence| fence.until_ms <= now_ms);
         match entry.row.spans.contains(key.as_ref()) {
+            _ if entry.fence.is_some() => Err(LeaseRefusal::Ended),
             true => Ok(()),
             false => Err(LeaseRefusal::Unregistered),
+        }
+    }
+
+    /// Extends the fence of a lease, or sets one with `new_id`. Returns its ID.
+    pub(super) fn set_fence(&mut self, lease: LeaseId, new_id: u64) -> Option<u64> {
+        let (id, until_ms) = (new_id, self.now_ms() + FENCE_MS);
+        let entry = self.entries.get_mut(&lease)?;
+        let fence = entry.fence.get_or_insert(Fence { id, until_ms });
+        fence.until_ms = fence.until_ms.max(until_ms);
+        Some(fence.id)
+    }
+
+    /// Returns true if a lease still has this fence. It then refuses all puts, however long its
+    /// revocation takes to commit.
+    pub(super) fn keep_fence(&mut self, lease: LeaseId, id: u64) -> bool {
+        match self.entries.get_mut(&lease).map(|entry| &mut entry.fence) {
+            Some(Some(fence)) if fence.id == id => {
+                fence.until_ms = u64::MAX;
+                true
+            }
+            _ => false,
         }
     }
 
@@ -289,6 +326,7 @@ impl LeaseTable {
             has_checkpoint: row.checkpoint_ms.is_some(),
             timer_ms: now_ms,
             offers: 0,
+            fence: None,
             row,
         };
         match entry.row.state {

@@ -127,7 +127,7 @@ fn late_grant_does_not_bring_back_a_removed_lease() {
         event(&mut model);
         assert_eq!(model.commit(&request), granted);
 
-        model.send(2, Op::Revoke(NONCE)).unwrap();
+        model.send(2, Op::Revoke(NONCE, None)).unwrap();
         event(&mut model);
         let stale = Error::StaleGrant(model.table.committed.version);
         assert_eq!(model.commit(&request), [Err(stale)]);
@@ -228,7 +228,12 @@ fn keep_alive_is_logged_while_a_checkpoint_is_in_flight() {
 
 #[test]
 fn request_after_the_deadline_logs_the_expiry() {
-    for op in [Op::KeepAlive, Op::Get, register("x"), Op::Revoke(NONCE)] {
+    for op in [
+        Op::KeepAlive,
+        Op::Get,
+        register("x"),
+        Op::Revoke(NONCE, None),
+    ] {
         let mut model = Model::with_lease(1);
         model.send(1, register("a")).unwrap();
         model.run(1_000);
@@ -269,10 +274,42 @@ fn only_an_open_lease_accepts_keys_in_registered_spans() {
     assert_eq!(check(model, "a1"), None);
     assert_eq!(check(model, "b"), Some(LeaseRefusal::Unregistered));
 
-    model.send(1, Op::Revoke(NONCE)).unwrap();
+    model.send(1, Op::Revoke(NONCE, None)).unwrap();
     assert_eq!(check(model, "a1"), Some(LeaseRefusal::Ended));
     model.send(1, Op::Remove(NONCE)).unwrap();
     assert_eq!(check(model, "a1"), Some(LeaseRefusal::NotFound));
+}
+
+#[test]
+fn fenced_revocation_covers_no_later_key() {
+    let (model, id) = (&mut Model::with_lease(60), LeaseId(1));
+    let attach = |model: &mut Model| {
+        let key = Key::new("a").unwrap();
+        model.table.check(&LeaseUse { id, key }).is_ok()
+    };
+    let revoke = |fence| Op::Revoke(NONCE, Some(fence));
+    model.send(1, register("a")).unwrap();
+
+    // A put waits for a limited time, and then removes the fence.
+    model.table.set_fence(id, 1);
+    assert!(!attach(model));
+    model.run(1_000);
+    assert!(attach(model));
+    model.table.set_fence(id, 2);
+    assert_eq!(model.send(1, revoke(1)), Ok(Open));
+
+    model.elect();
+    assert_eq!(model.send(1, revoke(2)), Ok(Open));
+
+    // Without a put, a fence stays valid. It also holds while the revocation is in flight.
+    model.table.set_fence(id, 3);
+    model.run(2_000);
+    let request = model.request(1, revoke(3));
+    let mut batch = batch::evaluate(&mut model.table, [&request], false);
+    assert_eq!(batch.results.remove(0).unwrap().state, Revoked);
+    assert_eq!(model.table.set_fence(id, 4), Some(3));
+    (0..4).for_each(|_| model.pause(500));
+    assert!(!attach(model));
 }
 
 #[test]
@@ -281,8 +318,8 @@ fn requests_of_a_batch_see_each_other() {
     let steps = [
         (register("a"), Ok(Open)),
         (Op::Remove(NONCE), Ok(Open)),
-        (Op::Revoke(NONCE + 1), Err(Error::NotFound)),
-        (Op::Revoke(NONCE), Ok(Revoked)),
+        (Op::Revoke(NONCE + 1, None), Err(Error::NotFound)),
+        (Op::Revoke(NONCE, None), Ok(Revoked)),
         (grant(5), Ok(Revoked)),
         (Op::Remove(NONCE), Ok(Revoked)),
         (Op::KeepAlive, Err(Error::NotFound)),
@@ -311,7 +348,7 @@ fn full_disk_rejects_only_growth() {
     let mut model = Model::with_lease(60);
     model.is_disk_full = true;
     assert_eq!(model.send(2, grant(5)), Err(Error::DiskFull));
-    assert_eq!(model.send(1, Op::Revoke(NONCE)), Ok(Revoked));
+    assert_eq!(model.send(1, Op::Revoke(NONCE, None)), Ok(Revoked));
     model.run(2_000);
     assert!(model.rows.is_empty());
 }
