@@ -33,6 +33,8 @@ pub struct BackupConfig {
     pub roles: Vec<Role>,
     /// True if requests need a credential.
     pub auth_required: bool,
+    /// The time at which the first store registered, in milliseconds since the Unix epoch.
+    pub created_ms: Option<u64>,
 }
 
 /// A placement rule in a backup.

@@ -3,7 +3,6 @@
 //! ```text
 //! LATEST                   Latest: names the newest manifest, so that its loss is detected
 //! OLDEST                   u64: the first manifest that was not pruned
-//! RESTORES                 u64: the number of whole restores that were started
 //! CHECKPOINT               Manifest: a scan that is not finished
 //! manifests/SEQUENCE       Manifest: numbered from 1, and written after its data files
 //! data/SEQUENCE-CHECKSUM   Vec<Entry> for a chunk, or Vec<String> of JSON for metadata
@@ -27,8 +26,6 @@ use crate::scope::Scope;
 
 pub(crate) const LATEST: &str = "LATEST";
 pub(crate) const OLDEST: &str = "OLDEST";
-/// Name of the file that counts the whole restores.
-pub const RESTORES: &str = "RESTORES";
 /// Name of the file that holds the manifest of an unfinished scan.
 pub const CHECKPOINT: &str = "CHECKPOINT";
 pub(crate) const MANIFESTS: &str = "manifests";

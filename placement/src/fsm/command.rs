@@ -235,6 +235,7 @@ impl ClusterState {
             Command::AdmitMember(join) => PlacementResult::Joined(self.admit_member(join)),
             Command::RemoveMember { name } => PlacementResult::Applied(self.remove_member(name)),
             Command::RegisterStore { store, now_ms } => {
+                self.created_ms.get_or_insert(*now_ms);
                 PlacementResult::Registered(self.register_store(store, *now_ms, changes))
             }
             Command::RegisterRouter {

@@ -52,6 +52,9 @@ pub struct ClusterState {
     pub backup: Option<BackupStatus>,
     /// The restore from a backup that has started and not finished.
     pub unfinished_restore: Option<RestoreRecord>,
+    /// The time at which the first store registered, in milliseconds since the Unix epoch. Restores
+    /// derive their revisions from it.
+    pub created_ms: Option<u64>,
 }
 
 /// The state that a restore loads into the cluster.

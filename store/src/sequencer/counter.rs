@@ -6,8 +6,9 @@ use holdfast_common::types::revision::Revision;
 
 use crate::fsm::sequencer::{Sample, SequencerOp, SequencerState};
 
-/// Number of revisions that the leader reserves ahead. A leader change skips the unused ones.
-const RESERVED_REVISIONS: u64 = 1_000_000;
+/// Number of revisions that the leader reserves ahead. A leader change skips the unused ones, and
+/// a restore assumes that a cluster uses at most 500,000 per second even during repeated elections.
+const RESERVED_REVISIONS: u64 = 250_000;
 
 /// Minimum interval between samples for the time index. Rounded up to the next tick, it is about a
 /// second.
@@ -26,9 +27,9 @@ const MAX_FUTURE_MS: u64 = 1_000;
 /// ```text
 /// event          log entry           current    ceiling    allocated
 /// a term starts                      500        500
-/// allocate 3     Reserve(1,000,503)  503        1,000,503  501 to 503
-/// allocate 2                         505        1,000,503  504 and 505
-/// a term starts                      1,000,503  1,000,503
+/// allocate 3     Reserve(250,503)    503        250,503    501 to 503
+/// allocate 2                         505        250,503    504 and 505
+/// a term starts                      250,503    250,503
 /// ```
 ///
 /// The new leader cannot know how far its predecessor counted, so it skips to the ceiling.
@@ -258,11 +259,11 @@ mod tests {
     fn ceiling_is_committed_ahead() {
         let mut leader = Leader::start(SequencerState::new(0));
         assert_eq!(leader.allocate(1), Revision(2));
-        leader.allocate(900_000);
+        leader.allocate(200_000);
         leader.idle(1);
         let last = leader
             .counter
-            .allocate(&leader.state, 900_000, 1_000)
+            .allocate(&leader.state, 200_000, 1_000)
             .unwrap()
             .current;
         assert!(Leader::start(leader.state).counter.current >= last);

@@ -293,19 +293,6 @@ async fn partial_backup_does_not_need_a_lost_range() -> Result<()> {
     }
     let restored = Client::new(target.client().url())?;
     ensure!(restored.count(Scan::all()).await?.keys == 8);
-
-    // A second restore starts above the revisions that 10,000 elections skip in the first.
-    let used = restored.revision().await?.current + 10_000_000_000;
-    let second = &cluster.start_another(options)?;
-    std::fs::rename(target.dir().join("backup"), second.dir().join("backup"))?;
-    backup(second, "restore", 0).await?;
-    ensure!(
-        Client::new(second.client().url())?
-            .revision()
-            .await?
-            .compact
-            > used
-    );
     Ok(())
 }
 

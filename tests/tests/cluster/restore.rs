@@ -279,6 +279,21 @@ async fn snapshot_is_a_full_backup_at_one_revision() -> Result<()> {
     let restored = User(&target, &app).connect().await?;
     ensure!(scan(&restored).await? == rows);
     ensure!(restored.keep_alive(lease).await?.ttl == 600);
+
+    // Each restore starts above the previous one, whether its file is newer or older.
+    let older = std::fs::read(&file)?;
+    let mut used = restored.put("x", "").await?.revision;
+    ensure!(admin.get("/v1/backup/config").await?["created_ms"].is_u64());
+    admin.client()?.advance_revision(10_000_000_000).await?;
+    let blobs = admin.snapshot().await??.map_ok(|it| it.blob.to_vec());
+    for contents in [blobs.try_concat().await?, older] {
+        let target = source.start_another(options)?;
+        std::fs::write(&file, contents)?;
+        User(&target, "").backup(&restore, 0).await?;
+        let restored = User(&target, &app).connect().await?;
+        ensure!(restored.revision().await?.compact > used);
+        used = restored.put("x", "").await?.revision;
+    }
     source.assert_no_errors()
 }
 

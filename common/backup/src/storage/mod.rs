@@ -117,11 +117,6 @@ impl Storage {
         })
     }
 
-    /// Returns true if the location is a snapshot.
-    pub fn is_snapshot(&self) -> bool {
-        matches!(self.backend, Backend::Snapshot(_))
-    }
-
     fn store(&self) -> Result<&dyn ObjectStore> {
         match &self.backend {
             Backend::Store(store) => Ok(&**store),

@@ -69,6 +69,7 @@ fn read_config(ctx: &LeaderContext) -> Reply<BackupConfig> {
         users: users::to_saved(access),
         roles: access.roles.iter().map(roles::render).collect(),
         auth_required: access.auth_required,
+        created_ms: state.created_ms,
     }))
 }
 

@@ -165,21 +165,14 @@ impl SavedAccess {
         admin: &AdminClient,
     ) -> Result<BTreeMap<String, String>> {
         let (existing, users) = (admin.roles().await?, admin.users().await?);
-        let includes =
-            |a: &Role, b: &Role| b.permissions.iter().all(|it| a.permissions.contains(it));
 
         let mut renamed = BTreeMap::new();
         for saved in &self.roles {
-            // An interrupted restore leaves a role without users that lacks some permissions.
-            let mut name = saved.name.clone();
-            if let Some(other) = existing.iter().find(|it| it.name == name && name != ROOT) {
-                let is_granted = users.iter().any(|it| it.roles.contains(&name));
-                if !includes(saved, other) || (is_granted && !includes(other, saved)) {
-                    let tag = key_tag(json!(saved).to_string().as_bytes());
-                    name = format!("{name:.56}-restored-{tag}");
-                    cluster.note(format!("restoring role {:?} as {name:?}", saved.name));
-                    renamed.insert(saved.name.clone(), name.clone());
-                }
+            let is_granted = users.iter().any(|it| it.roles.contains(&saved.name));
+            let name = restored_name(saved, &existing, is_granted);
+            if name != saved.name {
+                cluster.note(format!("restoring role {:?} as {name:?}", saved.name));
+                renamed.insert(saved.name.clone(), name.clone());
             }
 
             let role = Role {
@@ -196,6 +189,21 @@ impl SavedAccess {
             }
         }
         Ok(renamed)
+    }
+}
+
+/// Returns a name for `saved` under which no user gains rights. `is_granted` is true if a user of
+/// the new cluster has a role with the saved name.
+fn restored_name(saved: &Role, existing: &[Role], is_granted: bool) -> String {
+    let includes = |a: &Role, b: &Role| b.permissions.iter().all(|it| a.permissions.contains(it));
+    let name = &saved.name;
+    match existing.iter().find(|it| it.name == *name && name != ROOT) {
+        // An interrupted restore leaves a role without users that lacks some permissions.
+        Some(other) if !includes(saved, other) || (is_granted && !includes(other, saved)) => {
+            let tag = key_tag(json!(saved).to_string().as_bytes());
+            format!("{name:.56}-restored-{tag}")
+        }
+        _ => name.clone(),
     }
 }
 
@@ -234,5 +242,31 @@ mod tests {
             access.roles[0].permissions,
             [Permission::new(Access::Read, b"a/", b"a0")]
         );
+    }
+
+    #[test]
+    fn role_is_renamed_if_any_user_would_gain_rights() {
+        let role = |name: &str, keys: &str| Role {
+            name: name.into(),
+            permissions: Vec::from_iter(
+                keys.bytes()
+                    .map(|key| Permission::new(Access::Read, &[key], b"")),
+            ),
+        };
+        for (name, existing, is_granted, is_renamed) in [
+            ("app", "ba", true, false),
+            ("app", "a", false, false),
+            ("app", "a", true, true),
+            ("app", "abc", false, true),
+            (ROOT, "c", true, false),
+        ] {
+            let restored = restored_name(&role(name, "ab"), &[role(name, existing)], is_granted);
+            assert_eq!(restored != name, is_renamed, "{existing} {is_granted}");
+        }
+
+        // A resumed restore chooses the same name, and a different role never does.
+        let [first, resumed, other] = ["a", "a", "b"]
+            .map(|keys| restored_name(&role("app", keys), &[role("app", "c")], true));
+        assert!(first == resumed && first != other);
     }
 }

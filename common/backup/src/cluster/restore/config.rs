@@ -66,6 +66,8 @@ pub(super) struct SavedConfig {
     /// A merge patch. It has no type, because a backup by an older version may lack some settings.
     settings: Value,
     pub(super) auth_required: bool,
+    /// The creation time of the cluster, which backups of version 0.1 lack.
+    pub(super) created_ms: Option<u64>,
     rules: Vec<SavedRule>,
     #[serde(flatten)]
     access: SavedAccess,

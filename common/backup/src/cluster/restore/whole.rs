@@ -22,20 +22,15 @@ use super::{
 use crate::catalog::{RestorePoint, Target};
 use crate::cluster::state::State;
 use crate::error::{Error, Result};
-use crate::format::RESTORES;
 use crate::progress::Progress;
 
 /// Upper bound on a cluster's long-term average use of revisions, including those that elections
-/// skip. At this rate, a location reaches [`LUA_EXACT_LIMIT`] after six years.
+/// skip. At this rate, a cluster reaches [`LUA_EXACT_LIMIT`] after six years.
 const REVISIONS_PER_MS: u64 = 500;
 
 /// Allowance for faster periods after the last backup, and for wrong clocks: 11 days at a million
 /// revisions per second.
 const REVISION_MARGIN: u64 = 1_000_000_000_000;
-
-/// Allowance for faster periods of each cluster that was restored earlier: 100,000 elections, or a
-/// day at a million revisions per second.
-const RESTORE_MARGIN: u64 = 100_000_000_000;
 
 /// Lua prints numbers with 14 significant digits, so it rounds revisions from this one on.
 const LUA_EXACT_LIMIT: u64 = 100_000_000_000_000;
@@ -76,7 +71,6 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
     let status = cluster.admin.restore_status().await?;
     let is_resumed = has_keys(client, Scan::all()).await?;
     check_target(status.restore.as_ref(), Some(&record), is_resumed)?;
-    let restores = count_restore(restore, status.restore.is_none()).await?;
     let action = status.restore.map_or("starting", |_| "resuming");
     let (revision, keys, size) = (
         point.revision,
@@ -95,7 +89,7 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
 
     let steps = async {
         // The cluster ingests only records whose revision does not exceed the compact revision.
-        discard_history(client, &point, restores).await?;
+        discard_history(client, &point, &config).await?;
         let owners = config.apply(cluster, &admin).await?;
         for lease in plan.leases.values_mut() {
             lease.owner = lease.owner.and_then(|old| owners.get(&old).copied());
@@ -110,7 +104,7 @@ pub(super) async fn restore(restore: &Restore) -> Result<RestoreSummary> {
         let keys = for_each_batch(state.rows(), progress, load).await?;
 
         // The bound has grown during the load.
-        if discard_history(client, &point, restores).await? >= LUA_EXACT_LIMIT {
+        if discard_history(client, &point, &config).await? >= LUA_EXACT_LIMIT {
             cluster.note("warning: revisions now have over 14 digits, which Lua clients round");
         }
         for leases in Vec::from_iter(plan.leases.into_values()).chunks(MAX_BATCH_OPS) {
@@ -159,52 +153,37 @@ fn check_target(
     Err(Error::PreconditionFailed(message))
 }
 
-/// Returns the number of restores from the location, including this one. A location that is
-/// read-only or has a damaged count must still be restorable.
-async fn count_restore(restore: &Restore, is_new: bool) -> Result<u64> {
-    let (storage, cluster) = (&restore.catalog.storage, &restore.cluster);
-    if storage.is_snapshot() {
-        return Ok(1);
-    }
-    let warn = |error: Error| {
-        cluster.note(format!(
-            "warning: cannot count the restores from this location, so two of them may use the \
-             same revisions (see docs/operations/restore.md): {error}"
-        ));
-    };
-    let earlier = match storage.read::<u64>(RESTORES).await {
-        Err(error @ Error::Corrupt(_)) => {
-            warn(error);
-            0
-        }
-        count => count?.unwrap_or(0),
-    };
-    let count = earlier.saturating_add(is_new.into());
-    storage.write(RESTORES, &count).await.unwrap_or_else(warn);
-    Ok(count)
-}
-
 /// Returns an upper bound on the revisions that the source cluster, or a cluster restored from it
-/// earlier, can have used. `newest` is the backup's newest revision, and `age_ms` the age of the
-/// backup location. The bound grows with time and `restores` faster than any cluster's revision.
-fn revision_bound(newest: u64, age_ms: u64, restores: u64) -> u64 {
+/// earlier, can have used. `newest` is the backup's newest revision, and `age_ms` the time since
+/// the source was created.
+///
+/// Restores from different files know nothing of each other. The bound orders them because it grows
+/// with time faster than any cluster's revision, and is the same for all backups of the source.
+/// That is why `newest` is rounded up.
+fn revision_bound(newest: u64, age_ms: u64) -> u64 {
     let count = age_ms
         .saturating_mul(REVISIONS_PER_MS)
-        .saturating_add(restores.saturating_mul(RESTORE_MARGIN))
-        .saturating_add(REVISION_MARGIN);
+        .saturating_add(2 * REVISION_MARGIN - newest % REVISION_MARGIN);
     skip_revisions(Revision(newest), count).0
 }
 
 /// Compacts beyond every revision that a client can have seen. Returns the current revision.
-async fn discard_history(client: &Client, point: &RestorePoint, restores: u64) -> Result<u64> {
+async fn discard_history(
+    client: &Client,
+    point: &RestorePoint,
+    config: &SavedConfig,
+) -> Result<u64> {
     // A clock that is behind would lower the bound, so use the latest of three.
     let status = client.status().await?;
     let now_ms = clock::wall_ms()
         .max(status.time_ms)
         .max(point.newest.time_ms);
-    let age_ms = now_ms.saturating_sub(point.created_ms);
+
+    // The source is at least as old as the location, whatever its clock showed.
+    let created_ms = config.created_ms.unwrap_or(u64::MAX).min(point.created_ms);
+    let age_ms = now_ms.saturating_sub(created_ms);
     let own = skip_revisions(Revision(status.revision), 0);
-    let bound = revision_bound(point.newest.revision, age_ms, restores).max(own.0);
+    let bound = revision_bound(point.newest.revision, age_ms).max(own.0);
     Ok(client.discard_history(bound).await?)
 }
 
@@ -307,21 +286,30 @@ mod tests {
         for newest in [5, (1 << 49) + 5, initial_revision(17).0] {
             let mut earlier = newest;
             for day in 0..10_000 {
-                let bound = revision_bound(newest, day * 86_400_000, 1);
+                let bound = revision_bound(newest, day * 86_400_000);
                 assert!(bound >= earlier + 86_400 * 500_000);
                 assert!(bound <= discard_limit(Revision(bound)).0);
                 earlier = bound;
             }
         }
         assert_eq!(
-            discard_limit(Revision(revision_bound(u64::MAX, u64::MAX, u64::MAX))).0 >> 62,
+            discard_limit(Revision(revision_bound(u64::MAX, u64::MAX))).0 >> 62,
             0
         );
     }
 
     #[test]
+    fn revision_bound_is_the_same_for_old_and_new_backups() {
+        for old in [5, revision_bound(5, 1_000), initial_revision(17).0] {
+            let new = old + 10_000_000_000;
+            assert_eq!(revision_bound(old, 7), revision_bound(new, 7));
+            assert!(revision_bound(new, 0) > new + REVISION_MARGIN);
+        }
+    }
+
+    #[test]
     fn revisions_stay_exact_in_lua_for_six_years() {
-        assert!(revision_bound(1 << 40, 6 * 366 * 86_400_000, 24) < LUA_EXACT_LIMIT);
+        assert!(revision_bound(1 << 40, 6 * 366 * 86_400_000) < LUA_EXACT_LIMIT);
     }
 
     #[test]
