@@ -97,6 +97,9 @@ async fn check_formats_and_leases(cluster: &Cluster) -> anyhow::Result<()> {
         process.wait_for(message).await?;
         process.expect_exit(0).await
     };
+    std::fs::write(cluster.dir().join("r.csv"), "key,value\nr,1\ns,2\nr,3\n")?;
+    run("kv import", "r.csv", "1 of 3 rows have a repeated key").await?;
+
     let bytes: Vec<u8> = (0..=255).collect();
     client.put("f/bytes", bytes.clone()).await?;
     client.grant_lease_with_id(7, 600).await?;

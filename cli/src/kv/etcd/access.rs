@@ -100,6 +100,7 @@ impl<'a> Access<'a> {
             }
         })?;
         let skipped = wanted.restrict(&self.source.span);
+        wanted.check_names()?;
         if skipped != self.skipped {
             output::note(format!(
                 "warning: skipping users without rights, or with rights outside --prefix: \

@@ -9,6 +9,7 @@ use holdfast_grpc::authpb::Permission;
 use holdfast_grpc::authpb::permission::Type;
 
 use super::source::bound;
+use crate::exit::{CliError, CliResult, ExitKind};
 
 /// The key and the range end of a permission, in etcd's encoding.
 pub(super) type KeyRange = (Bytes, Bytes);
@@ -69,6 +70,21 @@ impl Accounts {
                 });
         self.users = kept;
         removed.into_keys().collect()
+    }
+
+    /// Fails if Holdfast cannot have one of the users.
+    pub(super) fn check_names(&self) -> CliResult {
+        let names = self.users.keys();
+        let reserved = Vec::from_iter(names.filter(|it| it.starts_with(TOKEN_NAME_PREFIX)));
+        if reserved.is_empty() {
+            return Ok(());
+        }
+        let message = format!(
+            "cannot copy the etcd users {reserved:?}, because Holdfast reserves the prefix \
+             `{TOKEN_NAME_PREFIX}` for its tokens: replace them in etcd with users of other names, \
+             or pass --skip-users"
+        );
+        Err(CliError::new(ExitKind::PreconditionFailed, message))
     }
 
     /// Returns the users that an earlier import of `span` may have created and that `source` lacks.
@@ -264,5 +280,11 @@ mod tests {
         source.add_role("r".into(), &listed);
         let all = ("\0".into(), "\0".into());
         assert_eq!(source.roles["r"], BTreeMap::from([(all, Type::Readwrite)]));
+    }
+
+    #[test]
+    fn reserved_user_name_is_reported() {
+        let error = accounts(&[("token", "r"), ("token:ci", "r")], &[]).check_names();
+        assert!(error.unwrap_err().to_string().contains(r#"["token:ci"]"#));
     }
 }

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use futures::{StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use holdfast_client::{Client, Record, Scan, ScanItem};
 use holdfast_common::text::escape;
 use holdfast_common::types::key::Span;
@@ -268,7 +268,8 @@ impl Import<'_> {
             differences.extend(access.copy().await?);
         }
 
-        if self.has_changes_after(position).await? {
+        let pages = |revision, keys_only| self.source.pages(revision, keys_only);
+        if has_changes_after(position, self.source.revision().await?, pages).await? {
             let late = format!(
                 "changes that were made in etcd after revision {}",
                 position.revision
@@ -287,25 +288,6 @@ impl Import<'_> {
             return Err(CliError::new(ExitKind::PreconditionFailed, message).into());
         }
         Ok(position)
-    }
-
-    /// Returns true if the source has changed since `position`. Deletes of leased keys do not
-    /// count, because the leases of stopped applications expire.
-    async fn has_changes_after(&self, position: Position) -> PassResult<bool> {
-        let current = self.source.revision().await?;
-        if current == position.revision {
-            return Ok(false);
-        }
-        let count_unleased = |revision| {
-            let pages = self.source.pages(revision, false);
-            pages.try_fold(0, |count, page| async move {
-                Ok(count + page.kvs.iter().filter(|kv| kv.lease == 0).count())
-            })
-        };
-        let last = self.last_put(current).await?;
-        Ok(last.revision > position.revision
-            || (last.keys != position.keys
-                && count_unleased(current).await? != count_unleased(position.revision).await?))
     }
 
     /// Names the first keys whose value or lease differs from the source's at `revision`.
@@ -468,7 +450,7 @@ impl Import<'_> {
                         .ready_chunks(RESPONSES_PER_STEP);
                 }
                 (Err(_), Some(goal)) if last_put.is_none() => {
-                    last_put = Some(self.last_put(goal).await?)
+                    last_put = Some(find_last_put(self.source.pages(goal, true)).await?)
                 }
                 (Err(_), _) => {}
             }
@@ -502,23 +484,6 @@ impl Import<'_> {
         Ok(())
     }
 
-    /// Returns the highest mod revision and the number of keys at `revision`. The target equals the
-    /// source once it has applied that mod revision and has as many keys.
-    ///
-    /// This detects the end of a cutover whose revision has no event under the prefix. A progress
-    /// request cannot, because older etcd versions send the response ahead of pending events.
-    async fn last_put(&self, revision: i64) -> PassResult<Position> {
-        let mut last = Position::default();
-        let mut pages = pin!(self.source.pages(revision, true));
-        while let Some(page) = pages.try_next().await? {
-            for kv in page.kvs {
-                last.revision = last.revision.max(kv.mod_revision);
-                last.keys += 1;
-            }
-        }
-        Ok(last)
-    }
-
     fn note(&self, text: String) {
         self.progress.suspend(|| output::note(text));
     }
@@ -530,4 +495,81 @@ fn is_copy(record: &Record, kv: &KeyValue) -> bool {
         && record.lease.unwrap_or(0) == kv.lease.cast_unsigned()
         && record.expires_ms.is_none()
         && record.revision > kv.mod_revision.unsigned_abs()
+}
+
+/// Returns true if the source has changed since `position`. Deletes of leased keys do not
+/// count, because the leases of stopped applications expire. `pages` is [`Source::pages`].
+async fn has_changes_after<S: Stream<Item = PassResult<Page>>>(
+    position: Position,
+    current: i64,
+    pages: impl Fn(i64, bool) -> S,
+) -> PassResult<bool> {
+    if current == position.revision {
+        return Ok(false);
+    }
+    let count_unleased = |revision| {
+        pages(revision, false).try_fold(0, |count, page| async move {
+            Ok(count + page.kvs.iter().filter(|kv| kv.lease == 0).count())
+        })
+    };
+    let last = find_last_put(pages(current, true)).await?;
+    Ok(last.revision > position.revision
+        || (last.keys != position.keys
+            && count_unleased(current).await? != count_unleased(position.revision).await?))
+}
+
+/// Returns the highest mod revision and the number of keys in `pages`. The target equals the
+/// source once it has applied that mod revision and has as many keys.
+///
+/// This detects the end of a cutover whose revision has no event under the prefix. A progress
+/// request cannot, because older etcd versions send the response ahead of pending events.
+async fn find_last_put(pages: impl Stream<Item = PassResult<Page>>) -> PassResult<Position> {
+    let mut last = Position::default();
+    let mut pages = pin!(pages);
+    while let Some(page) = pages.try_next().await? {
+        for kv in page.kvs {
+            last.revision = last.revision.max(kv.mod_revision);
+            last.keys += 1;
+        }
+    }
+    Ok(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_write_after_the_cutover_is_detected_except_lease_expiry() {
+        // Each key is a mod revision and a lease.
+        let (copied, position) = (
+            [(4, 0), (5, 7)],
+            Position {
+                revision: 5,
+                keys: 2,
+            },
+        );
+        for (change, current, is_detected) in [
+            ("put outside the prefix", &copied[..], false),
+            ("lease expiry", &[(4, 0)], false),
+            ("overwrite", &[(6, 0), (5, 7)], true),
+            ("leased put", &[(4, 0), (5, 7), (6, 7)], true),
+            ("delete", &[(5, 7)], true),
+        ] {
+            let pages = |revision, _| {
+                let keys = if revision == 5 { &copied } else { current };
+                futures::stream::iter(keys).map(|&(mod_revision, lease)| {
+                    let kv = KeyValue {
+                        mod_revision,
+                        lease,
+                        ..KeyValue::default()
+                    };
+                    let (span, kvs) = (Scan::all(), vec![kv]);
+                    Ok(Page { span, kvs })
+                })
+            };
+            let result = has_changes_after(position, 6, pages).await;
+            assert_eq!(result.ok(), Some(is_detected), "{change}");
+        }
+    }
 }

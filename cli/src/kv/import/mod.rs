@@ -1,11 +1,13 @@
 //! `holdfast kv import`: loads rows from a CSV, TSV, JSON or NDJSON file.
 //!
 //! A thread reads the [`input`], splits it into records ([`parse`]) and takes a key and a value
-//! from each ([`fields`]). The [`writer`] sends the rows in concurrent batches.
+//! from each ([`fields`]). The [`writer`] sends the rows in concurrent batches, and [`repeats`]
+//! finds the keys that have several rows.
 
 mod fields;
 mod input;
 mod parse;
+mod repeats;
 #[cfg(feature = "testing")]
 pub mod testing;
 #[cfg(test)]
@@ -20,14 +22,16 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use holdfast_common::env::clock;
 use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
 
-use self::parse::ParseArgs;
+use self::parse::{ParseArgs, Sink};
+use self::repeats::{SeenKeys, Superseded, Totals};
 use self::writer::{Counts, Writer};
 use super::etcd::{self, EtcdArgs};
 use super::file_format::FileFormat;
 use crate::args::ConnectionArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output;
+use crate::output::{self, OutputFormat};
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -45,6 +49,9 @@ pub(crate) struct ImportArgs {
     /// Maximum number of concurrent batches from a file
     #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=64))]
     concurrency: u16,
+    /// Format of the summary
+    #[arg(short, long, value_enum, default_value_t, conflicts_with = "from_etcd")]
+    output: OutputFormat,
     #[command(flatten)]
     conn: ConnectionArgs,
     #[command(flatten)]
@@ -62,22 +69,36 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     let mut parser = args.parse;
     parser.format = parser.format.or(FileFormat::from_name(&file, None));
     // A pipe can be read only once, so it is verified while its rows are written.
-    let progress = if file != Path::new("-") && file.is_file() {
-        let rows = verify(&file, &parser, &prefix);
-        let rows = rows.map_err(|error| failure(&Counts::default(), &error))?;
+    let is_file = file != Path::new("-") && file.is_file();
+    let verified = is_file.then(|| verify(&file, &parser, &prefix)).transpose();
+    let verified = verified.map_err(|error| failure(&Counts::default(), &error))?;
+    let progress = if let Some((Totals { rows, keys }, _)) = verified {
         let template = "{bar:40} {human_pos}/{human_len} rows, {per_sec:0}, ETA {eta}";
-        ProgressBar::new(rows).with_style(style(template)?)
+        ProgressBar::new(if args.if_absent { rows } else { keys }).with_style(style(template)?)
     } else {
         ProgressBar::new_spinner().with_style(spinner_style()?)
     };
 
     let source = open(&file)?;
+    let read = move |sink: Sink<'_>| {
+        let (mut verified, mut seen) = (verified, SeenKeys::default());
+        let may_be_truncated = parser.read(source, &prefix, &mut |position, row| {
+            // A file sends only the last row of each key, so no delayed write can overwrite it.
+            let is_skipped = match &mut verified {
+                Some((_, superseded)) => superseded.next_row()? && !args.if_absent,
+                None => seen.add(&row.key).map(|()| false)?,
+            };
+            if is_skipped {
+                Ok(())
+            } else {
+                sink(position, row)
+            }
+        })?;
+        let (totals, _) = verified.map_or_else(|| seen.finish(), Ok)?;
+        Ok((totals, may_be_truncated))
+    };
     let writer = Writer::new(client, args.if_absent, args.conn.timeout, progress);
-    let (counts, result) = writer
-        .run(args.concurrency, move |sink| {
-            parser.read(source, &prefix, sink)
-        })
-        .await;
+    let (counts, result) = writer.run(args.concurrency, read).await;
 
     for (count, rows) in [
         (counts.existing, "rows whose key already exists"),
@@ -89,7 +110,8 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
         }
     }
 
-    let may_be_truncated = result.map_err(|error| failure(&counts, &error))?;
+    let (Totals { rows, keys }, may_be_truncated) =
+        result.map_err(|error| failure(&counts, &error))?;
     let (written, seconds) = (counts.written, (clock::now() - started).as_secs_f64());
     let rate = written as f64 / seconds;
     output::note(format!(
@@ -98,20 +120,39 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     if may_be_truncated {
         output::note("the input has no export checksum, so it was not checked for truncation");
     }
+
+    let repeated = rows - keys;
+    if repeated > 0 {
+        let winner = if args.if_absent { "first" } else { "last" };
+        output::note(format!(
+            "warning: {repeated} of {rows} rows have a repeated key, which leaves {keys} distinct \
+             keys; the {winner} row of each key wins (see --key-field)"
+        ));
+    }
+    if args.output == OutputFormat::Json {
+        output::json(&json!({
+            "rows": rows,
+            "keys": keys,
+            "repeated": repeated,
+            "written": written,
+            "existing": counts.existing,
+            "expired": counts.expired,
+            "without_lease": counts.without_lease,
+        }))?;
+    }
     Ok(())
 }
 
-/// Parses a whole file without writing anything. Returns the number of rows.
-fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<u64> {
+/// Parses a whole file without writing anything.
+fn verify(file: &Path, parser: &ParseArgs, prefix: &[u8]) -> CliResult<(Totals, Superseded)> {
     let style = style("{bar:40} {bytes}/{total_bytes} verified, ETA {eta}")?;
     let progress = ProgressBar::new(file.metadata()?.len()).with_style(style);
-    let mut rows = 0;
-    parser.read(progress.wrap_read(open(file)?), prefix, &mut |_, _| {
-        rows += 1;
-        Ok(())
+    let mut seen = SeenKeys::default();
+    parser.read(progress.wrap_read(open(file)?), prefix, &mut |_, row| {
+        seen.add(&row.key)
     })?;
     progress.finish_and_clear();
-    Ok(rows)
+    Ok(seen.finish()?)
 }
 
 /// Adds the number of written rows to the error of the first row that failed. Once any row may have

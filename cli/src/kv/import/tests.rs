@@ -231,11 +231,19 @@ async fn import(flags: &str, text: &str) -> (CliResult, HashMap<String, Value>) 
 async fn last_row_wins_for_duplicate_keys_despite_retries() {
     let mut text = "0\tonce 504\n1\tonce 429\n\nb\tonce 503\n".to_owned();
     text.extend((0..3_000).map(|number| format!("{}\t{number}\n", number % 2)));
-    let (result, puts) = import("--prefix p/", &text).await;
+    // This flag sends every row, as a pipe does. The mock ignores its condition.
+    let (result, puts) = import("--prefix p/ --if-absent", &text).await;
     result.unwrap();
     for (key, value) in [("p/0", "2998"), ("p/1", "2999"), ("p/b", "once 503")] {
         assert_eq!(puts[key]["value"], value);
     }
+}
+
+#[tokio::test]
+async fn file_sends_only_the_last_row_of_a_key() {
+    let (result, puts) = import("", "a\tinvalid\nb\t1\na\t2").await;
+    result.unwrap();
+    assert_eq!([&puts["a"]["value"], &puts["b"]["value"]], ["2", "1"]);
 }
 
 #[tokio::test]
