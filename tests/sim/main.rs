@@ -17,6 +17,8 @@ mod rollback;
 mod rules;
 mod run;
 mod scenario;
+mod snapshots;
+mod users;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};

@@ -22,7 +22,7 @@ use crate::cluster::SimCluster;
 use crate::fault_schedule::FaultOptions;
 use crate::machine::ProcessFuture;
 use crate::{directed, ingest};
-use crate::{links, load, rules};
+use crate::{links, load, rules, snapshots, users};
 
 /// Number of read/write clients.
 const CLIENTS: usize = 8;
@@ -166,6 +166,9 @@ impl Scenario {
         if !self.options.directed && !self.options.wipe_store {
             let result = links::run(&admins, &self.world, seed).await;
             self.results.lock().link_fault = Some(result);
+            if seed % 5 == 1 {
+                users::run(&SimCluster::admin_urls(placements), &self.world, seed).await?;
+            }
         }
         self.record_final_state(admin).await
     }
@@ -189,6 +192,8 @@ impl Scenario {
         let rules_task = (seed % 5 == 3 && !self.options.wipe_store)
             .then(|| tokio::task::spawn_local(rules::run(admins.to_vec(), seed, stop.clone())));
         let ingest_task = tokio::task::spawn_local(ingest::load());
+        let snapshots_task =
+            tokio::task::spawn_local(snapshots::run(workload.recorder(), stop.clone()));
         self.enter_phase(SimPhase::Faults);
         let mut phases = self.phase.subscribe();
         tokio::select! {
@@ -211,6 +216,7 @@ impl Scenario {
                 Ok(Duration::ZERO)
             }
         };
+        let saved = snapshots_task.await?;
         let bank = bank.close().await;
         let ingested = match writable.is_ok() {
             true => ingest_task.await?.and(ingest::verify(mark).await),
@@ -221,7 +227,7 @@ impl Scenario {
         results.writable_after = writable?;
         results.replicated_after = replicated?;
         results.bank = bank?;
-        ingested
+        ingested.and(saved)
     }
 
     /// Keeps reporting the sequencer's leader to the fault schedule.

@@ -326,3 +326,24 @@ fn decode_exact<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
         ))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_routers_read_and_change_the_access_rules() {
+        for method in [
+            method::PLACEMENT_WATCH_ACCESS,
+            method::PLACEMENT_CHANGE_ACCESS,
+            method::PLACEMENT_BACKUP_CONFIG,
+        ] {
+            for caller in [Role::Router, Role::Store, Role::Placement, Role::Admin] {
+                assert_eq!(
+                    is_permitted(Role::Placement, caller, method),
+                    caller == Role::Router
+                );
+            }
+        }
+    }
+}

@@ -144,4 +144,26 @@ mod tests {
         assert_eq!(seen.revoked.len(), MAX_REVOKED);
         assert_eq!(apply(seen, 2, true, &[1, 2, last + 1]).1, [1, last + 1]);
     }
+
+    #[test]
+    fn loss_of_placement_state_keeps_authentication_on() {
+        let mut seen = Revocations::default();
+        let mut is_required = |version, auth_required, times_enabled| {
+            let mut rules = AccessRules {
+                version,
+                auth_required,
+                times_enabled,
+                ..AccessRules::default()
+            };
+            seen.restrict(&mut rules);
+            rules.auth_required
+        };
+        assert!(is_required(5, true, 1));
+
+        // The router first sees the new state when its version has passed the old one.
+        assert!(is_required(6, false, 0));
+        assert!(is_required(7, false, 0));
+        assert!(is_required(8, true, 1));
+        assert!(!is_required(9, false, 1));
+    }
 }

@@ -10,6 +10,7 @@ mod keys;
 pub(crate) mod parse;
 mod recorder;
 mod recording;
+mod snapshot_file;
 mod watcher;
 mod worker;
 

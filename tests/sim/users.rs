@@ -1,0 +1,170 @@
+//! Checks access control. The other clients have no credentials, so this runs after them, with its
+//! own faults.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use holdfast_common::testing::simulation::SimWorld;
+use holdfast_tests::Client;
+use reqwest::Method;
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use crate::cluster::SimCluster;
+
+/// The key to which the users have rights, and another one, in base64.
+const OWN_KEY: &str = "dXV1";
+const FOREIGN_KEY: &str = "dnZ2";
+
+/// Long enough for an election, and for the routers to find the new leader.
+const ISOLATION: Duration = Duration::from_secs(6);
+
+/// A router, and a login or an empty string.
+#[derive(Clone, Copy)]
+struct Session<'a>(&'a Client, &'a str);
+
+impl Session<'_> {
+    /// Calls etcd's JSON gateway. The status is 0 if there is no response.
+    async fn call(self, path: &str, body: &Value) -> (u16, Value) {
+        let mut request = self.0.request(Method::POST, &format!("/v3/{path}"));
+        if !self.1.is_empty() {
+            request = request.bearer_auth(self.1);
+        }
+        match self.0.send(request.json(body)).await {
+            Ok(it) => (
+                it.status,
+                serde_json::from_slice(&it.body).unwrap_or_default(),
+            ),
+            Err(_) => (0, Value::Null),
+        }
+    }
+
+    /// Repeats a call until it returns one of `statuses`.
+    async fn until(self, statuses: &[u16], path: &str, body: &Value) -> Result<(u16, Value)> {
+        let mut response = Default::default();
+        for _ in 0..200 {
+            response = self.call(path, body).await;
+            if statuses.contains(&response.0) {
+                return Ok(response);
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        bail!("{path} {body}: expected {statuses:?}, got {response:?}")
+    }
+
+    /// Makes a change. Returns false if an earlier attempt, whose response was lost, has made it.
+    async fn change(self, path: &str, body: Value) -> Result<bool> {
+        Ok(self.until(&[200, 400, 404, 412], path, &body).await?.0 == 200)
+    }
+
+    async fn add_user(self, name: &str, role: &str) -> Result<bool> {
+        self.change("auth/user/add", json!({"name": name, "password": "old"}))
+            .await?;
+        self.change("auth/user/grant", json!({"user": name, "role": role}))
+            .await
+    }
+
+    async fn log_in(self, name: &str) -> Result<String> {
+        let body = json!({"name": name, "password": "old"});
+        let (_, response) = self.until(&[200], "auth/authenticate", &body).await?;
+        Ok(response["token"].as_str().context("no token")?.to_owned())
+    }
+}
+
+/// Withdraws the access of one user for each placement member, while that member is isolated.
+pub(crate) async fn run(admin_urls: &[String], world: &SimWorld, seed: u64) -> Result<()> {
+    let routers = Vec::from_iter(SimCluster::router_urls().into_iter().map(Client::new));
+    let (anonymous, read) = (Session(&routers[0], ""), &json!({"key": OWN_KEY}));
+    let grant = json!({"name": "app", "perm": {"permType": "READWRITE", "key": OWN_KEY}});
+    anonymous
+        .change("auth/role/add", json!({"name": "app"}))
+        .await?;
+    anonymous.change("auth/role/grant", grant).await?;
+    anonymous.add_user("root", "root").await?;
+    anonymous.change("auth/enable", json!({})).await?;
+    let root = &anonymous.log_in("root").await?;
+
+    for (round, member) in (seed as usize..).zip(admin_urls) {
+        let (router, name) = (&routers[round / 2 % routers.len()], &round.to_string());
+        Session(&routers[0], root).add_user(name, "app").await?;
+        let user = &anonymous.log_in(name).await?;
+        let expect_everywhere = async |status| {
+            for router in &routers {
+                Session(router, user)
+                    .until(&[status], "kv/range", read)
+                    .await?;
+            }
+            anyhow::Ok(())
+        };
+        expect_everywhere(200).await?;
+        race_revocations(Session(router, root), Session(router, user)).await?;
+
+        let (path, body, denied) = match round % 2 {
+            0 => (
+                "auth/user/changepw",
+                json!({"name": name, "password": "new"}),
+                401,
+            ),
+            _ => (
+                "auth/user/revoke",
+                json!({"name": name, "role": "app"}),
+                403,
+            ),
+        };
+        let withdraw = async {
+            if Session(router, root).change(path, body).await? {
+                let (status, _) = Session(router, user).call("kv/range", read).await;
+                ensure!(status != 200, "{path} did not hold at once on its router");
+            }
+            Ok(())
+        };
+        // The fault begins before, during or just after the commit.
+        tokio::try_join!(withdraw, isolate(member, world, seed % 13))?;
+        expect_everywhere(denied).await?;
+    }
+
+    Session(&routers[0], root)
+        .change("auth/disable", json!({}))
+        .await?;
+    Ok(())
+}
+
+async fn isolate(url: &str, world: &SimWorld, delay_ms: u64) -> Result<()> {
+    let ip = SimCluster::ip_of(url.trim_start_matches("http://")).context("no address")?;
+    sleep(Duration::from_millis(delay_ms)).await;
+    for other in SimCluster::server_ips().filter(|other| *other != ip) {
+        world.network().partition(ip, other);
+        world.network().partition(other, ip);
+    }
+    sleep(ISOLATION).await;
+    world.network().heal();
+    Ok(())
+}
+
+/// Checks that `user` cannot revoke a lease to which `root` attaches a foreign key meanwhile.
+async fn race_revocations(root: Session<'_>, user: Session<'_>) -> Result<()> {
+    for delay_ms in (0..40).step_by(4) {
+        let (_, granted) = root
+            .until(&[200], "lease/grant", &json!({"TTL": 30}))
+            .await?;
+        let lease = json!({"ID": granted["ID"]});
+        let put = async |key| {
+            root.call("kv/put", &json!({"key": key, "lease": lease["ID"]}))
+                .await
+                .0
+        };
+        put(OWN_KEY).await;
+
+        let attach = async {
+            sleep(Duration::from_millis(delay_ms)).await;
+            put(FOREIGN_KEY).await
+        };
+        let (attached, (revoked, _)) = tokio::join!(attach, user.call("lease/revoke", &lease));
+        ensure!(
+            (attached, revoked) != (200, 200),
+            "a revocation deleted a foreign key"
+        );
+        root.change("lease/revoke", lease).await?;
+    }
+    Ok(())
+}
