@@ -36,22 +36,16 @@ fi
 export PATH=$tools/bin:$PATH
 
 step "scripts"
-shellcheck bench/*.sh deploy/*.sh fuzz/*.sh deploy/image/* deploy/kubernetes/holdfast \
-    deploy/kubernetes/make-secrets .ci/run
-bash deploy/test-scripts.sh
+shellcheck bench/*.sh deploy/*.sh fuzz/*.sh deploy/image/* deploy/kubernetes/make-secrets \
+    deploy/systemd/install .ci/run
 
 step "Dockerfile"
 hadolint --failure-threshold style deploy/Dockerfile
-# The files that the Dockerfile copies must exist and be in the build context.
-for path in deploy/image/bootstrap-or-join \
-    deploy/image/make-certificates deploy/image/probe console/dist/index.html; do
-    [ -e "$path" ] || { echo "$path is missing"; exit 1; }
-done
 
 # The build context must be a complete workspace, with every crate and every file that the manifests
-# refer to.
+# refer to. The prebuilt binary is optional.
 mkdir "$work/context"
-sed -n 's/^!//p' .dockerignore | tar --create --exclude=target --files-from=- \
+sed -n '/^!holdfast$/d; s/^!//p' .dockerignore | tar --create --exclude=target --files-from=- \
     | tar --extract --directory="$work/context"
 (cd "$work/context" && cargo metadata --locked --format-version 1 \
     --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >/dev/null)
@@ -79,10 +73,10 @@ reject "$work/compose.json" "a service mounts the keys of other services" \
 step "Kubernetes"
 # shellcheck disable=SC2016 # Variables of jq and Kubernetes.
 check_pods() {
-    reject "$1" "a pod uses a secret other than the certificates of its role" \
-        '(.metadata.name + "-tls") as $own | .. | objects
+    reject "$1" "a pod uses a secret other than its own" \
+        '.metadata.name as $own | .. | objects
         | (.secretName, .secret.name, .secretKeyRef.name, .secretRef.name) | values
-        | select(. != $own)'
+        | select(IN($own, $own + "-tls") | not)'
     reject "$1" "a container mounts the keys of other pods" \
         'select(.kind == "StatefulSet").spec.template.spec
         | [.volumes[] | select(.secret and [.secret.items[]?.key] != ["ca.pem", "crl.pem"]).name]
@@ -107,16 +101,14 @@ for overlay in base one-node zones; do
 done
 
 step "systemd"
-for unit in placement store router; do
-    # The binary is only installed on the target machine, so substitute one that exists here.
-    sed 's|^ExecStart=/usr/bin/holdfast |ExecStart=/bin/true |' \
-        "deploy/systemd/holdfast-$unit.service" >"$work/holdfast-$unit.service"
-    systemd-analyze verify --man=no "$work/holdfast-$unit.service" 2>"$work/verify" || true
-    [ ! -s "$work/verify" ] || { cat "$work/verify"; exit 1; }
-    # The threshold is an exposure score from 0 (best) to 100 (no sandboxing).
-    systemd-analyze security --offline=true --threshold=20 --no-pager \
-        "$work/holdfast-$unit.service" >"$work/exposure" || { tail -1 "$work/exposure"; exit 1; }
-done
+# The binary is only installed on the target machine, so substitute one that exists here.
+cp deploy/systemd/holdfast* "$work/"
+sed -i 's|^ExecStart=/usr/bin/holdfast |ExecStart=/bin/true |' "$work"/*.service
+systemd-analyze verify --man=no "$work"/holdfast* 2>"$work/verify" || true
+[ ! -s "$work/verify" ] || { cat "$work/verify"; exit 1; }
+# The threshold is an exposure score from 0 (best) to 100 (no sandboxing).
+systemd-analyze security --offline=true --threshold=20 --no-pager \
+    "$work/holdfast.service" >"$work/exposure" || { tail -1 "$work/exposure"; exit 1; }
 
 step "Prometheus"
 promtool check config --syntax-only deploy/prometheus.yml

@@ -1,17 +1,5 @@
-# Runs three placement members, three stores, two routers, Prometheus and Grafana on one machine:
-#
-#     docker compose -f deploy/compose.yaml up --build
-#
-# TLS and authentication are enabled. The `certificates` job creates the certificates once and keeps
-# them in volumes. Use the `admin` service for admin commands, such as creating the first token:
-#
-#     docker compose -f deploy/compose.yaml run --rm admin token create --name root --role admin
-#
-# All ports are published on loopback only:
-#     routers     https://localhost:7400 and https://localhost:7401
-#     console     https://localhost:7410 (log in with the token)
-#     Prometheus  http://127.0.0.1:9090
-#     Grafana     http://127.0.0.1:3000
+# Runs three servers with TLS and authentication, daily backups, Prometheus and Grafana on one
+# machine. All ports are published on loopback only. See docs/operations/deployment.md.
 name: holdfast
 
 x-process: &process
@@ -19,8 +7,6 @@ x-process: &process
   # The `certificates` service builds or pulls the image.
   pull_policy: never
   restart: unless-stopped
-  # Gives a store time to transfer its leaders on shutdown.
-  stop_grace_period: 30s
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -31,7 +17,7 @@ x-process: &process
   logging: &logging
     options: { max-size: 10m, max-file: "5" }
 
-# Each process mounts only its own directory of this volume. The directory does not exist until the
+# Each server mounts only its own directory of this volume. The directory does not exist until the
 # `certificates` job has run, so `nocopy` keeps Docker from opening it earlier.
 x-identity: &identity
   type: volume
@@ -39,198 +25,108 @@ x-identity: &identity
   target: /pki/nodes
   read_only: true
 
-x-placement: &placement
-  HOLDFAST_PLACEMENT_DATA_DIR: /var/lib/holdfast/data
-  HOLDFAST_PLACEMENT_HTTP: 0.0.0.0:7410
-  HOLDFAST_PLACEMENT_RPC: 0.0.0.0:7450
-  HOLDFAST_PLACEMENT_MEMBERS: placement-1=placement-1:7450,placement-2=placement-2:7450,placement-3=placement-3:7450
-  HOLDFAST_PLACEMENT_TLS_CA: /pki/nodes/ca.pem
-  HOLDFAST_PLACEMENT_AUTH: "true"
-  # Used by the health check.
-  HOLDFAST_CA: /pki/nodes/ca.pem
-  BOOTSTRAP_MEMBER: placement-1
-  CLUSTER: https://placement-2:7410 https://placement-3:7410
+x-server: &server
+  <<: *process
+  command:
+    - server
+    - --data-dir=/var/lib/holdfast
+    - --listen=0.0.0.0
+    # Keep this list when you add servers.
+    - --initial-cluster=server-1:7400,server-2:7400,server-3:7400
+    - --tls-ca=/pki/nodes/ca.pem
+    - --auth
+    # The default assumes that a server has the machine to itself.
+    - --memory-bytes=1GiB
+  # A graceful shutdown takes at most 30 seconds.
+  stop_grace_period: 40s
+  healthcheck:
+    test: [CMD, holdfast, probe, --ca=/pki/nodes/ca.pem, "https://localhost:7400/ready"]
+    interval: 5s
+    start_period: 10m
 
-x-store: &store
-  HOLDFAST_STORE_DATA_DIR: /var/lib/holdfast/data
-  HOLDFAST_STORE_HTTP: 0.0.0.0:7420
-  HOLDFAST_STORE_RPC: 0.0.0.0:7460
-  HOLDFAST_STORE_PLACEMENT: placement-1:7450,placement-2:7450,placement-3:7450
-  HOLDFAST_STORE_TLS_CA: /pki/nodes/ca.pem
-  # Used by the health check.
-  HOLDFAST_CA: /pki/nodes/ca.pem
-
-x-router: &router
-  HOLDFAST_ROUTER_HTTP: 0.0.0.0:7400
-  HOLDFAST_ROUTER_TLS_CA: /pki/nodes/ca.pem
-  HOLDFAST_ROUTER_AUTH: "true"
-  # Used by the health check.
-  HOLDFAST_CA: /pki/nodes/ca.pem
-  HOLDFAST_ROUTER_PLACEMENT: placement-1:7450,placement-2:7450,placement-3:7450
+x-client: &client
+  <<: *process
+  environment:
+    HOLDFAST_PLACEMENT: https://server-1:7410,https://server-2:7410,https://server-3:7410
+    HOLDFAST_ROUTER: https://server-1:7400,https://server-2:7400,https://server-3:7400
+    HOLDFAST_CA: /pki/operators/ca.pem
+    HOLDFAST_CERT: /pki/operators/operator.pem
+    HOLDFAST_CERT_KEY: /pki/operators/operator-key.pem
+  # Can set BACKUP_URL and the AWS_* variables.
+  env_file: [{ path: backup.env, required: false }]
+  # Restores and differential backups need temporary space.
+  volumes: ["operators:/pki/operators:ro", "backups:/backups", "/tmp"]
 
 services:
-  # Exits once every process has a certificate. No other service mounts the volume with the CA key.
+  # Exits once every server has a certificate. No other service mounts the volume with the CA key.
   certificates:
     image: ${HOLDFAST_IMAGE:-holdfast:local}
     build:
       context: ..
       dockerfile: deploy/Dockerfile
+      args: [BINARY]
     entrypoint: [make-certificates, /pki/authority, /pki/nodes, /pki/operators]
-    command: []
+    command: [server-1, server-2, server-3]
     network_mode: none
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
-    environment:
-      MEMBERS: |
-        placement placement-1 placement-1
-        placement placement-2 placement-2
-        placement placement-3 placement-3
-        store store-1 store-1
-        store store-2 store-2
-        store store-3 store-3
-        router router-1 router-1
-        router router-2 router-2
     volumes: ["authority:/pki/authority", "nodes:/pki/nodes", "operators:/pki/operators"]
-    healthcheck: { disable: true }
     logging: *logging
 
-  # Runs admin commands with the operator certificate: `docker compose run --rm admin status`.
+  server-1:
+    <<: *server
+    hostname: server-1
+    environment:
+      HOLDFAST_SERVER_NAME: server-1
+      HOLDFAST_SERVER_TLS_CERT: /pki/nodes/server-1.pem
+      HOLDFAST_SERVER_TLS_KEY: /pki/nodes/server-1-key.pem
+    ports: ["127.0.0.1:7400:7400", "127.0.0.1:7410:7410"]
+    volumes:
+      - server-1:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: server-1, nocopy: true } }
+
+  server-2:
+    <<: *server
+    hostname: server-2
+    environment:
+      HOLDFAST_SERVER_NAME: server-2
+      HOLDFAST_SERVER_TLS_CERT: /pki/nodes/server-2.pem
+      HOLDFAST_SERVER_TLS_KEY: /pki/nodes/server-2-key.pem
+    ports: ["127.0.0.1:7401:7400", "127.0.0.1:7411:7410"]
+    volumes:
+      - server-2:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: server-2, nocopy: true } }
+
+  server-3:
+    <<: *server
+    hostname: server-3
+    environment:
+      HOLDFAST_SERVER_NAME: server-3
+      HOLDFAST_SERVER_TLS_CERT: /pki/nodes/server-3.pem
+      HOLDFAST_SERVER_TLS_KEY: /pki/nodes/server-3-key.pem
+    ports: ["127.0.0.1:7402:7400", "127.0.0.1:7412:7410"]
+    volumes:
+      - server-3:/var/lib/holdfast
+      - { <<: *identity, volume: { subpath: server-3, nocopy: true } }
+
+  # Runs admin commands: `docker compose run --rm admin status`.
   admin:
-    <<: *process
+    <<: *client
     profiles: [admin]
     restart: "no"
     command: [status]
-    environment:
-      HOLDFAST_PLACEMENT: https://placement-1:7410
-      HOLDFAST_ROUTER: https://router-1:7400
-      HOLDFAST_CA: /pki/operators/ca.pem
-      HOLDFAST_CERT: /pki/operators/operator.pem
-      HOLDFAST_CERT_KEY: /pki/operators/operator-key.pem
-    # Restores and differential backups need temporary space.
-    volumes: ["operators:/pki/operators:ro", "/tmp"]
-    healthcheck: { disable: true }
 
-  placement-1:
-    <<: *process
-    hostname: placement-1
-    entrypoint: [bootstrap-or-join]
-    command: [placement]
-    environment:
-      <<: *placement
-      HOLDFAST_PLACEMENT_NAME: placement-1
-      HOLDFAST_PLACEMENT_TLS_CERT: /pki/nodes/placement-1.pem
-      HOLDFAST_PLACEMENT_TLS_KEY: /pki/nodes/placement-1-key.pem
-      HOLDFAST_PLACEMENT_ADVERTISE: placement-1:7450
-    ports: ["127.0.0.1:7410:7410"]
-    volumes:
-      - placement-1:/var/lib/holdfast
-      - { <<: *identity, volume: { subpath: placement-1, nocopy: true } }
-
-  placement-2:
-    <<: *process
-    hostname: placement-2
-    entrypoint: [bootstrap-or-join]
-    command: [placement]
-    environment:
-      <<: *placement
-      HOLDFAST_PLACEMENT_NAME: placement-2
-      HOLDFAST_PLACEMENT_TLS_CERT: /pki/nodes/placement-2.pem
-      HOLDFAST_PLACEMENT_TLS_KEY: /pki/nodes/placement-2-key.pem
-      HOLDFAST_PLACEMENT_ADVERTISE: placement-2:7450
-    ports: ["127.0.0.1:7411:7410"]
-    volumes:
-      - placement-2:/var/lib/holdfast
-      - { <<: *identity, volume: { subpath: placement-2, nocopy: true } }
-
-  placement-3:
-    <<: *process
-    hostname: placement-3
-    entrypoint: [bootstrap-or-join]
-    command: [placement]
-    environment:
-      <<: *placement
-      HOLDFAST_PLACEMENT_NAME: placement-3
-      HOLDFAST_PLACEMENT_TLS_CERT: /pki/nodes/placement-3.pem
-      HOLDFAST_PLACEMENT_TLS_KEY: /pki/nodes/placement-3-key.pem
-      HOLDFAST_PLACEMENT_ADVERTISE: placement-3:7450
-    ports: ["127.0.0.1:7412:7410"]
-    volumes:
-      - placement-3:/var/lib/holdfast
-      - { <<: *identity, volume: { subpath: placement-3, nocopy: true } }
-
-  store-1:
-    <<: *process
-    hostname: store-1
-    command: [store]
-    environment:
-      <<: *store
-      HOLDFAST_STORE_NAME: store-1
-      HOLDFAST_STORE_TLS_CERT: /pki/nodes/store-1.pem
-      HOLDFAST_STORE_TLS_KEY: /pki/nodes/store-1-key.pem
-      HOLDFAST_STORE_ADVERTISE_HTTP: store-1:7420
-      HOLDFAST_STORE_ADVERTISE: store-1:7460
-    volumes:
-      - store-1:/var/lib/holdfast
-      - { <<: *identity, volume: { subpath: store-1, nocopy: true } }
-
-  store-2:
-    <<: *process
-    hostname: store-2
-    command: [store]
-    environment:
-      <<: *store
-      HOLDFAST_STORE_NAME: store-2
-      HOLDFAST_STORE_TLS_CERT: /pki/nodes/store-2.pem
-      HOLDFAST_STORE_TLS_KEY: /pki/nodes/store-2-key.pem
-      HOLDFAST_STORE_ADVERTISE_HTTP: store-2:7420
-      HOLDFAST_STORE_ADVERTISE: store-2:7460
-    volumes:
-      - store-2:/var/lib/holdfast
-      - { <<: *identity, volume: { subpath: store-2, nocopy: true } }
-
-  store-3:
-    <<: *process
-    hostname: store-3
-    command: [store]
-    environment:
-      <<: *store
-      HOLDFAST_STORE_NAME: store-3
-      HOLDFAST_STORE_TLS_CERT: /pki/nodes/store-3.pem
-      HOLDFAST_STORE_TLS_KEY: /pki/nodes/store-3-key.pem
-      HOLDFAST_STORE_ADVERTISE_HTTP: store-3:7420
-      HOLDFAST_STORE_ADVERTISE: store-3:7460
-    volumes:
-      - store-3:/var/lib/holdfast
-      - { <<: *identity, volume: { subpath: store-3, nocopy: true } }
-
-  router-1:
-    <<: *process
-    hostname: router-1
-    command: [router]
-    environment:
-      <<: *router
-      HOLDFAST_ROUTER_NAME: router-1
-      HOLDFAST_ROUTER_ADVERTISE: router-1:7400
-      HOLDFAST_ROUTER_TLS_CERT: /pki/nodes/router-1.pem
-      HOLDFAST_ROUTER_TLS_KEY: /pki/nodes/router-1-key.pem
-    ports: ["127.0.0.1:7400:7400"]
-    volumes:
-      - { <<: *identity, volume: { subpath: router-1, nocopy: true } }
-
-  router-2:
-    <<: *process
-    hostname: router-2
-    command: [router]
-    environment:
-      <<: *router
-      HOLDFAST_ROUTER_NAME: router-2
-      HOLDFAST_ROUTER_ADVERTISE: router-2:7400
-      HOLDFAST_ROUTER_TLS_CERT: /pki/nodes/router-2.pem
-      HOLDFAST_ROUTER_TLS_KEY: /pki/nodes/router-2-key.pem
-    ports: ["127.0.0.1:7401:7400"]
-    volumes:
-      - { <<: *identity, volume: { subpath: router-2, nocopy: true } }
+  # Docker restarts this service after a failure, and after each day.
+  backup:
+    <<: *client
+    init: true
+    entrypoint: [sh, -ec]
+    command:
+      - |
+        holdfast backup create "$${BACKUP_URL:=/backups/holdfast}" --full-every 7d
+        holdfast backup prune "$$BACKUP_URL" --older-than 14d
+        exec sleep 1d
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -269,11 +165,9 @@ volumes:
   authority:
   nodes:
   operators:
-  placement-1:
-  placement-2:
-  placement-3:
-  store-1:
-  store-2:
-  store-3:
+  server-1:
+  server-2:
+  server-3:
+  backups:
   prometheus:
   grafana:

@@ -1,17 +1,13 @@
 //! Checks that `docs/reference/configuration.md` is up to date. Its tables are generated from the
-//! config types, their defaults and the command line. Also validates the example configs in
-//! `deploy/`.
+//! config types, their defaults and the command line.
 
-use std::ffi::OsString;
 use std::fmt::Write;
 use std::path::Path;
 
 use clap::{Command, CommandFactory};
 use holdfast_client::admin::settings::Settings;
 use serde_json::{Value, json};
-use toml::Table;
 
-use super::settings::{merge_layers, parse, take};
 use crate::command::Cli;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
@@ -286,79 +282,4 @@ fn role_help_shows_default_addresses() {
             );
         }
     }
-}
-
-/// Loads a role's settings from a config file and environment variables.
-fn load_settings(role: &str, file: &str, environment: &[(&str, &str)]) -> Table {
-    let environment = environment
-        .iter()
-        .map(|(name, value)| (OsString::from(name), OsString::from(value)));
-    let file = Path::new(ROOT).join(file);
-    let mut settings =
-        merge_layers(role, Some(&file), environment, &Table::new()).expect("load the settings");
-    for name in SHARED_SETTINGS {
-        take::<Value>(&mut settings, name).expect("parse the setting");
-    }
-    settings
-}
-
-fn validate_placement(file: &str, environment: &[(&str, &str)]) {
-    let config: holdfast_placement::Config =
-        parse(load_settings("placement", file, environment)).expect(file);
-    config.validate().expect(file);
-}
-
-fn validate_store(file: &str, environment: &[(&str, &str)]) {
-    let config: holdfast_store::Config =
-        parse(load_settings("store", file, environment)).expect(file);
-    config.validate().expect(file);
-}
-
-fn validate_router(file: &str) {
-    let config: holdfast_router::Config = parse(load_settings("router", file, &[])).expect(file);
-    config.validate().expect(file);
-}
-
-#[test]
-fn systemd_example_configs_are_valid() {
-    validate_placement("deploy/systemd/placement.toml", &[]);
-    validate_store("deploy/systemd/store.toml", &[]);
-    validate_router("deploy/systemd/router.toml");
-}
-
-#[test]
-fn kubernetes_configs_are_valid_with_pod_environment() {
-    let placement = [
-        ("HOLDFAST_PLACEMENT_NAME", "holdfast-placement-0"),
-        (
-            "HOLDFAST_PLACEMENT_ADVERTISE",
-            "holdfast-placement-0.holdfast-placement:7450",
-        ),
-        ("HOLDFAST_PLACEMENT_DATA_DIR", "/var/lib/holdfast/data"),
-        (
-            "HOLDFAST_PLACEMENT_TLS_CERT",
-            "/etc/holdfast-identity/cert.pem",
-        ),
-        (
-            "HOLDFAST_PLACEMENT_TLS_KEY",
-            "/etc/holdfast-identity/key.pem",
-        ),
-    ];
-    validate_placement("deploy/kubernetes/base/placement.toml", &placement);
-    let store = [
-        ("HOLDFAST_STORE_NAME", "holdfast-store-0"),
-        (
-            "HOLDFAST_STORE_ADVERTISE_HTTP",
-            "holdfast-store-0.holdfast-store:7420",
-        ),
-        ("HOLDFAST_STORE_TLS_CERT", "/etc/holdfast-identity/cert.pem"),
-        ("HOLDFAST_STORE_TLS_KEY", "/etc/holdfast-identity/key.pem"),
-        (
-            "HOLDFAST_STORE_ADVERTISE",
-            "holdfast-store-0.holdfast-store:7460",
-        ),
-        ("HOLDFAST_STORE_LABELS", "zone=a,node=n1"),
-    ];
-    validate_store("deploy/kubernetes/base/store.toml", &store);
-    validate_router("deploy/kubernetes/base/router.toml");
 }

@@ -1,6 +1,5 @@
-# Defense in depth, in addition to TLS and authentication. RPC is allowed only between Holdfast
-# pods, and placement and store HTTP only from this namespace. Routers are open to the whole
-# Kubernetes cluster.
+# Defense in depth, in addition to TLS and authentication. Only Holdfast pods can reach the internal
+# ports, and only this namespace the admin API. The client port is open to every namespace.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -16,12 +15,12 @@ spec:
             matchLabels:
               app.kubernetes.io/name: holdfast
       ports:
+        - { port: 7420 }
         - { port: 7450 }
-        - { port: 7460 }
+        - { port: 7451 }
     - from:
         - podSelector: {}
       ports:
         - { port: 7410 }
-        - { port: 7420 }
     - ports:
         - { port: 7400 }

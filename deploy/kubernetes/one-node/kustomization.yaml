@@ -13,8 +13,8 @@ patches:
       - op: replace
         path: /spec/volumeClaimTemplates/0/spec/resources/requests/storage
         value: 2Gi
-  - target: { kind: Deployment }
+  - target: { kind: PersistentVolumeClaim }
     patch: |
       - op: replace
-        path: /spec/template/spec/containers/0/resources
-        value: { requests: { cpu: 100m, memory: 128Mi }, limits: { memory: 512Mi } }
+        path: /spec/resources/requests/storage
+        value: 2Gi

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 /// Prints its arguments to stderr, and reports the secret in `$SECRET` as existing.
 const KUBECTL: &str = r#"#!/bin/sh
 echo "$@" >&2
-[ "$1" != get ] || echo "$SECRET"
+case "$*" in get*secret*) echo "$SECRET" ;; esac
 "#;
 
 #[test]
@@ -32,19 +32,16 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
                 "PATH",
                 format!("{}:{}", dir.display(), std::env::var("PATH")?),
             )
-            .envs([("MEMBERS", "store s1 s1"), ("SECRET", secret)])
+            .env("SECRET", secret)
             .output()?)
     };
-    let kubernetes = "kubernetes/make-secrets pki 1 1";
-    let compose = "image/make-certificates pki nodes operators";
+    let kubernetes = "kubernetes/make-secrets pki";
+    let compose = "image/make-certificates pki nodes operators s1";
     ensure!(run(kubernetes, "")?.status.success() && run(compose, "")?.status.success());
-    let (ca, secret) = (
-        fs::read(dir.join("pki/ca.pem"))?,
-        "secret/holdfast-store-tls",
-    );
+    let (ca, secret) = (fs::read(dir.join("pki/ca.pem"))?, "secret/holdfast-tls");
     for (line, file) in [
-        (kubernetes, "pki/holdfast-store-0.pem"),
-        (kubernetes, "pki/router-key.pem"),
+        (kubernetes, "pki/holdfast-0.pem"),
+        (kubernetes, "pki/backup-key.pem"),
         (kubernetes, "pki/operator.pem"),
         (compose, "nodes/s1/s1.pem"),
         (compose, "operators/operator.pem"),
@@ -60,7 +57,7 @@ fn scripts_renew_a_deleted_certificate_and_keep_the_ca() -> Result<()> {
     fs::write(dir.join("pki/crl.pem"), "revocations")?;
     ensure!(String::from_utf8(run(kubernetes, secret)?.stderr)?.contains("=pki/crl.pem"));
     ensure!(run(compose, "")?.status.success() && dir.join("nodes/s1/crl.pem").exists());
-    let wrong_directory = run("kubernetes/make-secrets other 1 1", secret)?;
+    let wrong_directory = run("kubernetes/make-secrets other", secret)?;
     ensure!(
         wrong_directory.status.code() == Some(2),
         "{wrong_directory:?}"

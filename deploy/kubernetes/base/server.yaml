@@ -1,45 +1,59 @@
+# The endpoint for clients, the admin API and the console, inside the Kubernetes cluster.
 apiVersion: v1
 kind: Service
 metadata:
-  name: holdfast-store
+  name: holdfast
   labels: &labels
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/component: store
+    app.kubernetes.io/component: server
+spec:
+  selector: *labels
+  ports:
+    - { name: client, port: 7400 }
+    - { name: admin, port: 7410 }
+---
+# Gives each pod a DNS name. Servers must reach each other before they can become ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: holdfast-peers
+  labels: &labels
+    app.kubernetes.io/name: holdfast
+    app.kubernetes.io/component: server
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: *labels
   ports:
-    - { name: http, port: 7420 }
-    - { name: rpc, port: 7460 }
+    - { name: client, port: 7400 }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: holdfast-store
+  name: holdfast
 spec:
-  # With three replicas per range, a second unavailable store could cost some ranges their quorum.
+  # With three replicas per range, a second unavailable server could cost some ranges their quorum.
   maxUnavailable: 1
   selector:
     matchLabels:
       app.kubernetes.io/name: holdfast
-      app.kubernetes.io/component: store
+      app.kubernetes.io/component: server
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: holdfast-store
+  name: holdfast
   labels: &labels
     app.kubernetes.io/name: holdfast
-    app.kubernetes.io/component: store
+    app.kubernetes.io/component: server
 spec:
-  serviceName: holdfast-store
+  serviceName: holdfast-peers
   replicas: 3
+  # A server cannot become ready without a quorum, so the pods must start together.
   podManagementPolicy: Parallel
-  # deploy/rolling-restart.sh replaces pods, because readiness alone does not show that it is safe
-  # to restart the next one.
+  # A server is ready once its replicas have caught up, so the next one can then stop.
   updateStrategy:
-    type: OnDelete
+    type: RollingUpdate
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain
@@ -51,14 +65,13 @@ spec:
       annotations:
         prometheus.io/scrape: "true"
         prometheus.io/scheme: https
-        prometheus.io/port: "7420"
+        prometheus.io/port: "7400"
     spec:
-      # Otherwise Kubernetes injects variables such as HOLDFAST_STORE_PORT and
-      # HOLDFAST_ROUTER_SERVICE_HOST, which Holdfast would parse as settings.
+      # Otherwise a Service named holdfast-server would add variables that are read as settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # On SIGTERM, a store transfers its leaders and finishes its requests.
-      terminationGracePeriodSeconds: 90
+      # Covers the preStop hook and a graceful shutdown, which takes at most 30 seconds.
+      terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -77,42 +90,54 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: { matchLabels: *labels }
       containers:
-        - name: store
+        - name: server
           image: holdfast
-          args: [store, --config, /etc/holdfast/store.toml, --log-format, json]
+          args:
+            - server
+            - --name=$(POD)
+            - --data-dir=/var/lib/holdfast
+            - --listen=0.0.0.0
+            - --advertise=$(POD).$(PEERS)
+            # Keep this list when you add servers.
+            - --initial-cluster=holdfast-0.$(PEERS),holdfast-1.$(PEERS),holdfast-2.$(PEERS)
+            - --tls-ca=/etc/holdfast/tls/ca.pem
+            - --tls-cert=/etc/holdfast-identity/cert.pem
+            - --tls-key=/etc/holdfast-identity/key.pem
+            - --auth
+            - --log-format=json
           env:
-            - name: HOLDFAST_STORE_NAME
+            - name: POD
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            - name: HOLDFAST_STORE_TLS_CERT
-              value: /etc/holdfast-identity/cert.pem
-            - name: HOLDFAST_STORE_TLS_KEY
-              value: /etc/holdfast-identity/key.pem
-            - name: HOLDFAST_CA
-              value: /etc/holdfast/tls/ca.pem
+            - name: NAMESPACE
+              valueFrom: { fieldRef: { fieldPath: metadata.namespace } }
             - name: NODE
               valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
-            # Advertise DNS names, which stay the same when the pod is replaced.
-            - name: HOLDFAST_STORE_ADVERTISE_HTTP
-              value: $(HOLDFAST_STORE_NAME).holdfast-store:7420
-            - name: HOLDFAST_STORE_ADVERTISE
-              value: $(HOLDFAST_STORE_NAME).holdfast-store:7460
-            - name: HOLDFAST_STORE_LABELS
+            - name: PEERS
+              value: holdfast-peers.$(NAMESPACE).svc
+            - name: HOLDFAST_SERVER_LABELS
               value: node=$(NODE)
           ports:
-            - { name: http, containerPort: 7420 }
-            - { name: rpc, containerPort: 7460 }
+            - { name: client, containerPort: 7400 }
+            - { name: admin, containerPort: 7410 }
+          lifecycle:
+            # A server stops listening on SIGTERM, so first give every node time to remove it from
+            # the Service's endpoints.
+            preStop: { exec: { command: [sleep, "5"] } }
+          # The client port is closed until the server has joined, and rejects probes at its
+          # connection limit. Neither is a reason for a restart.
           startupProbe:
-            httpGet: { path: /livez, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: admin, scheme: HTTPS }
             periodSeconds: 2
-            failureThreshold: 60
+            failureThreshold: 300
           livenessProbe:
-            httpGet: { path: /livez, port: http, scheme: HTTPS }
+            httpGet: { path: /livez, port: admin, scheme: HTTPS }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /ready, port: http, scheme: HTTPS }
+            httpGet: { path: /ready, port: client, scheme: HTTPS }
             periodSeconds: 2
+            timeoutSeconds: 5
           # See docs/operations/sizing.md.
           resources:
             requests: { cpu: "1", memory: 2Gi }
@@ -123,29 +148,26 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/holdfast }
-            - { name: config, mountPath: /etc/holdfast, readOnly: true }
             - { name: ca, mountPath: /etc/holdfast/tls, readOnly: true }
             # A StatefulSet cannot name a different secret for each pod, so mount only this pod's
             # files. Kubernetes does not update such mounts until the pod restarts.
             - name: tls
               mountPath: /etc/holdfast-identity/cert.pem
-              subPathExpr: $(HOLDFAST_STORE_NAME).pem
+              subPathExpr: $(POD).pem
               readOnly: true
             - name: tls
               mountPath: /etc/holdfast-identity/key.pem
-              subPathExpr: $(HOLDFAST_STORE_NAME)-key.pem
+              subPathExpr: $(POD)-key.pem
               readOnly: true
       volumes:
-        - name: config
-          configMap: { name: holdfast }
         - name: ca
           secret:
-            secretName: holdfast-store-tls
+            secretName: holdfast-tls
             items: [{ key: ca.pem, path: ca.pem }, { key: crl.pem, path: crl.pem }]
             # crl.pem exists only once a certificate has been revoked.
             optional: true
         - name: tls
-          secret: { secretName: holdfast-store-tls, defaultMode: 0440 }
+          secret: { secretName: holdfast-tls, defaultMode: 0440 }
   volumeClaimTemplates:
     - metadata:
         name: data
