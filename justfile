@@ -54,7 +54,8 @@ short-simulations:
 nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz")
 
 # Run the nightly checks of the release binary
-nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat")
+nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat" \
+    "deploy-test")
 
 # Run the nightly simulations and fault tests
 nightly-faults: (keep-going "'sim --seeds 200'" "sim-crash-points" "faults" \
@@ -125,6 +126,10 @@ docs:
 # Check the scripts and manifests in deploy/; installs the linters that it needs
 deploy-check:
     bash deploy/check.sh
+
+# Needs root and the Debian packages buildah, debootstrap, iproute2 and systemd-container.
+[doc("Build the image, and run the Compose, Kubernetes and systemd files")]
+deploy-test: (compat "deploy.compose" "deploy.kubernetes" "deploy.systemd")
 
 # Regenerate docs/reference (OpenAPI documents, metrics, configuration) from the code
 reference:

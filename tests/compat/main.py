@@ -43,6 +43,8 @@ LARGE_TESTS = [
     "scale_benchmark",
     "server_benchmark",
 ]
+# These need root and container tools. `just deploy-test` runs them.
+DEPLOY_TESTS = ["deploy.compose", "deploy.kubernetes", "deploy.systemd"]
 # These write to the repository, so they also run only when named.
 GENERATORS = ["format_fixture"]
 
@@ -76,7 +78,7 @@ def main():
     # Unwind on SIGTERM too, so that the sandbox stops its processes.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
-    known = DEFAULT_TESTS + LARGE_TESTS + GENERATORS
+    known = DEFAULT_TESTS + LARGE_TESTS + DEPLOY_TESTS + GENERATORS
     names = [argument for argument in sys.argv[1:] if argument in known] or DEFAULT_TESTS
     modules = {name: importlib.import_module(name) for name in names}
     parser = argparse.ArgumentParser(prog="just compat")

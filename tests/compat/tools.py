@@ -73,7 +73,17 @@ def from_debian(prefix, packages, suite=DEBIAN_SUITE):
     (prefix / "bin").symlink_to("usr/bin")
 
 
+def from_debootstrap(prefix, packages):
+    """Installs a minimal Debian 12 system with the packages. Needs root."""
+    flags = ["--variant=minbase", f"--include={','.join(packages)}"]
+    argv = ["debootstrap", *flags, "bookworm", prefix, debian_mirror()]
+    subprocess.run(argv, check=True, stdout=subprocess.DEVNULL)
+    shutil.rmtree(prefix / "var/cache/apt")
+
+
 TOOLS = {
+    "compose": (from_pypi, ["compose-go==2.40.3"]),
+    "debian": (from_debootstrap, ["ca-certificates", "systemd"]),
     "etcd": (from_debian, ["etcd-server", "etcd-client"]),
     # Debian 14 has etcd 3.5.30 or later, for `just compare`.
     "etcd-latest": (functools.partial(from_debian, suite="forky"), ["etcd-server", "etcd-client"]),

@@ -1,0 +1,114 @@
+"""Boots three hosts with systemd-nspawn, and installs the units on them."""
+
+import os
+import shutil
+import signal
+from pathlib import Path
+
+from harness import HOLDFAST, TIMEOUT, assert_equal, command, fails_with, log, wait_for
+
+from .containers import BASE, DEPLOY, Buildah, Network
+from .containers import check_restore, descendants, probe, wait_until_healthy
+
+NAMES = ["kv1", "kv2", "kv3"]
+
+# Gives systemd-nspawn its own /run, and only cgroup v2.
+MOUNT = """
+mount -t tmpfs none /run
+mount -t tmpfs none /sys/fs/cgroup
+mount -t cgroup2 none /sys/fs/cgroup
+exec "$@"
+"""
+
+
+def create_cgroup(sandbox, name):
+    """Returns a new child of this process's cgroup, so that each systemd manages its own tree."""
+    mount = command("findmnt", "--types=cgroup2", "--noheadings", "--output=TARGET").split()[0]
+    own = Path("/proc/self/cgroup").read_text().split("0::/")[1].split("\n")[0]
+    cgroup = Path(mount, own, f"holdfast-{os.getpid()}-{name}")
+    cgroup.mkdir()
+    sandbox.callback(command, "find", cgroup, "-type", "d", "-delete")
+    return cgroup
+
+
+class Host:
+    """A booted Debian system, with the directory `files` at /mnt."""
+
+    def __init__(self, sandbox, buildah, network, name, files):
+        self.address, prefix = network.add_host()
+        network.set_names({name: self.address})
+        join = ["sh", "-ec", 'echo $$ >"$0/cgroup.procs"; exec "$@"', create_cgroup(sandbox, name)]
+        flags = ["--boot", "--register=no", "--keep-unit", "--link-journal=no", f"--machine={name}"]
+        flags += [f"--bind-ro={files}:/mnt", f"--bind-ro={network.hosts}:/etc/hosts"]
+        flags.append(f"--directory={buildah.unpack(BASE)}")
+        mount = ["unshare", "--cgroup", "--pid", "--fork", "--mount-proc", "sh", "-ec", MOUNT, "sh"]
+        self.process = sandbox.spawn(name, *prefix, *join, *mount, "systemd-nspawn", *flags)
+        self.process.wait_for_output("Multi-User System")
+        self.init = descendants(self.process.child.pid)[1]
+        sandbox.callback(self._stop)
+
+    def run(self, *argv):
+        shell = ["sh", "-ec", 'cd /mnt; exec "$@"', "sh"]
+        path = {"PATH": "/usr/sbin:/usr/bin"}
+        return command("nsenter", "--all", f"--target={self.init}", *shell, *argv, env=path)
+
+    def wait_until_ready(self):
+        wait_for("readiness", lambda: probe(self.address, 7400, "/ready"))
+
+    def show(self, name):
+        return self.run("systemctl", "show", "--value", f"--property={name}", "holdfast").strip()
+
+    def _stop(self):
+        try:
+            self.process.log_path.write_text(self.run("journalctl"))
+        finally:
+            os.kill(self.init, signal.SIGKILL)
+            self.process.child.wait(TIMEOUT)
+
+
+def run(sandbox, options):
+    files = sandbox.directory / "files"
+    shutil.copytree(DEPLOY / "systemd", files / "systemd")
+    shutil.copy(HOLDFAST, files / "holdfast")
+    servers = ",".join(NAMES)
+    command(HOLDFAST, "cert", "create-ca", cwd=files)
+    command(HOLDFAST, "cert", "create-client", "--name=backup", "--admin", cwd=files)
+    buildah, network = Buildah(sandbox), Network(sandbox)
+    hosts = [Host(sandbox, buildah, network, name, files) for name in NAMES]
+    first = hosts[0]
+
+    def cli(*arguments):
+        variables = ["HOLDFAST_ROUTER=https://kv1:7400", "HOLDFAST_PLACEMENT=https://kv1:7410"]
+        flags = ["--ca=ca.pem", "--cert=backup.pem", "--cert-key=backup-key.pem"]
+        return first.run("env", *variables, "holdfast", *arguments, *flags)
+
+    log("installing the servers")
+    command(HOLDFAST, "cert", "create-node", f"--name={servers}", cwd=files)
+    for name, host in zip(NAMES, hosts):
+        host.run("systemd/install", "server", name, servers)
+    wait_until_healthy(cli)
+    cli("kv", "put", "greeting", "hello")
+
+    log("backing up")
+    with fails_with("cannot write to /var"):
+        first.run("systemd/install", "backup", "/var", servers)
+    first.run("systemd/install", "backup", "/srv/backups/holdfast", servers)
+    first.run("systemctl", "is-active", "holdfast-backup.timer")
+    first.run("systemctl", "start", "holdfast-backup")
+    check_restore(cli, "/srv/backups/holdfast")
+    with fails_with("Permission denied"):
+        first.run("runuser", "--user=holdfast", "cat", "/etc/holdfast/tls/backup-key.pem")
+
+    log("reinstalling and restarting each server")
+    for name, host in zip(NAMES, hosts):
+        host.run("systemd/install", "server", name, servers)
+        host.run("systemctl", "stop", "holdfast")
+        assert_equal(host.show("Result"), "success")
+        host.run("systemctl", "start", "holdfast")
+        host.wait_until_ready()
+
+    log("killing a server")
+    first.run("systemctl", "kill", "--signal=KILL", "holdfast")
+    wait_for("a restart", lambda: first.show("NRestarts") == "1")
+    first.wait_until_ready()
+    assert_equal(cli("kv", "get", "greeting").strip(), "hello")
