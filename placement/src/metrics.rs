@@ -41,6 +41,9 @@ declare_metrics! {
         store_state: ScopedGauge[store: "store name", state: StoreState] =
             "holdfast_placement_store_state",
 
+        /// The `replication_factor` setting. Reported by the leader.
+        replication_factor: Gauge = "holdfast_placement_replication_factor",
+
         /// Number of ranges by health: healthy, over- or under-replicated, with a replica on a down
         /// store, or leaderless. Each range counts in its worst state. Reported by the leader.
         ranges: Gauge[health: RangeHealth] = "holdfast_placement_ranges",

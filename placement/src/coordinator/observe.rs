@@ -37,6 +37,7 @@ pub(super) fn operator_ended(operator: &Operator, status: &OperatorStatus, durat
 pub(crate) fn reset_leader_gauges() {
     let single = [
         &METRICS.health,
+        &METRICS.replication_factor,
         &METRICS.backup_age,
         &METRICS.backup_continuous,
         &METRICS.spreading,
@@ -67,6 +68,8 @@ pub(super) fn health(health: &ClusterHealth) {
 pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {
     let mut gauges = stores(view);
     set_backup(view.state.backup);
+    let replication_factor = view.state.settings.replication_factor;
+    METRICS.replication_factor.set(replication_factor);
     METRICS
         .spreading
         .set(u8::from(view.reports.history.is_spreading()));
