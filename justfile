@@ -210,6 +210,10 @@ dashboard-files: (generate-dashboards "--check")
 dashboards: build-holdfast
     HOLDFAST="{{holdfast}}" python3 -B grafana/check/main.py
 
+# Draw the dashboards into target/dashboard-preview; needs `prometheus`, `chromium` and Node
+preview-dashboards *args: generate-dashboards build-holdfast
+    HOLDFAST="{{holdfast}}" python3 -B grafana/preview/main.py {{args}}
+
 # Check and test the console, and verify that console/dist is current; needs Node 20.19 or 22.12
 [working-directory: 'console']
 console:

@@ -7,18 +7,33 @@ which the first value is None.
 from copy import deepcopy
 from itertools import count
 
-from grafana_foundation_sdk.builders import common, dashboard, heatmap, prometheus, stat, timeseries
+from grafana_foundation_sdk.builders import common, dashboard, prometheus, stat, timeseries
 from grafana_foundation_sdk.models.common import DataSourceRef
 from grafana_foundation_sdk.models.dashboard import (
     DashboardCursorSync,
+    DynamicConfigValue,
     Threshold,
+    ValueMap,
+    ValueMappingResult,
     VariableOption,
     VariableRefresh,
     VariableSort,
 )
-from promql import CLUSTER, expand_selectors
+from promql import CLUSTER, PROCESSES
 
 DATASOURCE = DataSourceRef("prometheus", "${datasource}")
+
+OK, WARNING, CRITICAL, NEUTRAL, UNKNOWN = "green", "orange", "red", "blue", "gray"
+
+# Series whose legend has a meaning get the same color in every chart.
+SERIES_COLORS = {
+    OK: "ok|up|done|won|agree|committed|200",
+    "blue": "write|over|draining|201",
+    "purple": "scan|decommissioning|cancelled",
+    "yellow": "under|suspect|redirected|restarted|4[0-9][0-9]",
+    WARNING: "down_replica|rejected|lost|504",
+    CRITICAL: "failed|down|no_leader|unknown|timed_out|differ|50[^4]",
+}
 
 
 def query(legend, expression):
@@ -26,7 +41,7 @@ def query(legend, expression):
         prometheus.Dataquery()
         .datasource(DATASOURCE)
         .editor_mode("code")
-        .expr(expand_selectors(expression))
+        .expr(expression.replace("#", CLUSTER))
         .legend_format(legend)
     )
 
@@ -40,54 +55,64 @@ def panel(builder, title, description, unit, targets, thresholds=()):
         .unit(unit)
         .thresholds(dashboard.ThresholdsConfig().mode("absolute").steps(steps))
         .targets([target.ref_id(chr(ord("A") + i)) for i, target in enumerate(targets)])
-        .height(8)
+        .height(7)
     )
 
 
-def chart(title, description, unit, queries, width=8, stack=False, thresholds=()):
+def chart(title, description, unit, queries, width=8, stack=False, thresholds=(), faults=False):
+    """With `faults`, every series is a problem and is drawn in a shade of red."""
     targets = [query(*pair).range() for pair in queries]
-    legend = common.VizLegendOptions().show_legend(True).display_mode("table").placement("bottom")
-    return (
+    colors = dashboard.FieldColor().mode("palette-classic")
+    lines = common.GraphThresholdsStyleConfig().mode("dashed" if thresholds else "off")
+    builder = (
         panel(timeseries.Panel(), title, description, unit, targets, thresholds)
         .span(width)
         .min(0)
-        .color_scheme(dashboard.FieldColor().mode("palette-classic"))
-        .fill_opacity(30 if stack else 8)
-        .show_points("never")
+        .no_value("None reported")
+        .color_scheme(colors.mode("shades").fixed_color(CRITICAL) if faults else colors)
+        .fill_opacity(40 if stack else 0)
+        .line_width(2)
+        .point_size(3)
         .stacking(common.StackingConfig().mode("normal" if stack else "none"))
-        .thresholds_style(common.GraphThresholdsStyleConfig().mode("line" if thresholds else "off"))
-        .legend(legend.calcs(["last", "max"]))
+        .thresholds_style(lines)
+        .legend(
+            common.VizLegendOptions().show_legend(True).display_mode("list").placement("bottom")
+        )
         .tooltip(common.VizTooltipOptions().mode("multi").sort("desc"))
     )
+    if unit == "none":
+        builder.decimals(0).axis_soft_max(4)
+    if {"{{result}}", "{{state}}", "{{health}}", "{{code}}", "failed"} & dict(queries).keys():
+        for color, pattern in SERIES_COLORS.items():
+            fixed = DynamicConfigValue("color", {"mode": "fixed", "fixedColor": color})
+            builder.override_by_regexp(f"/^({pattern})$/", [fixed])
+    return builder
 
 
-def single_stat(title, description, expression, thresholds, unit="none"):
-    """Shows a value that is not negative, or a gray "Unknown" if it is missing or NaN."""
+def tiles(title, description, expression, thresholds=((None, NEUTRAL),), unit="none", legend=""):
+    """Shows a tile for each value that is not negative, or a gray "Unknown" if there is none."""
     # Grafana gives a missing value the color of the first step.
     (_, color), *others = thresholds
-    steps = [(None, "gray"), (0, color), *others]
-    targets = [query("", f"({expression}) >= 0").instant()]
+    steps = [(None, UNKNOWN), (0, color), *others]
+    targets = [query(legend, f"({expression}) >= 0").instant()]
     return (
         panel(stat.Panel(), title, description, unit, targets, steps)
         .no_value("Unknown")
         .span(4)
-        .height(4)
+        .height(3)
         .color_scheme(dashboard.FieldColor().mode("thresholds"))
-        .color_mode("background")
+        .color_mode("background_solid")
         .graph_mode("none")
+        .text_mode("value_and_name" if legend else "value")
+        .justify_mode("center")
         .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
     )
 
 
-def heat_map(title, description, unit, queries):
-    targets = [query(*pair).range().format("heatmap") for pair in queries]
-    colors = heatmap.HeatmapColorOptions().mode("scheme").scheme("Oranges").steps(64)
-    return (
-        panel(heatmap.Panel(), title, description, unit, targets)
-        .span(24)
-        .color(colors.fill("dark-orange").exponent(0.5))
-        .y_axis(heatmap.YAxisConfig().unit(unit))
-    )
+def states(*pairs):
+    """Maps the values 0, 1, ... to a (text, color) each."""
+    results = [ValueMappingResult(text=text, color=color) for text, color in pairs]
+    return [ValueMap(options={str(value): result for value, result in enumerate(results)})]
 
 
 def label_variable(name, label, selector):
@@ -104,10 +129,10 @@ def label_variable(name, label, selector):
 
 
 def board(uid, title, description, role, rows):
-    """`rows` is a list of (title, panels). The instance selector offers roles that match `role`."""
-    # Without a custom value, "All" expands to the listed instances and excludes other roles.
-    instances = (
-        label_variable("instance", "Instance", f'holdfast_build_info{{{CLUSTER},role=~"{role}"}}')
+    """`rows` is a list of (title, panels). The selector offers servers and processes of `role`."""
+    # Without a custom value, "All" expands to the listed names and excludes other roles.
+    names = (
+        label_variable("name", "Process", f'{PROCESSES}{{{CLUSTER},role=~"server|{role}"}}')
         .multi(True)
         .include_all(True)
         .current(VariableOption(selected=True, text=["All"], value=["$__all"]))
@@ -122,8 +147,8 @@ def board(uid, title, description, role, rows):
         .refresh("10s")
         .time("now-1h", "now")
         .with_variable(datasource)
-        .with_variable(label_variable("job", "Cluster (job)", "holdfast_build_info"))
-        .with_variable(instances)
+        .with_variable(label_variable("job", "Cluster (job)", PROCESSES))
+        .with_variable(names)
     )
     ids = count(1)
     for row_title, panels in rows:
@@ -135,7 +160,7 @@ def board(uid, title, description, role, rows):
 
 
 def link_to(other):
-    # Omit the instance selection, because each role has different instances.
+    # Omit the selected names, because they can differ between roles.
     return (
         dashboard.DashboardLink(other.title)
         .type("link")

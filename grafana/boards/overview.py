@@ -1,180 +1,187 @@
-"""Overview dashboard: cluster health, traffic and capacity."""
+"""Overview dashboard: health, latency and the state of each host."""
 
-from grafana_foundation_sdk.models.dashboard import ValueMap, ValueMappingResult
-from presets import board, chart, single_stat
-from promql import CLIENT_REQUESTS, quantile, rate
+from presets import CRITICAL, OK, UNKNOWN, WARNING, board, chart, states, tiles
+from promql import CLIENT_REQUESTS, PROCESSES, active, from_leader, gauge, named, quantile, rate
 
-from .process import PROCESS
-from .router import OPERATIONS
-from .sequencer import SEQUENCER
+from .raft import FSYNC
+from .router import DURATION, REQUESTS, SUCCESSFUL
 
-OK, WARNING, CRITICAL = "green", "orange", "red"
+
+REQUEST_RATE = rate(REQUESTS, where=CLIENT_REQUESTS)
+SERVER_ERRORS = rate(REQUESTS, where=CLIENT_REQUESTS + ',code=~"5.."')
+ERROR_RATIO = f"{SERVER_ERRORS} / clamp_min({REQUEST_RATE}, 1e-9)"
+
+# These need no placement leader. `group` has the value 1.
+UNAVAILABLE = "group(up{#}) unless group(holdfast_router_ready{#} == 1)"
+NO_LEADER = "group(up{#}) unless group(holdfast_placement_leader{#} == 1)"
+
+
+def problem(expression, name):
+    return f'label_replace({expression}, "check", "{name}", "", "")'
+
 
 HEALTH = [
-    single_stat(
-        "Routers ready",
-        "Routers whose own requests to the sequencer and to a range succeed.",
-        "sum(holdfast_router_ready{#})",
-        ((None, CRITICAL), (1, OK)),
-    ).span(12),
-    single_stat(
-        "Routers not ready",
-        "Routers that are running but cannot serve requests.",
-        "sum(1 - holdfast_router_ready{#})",
-        ((None, OK), (1, CRITICAL)),
-    ).span(12),
-    single_stat(
-        "Stores up",
-        "Stores that are sending heartbeats and are not draining or being decommissioned.",
-        'max(holdfast_placement_stores{#,state="up"})',
-        ((None, CRITICAL), (1, OK)),
+    tiles(
+        "Health",
+        "The health that `holdfast status` reports. Unavailable means that no router is ready.",
+        f"3 * ({UNAVAILABLE}) or 2 * ({NO_LEADER}) or max(holdfast_placement_health{{#}})",
+    ).mappings(
+        states(("OK", OK), ("Degraded", WARNING), ("Critical", CRITICAL), ("Unavailable", CRITICAL))
     ),
-    single_stat(
-        "Stores suspect or down",
-        "Stores that have stopped sending heartbeats. The replicas of a store that stays down are "
-        "rebuilt on other stores.",
-        'max(holdfast_placement_stores{#,state="suspect"}) '
-        '+ max(holdfast_placement_stores{#,state="down"})',
-        ((None, OK), (1, CRITICAL)),
+    tiles(
+        "Requests",
+        "Client requests. A batch is one request.",
+        REQUEST_RATE,
+        unit="reqps",
     ),
-    single_stat(
-        "Healthy ranges",
-        "Ranges that have a leader and all their replicas on live stores.",
-        'max(holdfast_placement_ranges{#,health="ok"})',
-        ((None, CRITICAL), (1, OK)),
+    tiles(
+        "Errors",
+        "Fraction of client requests with a 5xx status.",
+        ERROR_RATIO,
+        ((None, OK), (0.001, WARNING), (0.01, CRITICAL)),
+        unit="percentunit",
     ),
-    single_stat(
-        "Under-replicated ranges",
-        "Ranges with too few replicas or with a replica on a down store. They remain available "
-        "and are repaired automatically if another store has capacity.",
-        'max(holdfast_placement_ranges{#,health="under"}) '
-        '+ max(holdfast_placement_ranges{#,health="down_replica"})',
-        ((None, OK), (1, WARNING)),
-    ),
-    single_stat(
-        "Leaderless ranges",
-        "Ranges that have no leader and cannot serve requests.",
-        'max(holdfast_placement_ranges{#,health="no_leader"})',
-        ((None, OK), (1, CRITICAL)),
-    ),
-    single_stat(
-        "Placement leaders",
-        "Placement members that report being the leader. Should be 1.",
-        "sum(holdfast_placement_leader{#})",
-        ((None, CRITICAL), (1, OK), (2, CRITICAL)),
-    ),
-    single_stat(
-        "Sequencer unavailable",
-        "1 if the sequencer has no leader or no quorum, so that all writes fail.",
-        'min(holdfast_router_probe_failing{#,target="sequencer"}) > 0 '
-        'or max(holdfast_placement_health_check_failing{#,check="sequencer_unavailable"})',
-        ((None, OK), (1, CRITICAL)),
-    ),
-    single_stat(
-        "Processes up",
-        "Processes that Prometheus can scrape.",
-        "sum(up{#})",
-        ((None, CRITICAL), (1, OK)),
-    ),
-    single_stat(
-        "Processes down",
-        "Processes that Prometheus cannot scrape.",
-        "count(up{#}) - sum(up{#})",
-        ((None, OK), (1, CRITICAL)),
-    ),
-    single_stat(
-        "Builds",
-        "Number of distinct builds running. Should be 1 except during an upgrade.",
-        "count(count by (version, commit) (holdfast_build_info{#}))",
-        ((None, OK), (2, WARNING)),
-    ),
-    single_stat(
-        "Max clock skew",
-        "Largest difference between the clock of a process and that of Prometheus, including "
-        "scrape latency. TTL expiry uses the range leader's clock.",
-        "max(abs(holdfast_wall_clock_seconds{#} - timestamp(holdfast_wall_clock_seconds{#})))",
-        ((None, OK), (0.25, WARNING), (0.5, CRITICAL)),
+    tiles(
+        "Latency p99",
+        "p99 latency of successful requests.",
+        quantile(0.99, DURATION, where=SUCCESSFUL),
+        ((None, OK), (0.25, WARNING), (1, CRITICAL)),
         unit="s",
     ),
-    single_stat(
+    tiles(
+        "Certificate expiry",
+        "Time until the first TLS certificate of a running process expires.",
+        "clamp_min(min(holdfast_tls_certificate_not_after_seconds{#}) - time(), 1) "
+        "or 0 * group(holdfast_build_info{#})",
+        ((None, CRITICAL), (3 * 86400, WARNING), (14 * 86400, OK)),
+        unit="s",
+    ).mappings(states(("No TLS", UNKNOWN), ("Expired", CRITICAL))),
+    tiles(
         "Backup age",
         "Time since the newest revision that a backup can restore.",
-        "max(holdfast_placement_backup_age_seconds{#})",
+        from_leader("holdfast_placement_backup_age_seconds"),
         ((None, OK), (26 * 3600, WARNING)),
         unit="s",
-    ).mappings([ValueMap(options={"0": ValueMappingResult(text="No backup", color="gray")})]),
-]
-
-TRAFFIC = [
-    OPERATIONS,
+    ).mappings(states(("No backup", WARNING))),
+    tiles(
+        "Processes",
+        "Each server or separate process. It is down if Prometheus cannot scrape it or it sends "
+        "no heartbeats, and not ready if its router cannot serve requests.",
+        "2 * group by (name) (name:holdfast_process:down{#}) "
+        f"or group by (name) ({PROCESSES}{{#}} "
+        "and on (job, instance) holdfast_router_ready{#} == 0) "
+        f"or 0 * group by (name) ({PROCESSES}{{#}})",
+        legend="{{name}}",
+    )
+    .mappings(states(("Up", OK), ("Not ready", WARNING), ("Down", CRITICAL)))
+    .span(12),
+    tiles(
+        "Problems",
+        "Failing health checks. `holdfast status` gives their reasons and remedies.",
+        " or ".join(
+            [
+                problem(f"2 * ({UNAVAILABLE})", "no_router"),
+                problem(f"2 * ({NO_LEADER})", "no_placement_leader"),
+                active(from_leader("holdfast_placement_health_check_failing", "check")),
+                problem("max(holdfast_placement_health{#}) == 0", "None"),
+            ]
+        ),
+        ((None, OK), (1, WARNING), (2, CRITICAL)),
+        legend="{{check}}",
+    )
+    .text_mode("name")
+    .span(12),
     chart(
-        "Requests",
-        "HTTP requests completed by routers, by operation. A batch is one request.",
-        "reqps",
-        [("{{op}}", rate("holdfast_router_requests_total", "op", CLIENT_REQUESTS))],
+        "Operations",
+        "Keys read, keys written and scans, including each key of a batch, transaction or range "
+        "delete. Failed operations had status 429 or 5xx.",
+        "ops",
+        [
+            ("{{kind}}", active(rate("holdfast_router_operations_total", "kind", ',result="ok"'))),
+            ("failed", active(rate("holdfast_router_operations_total", where=',result="failed"'))),
+        ],
     ),
     chart(
         "Error rate",
-        "Fraction of client requests with a 5xx status. Excludes health checks and scrapes.",
+        "Fraction of client requests with a 5xx status.",
         "percentunit",
-        [
-            (
-                "5xx",
-                rate("holdfast_router_requests_total", where=CLIENT_REQUESTS + ',code=~"5.."')
-                + " / "
-                + rate("holdfast_router_requests_total", where=CLIENT_REQUESTS),
-            )
-        ],
-        thresholds=((None, "transparent"), (0.01, CRITICAL)),
-    ),
+        [("5xx", ERROR_RATIO)],
+        faults=True,
+    ).axis_soft_max(0.01),
     chart(
         "Latency",
         "Time from request headers to response headers, for successful requests.",
         "s",
-        [
-            (
-                f"p{q * 100:g}",
-                quantile(
-                    q, "holdfast_router_request_duration_seconds", where=',outcome="ok",op!="other"'
-                ),
-            )
-            for q in (0.5, 0.99, 0.999)
-        ],
+        [(f"p{q * 100:g}", quantile(q, DURATION, where=SUCCESSFUL)) for q in (0.5, 0.99)],
+    ),
+]
+
+HOSTS = [
+    chart(
+        "Latency p99 by router",
+        "p99 latency of the successful requests that each router served.",
+        "s",
+        [("{{name}}", quantile(0.99, DURATION, "name", SUCCESSFUL))],
+    ),
+    FSYNC,
+    chart(
+        "CPU",
+        "CPU usage of each process. 100% is one core.",
+        "percentunit",
+        [("{{name}}", rate("process_cpu_seconds_total", "name"))],
     ),
     chart(
-        "Stores by state",
-        "Number of stores in each state, as reported by the placement leader.",
-        "none",
-        [("{{state}}", "max by (state) (holdfast_placement_stores{#})")],
-        stack=True,
-    ),
-    chart(
-        "Ranges by health",
-        "Number of ranges in each health state, as reported by the placement leader.",
-        "none",
-        [("{{health}}", "max by (health) (holdfast_placement_ranges{#})")],
-        stack=True,
+        "Memory",
+        "Resident memory (RSS).",
+        "bytes",
+        [("{{name}}", gauge("process_resident_memory_bytes"))],
     ),
     chart(
         "Disk usage",
-        "Fraction of each store's capacity in use, including by other programs. At 100% the store "
-        "rejects puts.",
+        "Fraction of each store's capacity in use, including by other programs. At 100% the store"
+        " rejects puts.",
         "percentunit",
-        [
-            (
-                "{{instance}}",
-                '1 - holdfast_store_capacity_bytes{#,kind="available"} '
-                '/ ignoring(kind) holdfast_store_capacity_bytes{#,kind="total"}',
-            )
-        ],
+        [("{{name}}", named("1 - instance:holdfast_store_available:ratio{#}", aggregate="max"))],
         thresholds=((None, "transparent"), (0.8, WARNING), (0.9, CRITICAL)),
+    ).max(1),
+    chart(
+        "File descriptors",
+        "Open file descriptors as a fraction of the limit. Each connection and each open SST uses"
+        " one.",
+        "percentunit",
+        [("{{name}}", named("process_open_fds{#} / process_max_fds{#}", aggregate="max"))],
+    ).max(1),
+]
+
+AVAILABILITY = [
+    chart(
+        "Processes down",
+        "Processes that Prometheus could not scrape, or that sent no heartbeats.",
+        "none",
+        [("{{name}}", active("name:holdfast_process:down{#}"))],
+        stack=True,
+        faults=True,
+    ),
+    chart(
+        "Ranges by health",
+        "Number of ranges in each state. Empty without a placement leader.",
+        "none",
+        [("{{health}}", active(from_leader("holdfast_placement_ranges", "health")))],
+        stack=True,
+    ),
+    chart(
+        "Builds",
+        "Processes by build. There should be one build, except during an upgrade.",
+        "none",
+        [("{{version}} ({{commit}})", "count by (version, commit) (holdfast_build_info{#})")],
+        stack=True,
     ),
 ]
 
 OVERVIEW = board(
     "holdfast-overview",
     "Holdfast: overview",
-    "Cluster health, traffic and capacity.",
-    ".+",
-    [("Health", HEALTH), ("Traffic and capacity", TRAFFIC), SEQUENCER, PROCESS],
+    "Health, latency and the state of each host.",
+    ".*",
+    [("Health", HEALTH), ("Hosts", HOSTS), ("Availability", AVAILABILITY)],
 )

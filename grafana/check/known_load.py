@@ -67,44 +67,34 @@ def find_errors(cluster, prometheus):
     scraped = f"min(timestamp(up)) > {since}"
     wait_for("the next scrape", lambda: prometheus.request("query", query=scraped)["result"], 60)
     sizes = send_load(cluster.router)
-    roles = [member["role"] for member in cluster.members()]
-    sequencer = cluster.api("/v1/cluster")["sequencer"]
+    members = cluster.members()
+    names = lambda role: {member["name"] for member in members if member["role"] == role}
+    stores = {store["id"]: store["name"] for store in cluster.api("/v1/stores")["items"]}
+    sequencer = stores[cluster.api("/v1/cluster")["sequencer"]["leader_store"]]
     total = lambda values: sum(values.values())
     # Dashboard, panel, a function of the panel's values, and its expected result.
     expectations = [
         ("overview", "Operations", dict, OPERATIONS),
-        ("overview", "Requests", dict, BY_OPERATION),
+        ("overview", "Requests", total, len(REQUESTS)),
         ("overview", "Error rate", dict, {}),
-        ("overview", "Stores up", total, roles.count("store")),
-        ("overview", "Stores suspect or down", total, 0),
-        ("overview", "Healthy ranges", total, 1),
-        ("overview", "Under-replicated ranges", total, 0),
-        ("overview", "Leaderless ranges", total, 0),
-        ("overview", "Placement leaders", total, 1),
-        ("overview", "Processes up", total, len(roles)),
-        ("overview", "Processes down", total, 0),
-        ("overview", "Sequencer unavailable", total, 0),
-        ("overview", "Sequencer voters", dict, {"live": 3, "target": 3}),
-        ("overview", "Sequencer leader", total, sequencer["leader_store"]),
-        ("overview", "Builds", total, 1),
-        ("router", "Operations", dict, OPERATIONS),
+        ("overview", "Health", dict, {}),
+        ("overview", "Processes", dict, {}),
+        ("overview", "Problems", dict, {}),
+        ("overview", "Ranges by health", dict, {"ok": 1}),
+        ("overview", "Builds", total, len(members)),
+        ("overview", "Memory", set, {member["name"] for member in members}),
         ("router", "Requests by operation", dict, BY_OPERATION),
         ("router", "Requests by status", dict, {"200": 6, "201": 1}),
         ("router", "Requests by router", total, len(REQUESTS)),
-        ("router", "Latency heatmap", lambda values: values.get("+Inf"), len(REQUESTS)),
         ("router", "Throughput", dict, sizes),
         ("router", "Rejected", dict, {}),
-        ("router", "Range cache entries", total, 1),
-        ("router", "Memory", len, roles.count("router")),
-        ("store", "Operations", lambda values: values.get("keys written"), OPERATIONS["write"]),
-        ("store", "Replicas", dict, {"leader": 1, "follower": 2}),
-        ("store", "Leaders by store", total, 1),
-        ("store", "Memory", len, roles.count("store")),
-        ("raft", "Follower lag", lambda values: values.get("p50", 0), 0),
-        ("raft", "Append p99 by store", len, roles.count("store")),
+        ("raft", "Append p99 by store", set, names("store")),
+        ("store", "Used space", set, names("store")),
+        ("placement", "Stores by state", dict, {"up": len(stores)}),
+        ("placement", "Sequencer leader", set, {sequencer}),
         ("placement", "Replicas", total, 3),
         ("placement", "Leaders", total, 1),
-        ("placement", "Raft log append p99", len, roles.count("placement")),
+        ("placement", "Raft log append p99", set, names("placement")),
     ]
     deadline = time.monotonic() + 30
     while True:

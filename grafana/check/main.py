@@ -4,8 +4,8 @@
 HOLDFAST names the binary under test. `--static` checks only the files.
 
 Prometheus scrapes every process while the cluster is under load, a range is split, a replica is
-moved by snapshot, and a store is killed and restarted. Every panel query must return data. The
-alerts for the killed store must fire and then clear.
+moved by snapshot, and a store is killed and restarted. Every panel query must return data. One
+alert must name the killed store, and then clear.
 """
 
 import math
@@ -25,15 +25,6 @@ import known_load  # noqa: E402
 import structure  # noqa: E402
 from harness import HOLDFAST, CommandFailed, Sandbox, http_get, log, wait_for  # noqa: E402
 from processes import GRAFANA, Cluster, Prometheus  # noqa: E402
-
-# Alerts that a killed store triggers. Scrapes fail immediately, the placement driver marks the
-# store down after 30 seconds, and each alert then waits for its `for` duration.
-STORE_DOWN_ALERTS = {"HoldfastProcessDown", "HoldfastStoreHeartbeatMissing", "HoldfastStoreDown"}
-
-# Panels that may have no data during the test, and why.
-MAY_BE_EMPTY = {
-    ("holdfast-router", "Error latency p99"): "losing a store does not always fail a request",
-}
 
 
 def fail_on(errors, check):
@@ -77,7 +68,7 @@ def check_metrics(cluster):
 
 
 def grant_lease(cluster):
-    """Makes an etcd call. The first one creates the series, and a later one gives it a rate."""
+    """Makes an etcd call, which creates the gRPC series."""
     url = f"{cluster.member('router-1')['http']}/v3/lease/grant"
     urllib.request.urlopen(url, b'{"TTL": 5}', timeout=15).close()
 
@@ -113,15 +104,10 @@ def check_panels(prometheus, since):
         for panel in structure.panels(board):
             for target in panel["targets"]:
                 query_count += 1
-                expression = prometheus.expand(board, target["expr"])
+                # Idle series must exist too, although the panel hides them.
+                expression = prometheus.expand(board, target["expr"].removesuffix(" > 0"))
                 if error := query_error(prometheus, expression, since):
-                    reason = MAY_BE_EMPTY.get((board["uid"], panel["title"]))
-                    if error == "empty" and reason:
-                        log(f"no data, which is allowed ({reason}): {panel['title']}")
-                    else:
-                        errors.append(
-                            f"{board['uid']} / {panel['title']}: {error}: {target['expr']}"
-                        )
+                    errors.append(f"{board['uid']} / {panel['title']}: {error}: {target['expr']}")
         for variable in board["templating"]["list"][1:]:
             if not prometheus.variable_values(variable):
                 errors.append(f"{board['uid']}: variable {variable['name']} has no values")
@@ -158,7 +144,9 @@ def main():
     with Sandbox("dashboards") as sandbox:
         cluster = Cluster(sandbox, stores=4)
         prometheus = Prometheus(
-            sandbox, [member["http"].removeprefix("http://") for member in cluster.members()]
+            sandbox,
+            sandbox.directory / "prometheus",
+            [member["http"].removeprefix("http://") for member in cluster.members()],
         )
         since = time.time()
         log("cluster and Prometheus started")
@@ -183,28 +171,17 @@ def main():
             60,
         )
         wait_for("all alerts to clear", lambda: not prometheus.firing(), 60)
-        # The latency quantile has no value unless a scrape separates the two calls.
-        calls = "holdfast_router_grpc_call_duration_seconds_count"
-        wait_for(
-            "a scrape of the first etcd call",
-            lambda: prometheus.request("query", query=calls)["result"],
-            60,
-        )
-        grant_lease(cluster)
         os.kill(victim["pid"], signal.SIGKILL)
         killed = time.monotonic()
         log(f"split a range, moved a replica and killed {victim['name']}")
-        wait_for(
-            f"{sorted(STORE_DOWN_ALERTS)} to fire",
-            lambda: STORE_DOWN_ALERTS <= prometheus.firing(),
-            100,
-        )
+        expected = {("HoldfastProcessDown", victim["name"])}
+        wait_for(f"only {expected} to fire", lambda: prometheus.firing() == expected, 100)
         log(f"alerts fired {time.monotonic() - killed:.0f} s after the kill")
         check_panels(prometheus, since)
         check_metrics(cluster)
         cluster.restart(victim["name"])
         restarted = time.monotonic()
-        wait_for("the alerts to clear", lambda: not STORE_DOWN_ALERTS & prometheus.firing(), 60)
+        wait_for("the alerts to clear", lambda: not prometheus.firing(), 60)
         log(f"alerts cleared {time.monotonic() - restarted:.0f} s after the restart")
     log("all dashboard, rule and alert checks passed")
 

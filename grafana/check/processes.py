@@ -8,7 +8,7 @@ from pathlib import Path
 from harness import HOLDFAST, command, free_address, http_get, http_post, wait_for
 
 GRAFANA = Path(__file__).parents[1]
-RATE_INTERVAL = "10s"
+RATE_INTERVAL = "20s"
 
 
 class Cluster:
@@ -40,31 +40,36 @@ class Cluster:
 
 
 class Prometheus:
-    def __init__(self, sandbox, targets):
+    """Scrapes `targets` into `data`. Without targets, it only serves what `data` already has."""
+
+    def __init__(self, sandbox, data, targets=(), **scrape):
         rules = [str(GRAFANA / "prometheus" / name) for name in ("rules.yml", "alerts.yml")]
-        scrape = {"job_name": "holdfast", "static_configs": [{"targets": targets}]}
+        scrape |= {"job_name": "holdfast", "static_configs": [{"targets": targets}]}
         timing = {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"}
         config = sandbox.directory / "prometheus.yml"
         # JSON is valid YAML.
         config.write_text(
-            json.dumps({"global": timing, "rule_files": rules, "scrape_configs": [scrape]})
+            json.dumps(
+                {"global": timing, "rule_files": targets and rules, "scrape_configs": [scrape]}
+            )
         )
         address = free_address()
         self.url = f"http://{address}"
-        sandbox.spawn(
+        process = sandbox.spawn(
             "prometheus",
             "prometheus",
             f"--config.file={config}",
             f"--web.listen-address={address}",
-            f"--storage.tsdb.path={sandbox.directory / 'prometheus'}",
+            f"--storage.tsdb.path={data}",
             "--log.level=warn",
         )
+        sandbox.callback(process.interrupt)
         wait_for("Prometheus", lambda: http_get(f"{self.url}/-/ready"), 30)
         # Prometheus is ready five seconds before its first scrape, and `rate` misses anything
         # counted before the first sample of a series.
         wait_for(
             "a scrape of every process",
-            lambda: len(self.request("query", query="up == 1")["result"]) == len(targets),
+            lambda: len(self.request("query", query="up == 1")["result"]) >= len(targets),
             60,
         )
 
@@ -86,17 +91,18 @@ class Prometheus:
         return self.request(f"label/{label}/values", **{"match[]": selector})
 
     def expand(self, board, expression):
-        """Substitutes a dashboard's variables, with all instances selected."""
+        """Substitutes a dashboard's variables, with all processes selected."""
         variable = board["templating"]["list"][-1]
-        instances = variable.get("allValue") or "|".join(self.variable_values(variable))
-        values = {"$__rate_interval": RATE_INTERVAL, "$job": "holdfast", "$instance": instances}
+        names = "|".join(self.variable_values(variable))
+        values = {"$__rate_interval": RATE_INTERVAL, "$job": "holdfast", "$name": names}
         for name, value in values.items():
             expression = expression.replace(name, value)
         return expression
 
     def firing(self):
+        """Returns each firing alert with the name of its process, if any."""
         return {
-            alert["labels"]["alertname"]
+            (alert["labels"]["alertname"], alert["labels"].get("name"))
             for alert in self.request("alerts")["alerts"]
             if alert["state"] == "firing"
         }

@@ -7,7 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 GRAFANA = ROOT / "grafana"
 RUNBOOK = "docs/operations/runbook.md"
-PANEL_TYPES = {"row", "stat", "timeseries", "heatmap"}
+PANEL_TYPES = {"row", "stat", "timeseries"}
 UNITS = {"none", "short", "s", "bytes", "Bps", "ops", "reqps", "percentunit"}
 
 
@@ -38,7 +38,7 @@ def find_errors():
 
 def board_errors(board, other_uids):
     names = [variable["name"] for variable in board["templating"]["list"]]
-    if names != ["datasource", "job", "instance"]:
+    if names != ["datasource", "job", "name"]:
         yield f"unexpected variables: {names}"
     linked = {link["url"].split("?")[0].removeprefix("/d/") for link in board["links"]}
     if linked != other_uids:
@@ -77,7 +77,7 @@ def panel_errors(panel, metrics):
         yield "no queries"
     for target in panel["targets"]:
         expression = target["expr"]
-        if "@" in expression or "#" in expression:
+        if "#" in expression:
             yield f"unexpanded placeholder in {expression}"
         yield from unknown_metrics(expression, metrics)
         if 'job=~"$job"' not in expression:

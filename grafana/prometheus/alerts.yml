@@ -2,6 +2,8 @@
 #   critical  page the on-call engineer: requests are failing or soon will
 #   warning   handle the same day
 #   info      handle at the next routine review
+#
+# A dead process fires only HoldfastProcessDown, unless the cluster loses a quorum with it.
 groups:
   - name: holdfast-health
     rules:
@@ -14,19 +16,45 @@ groups:
           description: >-
             Some data is unavailable or inconsistent. Run holdfast status for the reasons.
           runbook_url: docs/operations/runbook.md#holdfastclustercritical
+      # Omits checks that have their own alert, and those that a dead store explains.
       - alert: HoldfastClusterDegraded
-        expr: max by (job) (holdfast_placement_health) >= 1
+        expr: |
+          max by (job, check) (holdfast_placement_health_check_failing{
+            check!~"no_redundancy|under_replicated|replicas_lagging|repair_disabled|link_broken",
+            check!~"router_not_up|placement_member_not_up"
+          }) > 0
+            unless on (job, check) (
+              holdfast_placement_health_check_failing{
+                check=~"(server|store)_not_up|not_settled|sequencer_under_replicated|rule_violated"
+              } and on (job) holdfast_placement_store_state{state=~"down|lost"}
+            )
+            unless on (job) holdfast_placement_health >= 2
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The health of {{ $labels.job }} is not ok"
+          summary: "Health check {{ $labels.check }} of {{ $labels.job }} is failing"
           description: >-
-            A health check has been failing for 15 minutes. Run holdfast status for the reasons.
+            It has been failing for 15 minutes. Run holdfast status for the reason.
           runbook_url: docs/operations/runbook.md#holdfastclusterdegraded
+      - alert: HoldfastNoRedundancy
+        expr: |
+          sum by (job) (job_state:holdfast_placement_stores:max{state!="removed"})
+            < max by (job) (holdfast_placement_replication_factor)
+        for: 15m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.job }} has only {{ $value }} store(s)"
+          description: >-
+            Its data has fewer replicas than replication_factor. Add servers or stores.
+          runbook_url: docs/operations/runbook.md#holdfastnoredundancy
       - alert: HoldfastPlacementMemberDown
         expr: |
           max by (job) (holdfast_placement_health_check_failing{check="placement_member_not_up"})
             > 0
+            unless on (job) (
+              instance:holdfast_process:info{role=~"server|placement"}
+                and on (job, name) name:holdfast_process:down
+            )
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -36,14 +64,23 @@ groups:
           runbook_url: docs/operations/runbook.md#holdfastplacementmemberdown
       - alert: HoldfastRouterDown
         expr: |
+          group by (job, name) (
+            instance:holdfast_process:info and on (job, instance) holdfast_router_ready == 0
+              and on (job) holdfast_router_ready == 1
+              unless on (job, name) name:holdfast_process:down
+          )
+          or on (job)
           max by (job) (holdfast_placement_health_check_failing{check="router_not_up"}) > 0
-            or min by (job) (holdfast_router_ready) == 0
+            unless on (job) (
+              instance:holdfast_process:info{role=~"server|router"}
+                and on (job, name) name:holdfast_process:down
+            )
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A router of {{ $labels.job }} is not up"
+          summary: "{{ or $labels.name `A router` }} of {{ $labels.job }} is not serving normally"
           description: >-
-            It sends no heartbeats, is not ready or cannot reach a store.
+            The router sends no heartbeats, is not ready or cannot reach a store.
           runbook_url: docs/operations/runbook.md#holdfastrouterdown
       - alert: HoldfastLinkBroken
         expr: max by (job) (holdfast_placement_health_check_failing{check="link_broken"}) > 0
@@ -85,43 +122,25 @@ groups:
           description: "Reads and writes fail. Run holdfast status for the reasons."
           runbook_url: docs/operations/runbook.md#holdfastclusterunavailable
       - alert: HoldfastProcessDown
-        expr: up{job=~"holdfast.*"} == 0
-        for: 1m
+        expr: name:holdfast_process:down
+        for: 45s
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is unreachable"
+          summary: "{{ $labels.name }} of {{ $labels.job }} is down"
           description: >-
-            Prometheus has failed to scrape {{ $labels.instance }} of {{ $labels.job }} for 1
-            minute.
+            Prometheus cannot scrape it, or it sends no heartbeats. Another failure may cost a
+            quorum.
           runbook_url: docs/operations/runbook.md#holdfastprocessdown
-      - alert: HoldfastStoreHeartbeatMissing
-        expr: job_store:holdfast_placement_heartbeat_age_seconds:max > 15
-        for: 15s
-        labels: {severity: warning}
-        annotations:
-          summary: "Store {{ $labels.store }} is not sending heartbeats"
-          description: >-
-            The placement driver of {{ $labels.job }} has received no heartbeat from store
-            {{ $labels.store }} for {{ $value | humanizeDuration }}.
-          runbook_url: docs/operations/runbook.md#holdfaststoreheartbeatmissing
-      - alert: HoldfastStoreDown
-        expr: job_state:holdfast_placement_stores:max{state="down"} > 0
-        for: 30s
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $value }} store(s) of {{ $labels.job }} are down"
-          description: >-
-            The placement driver has received no heartbeat from them for 30 seconds. After 10
-            minutes (store_replace_after_ms) it rebuilds their replicas on other stores.
-          runbook_url: docs/operations/runbook.md#holdfaststoredown
       - alert: HoldfastStoreCorrupt
-        expr: job_state:holdfast_placement_stores:max{state="lost"} > 0
+        expr: |
+          group by (job, name) (label_replace(
+            holdfast_placement_store_state{state="lost"}, "name", "$1", "store", "(.*)"
+          ))
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} store(s) of {{ $labels.job }} were lost to data corruption"
+          summary: "{{ $labels.name }} of {{ $labels.job }} has lost its data"
           description: >-
-            These stores detected corrupt data on disk and were marked as lost. Their replicas are
-            rebuilt on other stores.
+            Its store detected corrupt or missing data. Its replicas are rebuilt on other stores.
           runbook_url: docs/operations/runbook.md#holdfaststorecorrupt
       - alert: HoldfastSequencerUnavailable
         expr: |
@@ -145,8 +164,7 @@ groups:
           description: "These ranges have been unavailable for reads and writes for 1 minute."
           runbook_url: docs/operations/runbook.md#holdfastrangeswithoutleader
       - alert: HoldfastRangesUnderReplicated
-        expr: |
-          sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
+        expr: job:holdfast_placement_ranges:repairable > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -157,7 +175,7 @@ groups:
           runbook_url: docs/operations/runbook.md#holdfastrangesunderreplicated
       - alert: HoldfastReplicaRepairStalled
         expr: |
-          sum by (job) (job_health:holdfast_placement_ranges:max{health=~"under|down_replica"}) > 0
+          job:holdfast_placement_ranges:repairable > 0
             and on (job) max by (job) (holdfast_placement_operators_pending) == 0
         # The placement driver waits for a down store (10 minutes by default) before repairing.
         for: 15m
@@ -170,7 +188,7 @@ groups:
           runbook_url: docs/operations/runbook.md#holdfastreplicarepairstalled
       - alert: HoldfastNoPlacementLeader
         expr: |
-          group by (job) (instance_role:holdfast_build_info:last{role="placement"})
+          group by (job) (instance:holdfast_process:info{role=~"server|placement"})
             unless on (job) holdfast_placement_leader == 1
         for: 1m
         labels: {severity: critical}
@@ -192,8 +210,8 @@ groups:
           runbook_url: docs/operations/runbook.md#holdfastplacementstatelost
       - alert: HoldfastNoRouter
         expr: |
-          group by (job) (instance_role:holdfast_build_info:last{role="router"})
-            unless on (job) holdfast_build_info{role="router"}
+          group by (job) (instance:holdfast_process:info{role=~"server|router"})
+            unless on (job) holdfast_build_info{role=~"server|router"}
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -241,41 +259,49 @@ groups:
           description: "The p99 latency is {{ $value | humanizeDuration }}."
           runbook_url: docs/operations/runbook.md#holdfastrequestsslow
       - alert: HoldfastFsyncSlow
-        expr: instance:holdfast_wal_fsync_seconds:p99_5m > 0.1
+        expr: |
+          (instance:holdfast_wal_fsync_seconds:p99_5m > 0.1)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "WAL fsync is slow on {{ $labels.instance }}"
+          summary: "WAL fsync is slow on {{ $labels.name }}"
           description: "The p99 fsync latency of the Raft log is {{ $value | humanizeDuration }}."
           runbook_url: docs/operations/runbook.md#holdfastfsyncslow
       - alert: HoldfastAppendSlow
-        expr: instance:holdfast_raft_log_append_seconds:p99_5m > 0.25
+        expr: |
+          (instance:holdfast_raft_log_append_seconds:p99_5m > 0.25)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Raft log appends are slow on {{ $labels.instance }}"
+          summary: "Raft log appends are slow on {{ $labels.name }}"
           description: "The p99 append latency is {{ $value | humanizeDuration }}."
           runbook_url: docs/operations/runbook.md#holdfastappendslow
       - alert: HoldfastApplySlow
-        expr: instance:holdfast_raft_apply_seconds:p99_5m > 0.1
+        expr: |
+          (instance:holdfast_raft_apply_seconds:p99_5m > 0.1)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Raft apply is slow on {{ $labels.instance }}"
+          summary: "Raft apply is slow on {{ $labels.name }}"
           description: "The p99 time to apply an entry is {{ $value | humanizeDuration }}."
           runbook_url: docs/operations/runbook.md#holdfastapplyslow
       - alert: HoldfastWriteStalls
-        expr: sum by (job, instance, cause) (increase(holdfast_engine_write_stalls_total[5m])) > 5
+        expr: |
+          (sum by (job, instance, cause) (increase(holdfast_engine_write_stalls_total[5m])) > 5)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Writes are stalling on {{ $labels.instance }}"
+          summary: "Writes are stalling on {{ $labels.name }}"
           description: >-
             The engine stalled writes {{ $value | humanize }} times in 5 minutes (cause:
             {{ $labels.cause }}).
           runbook_url: docs/operations/runbook.md#holdfastwritestalls
       - alert: HoldfastFrequentElections
-        expr: sum by (job) (rate(holdfast_raft_elections_total[10m])) > 0.2
+        expr: sum by (job) (rate(holdfast_raft_elections_total[5m])) > 0.2
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -300,52 +326,61 @@ groups:
   - name: holdfast-capacity
     rules:
       - alert: HoldfastDiskFilling
-        expr: instance:holdfast_store_available:ratio < 0.2
+        expr: |
+          (instance:holdfast_store_available:ratio < 0.2)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has used 80% of its disk capacity"
+          summary: "{{ $labels.name }} has used 80% of its disk capacity"
           description: "{{ $value | humanizePercentage }} of the store's capacity is available."
           runbook_url: docs/operations/runbook.md#holdfastdiskfilling
       - alert: HoldfastDiskNearlyFull
-        expr: instance:holdfast_store_available:ratio < 0.1
+        expr: |
+          (instance:holdfast_store_available:ratio < 0.1)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has used 90% of its disk capacity"
+          summary: "{{ $labels.name }} has used 90% of its disk capacity"
           description: >-
             {{ $value | humanizePercentage }} of the store's capacity is available. The store
             rejects puts when none is left.
           runbook_url: docs/operations/runbook.md#holdfastdisknearlyfull
       - alert: HoldfastDiskFullSoon
         expr: |
-          predict_linear(holdfast_store_capacity_bytes{kind="available"}[1h], 4 * 3600) < 0
-            and ignoring (kind) instance:holdfast_store_available:ratio < 0.4
+          (predict_linear(holdfast_store_capacity_bytes{kind="available"}[1h], 4 * 3600) < 0
+            and ignoring (kind) instance:holdfast_store_available:ratio < 0.4)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.instance }} will be full within 4 hours"
+          summary: "The disk of {{ $labels.name }} will be full within 4 hours"
           description: >-
             At the growth rate of the last hour, the store will run out of space and reject puts
             within 4 hours.
           runbook_url: docs/operations/runbook.md#holdfastdiskfullsoon
       - alert: HoldfastFileDescriptorsLow
-        expr: process_open_fds{job=~"holdfast.*"} / process_max_fds{job=~"holdfast.*"} > 0.8
+        expr: |
+          (process_open_fds{job=~"holdfast.*"} / process_max_fds{job=~"holdfast.*"} > 0.8)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is running out of file descriptors"
+          summary: "{{ $labels.name }} is running out of file descriptors"
           description: "{{ $value | humanizePercentage }} of the file descriptor limit is in use."
           runbook_url: docs/operations/runbook.md#holdfastfiledescriptorslow
 
   - name: holdfast-maintenance
     rules:
       - alert: HoldfastClockSkew
-        expr: abs(holdfast_wall_clock_seconds - timestamp(holdfast_wall_clock_seconds)) > 0.5
+        expr: |
+          (abs(holdfast_wall_clock_seconds - timestamp(holdfast_wall_clock_seconds)) > 0.5)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} is skewed"
+          summary: "The clock of {{ $labels.name }} is skewed"
           description: >-
             It differs from the Prometheus server's clock by {{ $value | humanizeDuration }}.
           runbook_url: docs/operations/runbook.md#holdfastclockskew
@@ -358,10 +393,12 @@ groups:
           description: "Builds have been mixed for 1 hour, which suggests an unfinished upgrade."
           runbook_url: docs/operations/runbook.md#holdfastversionsmixed
       - alert: HoldfastCertificateExpiring
-        expr: (holdfast_tls_certificate_not_after_seconds > 0) - time() < 14 * 86400
+        expr: |
+          (holdfast_tls_certificate_not_after_seconds - time() < 14 * 86400)
+            * on (job, instance) group_left (name) instance:holdfast_process:info
         labels: {severity: warning}
         annotations:
-          summary: "The TLS certificate of {{ $labels.instance }} expires within 14 days"
+          summary: "The TLS certificate of {{ $labels.name }} expires within 14 days"
           description: "Other processes will reject the certificate once it expires."
           runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
       - alert: HoldfastBackupOld

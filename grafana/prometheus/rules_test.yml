@@ -53,23 +53,21 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastclustercritical
       - {alertname: HoldfastClusterCritical, eval_time: 23m}
 
-  - name: HoldfastClusterDegraded fires and clears
+  - name: HoldfastClusterDegraded fires for a problem that a dead store does not explain
     interval: 1m
     input_series:
-      - series: >-
-          holdfast_placement_health{job="holdfast"}
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="restore_unfinished"}'
         values: '1x20 0x5'
-    alert_rule_test:
-      - alertname: HoldfastClusterDegraded
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="store_not_up"}'
+        values: '1x25'
+      - series: 'holdfast_placement_store_state{job="holdfast",store="a",state="down"}'
+        values: '1x25'
+    promql_expr_test:
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
         eval_time: 16m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: holdfast}
-            exp_annotations:
-              summary: "The health of holdfast is not ok"
-              description: >-
-                A health check has been failing for 15 minutes. Run holdfast status for the reasons.
-              runbook_url: docs/operations/runbook.md#holdfastclusterdegraded
-      - {alertname: HoldfastClusterDegraded, eval_time: 23m}
+        exp_samples:
+          - {labels: '{alertname="HoldfastClusterDegraded"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 23m, exp_samples: []}
 
   - name: HoldfastPlacementMemberDown fires and clears
     interval: 1m
@@ -101,9 +99,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: holdfast}
             exp_annotations:
-              summary: "A router of holdfast is not up"
+              summary: "A router of holdfast is not serving normally"
               description: >-
-                It sends no heartbeats, is not ready or cannot reach a store.
+                The router sends no heartbeats, is not ready or cannot reach a store.
               runbook_url: docs/operations/runbook.md#holdfastrouterdown
       - {alertname: HoldfastRouterDown, eval_time: 23m}
 
@@ -161,72 +159,165 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastrepairdisabled
       - {alertname: HoldfastRepairDisabled, eval_time: 23m}
 
-  - name: corruption alert clears once the lost store is removed
-    interval: 15s
+  - name: corruption alert clears once the lost store is removed or replaced
+    interval: 1m
     input_series:
-      - series: 'holdfast_placement_stores{job="holdfast",instance="p",state="lost"}'
-        values: '0x4 1x8 0x10'
-    alert_rule_test:
-      - {alertname: HoldfastStoreCorrupt, eval_time: 1m}
-      - alertname: HoldfastStoreCorrupt
-        eval_time: 2m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: holdfast, state: lost}
-            exp_annotations:
-              summary: "1 store(s) of holdfast were lost to data corruption"
-              description: >-
-                These stores detected corrupt data on disk and were marked as lost. Their replicas
-                are rebuilt on other stores.
-              runbook_url: docs/operations/runbook.md#holdfaststorecorrupt
-      - {alertname: HoldfastStoreCorrupt, eval_time: 4m}
-
-  - name: store alerts fire when a store is killed and clear when it returns
-    interval: 15s
-    input_series:
-      # Up for 1 minute, down for 4, then up again.
-      - series: 'up{job="holdfast",instance="s3"}'
-        values: '1x4 0x16 1x20'
-      - series: 'holdfast_placement_heartbeat_age_seconds{job="holdfast",instance="p",store="3"}'
-        values: '1x4 15+15x15 0x20'
-      - series: 'holdfast_placement_stores{job="holdfast",instance="p",state="down"}'
-        values: '0x6 1x14 0x20'
-      - series: 'holdfast_placement_ranges{job="holdfast",instance="p",health="down_replica"}'
-        values: '0x6 4x14 0x20'
-      - series: 'holdfast_placement_operators_pending{job="holdfast",instance="p",type="move_replica"}'
-        values: '0x6 2x14 0x20'
-    alert_rule_test:
-      - {alertname: HoldfastProcessDown, eval_time: 1m}
-      - alertname: HoldfastProcessDown
-        eval_time: 3m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: holdfast, instance: s3}
-            exp_annotations:
-              summary: "s3 is unreachable"
-              description: "Prometheus has failed to scrape s3 of holdfast for 1 minute."
-              runbook_url: docs/operations/runbook.md#holdfastprocessdown
-      - {alertname: HoldfastProcessDown, eval_time: 7m}
-      - alertname: HoldfastStoreDown
-        eval_time: 3m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: holdfast, state: down}
-            exp_annotations:
-              summary: "1 store(s) of holdfast are down"
-              description: >-
-                The placement driver has received no heartbeat from them for 30 seconds. After 10
-                minutes (store_replace_after_ms) it rebuilds their replicas on other stores.
-              runbook_url: docs/operations/runbook.md#holdfaststoredown
-      - {alertname: HoldfastStoreDown, eval_time: 7m}
-      # Repair is in progress, so no manual action is needed.
-      - {alertname: HoldfastRangesUnderReplicated, eval_time: 4m}
-      - {alertname: HoldfastReplicaRepairStalled, eval_time: 4m}
+      - series: 'holdfast_placement_store_state{job="holdfast",store="kv1",state="lost"}'
+        values: '1x2 stale'
     promql_expr_test:
-      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="HoldfastStoreCorrupt",name="kv1"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 4m, exp_samples: []}
+
+  - name: a dead server that led the placement driver fires one alert, which names it
+    interval: 1m
+    input_series:
+      - series: 'up{job="holdfast",instance="a"}'
+        values: '1x2 0x89 1x9'
+      - series: 'holdfast_build_info{job="holdfast",instance="a",role="server",name="kv1"}'
+        values: '1x2 stale _x89 1x9'
+      - series: 'holdfast_build_info{job="holdfast",instance="b",role="server",name="kv2"}'
+        values: '1x102'
+      - series: 'holdfast_placement_leader{job="holdfast",instance="a"}'
+        values: '1x2 stale'
+      - series: 'holdfast_placement_leader{job="holdfast",instance="b"}'
+        values: '0x2 1x99'
+      - series: 'holdfast_placement_health{job="holdfast"}'
+        values: '_x3 1x89 0x9'
+      - series: 'holdfast_placement_heartbeat_age_seconds{job="holdfast",store="kv1"}'
+        values: '_x3 5+60x89 0x9'
+      - series: 'holdfast_placement_store_state{job="holdfast",store="kv1",state="down"}'
+        values: '_x4 1x88 stale'
+      - series: 'holdfast_placement_stores{job="holdfast",state="up"}'
+        values: '_x3 2x89 3x9'
+      - series: 'holdfast_placement_stores{job="holdfast",state="down"}'
+        values: '_x3 1x89 0x9'
+      - series: 'holdfast_placement_replication_factor{job="holdfast"}'
+        values: '3x102'
+      - series: 'holdfast_placement_ranges{job="holdfast",health="down_replica"}'
+        values: '_x3 1x89 0x9'
+      - series: 'holdfast_placement_operators_pending{job="holdfast"}'
+        values: '0x102'
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="server_not_up"}'
+        values: '_x3 1x89 0x9'
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="router_not_up"}'
+        values: '_x3 1x89 0x9'
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="placement_member_not_up"}
+        values: '_x3 1x89 0x9'
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="under_replicated"}'
+        values: '_x3 1x89 0x9'
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="sequencer_under_replicated"}
+        values: '_x3 1x89 0x9'
+    promql_expr_test:
+      - expr: count by (alertname, name) (last_over_time(ALERTS{alertstate="firing"}[100m]))
+        eval_time: 100m
+        exp_samples:
+          - {labels: '{alertname="HoldfastProcessDown",name="kv1"}', value: 1}
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 96m, exp_samples: []}
+    alert_rule_test:
+      - alertname: HoldfastProcessDown
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast, name: kv1}
+            exp_annotations:
+              summary: "kv1 of holdfast is down"
+              description: >-
+                Prometheus cannot scrape it, or it sends no heartbeats. Another failure may cost a
+                quorum.
+              runbook_url: docs/operations/runbook.md#holdfastprocessdown
+
+  - name: a server that is cut off from the others fires one alert
+    interval: 15s
+    input_series:
+      - series: 'holdfast_build_info{job="holdfast",instance="a",role="server",name="kv1"}'
+        values: '1x9'
+      - series: 'holdfast_router_ready{job="holdfast",instance="a"}'
+        values: '0x9'
+      - series: 'holdfast_router_ready{job="holdfast",instance="b"}'
+        values: '1x9'
+      - series: 'holdfast_placement_leader{job="holdfast",instance="b"}'
+        values: '1x9'
+      - series: 'holdfast_placement_heartbeat_age_seconds{job="holdfast",store="kv1"}'
+        values: '0+15x9'
+    promql_expr_test:
+      - expr: count by (alertname, name) (last_over_time(ALERTS{alertstate="firing"}[3m]))
         eval_time: 3m
         exp_samples:
-          - {labels: '{alertname="HoldfastProcessDown"}', value: 1}
-          - {labels: '{alertname="HoldfastStoreDown"}', value: 1}
-          - {labels: '{alertname="HoldfastStoreHeartbeatMissing"}', value: 1}
-      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 8m, exp_samples: []}
+          - {labels: '{alertname="HoldfastProcessDown",name="kv1"}', value: 1}
+
+  - name: dead separate processes next to a server fire one alert each
+    interval: 1m
+    input_series:
+      - series: 'holdfast_build_info{job="holdfast",instance="a",role="server",name="kv1"}'
+        values: '1x20'
+      - series: 'holdfast_placement_leader{job="holdfast",instance="a"}'
+        values: '1x20'
+      - series: 'up{job="holdfast",instance="p"}'
+        values: '1 0x19'
+      - series: 'holdfast_build_info{job="holdfast",instance="p",role="placement",name="pd-1"}'
+        values: '1 stale'
+      - series: 'up{job="holdfast",instance="r"}'
+        values: '1 0x19'
+      - series: 'holdfast_build_info{job="holdfast",instance="r",role="router",name="router"}'
+        values: '1 stale'
+      - series: 'up{job="holdfast",instance="s"}'
+        values: '1 0x19'
+      - series: 'holdfast_build_info{job="holdfast",instance="s",role="store",name="store-1"}'
+        values: '1 stale'
+      - series: 'up{job="holdfast",instance="never-scraped"}'
+        values: '0x20'
+      - series: 'holdfast_placement_heartbeat_age_seconds{job="holdfast",store="store-1"}'
+        values: '0+60x20'
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="router_not_up"}'
+        values: '0 1x19'
+      - series: >-
+          holdfast_placement_health_check_failing{job="holdfast",check="placement_member_not_up"}
+        values: '0 1x19'
+    promql_expr_test:
+      - expr: count by (alertname, name) (last_over_time(ALERTS{alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="HoldfastProcessDown",name="pd-1"}', value: 1}
+          - {labels: '{alertname="HoldfastProcessDown",name="r"}', value: 1}
+          - {labels: '{alertname="HoldfastProcessDown",name="store-1"}', value: 1}
+          - {labels: '{alertname="HoldfastProcessDown",name="never-scraped"}', value: 1}
+
+  - name: a single server pages only when it is down
+    interval: 1m
+    input_series:
+      - series: 'up{job="holdfast",instance="a"}'
+        values: '1x30 0x5'
+      - series: 'holdfast_build_info{job="holdfast",instance="a",role="server",name="kv1"}'
+        values: '1x30 stale'
+      - series: 'holdfast_placement_leader{job="holdfast"}'
+        values: '1x30 stale'
+      - series: 'holdfast_placement_health{job="holdfast"}'
+        values: '1x30 stale'
+      - series: 'holdfast_placement_stores{job="holdfast",state="up"}'
+        values: '1x30 stale'
+      - series: 'holdfast_placement_replication_factor{job="holdfast"}'
+        values: '3x30 stale'
+      - series: 'holdfast_placement_ranges{job="holdfast",health="under"}'
+        values: '1x30 stale'
+      - series: 'holdfast_placement_operators_pending{job="holdfast"}'
+        values: '0x30 stale'
+      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="no_redundancy"}'
+        values: '1x30 stale'
+    promql_expr_test:
+      - expr: count by (alertname, name) (last_over_time(ALERTS{alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="HoldfastNoRedundancy"}', value: 1}
+      - expr: count by (alertname, name) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{alertname="HoldfastProcessDown",name="kv1"}', value: 1}
+          - {labels: '{alertname="HoldfastNoRouter"}', value: 1}
+          - {labels: '{alertname="HoldfastNoPlacementLeader"}', value: 1}
 
   - name: repair alert fires only if no operator starts after the replacement delay
     interval: 15s
@@ -336,6 +427,8 @@ tests:
   - name: outage alerts fire without a placement leader, but not for one isolated router
     interval: 1m
     input_series:
+      - series: 'holdfast_build_info{job="holdfast",instance="a",role="router",name="kv1"}'
+        values: '1x120'
       - series: 'holdfast_placement_ranges{job="holdfast",instance="p",health="no_leader"}'
         values: 'NaN NaN NaN NaN NaN NaN NaN NaN NaN NaN'
       - series: 'holdfast_router_ready{job="holdfast",instance="a"}'
@@ -424,6 +517,8 @@ tests:
   - name: every sustained problem fires its alert
     interval: 15s
     input_series:
+      - series: 'holdfast_build_info{job="holdfast",instance="s",role="store",name="kv1"}'
+        values: '1x120'
       - series: 'holdfast_build_info{job="holdfast",instance="p",role="placement"}'
         values: '1x120'
       - series: 'holdfast_placement_leader{job="holdfast",instance="p"}'
@@ -584,17 +679,17 @@ tests:
   - name: certificate alert clears after rotation
     interval: 15s
     input_series:
+      - series: 'holdfast_build_info{job="holdfast",instance="s",role="store",name="kv1"}'
+        values: '1x120'
       - series: 'holdfast_tls_certificate_not_after_seconds{job="holdfast",instance="s"}'
         values: '864000x8 8640000x12'
-      - series: 'holdfast_tls_certificate_not_after_seconds{job="holdfast",instance="plain"}'
-        values: '0x20'
     alert_rule_test:
       - alertname: HoldfastCertificateExpiring
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {severity: warning, job: holdfast, instance: s}
+          - exp_labels: {severity: warning, job: holdfast, instance: s, name: kv1}
             exp_annotations:
-              summary: "The TLS certificate of s expires within 14 days"
+              summary: "The TLS certificate of kv1 expires within 14 days"
               description: "Other processes will reject the certificate once it expires."
               runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
       - {alertname: HoldfastCertificateExpiring, eval_time: 4m}
