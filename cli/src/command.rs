@@ -74,6 +74,9 @@ fn may_be_empty(command: &[&str], argument: &str) -> bool {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Run a server (a placement member, a store and a router in one process), or manage servers
+    #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+    Server(ServerArgs),
     /// Run a local cluster (placement driver, stores and routers) as separate processes
     Up(up::UpArgs),
     /// Run a placement driver member, or manage the members
@@ -159,7 +162,14 @@ impl Default for Command {
     }
 }
 
-/// Arguments of `holdfast placement`: the server role, or an admin subcommand.
+/// Arguments of `holdfast server`: the server, or an admin subcommand.
+#[derive(Debug, Args)]
+pub(crate) struct ServerArgs {
+    #[command(flatten)]
+    pub(crate) role: roles::server::ServerRoleArgs,
+}
+
+/// Arguments of `holdfast placement`: the role, or an admin subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct PlacementArgs {
     #[command(subcommand)]
@@ -168,7 +178,7 @@ pub(crate) struct PlacementArgs {
     pub(crate) role: roles::placement::PlacementRoleArgs,
 }
 
-/// Arguments of `holdfast store`: the server role, or an admin subcommand.
+/// Arguments of `holdfast store`: the role, or an admin subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct StoreArgs {
     #[command(subcommand)]
@@ -177,7 +187,7 @@ pub(crate) struct StoreArgs {
     pub(crate) role: roles::store::StoreRoleArgs,
 }
 
-/// Arguments of `holdfast router`: the server role, or an admin subcommand.
+/// Arguments of `holdfast router`: the role, or an admin subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct RouterArgs {
     #[command(subcommand)]
@@ -189,6 +199,7 @@ pub(crate) struct RouterArgs {
 /// Runs a parsed command line.
 pub(crate) fn run(cli: Cli) -> CliResult {
     match cli.command.unwrap_or_default() {
+        Command::Server(args) => roles::server::run(args.role),
         Command::Up(args) => up::run(args),
         Command::Placement(args) => match args.command {
             Some(command) => run_client(admin::placement::run(command)),

@@ -1,4 +1,4 @@
-//! The `holdfast` command line: the local cluster launcher ([`up`]), the three server roles
+//! The `holdfast` command line: the local cluster launcher ([`up`]), the server and its roles
 //! ([`roles`]), data commands that go through a router ([`kv`]) and admin commands that go through
 //! the placement driver ([`admin`]).
 #![forbid(unsafe_code)]

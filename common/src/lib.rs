@@ -8,6 +8,7 @@
 //! * [`http`] has the listener, query parsing and error responses of the HTTP APIs.
 //! * [`rpc`] is the transport between processes.
 //! * [`security`] provides TLS, access control and cross-site request checks.
+//! * [`process`] holds the state that the roles of one process share.
 //! * [`proto`] defines the RPC messages.
 //! * [`telemetry`] sets up logging, and declares and exports Prometheus metrics.
 //! * [`env`](mod@env) gives access to the clock, blocking threads, TCP and data directories.
@@ -21,6 +22,7 @@
 pub mod env;
 pub mod http;
 pub mod placement_client;
+pub mod process;
 pub mod proto;
 pub mod rpc;
 pub mod security;

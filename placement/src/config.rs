@@ -58,6 +58,31 @@ pub struct Config {
     pub raft_election_min_ms: u64,
     /// Maximum Raft election timeout, in milliseconds.
     pub raft_election_max_ms: u64,
+    /// Set if the member is part of a server. It then replaces `members` and `bootstrap`.
+    #[serde(skip)]
+    pub server: Option<ServerMember>,
+}
+
+/// How the placement member of a server finds its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerMember {
+    /// RPC addresses of members, possibly including this one.
+    pub seeds: Vec<String>,
+    /// When an empty data directory founds a cluster.
+    pub founding: Founding,
+    /// The cluster of the server's store, unless that store is new.
+    pub store_cluster: Option<ClusterId>,
+}
+
+/// The condition under which a server without data founds a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Founding {
+    /// Unless an existing cluster treats its address as a member's.
+    Alone,
+    /// If it is the first seed, and all others confirm that they have no cluster.
+    IfFirst,
+    /// It only joins.
+    Never,
 }
 
 impl Default for Config {
@@ -82,6 +107,7 @@ impl Default for Config {
             raft_heartbeat_ms: 200,
             raft_election_min_ms: 700,
             raft_election_max_ms: 1_200,
+            server: None,
         }
     }
 }
@@ -129,7 +155,7 @@ pub enum ConfigError {
 }
 
 /// Names and RPC addresses of the members in `--members`, in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfiguredMembers {
     list: Vec<(String, String)>,
 }
@@ -214,22 +240,11 @@ impl Config {
         if self.data_dir.as_os_str().is_empty() {
             return Err(ConfigError::Missing("data_dir"));
         }
-        if self.members.is_empty() {
-            return Err(ConfigError::Missing("members"));
-        }
         self.adopt_cluster_id()?;
-
-        let peers = ConfiguredMembers::parse(&self.members)?;
-        let listed = peers.address_of(&self.name);
-        let listed = listed
-            .ok_or_else(|| ConfigError::Members(format!("{} is not in the list", self.name)))?;
-        let own_address = self.advertise.as_ref().unwrap_or(&self.rpc);
-        if listed != own_address {
-            return Err(ConfigError::Members(format!(
-                "{} is listed at {listed}, but this member advertises {own_address}",
-                self.name
-            )));
-        }
+        let peers = match self.server {
+            Some(_) => ConfiguredMembers::default(),
+            None => self.parse_members()?,
+        };
 
         let secured = self.tls_files()?.is_some() || self.insecure;
         for (field, value) in [("http", &self.http), ("rpc", &self.rpc)] {
@@ -246,6 +261,38 @@ impl Config {
             .config()
             .map_err(|error| ConfigError::Timings(error.to_string()))?;
         Ok(peers)
+    }
+
+    fn parse_members(&self) -> Result<ConfiguredMembers, ConfigError> {
+        if self.members.is_empty() {
+            return Err(ConfigError::Missing("members"));
+        }
+        let peers = ConfiguredMembers::parse(&self.members)?;
+        let listed = peers.address_of(&self.name);
+        let listed = listed
+            .ok_or_else(|| ConfigError::Members(format!("{} is not in the list", self.name)))?;
+        let own_address = self.advertise.as_ref().unwrap_or(&self.rpc);
+        if listed != own_address {
+            return Err(ConfigError::Members(format!(
+                "{} is listed at {listed}, but this member advertises {own_address}",
+                self.name
+            )));
+        }
+        Ok(peers)
+    }
+
+    /// Returns the RPC addresses of the configured members or seeds, which may include its own.
+    pub fn seeds(&self) -> Vec<String> {
+        let members = self.members.iter().filter_map(|it| it.split_once('='));
+        let seeds = self.server.iter().flat_map(|server| server.seeds.clone());
+        seeds
+            .chain(members.map(|(_, address)| address.to_owned()))
+            .collect()
+    }
+
+    /// Returns the cluster of the store in the same server, if there is one.
+    pub fn store_cluster(&self) -> Option<ClusterId> {
+        self.server.as_ref()?.store_cluster
     }
 
     /// Returns the ID of the cluster to adopt, if any.

@@ -44,5 +44,4 @@ pub mod stats;
 mod tests;
 
 pub use self::config::Config;
-pub use self::metrics::RenderMetrics;
 pub use self::server::process::{Error, run};

@@ -1,16 +1,12 @@
 //! Metrics of the placement driver. For the Raft log and network, see [`holdfast_raft::metrics`].
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
-use bytes::Bytes;
 use holdfast_api::operator::ChangeKind;
 use holdfast_api::range::RangeHealth;
 use holdfast_api::store::StoreState;
 use holdfast_common::types::role::Role;
 use holdfast_common::{declare_labels, declare_metrics};
-
-/// Renders the process's metrics in the Prometheus text format.
-pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 pub(crate) static METRICS: LazyLock<PlacementMetrics> = LazyLock::new(PlacementMetrics::register);
 

@@ -59,15 +59,15 @@ mod txn;
 mod watch;
 
 use futures::future::BoxFuture;
+use holdfast_common::process::Process;
 use tokio_util::sync::CancellationToken;
 
 pub use self::config::{Config, Limits};
-pub use self::metrics::RenderMetrics;
-pub use self::server::{Error, Router};
+pub use self::server::{Error, Router, load_tls};
 
 /// Runs a router until `shutdown` is cancelled, then finishes in-flight requests and returns.
 ///
-/// The caller must first install the recorder that `render_metrics` reads. Clients are served by
+/// The caller must first install the recorder that `process` reads. Clients are served by
 /// `threads` threads. The caller's runtime counts as one of them and should be single-threaded.
 ///
 /// # Errors
@@ -76,13 +76,13 @@ pub use self::server::{Error, Router};
 pub fn run(
     config: Config,
     threads: usize,
-    render_metrics: RenderMetrics,
+    process: Process,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
     // Boxing here compiles the future once, in this crate, instead of in every crate that awaits
     // it.
     Box::pin(async move {
-        Router::bind(config, threads, render_metrics)
+        Router::bind(config, threads, process)
             .await?
             .serve(shutdown)
             .await;

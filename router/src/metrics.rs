@@ -1,19 +1,15 @@
 //! Router metrics. Handles are registered once at startup, so that every series exists from the
 //! start and requests need no registry lookup.
 
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
 use holdfast_common::telemetry::declare::LabelValue;
 use holdfast_common::{declare_labels, declare_metrics};
 use http::StatusCode;
 use metrics::{Counter, Gauge, Histogram};
-
-/// Renders all metrics of the process in the Prometheus text format.
-pub type RenderMetrics = Arc<dyn Fn() -> Bytes + Send + Sync>;
 
 /// Handles for code that has no access to a router's [`RouterMetrics`]. Both record to the same
 /// series, except in tests that give a router its own recorder.

@@ -47,5 +47,5 @@ mod worker;
 
 pub use self::server::Error;
 pub use self::server::config::Config;
-pub use self::server::http::Render;
+pub use self::server::identity::cluster_of;
 pub use self::server::run::run;

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
@@ -224,7 +223,7 @@ impl SimCluster {
                 };
                 process_future(holdfast_placement::run(
                     config,
-                    Arc::new(Bytes::new),
+                    Default::default(),
                     never_cancelled(),
                 ))
             }
@@ -249,7 +248,7 @@ impl SimCluster {
                 };
                 process_future(holdfast_store::run(
                     config,
-                    Arc::new(Bytes::new),
+                    Default::default(),
                     never_cancelled(),
                 ))
             }
@@ -270,7 +269,7 @@ impl SimCluster {
                     let config =
                         serde_json::from_value(config).map_err(|error| error.to_string())?;
                     let run =
-                        holdfast_router::run(config, 1, Arc::new(Bytes::new), never_cancelled());
+                        holdfast_router::run(config, 1, Default::default(), never_cancelled());
                     run.await.map_err(|error| error.to_string())
                 })
             }

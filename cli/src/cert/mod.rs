@@ -35,7 +35,7 @@ const MAX_DAYS: i64 = 36_500;
 pub(crate) enum CertCommand {
     /// Create a CA: distribute ca.pem to all nodes and clients, and keep ca-key.pem private
     CreateCa(CaArgs),
-    /// Issue a certificate for a placement driver member, store or router
+    /// Issue a certificate for a server, or for a separate placement member, store or router
     CreateNode(NodeArgs),
     /// Issue a certificate for a client of the HTTP APIs
     CreateClient(ClientArgs),
@@ -67,13 +67,14 @@ pub(crate) struct CaArgs {
 #[derive(Debug, Args)]
 pub(crate) struct NodeArgs {
     /// Role of the node
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, default_value = "server")]
     role: NodeRole,
-    /// Node name; must match the node's --name (a router takes its name from the certificate)
-    #[arg(long)]
-    name: String,
-    /// Host names and IP addresses that HTTP clients connect to, in addition to localhost
-    /// (comma-separated or repeatable)
+    /// Node name; must match the node's --name (a router takes its name from the certificate).
+    /// Several comma-separated names get one certificate each
+    #[arg(long, required = true, value_delimiter = ',')]
+    name: Vec<String>,
+    /// Host names and IP addresses that HTTP clients connect to, in addition to localhost and a
+    /// server's name (comma-separated or repeatable)
     #[arg(long = "host", value_name = "HOST", value_delimiter = ',', value_parser = parse_host)]
     hosts: Vec<String>,
     #[command(flatten)]
@@ -136,6 +137,7 @@ fn parse_host(text: &str) -> Result<String, &'static str> {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum NodeRole {
+    Server,
     Placement,
     Store,
     Router,
@@ -144,6 +146,7 @@ enum NodeRole {
 impl From<NodeRole> for IdentityKind {
     fn from(role: NodeRole) -> Self {
         Self::Node(match role {
+            NodeRole::Server => return Self::Server,
             NodeRole::Placement => Role::Placement,
             NodeRole::Store => Role::Store,
             NodeRole::Router => Role::Router,
@@ -155,10 +158,10 @@ impl From<NodeRole> for IdentityKind {
 pub(crate) fn run(command: CertCommand) -> CliResult {
     match command {
         CertCommand::CreateCa(args) => create_ca(&args),
-        CertCommand::CreateNode(args) => {
-            let kind = args.role.into();
-            create(kind, &args.name, args.hosts, &args.signing, &args.validity)
-        }
+        CertCommand::CreateNode(args) => args.name.iter().try_for_each(|name| {
+            let (kind, hosts) = (args.role.into(), args.hosts.clone());
+            create(kind, name, hosts, &args.signing, &args.validity)
+        }),
         CertCommand::CreateClient(args) => {
             let kind = if args.admin {
                 IdentityKind::Node(Role::Admin)
@@ -222,7 +225,7 @@ fn create(
     ))
 }
 
-/// Signs a certificate with the CA in `ca_dir`. That of a server is also valid for localhost.
+/// Signs a certificate with the CA in `ca_dir`. That of a node is also valid for localhost.
 fn sign(
     ca_dir: &Path,
     kind: IdentityKind,
@@ -237,8 +240,10 @@ fn sign(
         )));
     }
 
-    let is_server = matches!(kind, IdentityKind::Node(role) if role != Role::Admin);
-    if is_server {
+    if kind == IdentityKind::Server && !hosts.iter().any(|host| host == name) {
+        hosts.extend(parse_host(name));
+    }
+    if kind.is_process() {
         hosts.splice(..0, ["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     }
 
@@ -247,7 +252,11 @@ fn sign(
     let pair = authority.sign(&CertRequest {
         identity: &identity,
         hosts,
-        days: days.unwrap_or(if is_server { NODE_DAYS } else { CLIENT_DAYS }),
+        days: days.unwrap_or(if kind.is_process() {
+            NODE_DAYS
+        } else {
+            CLIENT_DAYS
+        }),
     })?;
     Ok((identity, pair))
 }

@@ -1,9 +1,11 @@
-//! The three server roles: builds the configuration from flags, environment and file, and runs the
-//! process.
+//! The three roles, and the server that combines them: builds the configuration from flags,
+//! environment and file, and runs the process.
 
 pub(crate) mod placement;
 mod process;
 pub(crate) mod router;
+pub(crate) mod server;
+mod server_config;
 mod settings;
 pub(crate) mod store;
 #[cfg(test)]

@@ -68,9 +68,8 @@ pub(crate) fn run(args: PlacementRoleArgs) -> CliResult {
         &args.process,
         &args.flags,
         ThreadModel::WorkStealing,
-        |config: holdfast_placement::Config, process| async move {
-            let render = std::sync::Arc::new(move || process.metrics.render());
-            Ok(holdfast_placement::run(config, render, process.shutdown).await?)
+        |config: holdfast_placement::Config, context| async move {
+            Ok(holdfast_placement::run(config, context.process, context.shutdown).await?)
         },
     )
 }

@@ -1,5 +1,6 @@
 //! Process setup shared by all roles: logging, metrics, the Tokio runtime and signal handling.
 
+use holdfast_common::process::Process;
 use holdfast_common::telemetry::{self, LogFormat, Metrics};
 use rustix::process::{Resource, Signal, getrlimit, set_parent_process_death_signal, setrlimit};
 use serde::Serialize;
@@ -10,12 +11,15 @@ use super::{ProcessArgs, settings};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::signals::StopSignals;
 
+/// The result of running a role.
+pub(super) type RoleResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+
 /// Process-wide resources passed to a role.
 pub(super) struct ProcessContext {
-    /// Number of threads that the role may use.
-    pub threads: usize,
-    /// Metrics registry of the process.
-    pub metrics: Metrics,
+    /// The `threads` setting.
+    pub threads: Option<usize>,
+    /// The metrics and the readiness of the process.
+    pub process: Process,
     /// Cancelled on SIGINT or SIGTERM.
     pub shutdown: CancellationToken,
 }
@@ -30,24 +34,27 @@ pub(super) enum ThreadModel {
 }
 
 impl ThreadModel {
-    /// Returns the default thread count. With few CPUs, cross-thread wakeups in a shared runtime
-    /// cost more than the parallelism gains, whereas independent threads add little overhead.
-    fn default_count(self) -> usize {
+    /// Returns the configured or the default thread count. With few CPUs, cross-thread wakeups in a
+    /// shared runtime cost more than the parallelism gains, whereas independent threads cost little.
+    pub(super) fn count(self, configured: Option<usize>) -> usize {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        match (self, cpus) {
+        configured.unwrap_or(match (self, cpus) {
             (Self::ThreadPerCore, _) => cpus,
             (Self::WorkStealing, 0..=4) => 1,
             (Self::WorkStealing, _) => cpus / 2,
-        }
+        })
     }
 
-    fn runtime(self, count: usize) -> CliResult<tokio::runtime::Runtime> {
+    pub(super) fn runtime(
+        self,
+        threads: Option<usize>,
+    ) -> std::io::Result<tokio::runtime::Runtime> {
+        let count = self.count(threads);
         let mut builder = match (self, count) {
-            (_, 0) => return Err(CliError::usage("threads must be at least 1")),
             (Self::ThreadPerCore, _) | (_, 1) => tokio::runtime::Builder::new_current_thread(),
             (Self::WorkStealing, _) => tokio::runtime::Builder::new_multi_thread(),
         };
-        Ok(builder.worker_threads(count).enable_all().build()?)
+        builder.worker_threads(count).enable_all().build()
     }
 }
 
@@ -62,7 +69,7 @@ pub(super) fn run<C, F>(
 ) -> CliResult
 where
     C: DeserializeOwned,
-    F: Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>>,
+    F: Future<Output = RoleResult>,
 {
     if process.die_with_parent {
         set_parent_process_death_signal(Some(Signal::TERM)).map_err(std::io::Error::from)?;
@@ -77,7 +84,9 @@ where
     )?;
     let format = settings::take::<LogFormat>(&mut settings, "log_format")?.unwrap_or_default();
     let count = settings::take::<usize>(&mut settings, "threads")?;
-    let count = count.unwrap_or_else(|| threads.default_count());
+    if count == Some(0) {
+        return Err(CliError::usage("threads must be at least 1"));
+    }
     let insecure = settings.get("insecure").and_then(toml::Value::as_bool) == Some(true);
     let name = settings.get("name").and_then(toml::Value::as_str);
     let name = name.unwrap_or_default().to_owned();
@@ -93,7 +102,7 @@ where
         tokio::spawn(cancel_on_signal(shutdown.clone()));
         let process = ProcessContext {
             threads: count,
-            metrics,
+            process: Process::new(move || metrics.render()),
             shutdown,
         };
 

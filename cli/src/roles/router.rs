@@ -29,6 +29,14 @@ struct RouterFlags {
     /// Unique address at which the placement driver reaches this router, if different from --http
     #[arg(long, value_name = "ADDR")]
     advertise: Option<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    clients: ClientFlags,
+}
+
+// The flags that a server also has.
+#[derive(Debug, Args, Serialize)]
+pub(super) struct ClientFlags {
     /// Require credentials even while authentication is off; always on if the listen address
     /// is reachable from other hosts
     #[arg(long)]
@@ -56,9 +64,9 @@ pub(crate) fn run(args: RouterRoleArgs) -> CliResult {
         &args.process,
         &args.flags,
         ThreadModel::ThreadPerCore,
-        |config: holdfast_router::Config, process| async move {
-            let render = std::sync::Arc::new(move || process.metrics.render());
-            Ok(holdfast_router::run(config, process.threads, render, process.shutdown).await?)
+        |config: holdfast_router::Config, context| async move {
+            let threads = ThreadModel::ThreadPerCore.count(context.threads);
+            Ok(holdfast_router::run(config, threads, context.process, context.shutdown).await?)
         },
     )
 }

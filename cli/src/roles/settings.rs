@@ -16,7 +16,7 @@ use crate::args::check_unique;
 use crate::exit::{CliError, CliResult};
 
 /// List settings, which are comma-separated in environment variables and flags.
-const LIST_SETTINGS: [&str; 2] = ["placement", "members"];
+const LIST_SETTINGS: [&str; 4] = ["placement", "members", "join", "initial_cluster"];
 
 /// String settings, which are never parsed as numbers.
 const STRING_SETTINGS: [&str; 2] = ["adopt", "name"];
@@ -41,6 +41,14 @@ pub(super) fn merge_layers(
         return Err(CliError::usage(
             "invalid configuration: otlp_headers: expected a table",
         ));
+    }
+    // An unset shell variable must not turn a joining server into one that founds a cluster.
+    for name in ["join", "initial_cluster"] {
+        if settings.get(name) == Some(&Value::Array(Vec::new())) {
+            let message =
+                format!("invalid configuration: {name} is empty: list servers, or omit it");
+            return Err(CliError::usage(message));
+        }
     }
     convert_units(&mut settings)?;
     check_rpc_addresses(role, &settings)?;
@@ -70,8 +78,8 @@ fn convert_units(settings: &mut Table) -> CliResult {
 /// retry a malformed one forever.
 fn check_rpc_addresses(role: &str, settings: &Table) -> CliResult {
     let placement = settings.get("placement").and_then(Value::as_array);
-    // A router advertises an HTTP address, which needs no port.
-    let advertise = settings.get("advertise").filter(|_| role != "router");
+    let needs_port = matches!(role, "placement" | "store");
+    let advertise = settings.get("advertise").filter(|_| needs_port);
     let addresses = placement.into_iter().flatten().chain(advertise);
     for address in addresses.filter_map(Value::as_str) {
         let (host, port) = address.rsplit_once(':').unwrap_or_default();

@@ -40,6 +40,14 @@ struct StoreFlags {
     #[arg(long, value_name = "RPC,RPC…", value_delimiter = ',')]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     placement: Vec<String>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    storage: StorageFlags,
+}
+
+// The flags that a server also has.
+#[derive(Debug, Args, Serialize)]
+pub(super) struct StorageFlags {
     /// If the data is corrupt, set it aside and rejoin as a new store, provided that other stores
     /// hold all of it
     #[arg(long)]
@@ -57,7 +65,7 @@ struct StoreFlags {
         skip_serializing_if = "Vec::is_empty",
         serialize_with = "as_table"
     )]
-    label: Vec<(String, String)>,
+    pub(super) label: Vec<(String, String)>,
 }
 
 fn as_table<S: serde::Serializer>(
@@ -73,22 +81,25 @@ fn as_table<S: serde::Serializer>(
 
 /// Runs a store.
 pub(crate) fn run(args: StoreRoleArgs) -> CliResult {
-    check_unique(&args.flags.label)?;
+    check_unique(&args.flags.storage.label)?;
     process::run(
         "store",
         &args.process,
         &args.flags,
         ThreadModel::WorkStealing,
-        |mut config: holdfast_store::Config, process| async move {
-            // Kubernetes expands a pod label that does not exist to an empty string.
-            config.labels.retain(|label, value| {
-                if value.is_empty() {
-                    tracing::warn!(label, "ignoring a label that has no value");
-                }
-                !value.is_empty()
-            });
-            let render = std::sync::Arc::new(move || process.metrics.render());
-            Ok(holdfast_store::run(config, render, process.shutdown).await?)
+        |mut config: holdfast_store::Config, context| async move {
+            drop_empty_labels(&mut config);
+            Ok(holdfast_store::run(config, context.process, context.shutdown).await?)
         },
     )
+}
+
+/// Kubernetes expands a pod label that does not exist to an empty string.
+pub(super) fn drop_empty_labels(config: &mut holdfast_store::Config) {
+    config.labels.retain(|label, value| {
+        if value.is_empty() {
+            tracing::warn!(label, "ignoring a label that has no value");
+        }
+        !value.is_empty()
+    });
 }

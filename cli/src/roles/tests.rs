@@ -32,13 +32,16 @@ struct DocumentedField {
 /// comments.
 fn fields(source: &str, name: &str) -> Vec<DocumentedField> {
     let body = source
-        .split_once(&format!("pub struct {name} {{\n"))
+        .split_once(&format!(" struct {name} {{\n"))
         .expect("struct is defined in the source file")
         .1;
     let mut parsed = Vec::new();
     let mut description = Vec::new();
     let mut is_hidden = false;
-    for line in body.lines().take_while(|line| *line != "}") {
+    for line in body
+        .lines()
+        .take_while(|line| !matches!(line.trim(), "}" | "#[serde(skip)]"))
+    {
         let line = line.trim();
         if let Some(text) = line.strip_prefix("///") {
             description.push(text.trim());
@@ -191,6 +194,15 @@ fn sections() -> Vec<(&'static str, String)> {
         (
             "every role",
             format!("| setting | flag | description |\n|---|---|---|\n{process}"),
+        ),
+        (
+            "server",
+            table(
+                Some(&role_command("server")),
+                "",
+                &fields_of("cli/src/roles/server_config.rs", "Config"),
+                &json!(super::server_config::Config::default()),
+            ),
         ),
         (
             "placement",

@@ -94,6 +94,8 @@ pub struct Member {
     pub rpc: String,
     /// Its HTTP address.
     pub http: String,
+    /// True if it is part of a server, whose store and router have the same name.
+    pub server: bool,
 }
 
 /// A registered router.

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::proto::placement::Error as PlacementError;
+use crate::proto::placement::{CatchUpRequest, Error as PlacementError};
 use crate::proto::relay::{LinkReport, REPORT_INTERVAL};
 use crate::proto::{self, method};
 use crate::rpc;
@@ -36,6 +36,9 @@ const MIN_BACKOFF: Duration = Duration::from_millis(25);
 
 /// Maximum backoff, before jitter.
 const MAX_BACKOFF: Duration = Duration::from_millis(800);
+
+/// Interval at which a process asks whether it has caught up.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of discovered members, in addition to the configured ones.
 const MAX_DISCOVERED_MEMBERS: usize = 16;
@@ -204,6 +207,24 @@ impl PlacementClient {
         }
     }
 
+    /// Asks the leader until it confirms that the sender of `request` has caught up. After each
+    /// other result, calls `on_attempt` with whether a leader responded.
+    pub async fn wait_until_caught_up(
+        &self,
+        request: impl Fn() -> CatchUpRequest,
+        on_attempt: impl Fn(bool),
+    ) {
+        loop {
+            let (request, deadline) = (request(), clock::now() + ATTEMPT_TIMEOUT);
+            let call = self.call(method::PLACEMENT_HAS_CAUGHT_UP, &request, deadline);
+            match call.await {
+                Ok(true) => return,
+                result => on_attempt(result.is_ok()),
+            }
+            clock::sleep(CATCH_UP_INTERVAL).await;
+        }
+    }
+
     /// Keeps reporting the broken links of this process, which is registered at `address`.
     pub async fn report_broken_links(&self, address: &str) -> Infallible {
         loop {
@@ -282,6 +303,9 @@ impl PlacementClient {
             | PlacementError::MemberReplaced { .. }
             | PlacementError::WouldLoseQuorum { .. }
             | PlacementError::StateOutdated
+            | PlacementError::CannotReplace { .. }
+            | PlacementError::ServerRemoved(_)
+            | PlacementError::MustRejoin
             | PlacementError::Invalid(_) => PlacementRetryAction::Fatal(Error::Rejected(rejection)),
         }
     }

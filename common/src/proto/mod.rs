@@ -139,6 +139,8 @@ pub mod method {
     /// `(Revision, u64)` → `Result<(), placement::Error>`, from a router: the revision of a backup
     /// that it has sent, and its time in milliseconds since the Unix epoch.
     pub const PLACEMENT_REPORT_BACKUP: u16 = 0x0332;
+    /// Asks whether a store or member has caught up since its start: `CatchUpRequest` → `bool`.
+    pub const PLACEMENT_HAS_CAUGHT_UP: u16 = 0x0333;
 
     /// [`super::placement::Step`] → `Result<(), StepError>`, from the placement driver to a store.
     pub const STORE_STEP: u16 = 0x0401;
@@ -244,6 +246,7 @@ pub fn is_permitted(callee: Role, caller: Role, method: u16) -> bool {
         _ if method == method::RELAY_OPEN || method == method::PLACEMENT_REPORT_LINKS => true,
         _ if from_routers => caller == Role::Router,
         _ if method == method::PLACEMENT_IS_MEMBER => caller == Role::Placement,
+        _ if method == method::PLACEMENT_HAS_CAUGHT_UP => caller != Role::Router,
         (Role::Placement, Role::Placement, 0x02) => true,
         (Role::Placement, Role::Store, 0x02) => method == method::RAFT_WAL_POSITION,
         (Role::Placement, Role::Placement, 0x03) => {

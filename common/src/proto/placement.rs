@@ -39,8 +39,8 @@ pub enum Error {
     },
     /// A different store is registered under this name.
     #[error(
-        "the name {name} belongs to store {store}, which has a different data directory: use \
-         another name, or decommission store {store} to free this one"
+        "the name {name} belongs to store {store}, which has a different data directory: stop \
+         one of the two processes, or use another name"
     )]
     NameTaken {
         /// The name.
@@ -65,8 +65,7 @@ pub enum Error {
     /// was lost with that directory.
     #[error(
         "placement member {name} is registered with a different data directory: restore that \
-         directory, or remove the member (POST /v1/placement/remove {{\"name\":\"{name}\"}}) and \
-         restart it with an empty one"
+         directory, or run `holdfast placement remove {name}` and restart it with an empty one"
     )]
     MemberReplaced {
         /// The member's name.
@@ -101,6 +100,25 @@ pub enum Error {
     /// register again.
     #[error("the placement driver's state is older than the state that the store has seen")]
     StateOutdated,
+    /// A process with an empty data directory may not take over this name. Nothing has changed.
+    #[error(
+        "this data directory is empty, and cannot replace the existing {name}, because {reason}"
+    )]
+    CannotReplace {
+        /// The name of the store or server.
+        name: String,
+        /// The obstacle and its remedy.
+        reason: String,
+    },
+    /// The server with this name and data directory is no longer in the cluster.
+    #[error(
+        "server {0} was removed from the cluster or replaced: to join as a new server, empty its \
+         data directory and start it with --join"
+    )]
+    ServerRemoved(String),
+    /// A server's member was removed, but its store was not. The member must join under a new ID.
+    #[error("this server's placement member was removed, but its store is still in the cluster")]
+    MustRejoin,
 }
 
 /// Sent by a placement member at every start. A new member does not take part in the Raft group
@@ -119,6 +137,30 @@ pub struct JoinRequest {
     pub rpc_address: String,
     /// Address of its admin API.
     pub http_address: String,
+    /// The kind of its process.
+    pub kind: MemberKind,
+}
+
+/// The kind of process that runs a placement member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MemberKind {
+    /// `holdfast placement`. The member is listed in `--members` and always votes.
+    #[default]
+    Separate,
+    /// `holdfast server`. The leader chooses the member's slot and decides whether it votes.
+    Server {
+        /// True if the server's store has its data.
+        has_store: bool,
+    },
+}
+
+/// Asks whether the sender has caught up since its start, so that another process may stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CatchUpRequest {
+    /// A store, and the milliseconds since its start.
+    Store(StoreId, u64),
+    /// A placement member.
+    Member(MemberId),
 }
 
 /// The response to a [`JoinRequest`].
@@ -135,7 +177,7 @@ pub struct JoinResponse {
 pub struct ProbeRequest {}
 
 /// The response to a [`ProbeRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// The member's name.
     pub name: String,
@@ -143,6 +185,10 @@ pub struct MemberStatus {
     pub cluster: Option<ClusterId>,
     /// True if it was started with `--bootstrap` and has not bootstrapped yet.
     pub bootstrapping: bool,
+    /// Its member ID, if it has one.
+    pub member: Option<MemberId>,
+    /// Random ID of its data directory.
+    pub directory_id: u64,
 }
 
 /// Sent by a store at every start.

@@ -403,7 +403,7 @@ impl AccessTable {
             (Some(token), _) if !self.is_open_to(identity) => self.verify_login(token, now_ms)?,
             (_, Some(CertIdentity { kind, name, .. })) => match kind {
                 IdentityKind::Node(Role::Admin) => Proof::AdminCertificate(name.clone()),
-                IdentityKind::Node(_) => Proof::None,
+                IdentityKind::Node(_) | IdentityKind::Server => Proof::None,
                 IdentityKind::Client => Proof::Presented(Authenticator::Certificate(name.clone())),
                 IdentityKind::External => Proof::ExternalCertificate(name.clone()),
             },

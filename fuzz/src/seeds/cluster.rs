@@ -244,6 +244,7 @@ pub(super) fn join() -> JoinRequest {
         directory_id: 321,
         rpc_address: "10.0.0.1:7400".to_owned(),
         http_address: "10.0.0.1:7410".to_owned(),
+        kind: Default::default(),
     }
 }
 
@@ -316,6 +317,8 @@ fn placement_messages() -> Vec<Seed> {
         name: "p1".to_owned(),
         cluster: Some(ClusterId(8)),
         bootstrapping: false,
+        member: Default::default(),
+        directory_id: Default::default(),
     };
     vec![
         message("register", "", &register()),

@@ -419,6 +419,8 @@ fn placement_commands() -> Vec<PlacementCommand> {
         rpc_address: "10.0.0.1:7400".to_owned(),
         http_address: "10.0.0.1:7410".to_owned(),
         is_running: true,
+        is_leaving: false,
+        is_server: false,
     };
     let mut new_store = register();
     new_store.identity = None;

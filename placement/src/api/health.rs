@@ -21,6 +21,7 @@ pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
         _ if admin.shutdown.is_cancelled() => "stopping",
         None => "waiting to join",
         Some(member) => match member.confirm_membership().await {
+            Some(true) if admin.process.is_catching_up() => "catching up",
             Some(true) => "ready",
             Some(false) => "removed",
             None => "no leader",
@@ -38,7 +39,7 @@ pub(super) async fn ready(State(admin): State<AdminState>) -> Response {
 /// `GET /metrics`, in the Prometheus text format.
 pub(super) async fn metrics(State(admin): State<AdminState>) -> impl IntoResponse {
     let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
-    (headers, (admin.render)())
+    (headers, admin.process.render_metrics())
 }
 
 /// `GET /openapi.json`

@@ -202,6 +202,9 @@ impl From<Error> for Problem {
             | Error::MemberReplaced { .. }
             | Error::WouldLoseQuorum { .. }
             | Error::StateOutdated
+            | Error::CannotReplace { .. }
+            | Error::ServerRemoved(_)
+            | Error::MustRejoin
             | Error::StateLost(_) => Self::conflict(detail),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use holdfast_common::env::clock;
+use holdfast_common::process::Process;
 use holdfast_common::proto::access::{AccessChange, AccessRules};
 use holdfast_common::proto::placement::Error;
 use holdfast_common::security::acl::{AccessTable, Principal};
@@ -25,7 +26,6 @@ use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult};
 use crate::fsm::state::ClusterState;
-use crate::metrics::RenderMetrics;
 
 /// State shared by all admin API handlers.
 #[derive(Clone)]
@@ -34,7 +34,7 @@ pub struct AdminState {
     pub(super) config: Arc<Config>,
     /// TLS identity for the listener, and for connections to routers and the placement leader.
     pub(super) tls: Option<Tls>,
-    pub(super) render: RenderMetrics,
+    pub(super) process: Process,
     pub(super) shutdown: CancellationToken,
     pub(super) sessions: Arc<SessionRegistry>,
     /// `Host` header values accepted while authentication is disabled.
@@ -53,7 +53,7 @@ impl AdminState {
         member: Arc<OnceLock<Arc<Member>>>,
         config: Config,
         tls: Option<Tls>,
-        render: RenderMetrics,
+        process: Process,
         shutdown: CancellationToken,
     ) -> Self {
         Self {
@@ -61,7 +61,7 @@ impl AdminState {
             require_auth: config.requires_auth(),
             config: Arc::new(config),
             tls,
-            render,
+            process,
             shutdown,
             sessions: Arc::default(),
             allowed_hosts: AllowedHosts::default(),

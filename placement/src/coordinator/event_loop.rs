@@ -197,7 +197,7 @@ async fn coordinate(member: &Arc<Member>) {
             METRICS.work_duration[WorkKind::Stats].record(busy);
             stats_interval = interval::next_interval(busy, false).max(STATS_INTERVAL);
         }
-        reconcile::reconcile(member, &conf_change);
+        reconcile::reconcile(member, &leader, &conf_change);
     }
 }
 

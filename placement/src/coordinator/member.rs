@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use super::leader_state::LeaderState;
 use crate::cluster::health::ClusterHealth;
 use crate::cluster::view::{ClusterView, Millis};
+use crate::fsm::command::Command;
 use crate::fsm::state::ClusterState;
 use crate::membership::backup_key::BackupKey;
 use crate::membership::bootstrap;
@@ -158,10 +159,13 @@ impl Member {
         };
 
         let state = self.state();
+        let is_voter = |id| configs.iter().all(|voters| voters.contains(&id));
+        let voters = state.members.keys().filter(|id| is_voter(replica_id(id)));
+        let lacks_voters = voters.count() < 3 && state.members.len() >= 3;
         let admitted = state.members.iter().filter_map(|(id, member)| {
             let problem = match replica_id(id) {
                 id if !responsive.contains(&id) => "is unreachable",
-                id if !configs.iter().all(|voters| voters.contains(&id)) => "is not a voter yet",
+                id if !is_voter(id) && (!member.is_server || lacks_voters) => "is not a voter yet",
                 id if lag(id) > Some(MAX_LAG) => "lags behind the leader",
                 _ => return None,
             };
@@ -169,7 +173,9 @@ impl Member {
         });
 
         let count = state.members.len();
-        let is_incomplete = count.is_multiple_of(2) && !state.removed_members.is_empty();
+        let is_incomplete = count.is_multiple_of(2)
+            && !state.removed_members.is_empty()
+            && !state.members.values().any(|member| member.is_server);
         let vacancy = is_incomplete.then(|| {
             format!("the placement driver has only {count} members: replace the removed one")
         });
@@ -221,6 +227,12 @@ impl Member {
         }
     }
 
+    /// Returns true if no leader has confirmed this member in the last two attempts.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let confirmed_at = *self.confirmed_at.read();
+        confirmed_at.is_none_or(|at| at.elapsed() > 3 * CONFIRM_INTERVAL)
+    }
+
     /// Returns true unless a leader has confirmed this process recently, or does so now. As on
     /// a router, rules that admit anonymous clients do not expire.
     pub(crate) async fn has_stale_access_rules(&self, is_anonymous: bool) -> bool {
@@ -236,7 +248,28 @@ impl Member {
             return false;
         };
         let status = bootstrap::probe(&self.client, &address).await;
-        status.is_some_and(|status| status.cluster == Some(self.cluster))
+        status.is_some_and(|status| status.member == Some(other))
+    }
+
+    /// Removes the member `id`, which must not be voting. The removal then commits only if the
+    /// others have a quorum. Succeeds if it was removed earlier.
+    pub(crate) async fn remove_member(&self, id: MemberId) -> Result<(), Error> {
+        self.leader_state()?;
+        let make_command = || match self.state().members.get(&id) {
+            Some(removed) if id != self.id => {
+                let name = removed.name.clone();
+                tracing::info!(name, member = %id, "removing a placement member");
+                Ok(Command::RemoveMember { name })
+            }
+            _ => Err(Error::Invalid(format!(
+                "member {id} is unknown or is the leader"
+            ))),
+        };
+        let result = self.group.propose_serialized(make_command).await;
+        if self.state().removed_members.contains(&id) {
+            return Ok(());
+        }
+        result.map(drop)
     }
 
     /// Returns the leader state.

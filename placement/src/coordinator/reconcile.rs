@@ -1,17 +1,27 @@
 //! Reconciles the placement group's Raft membership with the replicated member list. An admitted
 //! member becomes a learner, then a voter once it has caught up. A removed member leaves the group.
+//!
+//! Separate members always vote. Servers fill the group up to three voters, or five if ranges have
+//! that many. The other servers remain learners, and replace a voter that is down or leaving.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-use holdfast_common::types::ids::{ReplicaId, StoreId};
+use holdfast_common::types::ids::{MemberId, ReplicaId, StoreId};
 use holdfast_raft::types::Node;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 
+use super::leader_state::LeaderState;
 use super::member::Member;
+use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::fsm::state::MemberRecord;
 use crate::membership::raft_group::replica_id;
+
+/// Time that a leader waits for its leadership transfer to complete.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum lag, in log entries, at which a learner is promoted to voter.
 const MAX_PROMOTION_LAG: u64 = 100;
@@ -20,9 +30,22 @@ const MAX_PROMOTION_LAG: u64 = 100;
 #[derive(Clone, Default)]
 pub struct ConfChangeInFlight(Arc<AtomicBool>);
 
-/// The group's current Raft membership and replication progress.
+/// An admitted member.
+#[derive(Clone, Debug, Default)]
+struct Candidate {
+    record: MemberRecord,
+    /// The zone of its server's store.
+    zone: Option<String>,
+    /// True if that store is down, which takes longer than a restart.
+    is_store_down: bool,
+}
+
+/// The admitted members, the Raft membership and the replication progress.
 #[derive(Debug, Default)]
-struct CurrentMembership {
+struct Group {
+    admitted: BTreeMap<ReplicaId, Candidate>,
+    target_voters: usize,
+    leader: ReplicaId,
     voters: BTreeSet<ReplicaId>,
     learners: BTreeSet<ReplicaId>,
     /// Replication lag of each member in entries, where known.
@@ -33,69 +56,149 @@ struct CurrentMembership {
     is_joint: bool,
 }
 
-/// Returns the next membership change, if any. `admitted` maps each member to whether its replica
-/// is running. Performs no I/O.
-fn next_change(
-    admitted: &BTreeMap<ReplicaId, bool>,
-    current: &CurrentMembership,
-) -> Option<ChangeMembers<ReplicaId, Node>> {
-    if current.is_joint {
-        // A previous leader left a joint configuration. Any change completes it.
-        return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
+/// One step toward the intended membership.
+#[derive(Debug, PartialEq)]
+enum Change {
+    Raft(ChangeMembers<ReplicaId, Node>),
+    /// Transfers leadership, so that the next leader can demote this one.
+    StepDown,
+    /// Removes a leaving server from the member list.
+    Remove(ReplicaId),
+}
+
+impl Group {
+    fn observe(member: &Member, leader: &LeaderState) -> Self {
+        let admitted = member.with_view(leader, |view| {
+            let members = view.state.members.iter();
+            members
+                .map(|(id, record)| (replica_id(id), candidate(record, view)))
+                .collect()
+        });
+        let has_five_replicas = member.state().replication_factor() >= 5;
+
+        let metrics = member.group.raft().metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let last = metrics.last_log_index.unwrap_or(0);
+        let matched = metrics.replication.iter().flatten();
+        let lag =
+            matched.filter_map(|(id, it)| Some((*id, last.saturating_sub(it.as_ref()?.index))));
+        Self {
+            admitted,
+            target_voters: if has_five_replicas { 5 } else { 3 },
+            leader: replica_id(&member.id),
+            voters: membership.voter_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
+            lag: lag.collect(),
+            responsive: member.responsive_members(),
+            is_joint: membership.get_joint_config().len() > 1,
+        }
     }
 
-    let is_present = |id| current.voters.contains(id) || current.learners.contains(id);
-    let new = admitted
-        .iter()
-        .find(|(id, is_running)| **is_running && !is_present(id));
-    if let Some((new, _)) = new {
-        let node = Node {
-            store: StoreId(new.0),
-        };
-        return Some(ChangeMembers::AddNodes(BTreeMap::from([(*new, node)])));
-    }
-
-    let removed_from = |members: &BTreeSet<ReplicaId>| -> BTreeSet<ReplicaId> {
-        members
-            .iter()
-            .filter(|id| !admitted.contains_key(id))
-            .copied()
-            .collect()
-    };
-    let voters = removed_from(&current.voters);
-    if !voters.is_empty() && voters.len() < current.voters.len() {
-        return Some(ChangeMembers::RemoveVoters(voters));
-    }
-    let learners = removed_from(&current.learners);
-    if !learners.is_empty() {
-        return Some(ChangeMembers::RemoveNodes(learners));
-    }
-
-    let caught_up = |id: &&ReplicaId| {
-        let lag = current
+    fn is_caught_up(&self, id: &ReplicaId) -> bool {
+        let is_close = self
             .lag
             .get(id)
-            .filter(|_| current.responsive.contains(id));
-        lag.is_some_and(|lag| *lag <= MAX_PROMOTION_LAG)
-    };
-    let ready: BTreeSet<ReplicaId> = current.learners.iter().filter(caught_up).copied().collect();
+            .is_some_and(|lag| *lag <= MAX_PROMOTION_LAG);
+        *id == self.leader || (is_close && self.responsive.contains(id))
+    }
 
-    // Avoid a group of two voters, which stops if either fails. Promote the second voter together
-    // with the third.
-    let would_make_two_voters = current.voters.len() == 1 && ready.len() == 1 && admitted.len() > 2;
-    (!ready.is_empty() && !would_make_two_voters).then_some(ChangeMembers::AddVoterIds(ready))
+    /// Returns the next change, if any. Performs no I/O.
+    fn next_change(&self) -> Option<Change> {
+        if let Some(change) = self.next_node_change() {
+            return Some(Change::Raft(change));
+        }
+        let mut leaving = self.admitted.iter().filter(|(_, it)| it.record.is_leaving);
+        if let Some((id, _)) = leaving.find(|(id, _)| !self.voters.contains(id)) {
+            return Some(Change::Remove(*id));
+        }
+
+        let mut wanted = self.choose_voters();
+        let has_quorum = 2 * wanted.intersection(&self.responsive).count() > wanted.len();
+        if wanted == self.voters || !has_quorum {
+            return None;
+        }
+        if wanted.insert(self.leader) && wanted == self.voters {
+            return Some(Change::StepDown);
+        }
+        Some(Change::Raft(ChangeMembers::ReplaceAllVoters(wanted)))
+    }
+
+    /// Returns the next change that makes the Raft group consist of the admitted members.
+    fn next_node_change(&self) -> Option<ChangeMembers<ReplicaId, Node>> {
+        if self.is_joint {
+            // A previous leader left a joint configuration. Any change completes it.
+            return Some(ChangeMembers::AddVoterIds(BTreeSet::new()));
+        }
+
+        let is_present = |id| self.voters.contains(id) || self.learners.contains(id);
+        let mut running = self.admitted.iter().filter(|(_, it)| it.record.is_running);
+        if let Some((new, _)) = running.find(|(id, _)| !is_present(id)) {
+            let store = StoreId(new.0);
+            return Some(ChangeMembers::AddNodes([(*new, Node { store })].into()));
+        }
+
+        let admitted = BTreeSet::from_iter(self.admitted.keys().copied());
+        let (voters, learners) = (&self.voters - &admitted, &self.learners - &admitted);
+        if !voters.is_empty() && voters.len() < self.voters.len() {
+            return Some(ChangeMembers::RemoveVoters(voters));
+        }
+        (!learners.is_empty()).then_some(ChangeMembers::RemoveNodes(learners))
+    }
+
+    /// Returns the members that should vote now.
+    fn choose_voters(&self) -> BTreeSet<ReplicaId> {
+        let eligible = self.admitted.iter().filter(|(id, candidate)| {
+            !candidate.record.is_leaving && (self.voters.contains(id) || self.is_caught_up(id))
+        });
+        let (mut servers, mut chosen): (Vec<_>, Vec<_>) =
+            eligible.partition(|(_, candidate)| candidate.record.is_server);
+
+        // Prefer servers that are up, then new zones, and then whatever changes least.
+        while chosen.len() < self.target_voters && !servers.is_empty() {
+            servers.sort_by_key(|(id, server)| {
+                let in_zone = chosen.iter().filter(|(_, it)| it.zone == server.zone);
+                (
+                    server.is_store_down && !self.responsive.contains(id),
+                    server.zone.as_ref().map_or(0, |_| in_zone.count()),
+                    **id != self.leader,
+                    !self.voters.contains(id),
+                    **id,
+                )
+            });
+            chosen.push(servers.remove(0));
+        }
+
+        // Avoid a group of two voters, which stops if either fails. Promote the second voter
+        // together with the third.
+        let expects_third =
+            self.admitted.len() > 2 || chosen.iter().any(|it| it.1.record.is_server);
+        let chosen = BTreeSet::from_iter(chosen.into_iter().map(|(id, _)| *id));
+        let adds_second = self.voters.len() == 1 && chosen.len() == 2;
+        match adds_second && expects_third && chosen.contains(&self.leader) {
+            true => self.voters.clone(),
+            false => chosen,
+        }
+    }
+}
+
+fn candidate(record: &MemberRecord, view: &ClusterView<'_>) -> Candidate {
+    let store = view.state.store_named(&record.name);
+    Candidate {
+        record: record.clone(),
+        zone: store.and_then(|store| store.zone().cloned()),
+        is_store_down: store.is_none_or(|store| view.store_health(store.id) == StoreHealth::Down),
+    }
+}
+
+/// Returns true if the member `id` is up to date, and votes if it should.
+pub fn has_caught_up(member: &Member, leader: &LeaderState, id: MemberId) -> bool {
+    let group = Group::observe(member, leader);
+    group.is_caught_up(&replica_id(&id)) && group.next_change().is_none()
 }
 
 /// Starts the next membership change, if one is needed and none is in flight.
-pub fn reconcile(member: &Arc<Member>, in_flight: &ConfChangeInFlight) {
-    let members: BTreeMap<ReplicaId, bool> = {
-        let state = member.state();
-        let members = state.members.iter();
-        members
-            .map(|(id, member)| (replica_id(id), member.is_running))
-            .collect()
-    };
-    let Some(change) = next_change(&members, &current_membership(member)) else {
+pub fn reconcile(member: &Arc<Member>, leader: &LeaderState, in_flight: &ConfChangeInFlight) {
+    let Some(change) = Group::observe(member, leader).next_change() else {
         return;
     };
     if in_flight.0.swap(true, Ordering::AcqRel) {
@@ -104,30 +207,68 @@ pub fn reconcile(member: &Arc<Member>, in_flight: &ConfChangeInFlight) {
     let (member, in_flight) = (member.clone(), in_flight.clone());
     tokio::spawn(async move {
         tracing::info!(?change, "changing placement group membership");
-        if let Err(error) = member.group.raft().change_membership(change, false).await {
+        if let Err(error) = apply(&member, change).await {
             tracing::warn!(%error, "placement group membership change failed; will retry");
         }
         in_flight.0.store(false, Ordering::Release);
     });
 }
 
-fn current_membership(member: &Member) -> CurrentMembership {
-    let metrics = member.group.raft().metrics().borrow_watched().clone();
-    let membership = metrics.membership_config.membership();
-    let last = metrics.last_log_index.unwrap_or(0);
-    let matched = metrics
+async fn apply(member: &Member, change: Change) -> Result<(), Box<dyn std::error::Error>> {
+    match change {
+        Change::StepDown => transfer_leadership(member).await,
+        Change::Remove(id) => member.remove_member(MemberId(id.0)).await?,
+        Change::Raft(change) => {
+            let keeps_learners = !matches!(change, ChangeMembers::RemoveVoters(_));
+            let raft = member.group.raft();
+            raft.change_membership(change, keeps_learners).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Transfers leadership, if this member has it, so that the others need not wait for an election
+/// timeout.
+pub async fn transfer_leadership(member: &Member) {
+    let (raft, me) = (member.group.raft(), replica_id(&member.id));
+    let metrics = raft.metrics().borrow_watched().clone();
+    if metrics.current_leader != Some(me) {
+        return;
+    }
+
+    let voters: BTreeSet<_> = metrics.membership_config.membership().voter_ids().collect();
+    let others = metrics
         .replication
         .iter()
         .flatten()
-        .filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
-    CurrentMembership {
-        voters: membership.voter_ids().collect(),
-        learners: membership.non_write_voter_ids().collect(),
-        lag: matched
-            .map(|(id, index)| (id, last.saturating_sub(index)))
-            .collect(),
-        responsive: member.responsive_members(),
-        is_joint: membership.get_joint_config().len() > 1,
+        .filter(|(id, _)| **id != me && voters.contains(*id));
+    let mut others: Vec<_> = others
+        .map(|(id, matched)| (matched.as_ref().map(|id| id.index), *id))
+        .collect();
+    others.sort_unstable();
+
+    let successor = loop {
+        let Some((_, next)) = others.pop() else {
+            return;
+        };
+        // A member that was just killed may be as up to date as the others, so probe it first.
+        if member.is_reachable(MemberId(next.0)).await {
+            break next;
+        }
+    };
+
+    if raft.trigger().transfer_leader(successor).await.is_err() {
+        return;
+    }
+    let wait = raft.wait(Some(LEADER_TRANSFER_TIMEOUT));
+    let transferred = wait
+        .metrics(
+            |current| current.current_leader.is_some_and(|leader| leader != me),
+            "leadership transfer",
+        )
+        .await;
+    if transferred.is_err() {
+        tracing::info!("placement leadership transfer timed out");
     }
 }
 
@@ -139,105 +280,123 @@ mod tests {
         ids.iter().copied().map(ReplicaId).collect()
     }
 
-    fn membership(voters: &[u64], learners: &[u64], lag: u64) -> CurrentMembership {
-        let lag = learners.iter().map(|id| (ReplicaId(*id), lag)).collect();
-        CurrentMembership {
+    /// Returns a group that member 1 leads, in which every member is admitted and up to date.
+    fn group(is_server: bool, voters: &[u64], learners: &[u64]) -> Group {
+        let all = &ids(voters) | &ids(learners);
+        let mut candidate = Candidate::default();
+        (candidate.record.is_running, candidate.record.is_server) = (true, is_server);
+        Group {
+            admitted: all.iter().map(|id| (*id, candidate.clone())).collect(),
+            target_voters: 3,
+            leader: ReplicaId(1),
             voters: ids(voters),
             learners: ids(learners),
-            lag,
-            responsive: ids(learners),
+            lag: all.iter().map(|id| (*id, 0)).collect(),
+            responsive: all,
             is_joint: false,
         }
     }
 
-    fn admitted(ids: &[u64]) -> BTreeMap<ReplicaId, bool> {
-        ids.iter().map(|id| (ReplicaId(*id), true)).collect()
+    fn member(group: &mut Group, id: u64) -> &mut Candidate {
+        group.admitted.entry(ReplicaId(id)).or_default()
+    }
+
+    fn voters(voters: &[u64]) -> Option<Change> {
+        Some(Change::Raft(ChangeMembers::ReplaceAllVoters(ids(voters))))
     }
 
     #[test]
-    fn admitted_member_becomes_learner_then_voter() {
-        let three = admitted(&[1, 2, 3]);
-        let node = |id| BTreeMap::from([(ReplicaId(id), Node { store: StoreId(id) })]);
+    fn member_is_added_once_it_runs() {
+        let mut group = group(false, &[1], &[]);
+        member(&mut group, 2);
+        assert_eq!(group.next_change(), None);
+        member(&mut group, 2).record.is_running = true;
+        let node = [(ReplicaId(2), Node { store: StoreId(2) })].into();
         assert_eq!(
-            next_change(&three, &membership(&[1], &[], 0)),
-            Some(ChangeMembers::AddNodes(node(2)))
+            group.next_node_change(),
+            Some(ChangeMembers::AddNodes(node))
         );
-        assert_eq!(
-            next_change(&three, &membership(&[1], &[2], 0)),
-            Some(ChangeMembers::AddNodes(node(3)))
-        );
-        assert_eq!(
-            next_change(&three, &membership(&[1], &[2, 3], 1_000)),
-            None,
-            "the learners lag too far behind"
-        );
-        let both = Some(ChangeMembers::AddVoterIds(ids(&[2, 3])));
-        assert_eq!(next_change(&three, &membership(&[1], &[2, 3], 5)), both);
-        assert_eq!(next_change(&three, &membership(&[1, 2, 3], &[], 0)), None);
     }
 
     #[test]
     fn group_grows_from_one_voter_directly_to_three() {
-        let mut three = admitted(&[1, 2, 3]);
-        three.insert(ReplicaId(3), false);
-        assert_eq!(
-            next_change(&three, &membership(&[1], &[2], 0)),
-            None,
-            "the third member has not started"
-        );
-        let second = Some(ChangeMembers::AddVoterIds(ids(&[2])));
-        assert_eq!(
-            next_change(&admitted(&[1, 2]), &membership(&[1], &[2], 0)),
-            second
-        );
-        assert_eq!(next_change(&three, &membership(&[1, 3], &[2], 0)), second);
+        for is_server in [false, true] {
+            let mut group = group(is_server, &[1], &[2, 3]);
+            assert_eq!(group.next_change(), voters(&[1, 2, 3]));
+            group.lag.insert(ReplicaId(3), 1_000);
+            assert_eq!(group.next_change(), None);
+            group.lag.insert(ReplicaId(3), 0);
+            group.responsive = ids(&[1, 2]);
+            assert_eq!(group.next_change(), None);
+        }
+        assert_eq!(group(true, &[1], &[2]).next_change(), None);
     }
 
     #[test]
-    fn unresponsive_learner_is_not_promoted() {
-        let unresponsive = CurrentMembership {
-            responsive: ids(&[3]),
-            ..membership(&[1], &[2, 3], 0)
-        };
-        assert_eq!(next_change(&admitted(&[1, 2, 3]), &unresponsive), None);
+    fn only_separate_members_vote_beyond_the_target() {
+        assert_eq!(group(true, &[1, 4, 5], &[2, 3]).next_change(), None);
+        let separate = group(false, &[1, 2, 3], &[4, 5]);
+        assert_eq!(separate.next_change(), voters(&[1, 2, 3, 4, 5]));
     }
 
     #[test]
-    fn member_is_not_added_before_it_runs() {
-        let mut two = admitted(&[1]);
-        two.insert(ReplicaId(2), false);
-        assert_eq!(next_change(&two, &membership(&[1], &[], 0)), None);
-        assert_eq!(
-            next_change(&two, &membership(&[1, 2], &[], 0)),
-            None,
-            "it is not removed either"
-        );
+    fn learner_replaces_a_voter_that_is_down_but_not_one_that_restarts() {
+        let mut group = group(true, &[1, 2, 3], &[4]);
+        group.responsive = ids(&[1, 3, 4]);
+        assert_eq!(group.next_change(), None);
+        member(&mut group, 2).is_store_down = true;
+        assert_eq!(group.next_change(), voters(&[1, 3, 4]));
+        group.responsive = ids(&[1, 3]);
+        assert_eq!(group.next_change(), None);
+    }
+
+    #[test]
+    fn voters_spread_over_zones() {
+        let mut group = group(true, &[1, 2, 3], &[4, 5]);
+        for (id, zone) in (1..).zip(["a", "a", "b", "b", "c"]) {
+            member(&mut group, id).zone = Some(zone.into());
+        }
+        assert_eq!(group.next_change(), voters(&[1, 3, 5]));
+    }
+
+    #[test]
+    fn leaving_leader_steps_down_before_it_is_demoted_and_removed() {
+        for (leader, current, learners, expected) in [
+            (1, &[1, 2, 3][..], &[4][..], voters(&[1, 2, 3, 4])),
+            (1, &[1, 2, 3, 4], &[], Some(Change::StepDown)),
+            (2, &[1, 2, 3, 4], &[], voters(&[2, 3, 4])),
+            (2, &[2, 3, 4], &[1], Some(Change::Remove(ReplicaId(1)))),
+            (1, &[1], &[], None),
+        ] {
+            let mut group = group(true, current, learners);
+            group.leader = ReplicaId(leader);
+            member(&mut group, 1).record.is_leaving = true;
+            assert_eq!(group.next_change(), expected);
+        }
     }
 
     #[test]
     fn removed_member_leaves_unless_it_is_the_last_voter() {
-        let removed = Some(ChangeMembers::RemoveVoters(ids(&[2])));
-        assert_eq!(
-            next_change(&admitted(&[1, 3]), &membership(&[1, 2, 3], &[], 0)),
-            removed
-        );
-        let removed = Some(ChangeMembers::RemoveNodes(ids(&[2])));
-        assert_eq!(
-            next_change(&admitted(&[1]), &membership(&[1], &[2], 0)),
-            removed
-        );
-        assert_eq!(next_change(&admitted(&[]), &membership(&[1], &[], 0)), None);
+        for (current, learners, expected) in [
+            (
+                &[1, 2, 3][..],
+                &[][..],
+                Some(ChangeMembers::RemoveVoters(ids(&[2]))),
+            ),
+            (&[1], &[2], Some(ChangeMembers::RemoveNodes(ids(&[2])))),
+            (&[2], &[], None),
+        ] {
+            let mut group = group(false, current, learners);
+            group.admitted.remove(&ReplicaId(2));
+            assert_eq!(group.next_change(), expected.map(Change::Raft));
+        }
     }
 
     #[test]
     fn joint_configuration_is_completed_first() {
-        let joint = CurrentMembership {
-            is_joint: true,
-            ..membership(&[1, 2], &[], 0)
-        };
-        assert_eq!(
-            next_change(&admitted(&[1, 2, 3]), &joint),
-            Some(ChangeMembers::AddVoterIds(ids(&[])))
-        );
+        let mut group = group(false, &[1, 2], &[3]);
+        group.is_joint = true;
+        let complete = ChangeMembers::AddVoterIds(ids(&[]));
+        assert_eq!(group.next_change(), Some(Change::Raft(complete)));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_common::proto::placement::JoinRequest;
 use holdfast_common::types::ids::MemberId;
 use parking_lot::RwLock;
 
@@ -28,10 +29,17 @@ impl AddressBook {
     /// Records the address in a log entry. Entries must be passed in log order. Every member
     /// announces its ID and address before it is added to the Raft group.
     pub fn update_from_command(&self, command: &Command) {
-        if let Command::AdmitMember(join) = command
-            && let Some((_, member_id)) = join.identity
-        {
-            self.record(member_id, &join.rpc_address);
+        match command {
+            Command::AdmitMember(JoinRequest {
+                identity: Some((_, member_id)),
+                rpc_address,
+                ..
+            }) => self.record(*member_id, rpc_address),
+            Command::Bootstrap {
+                member_id, member, ..
+            }
+            | Command::Adopt(_, member_id, member) => self.record(*member_id, &member.rpc_address),
+            _ => {}
         }
     }
 

@@ -124,6 +124,8 @@ mod tests {
             rpc_address: "q:1".into(),
             http_address: "q:2".into(),
             is_running: true,
+            is_server: false,
+            is_leaving: false,
         };
         let member_id = MemberSlot(2).member_id(generation(NOW));
         apply(
@@ -213,6 +215,7 @@ mod tests {
             directory_id: 1,
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
+            kind: Default::default(),
         };
         let PlacementResult::Joined(Ok(joined)) = apply(&mut state, Command::AdmitMember(join))
         else {

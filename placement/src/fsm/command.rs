@@ -9,7 +9,7 @@
 use holdfast_api::settings::Settings;
 use holdfast_common::proto::access::{AccessChange, AccessError, Generation};
 use holdfast_common::proto::placement::{
-    Error, IdBlock, JoinRequest, JoinResponse, RegisterRequest, RegisterResponse,
+    Error, IdBlock, JoinRequest, JoinResponse, MemberKind, RegisterRequest, RegisterResponse,
 };
 use holdfast_common::proto::rollback::IdWatermarks;
 use holdfast_common::types::ids::{ClusterId, MemberId, OperatorId, RangeId, StoreId};
@@ -21,7 +21,8 @@ use super::plan::{self, bootstrap};
 use super::rollback::ClusterConfig;
 use super::rules::{Rule, RuleError, Rules};
 use super::state::{
-    BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, StoreIntent, StoreRecord,
+    BackupStatus, ClusterState, IdCounters, MemberRecord, RestoreRecord, RouterRecord, StoreIntent,
+    StoreRecord,
 };
 use crate::operator::{
     FIRST_RANGE, Operator, OperatorIntent, OperatorKind, OperatorStatus, PlanError, SYSTEM_RANGE,
@@ -127,8 +128,8 @@ pub enum Command {
     RegisterRouter {
         /// Its HTTP address.
         address: String,
-        /// Random ID of its process.
-        incarnation: u64,
+        /// The router.
+        router: RouterRecord,
     },
     /// Removes a router, unless another process has replaced it.
     RemoveRouter {
@@ -238,12 +239,12 @@ impl ClusterState {
                 self.created_ms.get_or_insert(*now_ms);
                 PlacementResult::Registered(self.register_store(store, *now_ms, changes))
             }
-            Command::RegisterRouter {
-                address,
-                incarnation,
-            } => PlacementResult::Applied(self.register_router(address, *incarnation)),
+            Command::RegisterRouter { address, router } => {
+                PlacementResult::Applied(self.register_router(address, router))
+            }
             Command::RemoveRouter { incarnation } => {
-                self.routers.retain(|_, other| other != incarnation);
+                self.routers
+                    .retain(|_, other| other.incarnation != *incarnation);
                 PlacementResult::Done
             }
             Command::ReportBackup(status) => {
@@ -337,8 +338,8 @@ impl ClusterState {
     /// Admits a member, or updates a known one.
     ///
     /// A member keeps its ID as long as it keeps its data directory. Without the directory it has
-    /// lost its votes, so the ID must never vote again. The name is rejected until an administrator
-    /// removes the member, and then gets a new ID.
+    /// lost its votes, so the ID must never vote again. The name is rejected until the member is
+    /// removed, and then gets a new ID.
     fn admit_member(&mut self, join: &JoinRequest) -> Result<JoinResponse, Error> {
         let cluster = self.cluster.ok_or(Error::NotBootstrapped)?;
         if let Some((actual, _)) = join.identity
@@ -356,7 +357,10 @@ impl ClusterState {
             rpc_address: join.rpc_address.clone(),
             http_address: join.http_address.clone(),
             is_running: join.identity.is_some(),
+            is_server: join.kind != MemberKind::Separate,
+            is_leaving: false,
         };
+        let has_store = self.store_named(&join.name).is_some();
         let existing = self
             .members
             .iter_mut()
@@ -367,21 +371,27 @@ impl ClusterState {
                 if existing.directory_id == join.directory_id
                     || (existing.is_reserved() && claimed_identity.is_none()) =>
             {
+                if existing.is_server && existing.rpc_address != member.rpc_address {
+                    self.routers.retain(|_, router| router.name != join.name);
+                }
                 *existing = MemberRecord {
                     is_running: existing.is_running || member.is_running,
+                    is_leaving: existing.is_leaving,
                     ..member
                 };
                 *member_id
             }
 
             // The name belongs to another directory, or the member was removed.
+            (None, Some(_)) if member.is_server && has_store => return Err(Error::MustRejoin),
+            (_, Some(_)) if member.is_server => return Err(Error::ServerRemoved(member.name)),
             (Some(_), _) | (None, Some(_)) => {
                 return Err(Error::MemberReplaced {
                     name: join.name.clone(),
                 });
             }
             (None, None) => {
-                let member_id = self.member_id_for(&join.name, &join.members)?;
+                let member_id = self.member_id_for(join)?;
                 self.members.insert(member_id, member);
                 member_id
             }
@@ -393,28 +403,34 @@ impl ClusterState {
         })
     }
 
-    fn member_id_for(&self, name: &str, members: &[String]) -> Result<MemberId, Error> {
-        let position = members.iter().position(|member| member == name);
-        let position = position
-            .ok_or_else(|| Error::Invalid(format!("{name} is missing from its own --members")))?;
-        let slot = u64::try_from(position)
-            .unwrap_or(u64::MAX)
-            .saturating_add(1);
-        self.next_member_id(MemberSlot(slot)).ok_or_else(|| {
-            Error::Invalid(format!(
-                "no member ID available for {name} at position {slot} in --members"
-            ))
-        })
+    /// Chooses the ID of a new member. A separate member's slot is its position in `join.members`.
+    /// A server takes the first free slot after those.
+    fn member_id_for(&self, join: &JoinRequest) -> Result<MemberId, Error> {
+        let (name, mut slots) = (&join.name, MemberSlot::all());
+        let is_free =
+            |slot: &MemberSlot| self.members.keys().all(|id| MemberSlot::of(*id) != *slot);
+        let (slot, remedy) = if join.kind == MemberKind::Separate {
+            let position = join.members.iter().position(|member| member == name);
+            let slot = position.and_then(|position| slots.nth(position));
+            (slot.filter(is_free), "check its position in --members")
+        } else {
+            let slot = slots.skip(join.members.len()).find(is_free);
+            (slot, "add further hosts with `holdfast store`")
+        };
+        slot.and_then(|slot| self.next_member_id(slot))
+            .ok_or_else(|| {
+                Error::Invalid(format!("no member ID is available for {name}: {remedy}"))
+            })
     }
 
-    fn register_router(&mut self, address: &str, incarnation: u64) -> bool {
+    fn register_router(&mut self, address: &str, router: &RouterRecord) -> bool {
         // A router that listens on a wildcard address may reach each leader from a different source
         // address, so also remove other entries with its incarnation.
         self.routers
-            .retain(|other_address, other| other_address != address && *other != incarnation);
+            .retain(|other_address, other| other_address != address && other != router);
         let has_room = self.routers.len() < MAX_ROUTERS;
         if has_room {
-            self.routers.insert(address.to_owned(), incarnation);
+            self.routers.insert(address.to_owned(), router.clone());
         }
         has_room
     }
@@ -424,7 +440,13 @@ impl ClusterState {
         else {
             return false;
         };
-        self.members.remove(&member_id);
+        if self
+            .members
+            .remove(&member_id)
+            .is_some_and(|it| it.is_server)
+        {
+            self.routers.retain(|_, router| router.name != name);
+        }
         self.removed_members.insert(member_id);
         true
     }
@@ -495,6 +517,11 @@ impl ClusterState {
             _ => true,
         };
         if allowed && store.intent != intent {
+            if (store.intent, intent) == (StoreIntent::Decommissioning, StoreIntent::Removed) {
+                for member in self.members.values_mut() {
+                    member.is_leaving |= member.is_server && member.name == store.name;
+                }
+            }
             store.intent = intent;
             changes.stores.push(id);
         }
@@ -785,6 +812,7 @@ mod tests {
             directory_id,
             rpc_address,
             http_address,
+            kind: Default::default(),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use holdfast_common::types::ids::MemberId;
 
-/// A member's 1-based position in `--members`.
+/// A member's 1-based position in `--members`. The leader assigns the slots of servers.
 ///
 /// Member IDs encode the slot, so a member can find a peer's address in its own configuration
 /// before it has any replicated state.

@@ -30,8 +30,8 @@ pub struct ClusterState {
     pub removed_members: BTreeSet<MemberId>,
     /// All stores, including removed ones.
     pub stores: BTreeMap<StoreId, StoreRecord>,
-    /// The registered routers: the incarnation of the latest process at each HTTP address.
-    pub routers: BTreeMap<String, u64>,
+    /// The registered routers: the latest process at each HTTP address.
+    pub routers: BTreeMap<String, RouterRecord>,
     /// The range map.
     pub map: RangeMap,
     /// Running and recently finished operators.
@@ -88,8 +88,17 @@ pub struct IdCounters {
     pub operator: u64,
 }
 
+/// Replicated record of a router.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RouterRecord {
+    /// Its name. Separate routers may share one.
+    pub name: String,
+    /// Random ID of its process.
+    pub incarnation: u64,
+}
+
 /// Replicated record of a placement member.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRecord {
     /// The member name.
     pub name: String,
@@ -102,6 +111,10 @@ pub struct MemberRecord {
     /// True once the member has announced itself with its ID. Only then is its replica running and
     /// able to receive log entries.
     pub is_running: bool,
+    /// True if the member is part of a server, whose store and router have the same name.
+    pub is_server: bool,
+    /// True once its server's store is decommissioned. It is removed as soon as it has no vote.
+    pub is_leaving: bool,
 }
 
 impl MemberRecord {
@@ -110,10 +123,8 @@ impl MemberRecord {
     pub fn reserved(name: &str, rpc_address: &str) -> Self {
         Self {
             name: name.to_owned(),
-            directory_id: 0,
             rpc_address: rpc_address.to_owned(),
-            http_address: String::new(),
-            is_running: false,
+            ..Self::default()
         }
     }
 
@@ -153,8 +164,8 @@ pub enum StoreIntent {
     Decommissioning,
     /// No longer part of the cluster. Its name can be reused.
     Removed,
-    /// Permanently failed because its data is corrupt. Its replicas are replaced, and its name can
-    /// be reused.
+    /// Permanently failed because its data is corrupt or gone. Its replicas are replaced, and its
+    /// name can be reused.
     Lost,
 }
 
@@ -232,6 +243,11 @@ impl ClusterState {
     /// Returns the stores that are neither removed nor lost.
     pub fn live_stores(&self) -> impl Iterator<Item = &StoreRecord> {
         self.stores.values().filter(|store| store.is_alive())
+    }
+
+    /// Returns the store with this name that is neither removed nor lost.
+    pub fn store_named(&self, name: &str) -> Option<&StoreRecord> {
+        self.live_stores().find(|store| store.name == name)
     }
 
     /// Returns the configured number of voters per range. Range health is reported against this

@@ -113,7 +113,11 @@ impl PlacementStateMachine {
                 let command: Command = proto::decode(&bytes)
                     .map_err(|error| corrupt(&format!("entry {id}: {error}")))?;
                 let result = applied.state.apply(&command, &mut changes);
-                if let Command::ReserveMembers(_) | Command::AdmitMember(_) = command {
+                if let Command::Bootstrap { .. }
+                | Command::Adopt(..)
+                | Command::ReserveMembers(_)
+                | Command::AdmitMember(_) = command
+                {
                     let members = &applied.state.members;
                     self.shared.addresses().update_from_state(members);
                 }
@@ -306,6 +310,8 @@ mod tests {
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
             is_running: true,
+            is_leaving: false,
+            is_server: false,
         };
         let bootstrap = Command::Bootstrap {
             cluster: ClusterId(7),

@@ -14,6 +14,9 @@
 //! acknowledged. Once an administrator removes it, it can join under a new member ID, which has
 //! never voted.
 //!
+//! **Servers** have no member list. The leader assigns their slots, and removes the predecessor of
+//! a server that has lost its directory. See [`Founding`] for when a server bootstraps.
+//!
 //! **Restart.** A member announces itself at every start. This updates its addresses, and lets a
 //! member that was removed in the meantime find out.
 //!
@@ -21,13 +24,14 @@
 //! votes too. It asks the leader to remove it, moves its data aside and joins as a new member.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures::future::join_all;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{self, PlacementClient};
 use holdfast_common::proto::placement::{
-    Error as PlacementError, JoinRequest, JoinResponse, MemberStatus, ProbeRequest,
+    Error as PlacementError, JoinRequest, JoinResponse, MemberKind, MemberStatus, ProbeRequest,
 };
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::{Client, ClusterIdCell, Lane};
@@ -36,9 +40,10 @@ use parking_lot::RwLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::founding::{self, Decision};
 use super::identity;
 use super::identity::{DataDir, JoinPhase};
-use crate::config::{Config, ConfigError, ConfiguredMembers};
+use crate::config::{Config, ConfigError, ConfiguredMembers, Founding, ServerMember};
 use crate::fsm::adoption;
 use crate::fsm::member_slot::MemberSlot;
 
@@ -50,6 +55,9 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Time spent looking for the leader before logging a message and trying again.
 const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Time within which the leader of an existing cluster normally reconnects to a member's address.
+const RECONNECT_TIME: Duration = Duration::from_millis(1_200);
 
 /// Reason why a member cannot bootstrap or join a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -87,6 +95,9 @@ pub enum Error {
         /// Name of the other member.
         peer: String,
     },
+    /// A server may not found or adopt a cluster.
+    #[error("not founding a cluster: {0}")]
+    NotFounding(String),
     /// The member at an address has a different name than configured.
     #[error("the member at {address} is named {actual}, expected {expected}: check --members")]
     NameMismatch {
@@ -101,7 +112,7 @@ pub enum Error {
     #[error("{0}")]
     Rejected(PlacementError),
     /// The peers, the certificate or the data directory belong to different clusters.
-    #[error("{0}; check --members and the data directory")]
+    #[error("{0}; check the addresses of the other members and the data directory")]
     WrongCluster(String),
     /// The leader's record of this member differs from the data directory.
     #[error(
@@ -122,8 +133,14 @@ pub enum Error {
     Config(#[from] ConfigError),
 }
 
-/// The status that this member returns to probes.
-pub type SharedStatus = Arc<RwLock<MemberStatus>>;
+/// State that a starting member shares with its RPC service.
+#[derive(Default)]
+pub struct SharedStatus {
+    /// The response to probes.
+    pub published: RwLock<MemberStatus>,
+    /// Name of the first member that has sent a Raft message to this process.
+    pub raft_peer: OnceLock<String>,
+}
 
 /// Drives a starting member through bootstrap or join.
 pub struct Bootstrapper<'a> {
@@ -131,7 +148,8 @@ pub struct Bootstrapper<'a> {
     pub config: &'a Config,
     /// All configured members.
     pub peers: &'a ConfiguredMembers,
-    /// RPC client for contacting them.
+    /// RPC client for contacting them. Raft needs another, because the handshakes of this one may
+    /// carry no cluster ID.
     pub client: &'a Client,
     /// The status returned to probes, updated as the phase changes.
     pub status: &'a SharedStatus,
@@ -192,7 +210,7 @@ impl Bootstrapper<'_> {
             }
             (_, false) => {}
         }
-        self.publish_status(dir.phase());
+        self.publish_status(dir);
         Ok(())
     }
 
@@ -211,9 +229,18 @@ impl Bootstrapper<'_> {
             }
             JoinPhase::Bootstrapping => self.bootstrap(dir, None).await?,
             JoinPhase::Adopting { cluster } => self.bootstrap(dir, Some(cluster)).await?,
-            JoinPhase::New => self.join(dir).await?,
+            JoinPhase::New => match (&self.config.server, self.config.adopt_cluster_id()?) {
+                (Some(server), Some(cluster)) if dir.peers().is_empty() => {
+                    self.check_adoption(server, cluster).await?;
+                    self.found(dir, Some(cluster))?
+                }
+                (Some(server), _) if self.should_found(server, dir).await? => {
+                    self.found(dir, None)?
+                }
+                _ => self.join(dir).await?,
+            },
             JoinPhase::RolledBack { member, .. } => {
-                self.retire(member).await?;
+                self.retire(member, dir).await?;
                 dir.reset(member)?;
                 self.join(dir).await?
             }
@@ -225,23 +252,93 @@ impl Bootstrapper<'_> {
                 identity.0
             )));
         }
-        self.publish_status(dir.phase());
-
-        // Drop connections whose handshake carried no cluster ID.
-        for address in self.other_addresses() {
-            self.client.disconnect(&address);
-        }
+        self.publish_status(dir);
         Ok(identity)
     }
 
-    fn publish_status(&self, phase: JoinPhase) {
-        let cluster = phase.ids().map(|(cluster, _)| cluster);
-        let bootstrapping = matches!(phase, JoinPhase::Bootstrapping | JoinPhase::Adopting { .. });
-        *self.status.write() = MemberStatus {
+    fn publish_status(&self, dir: &DataDir) {
+        let phase = dir.phase();
+        let (cluster, member) = phase.ids().unzip();
+        *self.status.published.write() = MemberStatus {
             name: self.config.name.clone(),
-            cluster,
-            bootstrapping,
+            cluster: cluster.or(self.config.store_cluster()),
+            bootstrapping: matches!(phase, JoinPhase::Bootstrapping | JoinPhase::Adopting { .. }),
+            member,
+            directory_id: dir.nonce(),
         };
+    }
+
+    async fn probe_seeds(&self, server: &ServerMember) -> Vec<Option<MemberStatus>> {
+        join_all(server.seeds.iter().map(|seed| probe(self.client, seed))).await
+    }
+
+    /// Returns true if a server without a member ID must found a cluster, and false if it must join.
+    async fn should_found(&self, server: &ServerMember, dir: &DataDir) -> Result<bool, Error> {
+        let refuse = |reason: String| Err(Error::NotFounding(reason));
+        match (server.founding, server.store_cluster) {
+            _ if !dir.peers().is_empty() => Ok(false),
+            (Founding::Never, _) | (Founding::IfFirst, Some(_)) => Ok(false),
+            (Founding::IfFirst, None) => self.is_initial_founder(server).await,
+            (Founding::Alone, Some(cluster)) => refuse(format!(
+                "the store belongs to cluster {cluster}, but the placement data is missing; start \
+                 with --join, or see docs/operations/unsafe-recovery.md if no other server is left"
+            )),
+            (Founding::Alone, None) => {
+                // If the first server has lost its disk, its clients would see an empty cluster.
+                clock::sleep(RECONNECT_TIME).await;
+                match self.status.raft_peer.get() {
+                    None => Ok(true),
+                    Some(peer) => refuse(format!(
+                        "this address belongs to a server in the cluster of {peer}; start with \
+                         --join to replace that server"
+                    )),
+                }
+            }
+        }
+    }
+
+    /// Probes the servers in `--initial-cluster` until one has a cluster or this one may found it.
+    async fn is_initial_founder(&self, server: &ServerMember) -> Result<bool, Error> {
+        let mut log_at = clock::now() + PROBE_TIMEOUT;
+        loop {
+            let listed = self.probe_seeds(server).await;
+            let decision = founding::decide(&self.status.published.read(), &listed);
+            match decision {
+                Decision::Join => return Ok(false),
+                Decision::Found => return Ok(true),
+                Decision::Announce => self.status.published.write().bootstrapping = true,
+                Decision::Wait => clock::sleep(clock::jittered(PROBE_RETRY_DELAY)).await,
+                Decision::Conflict(peer) => {
+                    return Err(Error::NotFounding(format!(
+                        "{peer} is also first in its --initial-cluster; give every server the same \
+                         list"
+                    )));
+                }
+            }
+
+            if clock::now() >= log_at {
+                log_at = clock::now() + JOIN_ATTEMPT_TIMEOUT;
+                let missing = server.seeds.iter().zip(listed).filter(|it| it.1.is_none());
+                let unreachable = Vec::from_iter(missing.map(|(seed, _)| seed));
+                tracing::info!(?unreachable, "waiting for the servers in --initial-cluster");
+            }
+        }
+    }
+
+    /// Checks that a server has a store of `cluster`, and that no seed still runs a member of it.
+    async fn check_adoption(&self, server: &ServerMember, cluster: ClusterId) -> Result<(), Error> {
+        let mut responses = self.probe_seeds(server).await.into_iter().flatten();
+        let reason = if server.store_cluster != Some(cluster) {
+            format!("--adopt needs a server whose store has data of cluster {cluster}")
+        } else if let Some(peer) = responses.find(|status| status.member.is_some()) {
+            format!(
+                "{} still has placement data; start without --adopt",
+                peer.name
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::NotFounding(reason))
     }
 
     /// Verifies that no member belongs to a cluster, then generates a cluster ID or uses `adopted`.
@@ -270,14 +367,17 @@ impl Bootstrapper<'_> {
                 clock::sleep(clock::jittered(PROBE_RETRY_DELAY)).await;
             }
         }
+        self.found(dir, adopted)
+    }
 
-        let member_id = self.peers.initial_member_id(&self.config.name);
-        let member = member_id.ok_or_else(|| {
-            Error::Rejected(PlacementError::Invalid(format!(
-                "{} is not in --members",
-                self.config.name
-            )))
-        })?;
+    /// Chooses and persists the IDs of a cluster and its first member.
+    fn found(
+        &self,
+        dir: &mut DataDir,
+        adopted: Option<ClusterId>,
+    ) -> Result<(ClusterId, MemberId), Error> {
+        let listed = self.peers.initial_member_id(&self.config.name);
+        let member = listed.unwrap_or(MemberId(1));
 
         // Certificates can outlive a cluster. A new incarnation keeps its remaining processes out.
         let random = clock::random_id();
@@ -316,14 +416,15 @@ impl Bootstrapper<'_> {
         Ok(())
     }
 
-    fn other_addresses(&self) -> Vec<String> {
-        let others = self.peers.others(&self.config.name).into_iter();
-        others.map(|(_, address)| address).collect()
+    fn other_addresses(&self, dir: &DataDir) -> Vec<String> {
+        let mut addresses = [&self.config.seeds(), dir.peers()].concat();
+        addresses.retain(|address| *address != self.config.rpc_address());
+        addresses
     }
 
     /// Asks the leader to remove this member, retrying until the other members have a quorum.
-    async fn retire(&self, member: MemberId) -> Result<(), Error> {
-        let others = self.other_addresses();
+    async fn retire(&self, member: MemberId, dir: &DataDir) -> Result<(), Error> {
+        let others = self.other_addresses(dir);
         if others.is_empty() {
             let reason = "list all members, so that this one can rejoin after its disk rollback";
             return Err(ConfigError::Members(reason.to_owned()).into());
@@ -334,20 +435,16 @@ impl Bootstrapper<'_> {
 
     /// Sends join requests until the leader admits or rejects this member.
     async fn join(&self, dir: &mut DataDir) -> Result<(ClusterId, MemberId), Error> {
-        tracing::info!(
-            "waiting to join the placement group; a new cluster needs one member started with \
-             --bootstrap"
-        );
-        let others = self.other_addresses();
-        let joined = announce(
-            self.config,
-            self.peers,
-            self.client,
-            others,
-            dir.nonce(),
-            None,
-        )
-        .await?;
+        let others = self.other_addresses(dir);
+        match self.config.server {
+            Some(_) => tracing::info!(through = ?others, "waiting to join the cluster"),
+            None => tracing::info!(
+                "waiting to join the placement group; a new cluster needs one member started with \
+                 --bootstrap"
+            ),
+        }
+        let placement = PlacementClient::new(others, self.client.clone());
+        let joined = announce(self.config, self.peers, &placement, dir.nonce(), None).await?;
         dir.create_log_and_set_phase(JoinPhase::Admitted {
             cluster: joined.cluster,
             member: joined.member,
@@ -383,8 +480,7 @@ pub(crate) async fn probe(client: &Client, address: &str) -> Option<MemberStatus
 pub async fn announce(
     config: &Config,
     peers: &ConfiguredMembers,
-    client: &Client,
-    endpoints: Vec<String>,
+    placement: &PlacementClient,
     directory_id: u64,
     identity: Option<(ClusterId, MemberId)>,
 ) -> Result<JoinResponse, Error> {
@@ -395,9 +491,14 @@ pub async fn announce(
         directory_id,
         rpc_address: config.rpc_address(),
         http_address: config.http_address(),
+        kind: match &config.server {
+            Some(server) => MemberKind::Server {
+                has_store: server.store_cluster.is_some(),
+            },
+            None => MemberKind::Separate,
+        },
     };
-    let placement = PlacementClient::new(endpoints, client.clone());
-    call_leader(&placement, method::PLACEMENT_JOIN, &join).await
+    call_leader(placement, method::PLACEMENT_JOIN, &join).await
 }
 
 /// Repeats a call until the leader responds.
@@ -417,7 +518,11 @@ async fn call_leader<T: DeserializeOwned>(
                 return Err(Error::WrongCluster(error.to_string()));
             }
             Err(placement_client::Error::DeadlineExceeded { last_error: last }) => {
-                tracing::info!(last, "no placement leader yet")
+                tracing::warn!(
+                    last,
+                    "cannot join yet: this needs a quorum of the placement members; if that is \
+                     permanently lost, see docs/operations/unsafe-recovery.md"
+                )
             }
         }
     }

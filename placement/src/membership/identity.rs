@@ -70,8 +70,8 @@ pub enum JoinPhase {
         /// This member's ID.
         member: MemberId,
     },
-    /// The directory was rolled back to an older state. The member must leave the group and join
-    /// again under a new ID.
+    /// The directory was rolled back to an older state, or the member was removed without its
+    /// server. It must leave the group and join again under a new ID.
     RolledBack {
         /// The cluster ID.
         cluster: ClusterId,
@@ -98,11 +98,13 @@ struct MemberFields {
     role: String,
     members: Vec<String>,
     phase: JoinPhase,
+    /// See [`DataDir::peers`].
+    peers: Vec<String>,
 }
 
 impl RoleFields for MemberFields {
     const ROLE: &str = "placement";
-    const FORMAT: u32 = 6;
+    const FORMAT: u32 = 7;
 
     fn checksum_input(&self) -> String {
         // Serializing these field types cannot fail.
@@ -131,6 +133,7 @@ impl DataDir {
             role: MemberFields::ROLE.to_owned(),
             members: members.to_vec(),
             phase: JoinPhase::New,
+            peers: Vec::new(),
         };
         let identity = Identity::claim(path, name, initial)?;
 
@@ -176,6 +179,25 @@ impl DataDir {
     /// Returns the persisted phase.
     pub fn phase(&self) -> JoinPhase {
         self.identity.fields.phase
+    }
+
+    /// Returns the RPC addresses of the other members at the time when this one had to rejoin. The
+    /// server that founded a cluster has no others in its configuration.
+    pub fn peers(&self) -> &[String] {
+        &self.identity.fields.peers
+    }
+
+    /// Durably records that the member must rejoin through `peers`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn require_rejoin(
+        &mut self,
+        (cluster, member): (ClusterId, MemberId),
+        peers: impl IntoIterator<Item = impl ToString>,
+    ) -> Result<(), Error> {
+        self.identity.fields.peers = peers.into_iter().map(|peer| peer.to_string()).collect();
+        self.set_phase(JoinPhase::RolledBack { cluster, member })
     }
 
     /// Moves the log and the snapshot of the removed member `retired` into a subdirectory, and

@@ -189,6 +189,7 @@ mod tests {
             directory_id: name.as_bytes()[0].into(),
             rpc_address: format!("{name}:1"),
             http_address: format!("{name}:2"),
+            kind: Default::default(),
         }
     }
 
@@ -201,6 +202,8 @@ mod tests {
             rpc_address: "a:1".into(),
             http_address: "a:2".into(),
             is_running: true,
+            is_leaving: false,
+            is_server: false,
         };
         let bootstrap = Command::Bootstrap {
             cluster: CLUSTER,

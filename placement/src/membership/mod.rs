@@ -2,6 +2,7 @@
 
 pub mod backup_key;
 pub mod bootstrap;
+mod founding;
 pub mod identity;
 pub mod member_list;
 pub mod raft_group;

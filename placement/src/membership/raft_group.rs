@@ -1,18 +1,19 @@
 //! Handle to the placement driver's own Raft group: proposals, linearizable reads and member
 //! addresses.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::future::join_all;
 use holdfast_common::env::{blocking, clock};
-use holdfast_common::proto::placement::{Error, MemberStatus};
+use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::raft::SnapshotHeader;
 use holdfast_common::proto::{self};
 use holdfast_common::rpc::Client;
-use holdfast_common::types::ids::{ClusterId, MemberId, RangeId, ReplicaId, StoreId};
+use holdfast_common::types::ids::{MemberId, RangeId, ReplicaId, StoreId};
 use holdfast_raft::log::LogEngine;
 use holdfast_raft::network::{AddressResolver, MessageLeader, RaftGroups};
 use holdfast_raft::rollback::RollbackDetector;
@@ -178,32 +179,40 @@ impl PlacementGroup {
         self.resolver.lookup(member)
     }
 
-    /// Keeps track of the members that respond only at their address in `--members`.
+    /// Keeps track of the members that respond only at one of the configured `seeds`. Searches for
+    /// them while `is_cut_off` returns true.
     ///
-    /// Either source of addresses can be outdated: `--members` after another member has moved, and
-    /// the replicated state after so many have moved that no quorum can record it.
-    pub async fn probe_addresses(&self, client: &Client, cluster: ClusterId) -> Infallible {
+    /// Either source of addresses can be outdated: the configuration after another member has
+    /// moved, and the replicated state after so many have moved that no quorum can record it.
+    pub async fn probe_addresses(
+        &self,
+        client: &Client,
+        seeds: Vec<String>,
+        is_cut_off: impl Fn() -> bool,
+    ) -> Infallible {
+        // The handshake rejects the members of other clusters.
+        let find_moved = async |seed: String| {
+            let id = bootstrap::probe(client, &seed).await?.member?;
+            let recorded = self.shared().addresses().address(id)?;
+            let at_recorded = bootstrap::probe(client, &recorded).await;
+            (at_recorded.and_then(|it| it.member) != Some(id)).then(|| (id, seed.into()))
+        };
         loop {
-            let mut moved = BTreeSet::new();
-            for (slot, name) in (1..).map(MemberSlot).zip(self.resolver.configured.names()) {
-                let is_member =
-                    |status: MemberStatus| status.name == name && status.cluster == Some(cluster);
-                if let Some(configured) = self.resolver.configured.address_of(&name)
-                    && let Some(recorded) = self.shared().addresses().address(slot.member_id(0))
-                    && *recorded != *configured
-                    && !bootstrap::probe(client, &recorded)
-                        .await
-                        .is_some_and(is_member)
-                    && bootstrap::probe(client, configured)
-                        .await
-                        .is_some_and(is_member)
-                {
-                    moved.insert(slot);
+            if is_cut_off() || !self.resolver.moved.read().is_empty() {
+                let mut probes = Vec::new();
+                for seed in &seeds {
+                    probes.push(find_moved(seed.clone()));
                 }
+                let moved = join_all(probes).await;
+                *self.resolver.moved.write() = moved.into_iter().flatten().collect();
             }
-            *self.resolver.use_configured.write() = moved;
             clock::sleep(ADDRESS_PROBE_INTERVAL).await;
         }
+    }
+
+    /// Returns the names in this member's `--members`.
+    pub fn configured_names(&self) -> Vec<String> {
+        self.resolver.configured.names()
     }
 
     /// Returns the members in slot order.
@@ -234,8 +243,8 @@ fn no_quorum() -> Error {
 pub struct MemberResolver {
     configured: Arc<ConfiguredMembers>,
     shared: SharedState,
-    /// Slots whose recorded address is outdated. See [`PlacementGroup::probe_addresses`].
-    use_configured: Arc<RwLock<BTreeSet<MemberSlot>>>,
+    /// Members whose recorded address is outdated. See [`PlacementGroup::probe_addresses`].
+    moved: Arc<RwLock<BTreeMap<MemberId, Arc<str>>>>,
 }
 
 impl MemberResolver {
@@ -244,26 +253,29 @@ impl MemberResolver {
         Self {
             configured,
             shared,
-            use_configured: Arc::default(),
+            moved: Arc::default(),
         }
     }
 
     /// Returns the RPC addresses of the members in all slots but that of `local`.
     pub fn peers_of(&self, local: MemberId) -> Vec<Arc<str>> {
+        let moved = self.moved.read().clone().into_iter();
         let others = MemberSlot::all().filter(|slot| *slot != MemberSlot::of(local));
         others
             .filter_map(|slot| self.lookup(slot.member_id(0)))
+            .chain(
+                moved
+                    .filter(|(id, _)| *id != local)
+                    .map(|(_, address)| address),
+            )
             .collect()
     }
 
     fn lookup(&self, member: MemberId) -> Option<Arc<str>> {
-        let is_outdated = self.use_configured.read().contains(&MemberSlot::of(member));
-        let recorded = self
-            .shared
-            .addresses()
-            .address(member)
-            .filter(|_| !is_outdated);
-        recorded.or_else(|| self.configured.address(member).map(Arc::from))
+        let moved = self.moved.read().get(&member).cloned();
+        moved
+            .or_else(|| self.shared.addresses().address(member))
+            .or_else(|| self.configured.address(member).map(Arc::from))
     }
 }
 

@@ -1,10 +1,9 @@
-//! The placement leader's part in recovering from disk rollbacks: its own, which store heartbeats
-//! reveal, and those of other members. See `docs/internals/disk-rollback.md`.
+//! The placement leader's part in recovering from a rollback of its own disk, which store
+//! heartbeats reveal. See `docs/internals/disk-rollback.md`.
 
 use holdfast_common::env::clock;
 use holdfast_common::proto::placement::{Error, StoreHeartbeat};
 use holdfast_common::proto::rollback::{RestoreStateRequest, registration_hash};
-use holdfast_common::types::ids::MemberId;
 
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, PlacementResult};
@@ -66,28 +65,4 @@ pub(crate) async fn restore_state(
         leader.wake();
     }
     Ok(())
-}
-
-/// Removes the member `id`, whose disk was rolled back, so that it can join under a new ID. That
-/// member's replica is not running, so the removal commits only if the others have a quorum.
-pub(crate) async fn retire_member(member: &Member, id: MemberId) -> Result<(), Error> {
-    member.leader_state()?;
-    let make_command = || {
-        let state = member.state();
-        match state.members.get(&id) {
-            Some(retired) if id != member.id => Ok(Command::RemoveMember {
-                name: retired.name.clone(),
-            }),
-            _ => Err(Error::Invalid(format!(
-                "member {id} is unknown or is the leader"
-            ))),
-        }
-    };
-    let result = member.group.propose_serialized(make_command).await;
-    // This also covers a retry of a request that succeeded.
-    if member.state().removed_members.contains(&id) {
-        tracing::warn!(member = %id, "removed a placement member whose disk was rolled back");
-        return Ok(());
-    }
-    result.map(drop)
 }

@@ -68,7 +68,7 @@ pub(crate) async fn handle_store_lost(
 
 /// Probes all stores. Heartbeats show a store as up for a while after it fails, and it may have
 /// failed together with the requesting store.
-async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
+pub(super) async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
     let stores: Vec<_> = member.state().live_stores().cloned().collect();
     let probes = stores.iter().map(|store| async move {
         let body = proto::encode(&RecoveryStatusRequest { ranges: Vec::new() });
@@ -80,13 +80,17 @@ async fn unresponsive_stores(member: &Member) -> Vec<StoreId> {
             body,
             deadline,
         );
-        call.await.is_err().then_some(store.id)
+
+        // The address may belong to another store by now.
+        let responder = || member.client.peer(address, Lane::Fast).info();
+        let is_up = call.await.is_ok() && responder().is_some_and(|it| it.node_id == store.id.0);
+        (!is_up).then_some(store.id)
     });
     join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// Checks that every range keeps a quorum without the store. Performs no I/O.
-fn check_can_lose(
+pub(super) fn check_can_lose(
     request: &CorruptionReport,
     unresponsive: &[StoreId],
     view: &ClusterView<'_>,

@@ -221,7 +221,7 @@ fn add_voter(range: &Descriptor, view: &ClusterView<'_>) -> Proposal {
 fn replace_voter(range: &Descriptor, lost: Replica, view: &ClusterView<'_>) -> Proposal {
     let from = lost.store;
     let reason = if is_store_lost(from, view) {
-        format!("store {from} has corrupt data")
+        format!("store {from} has lost its data")
     } else if view.store_health(from) == StoreHealth::Down {
         format!(
             "store {from} has been down for {} s",

@@ -1,6 +1,6 @@
 //! Startup, main task and shutdown of a placement member process.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use holdfast_common::env::{blocking, clock};
+use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::process::Process;
 use holdfast_common::proto::is_permitted;
-use holdfast_common::proto::placement::MemberStatus;
+use holdfast_common::proto::placement::{CatchUpRequest, Error as Rejection};
 use holdfast_common::proto::relay::REPORT_INTERVAL;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo, Server, ServerConfig};
 use holdfast_common::security::tls;
@@ -26,11 +28,11 @@ use tokio_util::sync::CancellationToken;
 use super::links;
 use super::service::PlacementService;
 use crate::api::AdminState;
-use crate::cluster::links::Process;
 use crate::config::{Config, ConfigError, ConfiguredMembers};
 use crate::coordinator::event_loop;
 use crate::coordinator::member::Member;
 use crate::coordinator::observe;
+use crate::coordinator::reconcile::transfer_leadership;
 use crate::fsm::command::Command;
 use crate::fsm::member_slot::MemberSlot;
 use crate::fsm::snapshot::SnapshotStore;
@@ -44,11 +46,7 @@ use crate::membership::raft_group::{
     replica_id,
 };
 use crate::membership::{bootstrap, identity};
-use crate::metrics::RenderMetrics;
 use crate::{api, metrics};
-
-/// Time that a stopping leader waits for its leadership transfer to complete.
-const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Minimum time between two leadership transfers by one member because of broken links. The other
 /// members may have the same problem.
@@ -62,6 +60,9 @@ const LOG_METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Delay before retrying the bootstrap command.
 const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// Interval at which a server checks whether it must announce itself again.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A fatal error of a placement member.
 #[derive(Debug, thiserror::Error)]
@@ -108,34 +109,41 @@ pub enum Error {
     Group(String),
 }
 
-/// Runs a placement member until `shutdown` or a fatal error.
+impl Error {
+    /// Returns true if the member joins under a new ID when it runs again.
+    pub fn can_rejoin(&self) -> bool {
+        use bootstrap::Error::Rejected;
+        matches!(
+            self,
+            Self::RolledBack(_) | Self::Bootstrap(Rejected(Rejection::MustRejoin))
+        )
+    }
+}
+
+/// Runs a placement member until `shutdown`, the removal of its server or a fatal error.
 ///
 /// # Errors
 /// Returns the error that stopped the member.
 pub fn run(
     config: Config,
-    render: RenderMetrics,
+    process: Process,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
     // Boxing compiles the future once, in this crate, instead of in every crate that awaits it.
-    Box::pin(serve(config, render, shutdown))
+    Box::pin(serve(config, process, shutdown))
 }
 
-async fn serve(
-    config: Config,
-    render: RenderMetrics,
-    shutdown: CancellationToken,
-) -> Result<(), Error> {
+async fn serve(config: Config, process: Process, shutdown: CancellationToken) -> Result<(), Error> {
     let peers = Arc::new(config.validate()?);
     metrics::init();
+    process.set_catching_up(Role::Placement, config.server.is_some());
     observe::reset_leader_gauges();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Placement, Some(&config.name))?;
     let mut dir = DataDir::claim(&config.data_dir, &config.name, &peers.names())?;
 
     let ids = dir.phase().ids();
-    let cluster = ids.map_or_else(ClusterIdCell::default, |(cluster, _)| {
-        ClusterIdCell::known(cluster)
-    });
+    let cluster = ids.map(|(cluster, _)| cluster).or(config.store_cluster());
+    let cluster = cluster.map_or_else(ClusterIdCell::default, ClusterIdCell::known);
     let identity = PeerInfo::new(
         Role::Placement,
         ids.map_or(0, |(_, member_id)| member_id.0),
@@ -155,12 +163,7 @@ async fn serve(
     })?;
 
     let (group_slot, member) = (GroupSlot::default(), Arc::new(OnceLock::new()));
-    let status = MemberStatus {
-        name: config.name.clone(),
-        cluster: ids.map(|(cluster, _)| cluster),
-        bootstrapping: false,
-    };
-    let status: SharedStatus = Arc::new(parking_lot::RwLock::new(status));
+    let status = Arc::new(SharedStatus::default());
     let inbound = Inbound::new(Arc::new(group_slot.clone()), staging.clone());
     let service = Arc::new(PlacementService::new(
         status.clone(),
@@ -184,7 +187,7 @@ async fn serve(
     let bootstrapper = Bootstrapper {
         config: &config,
         peers: &peers,
-        client: &client,
+        client: &client.with_node_id(0),
         status: &status,
         cluster: &cluster,
         cert_cluster: tls.as_ref().map(Tls::cluster),
@@ -203,7 +206,7 @@ async fn serve(
         member.clone(),
         config.clone(),
         tls.clone(),
-        render,
+        process.clone(),
         shutdown.clone(),
     );
     let http = api::serve(admin, stop_servers.child_token()).await;
@@ -217,7 +220,12 @@ async fn serve(
         group_slot,
         member: &member,
         tls,
+        process: &process,
     };
+    // A store that has data can serve even while this member has no quorum to join.
+    if config.store_cluster().is_some() {
+        process.joined.cancel();
+    }
     let result = loop {
         let (cluster, member_id) = tokio::select! {
             joined = bootstrapper.bootstrap_or_join(&mut dir) => joined?,
@@ -229,10 +237,6 @@ async fn serve(
         let Err(Error::RolledBack(rollback)) = &result else {
             break result;
         };
-        dir.set_phase(JoinPhase::RolledBack {
-            cluster,
-            member: member_id,
-        })?;
         // A process can start its Raft replica only once. If it has, it must exit to rejoin.
         if member.get().is_some() {
             break result;
@@ -258,6 +262,7 @@ struct MemberParts<'a> {
     group_slot: GroupSlot,
     member: &'a OnceLock<Arc<Member>>,
     tls: Option<Tls>,
+    process: &'a Process,
 }
 
 impl MemberParts<'_> {
@@ -278,7 +283,7 @@ impl MemberParts<'_> {
 
         load_addresses_from_log(&log, me, &shared).await;
         let added = shared.addresses().addresses_after(self.peers.names().len());
-        if !added.is_empty() {
+        if !added.is_empty() && self.config.server.is_none() {
             tracing::info!(members = ?added, "found members that were added later and are not \
                 listed in --members; they remain members");
         }
@@ -295,8 +300,10 @@ impl MemberParts<'_> {
         let detector =
             RollbackDetector::open(log.clone(), self.client.clone(), detector_config).await;
         let detector = detector.map_err(group_error)?;
-        if let Err(rollback) = detector.check(resolver.peers_of(member_id)).await {
+        let (ids, peers) = ((cluster, member_id), || resolver.peers_of(member_id));
+        if let Err(rollback) = detector.check(peers()).await {
             log.close().await;
+            dir.require_rejoin(ids, detector.all_peers(peers()))?;
             return Err(Error::RolledBack(rollback));
         }
 
@@ -346,18 +353,17 @@ impl MemberParts<'_> {
             let scraper = tokio::spawn(scraper);
             let coordinator = tokio::spawn(event_loop::run(member.clone(), stop_tasks.clone()));
 
-            let nonce = dir.nonce();
+            let (nonce, seeds) = (dir.nonce(), self.config.seeds());
+            let probes = group.probe_addresses(&self.client, seeds, || member.is_cut_off());
             let exit = tokio::select! {
-                error = self.announce_self(nonce, (cluster, member_id)) => Err(error),
+                exit = self.announce_self(&member, nonce, peers) => exit,
                 error = wait_for_failure(&log, &raft) => Err(error),
-                rollback = detector.run(|| resolver.peers_of(member_id)) => {
-                    Err(Error::RolledBack(rollback))
-                }
+                rollback = detector.run(peers) => Err(Error::RolledBack(rollback)),
                 never = member.track_leader_contact() => match never {},
                 never = update_log_metrics(&log) => match never {},
                 never = links::report(&member, self.config.rpc_address()) => match never {},
                 never = resign_when_behind_relays(&member) => match never {},
-                never = group.probe_addresses(&self.client, cluster) => match never {},
+                never = probes => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
 
@@ -377,6 +383,9 @@ impl MemberParts<'_> {
         // The only possible error is that the core has already stopped.
         let _ = raft.shutdown().await;
         log.close().await;
+        if result.as_ref().is_err_and(Error::can_rejoin) {
+            dir.require_rejoin(ids, detector.all_peers(peers()))?;
+        }
         result
     }
 
@@ -403,6 +412,8 @@ impl MemberParts<'_> {
             rpc_address: self.config.rpc_address(),
             http_address: self.config.http_address(),
             is_running: true,
+            is_server: self.config.server.is_some(),
+            is_leaving: false,
         };
         let command = match MemberSlot::generation(member_id) {
             0 => Command::Bootstrap {
@@ -425,25 +436,76 @@ impl MemberParts<'_> {
         Ok(())
     }
 
-    /// Announces this member's addresses. Returns only if the cluster rejects the member.
-    async fn announce_self(&self, nonce: u64, ids: (ClusterId, MemberId)) -> Error {
-        let names = self.peers.names();
-        let endpoints = names
-            .iter()
-            .filter_map(|name| self.peers.address_of(name))
-            .map(str::to_owned)
-            .collect();
-        let (config, client) = (self.config, &self.client);
-        let announced = announce(config, &self.peers, client, endpoints, nonce, Some(ids));
-        match announced.await {
-            Ok(joined) if (joined.cluster, joined.member) == ids => std::future::pending().await,
-            Ok(joined) => bootstrap::Error::IdentityMismatch {
-                local: ids,
-                actual: (joined.cluster, joined.member),
-            }
-            .into(),
-            Err(error) => error.into(),
+    /// Announces this member's addresses. Returns only if the cluster rejects the member, and `Ok`
+    /// if its server was removed while it ran.
+    async fn announce_self(
+        &self,
+        member: &Member,
+        nonce: u64,
+        peers: impl Fn() -> Vec<Arc<str>>,
+    ) -> Result<(), Error> {
+        let connect = || {
+            let known = peers().into_iter().map(|peer| peer.to_string());
+            let all = [self.config.rpc_address()].into_iter().chain(known);
+            let all = all.chain(self.config.seeds()).collect();
+            PlacementClient::new(all, self.client.clone())
+        };
+        let placement = connect();
+        self.announce_once(&placement, member, nonce).await?;
+        if self.config.server.is_none() {
+            return std::future::pending().await;
         }
+        self.process.joined.cancel();
+
+        let catch_up = async {
+            let request = || CatchUpRequest::Member(member.id);
+            placement.wait_until_caught_up(request, drop).await;
+            self.process.set_catching_up(Role::Placement, false);
+            if member.state().members.len() == 1 && self.config.seeds().is_empty() {
+                tracing::warn!("a single server has no redundancy: start two more with --join");
+            }
+            std::future::pending().await
+        };
+
+        // Raft does not tell a member that it was removed, so ask whenever the leader is silent.
+        let removal = async {
+            loop {
+                clock::sleep(ANNOUNCE_INTERVAL).await;
+                if member.is_cut_off()
+                    && let Err(error) = self.announce_once(&connect(), member, nonce).await
+                {
+                    return error;
+                }
+            }
+        };
+        match tokio::select! { biased; error = removal => error, never = catch_up => never } {
+            bootstrap::Error::Rejected(reason @ Rejection::ServerRemoved(_)) => {
+                tracing::warn!(%reason, "stopping");
+                Ok(())
+            }
+            error => Err(error.into()),
+        }
+    }
+
+    async fn announce_once(
+        &self,
+        placement: &PlacementClient,
+        member: &Member,
+        nonce: u64,
+    ) -> Result<(), bootstrap::Error> {
+        let local = (member.cluster, member.id);
+        let actual = loop {
+            match announce(self.config, &self.peers, placement, nonce, Some(local)).await {
+                // The address of a removed server may belong to another cluster by now.
+                Err(bootstrap::Error::WrongCluster(error)) if self.config.server.is_some() => {
+                    tracing::warn!(error, "ignoring a server of another cluster");
+                    clock::sleep(ANNOUNCE_INTERVAL).await;
+                }
+                result => break result.map(|joined| (joined.cluster, joined.member))?,
+            }
+        };
+        let mismatch = bootstrap::Error::IdentityMismatch { local, actual };
+        (local == actual).then_some(()).ok_or(mismatch)
     }
 }
 
@@ -501,7 +563,7 @@ async fn wait_for_failure(log: &LogEngine, raft: &Raft<PlacementStateMachine>) -
 /// Transfers leadership if most stores cannot reach this member directly. Its admin API is then
 /// probably unreachable too, and relays do not carry HTTP.
 async fn resign_when_behind_relays(member: &Member) -> Infallible {
-    let me = Process::Member(member.id);
+    let me = crate::cluster::links::Process::Member(member.id);
     loop {
         clock::sleep(REPORT_INTERVAL).await;
         if let Ok(leader) = member.leader_state()
@@ -510,50 +572,5 @@ async fn resign_when_behind_relays(member: &Member) -> Infallible {
             transfer_leadership(member).await;
             clock::sleep(MIN_RESIGNATION_INTERVAL).await;
         }
-    }
-}
-
-/// Transfers leadership, if this member has it, so that the others need not wait for an election
-/// timeout.
-async fn transfer_leadership(member: &Member) {
-    let (raft, me) = (member.group.raft(), replica_id(&member.id));
-    let metrics = raft.metrics().borrow_watched().clone();
-    if metrics.current_leader != Some(me) {
-        return;
-    }
-
-    let voters: BTreeSet<_> = metrics.membership_config.membership().voter_ids().collect();
-    let others = metrics
-        .replication
-        .iter()
-        .flatten()
-        .filter(|(id, _)| **id != me && voters.contains(*id));
-    let mut others: Vec<_> = others
-        .map(|(id, matched)| (matched.as_ref().map(|id| id.index), *id))
-        .collect();
-    others.sort_unstable();
-
-    let successor = loop {
-        let Some((_, next)) = others.pop() else {
-            return;
-        };
-        // A member that was just killed may be as up to date as the others, so probe it first.
-        if member.is_reachable(MemberId(next.0)).await {
-            break next;
-        }
-    };
-
-    if raft.trigger().transfer_leader(successor).await.is_err() {
-        return;
-    }
-    let wait = raft.wait(Some(LEADER_TRANSFER_TIMEOUT));
-    let transferred = wait
-        .metrics(
-            |current| current.current_leader.is_some_and(|leader| leader != me),
-            "leadership transfer",
-        )
-        .await;
-    if transferred.is_err() {
-        tracing::info!("placement leadership transfer timed out");
     }
 }

@@ -9,6 +9,7 @@ use holdfast_common::proto::placement::Error;
 use holdfast_common::proto::router::{
     ClusterSummary, HealthResponse, LeaveRequest, LeaveResponse, RouterHeartbeat, StoreSummary,
 };
+use holdfast_common::rpc::PeerInfo;
 use holdfast_common::security::acl::{AccessAction, AccessTable, AccessTarget, decision_name};
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::revision::Revision;
@@ -19,14 +20,14 @@ use crate::cluster::view::{ClusterView, store_state};
 use crate::coordinator::access;
 use crate::coordinator::member::Member;
 use crate::fsm::command::{Command, MAX_ROUTERS, PlacementResult, check_text};
-use crate::fsm::state::{BackupStatus, StoreIntent};
+use crate::fsm::state::{BackupStatus, RouterRecord, StoreIntent};
 use crate::schedule::precheck::plan_evacuation;
 
-/// Records a heartbeat that arrived from `source`, and registers the router if it is new.
+/// Records a heartbeat that arrived from `sender`, and registers the router if it is new.
 pub(super) async fn heartbeat(
     member: &Member,
     mut heartbeat: RouterHeartbeat,
-    source: Option<SocketAddr>,
+    sender: &PeerInfo,
 ) -> Result<ClusterSummary, Error> {
     let leader = member.leader_state()?;
     check_text("address", &heartbeat.address)?;
@@ -34,20 +35,24 @@ pub(super) async fn heartbeat(
         check_text("not_ready", reason)?;
     }
 
-    let (address, incarnation) = (qualify(&heartbeat.address, source), heartbeat.incarnation);
+    let address = qualify(&heartbeat.address, sender.addr);
+    let router = RouterRecord {
+        name: sender.name.clone(),
+        incarnation: heartbeat.incarnation,
+    };
     let is_registered = {
         let state = member.state();
         heartbeat
             .unreachable_stores
             .retain(|store| state.stores.contains_key(store));
-        state.routers.get(&address) == Some(&incarnation)
+        state.routers.get(&address) == Some(&router)
     };
 
     // Only the registration is replicated, so an ordinary heartbeat needs no Raft command.
     if !is_registered {
         let command = Command::RegisterRouter {
             address: address.clone(),
-            incarnation,
+            router,
         };
         if member.group.propose(&command).await? != PlacementResult::Applied(true) {
             return Err(Error::Invalid(format!(

@@ -12,9 +12,9 @@ use holdfast_common::proto::access::WatchAccessRequest;
 use holdfast_common::proto::consistency_check::DivergenceReport;
 use holdfast_common::proto::disk::SlowDiskReport;
 use holdfast_common::proto::placement::{
-    AllocateIdsRequest, Error, IdBlock, JoinRequest, JoinResponse, MapEvent, MapVersion,
-    RegisterRequest, RegisterResponse, StoreHeartbeat, StoreHeartbeatResponse, StoreStopping,
-    WatchMapRequest,
+    AllocateIdsRequest, CatchUpRequest, Error, IdBlock, JoinRequest, JoinResponse, MapEvent,
+    MapVersion, MemberKind, RegisterRequest, RegisterResponse, StoreHeartbeat,
+    StoreHeartbeatResponse, StoreStopping, WatchMapRequest,
 };
 use holdfast_common::proto::rollback::RestoreStateRequest;
 use holdfast_common::proto::{self, method};
@@ -29,16 +29,18 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{access_watch, links, routers};
 use crate::api::backup_config_json;
+use crate::cluster::catch_up;
 use crate::cluster::view::StoreHealth;
 use crate::coordinator::leader_state::LeaderState;
 use crate::coordinator::member::Member;
+use crate::coordinator::reconcile;
 use crate::fsm::command::{Command, PlacementResult, check_text, unexpected_result};
 use crate::fsm::state::ClusterState;
 use crate::fsm::state_machine::PlacementStateMachine;
 use crate::membership::bootstrap::SharedStatus;
 use crate::metrics::{METRICS, WorkKind};
-use crate::recovery::rollback::{self, retire_member};
-use crate::recovery::store_failure;
+use crate::recovery::rollback;
+use crate::recovery::{replacement, store_failure};
 
 /// Maximum number of concurrent requests waiting for Raft.
 const MAX_TASKS: usize = 1_024;
@@ -61,7 +63,7 @@ const MAX_LABELS: usize = 32;
 
 /// The RPC service of a member. Until the member has joined, it serves only status probes.
 pub struct PlacementService {
-    status: SharedStatus,
+    status: Arc<SharedStatus>,
     inbound: Inbound<PlacementStateMachine>,
     member: Arc<OnceLock<Arc<Member>>>,
     tasks: RequestTasks,
@@ -73,7 +75,7 @@ pub struct PlacementService {
 impl PlacementService {
     /// Creates the service. `member` is set once the member has joined.
     pub fn new(
-        status: SharedStatus,
+        status: Arc<SharedStatus>,
         inbound: Inbound<PlacementStateMachine>,
         member: Arc<OnceLock<Arc<Member>>>,
         require_auth: bool,
@@ -195,7 +197,7 @@ impl PlacementService {
         request: &Request,
         reply: Reply,
     ) -> Option<()> {
-        let (tasks, require_auth, source) = (&self.tasks, self.require_auth, request.peer.addr);
+        let (tasks, require_auth, sender) = (&self.tasks, self.require_auth, request.peer.clone());
         match request.method {
             // Placement members.
             method::PLACEMENT_MEMBERS => {
@@ -203,11 +205,14 @@ impl PlacementService {
             }
             method::PLACEMENT_JOIN => {
                 let (join, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move { join_member(&member, join).await });
+                tasks.spawn(
+                    reply,
+                    async move { join_member(&member, join, &sender).await },
+                );
             }
             method::PLACEMENT_RETIRE_MEMBER => {
                 let (id, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move { retire_member(&member, id).await });
+                tasks.spawn(reply, async move { member.remove_member(id).await });
             }
             method::PLACEMENT_IS_MEMBER => {
                 let (id, reply) = decode_request::<MemberId>(request, reply)?;
@@ -219,7 +224,7 @@ impl PlacementService {
             method::PLACEMENT_ROUTER_HEARTBEAT => {
                 let (heartbeat, reply) = decode_request(request, reply)?;
                 tasks.spawn(reply, async move {
-                    routers::heartbeat(&member, heartbeat, source).await
+                    routers::heartbeat(&member, heartbeat, &sender).await
                 });
             }
             method::PLACEMENT_ROUTER_STOPPING => {
@@ -249,6 +254,10 @@ impl PlacementService {
             }
 
             // All roles.
+            method::PLACEMENT_HAS_CAUGHT_UP => {
+                let (process, reply) = decode_request(request, reply)?;
+                tasks.spawn(reply, async move { has_caught_up(&member, process).await });
+            }
             method::PLACEMENT_REPORT_LINKS => {
                 let (report, reply) = decode_request(request, reply)?;
                 respond(reply, &links::record(&member, &report, &request.peer));
@@ -262,8 +271,17 @@ impl PlacementService {
 impl Service for PlacementService {
     fn call(&self, request: Request, reply: Reply) {
         match (request.method, self.member.get()) {
-            (method, _) if is_raft(method) => self.inbound.handle(request, reply),
-            (method::PLACEMENT_PROBE, _) => reply.send(proto::encode(&*self.status.read())),
+            (method, _) if is_raft(method) => {
+                if method != method::RAFT_WAL_POSITION {
+                    self.status
+                        .raft_peer
+                        .get_or_init(|| request.peer.name.clone());
+                }
+                self.inbound.handle(request, reply)
+            }
+            (method::PLACEMENT_PROBE, _) => {
+                reply.send(proto::encode(&*self.status.published.read()))
+            }
             (_, Some(member)) => _ = self.dispatch(member.clone(), &request, reply),
             // An error has the same encoding for every response type.
             (method::PLACEMENT_WATCH_MAP | method::PLACEMENT_WATCH_ACCESS, None) => {
@@ -482,6 +500,9 @@ async fn register_store(
     }
     check_not_running(member, &leader, &store)?;
     check_no_unknown_stores(member, &leader, &store)?;
+    if store.identity.is_none() {
+        replacement::replace_store(member, &store).await?;
+    }
 
     let (name, now_ms) = (store.name.clone(), clock::wall_ms());
     let command = Command::RegisterStore { store, now_ms };
@@ -550,12 +571,39 @@ async fn allocate_ids(member: &Member, request: AllocateIdsRequest) -> Result<Id
     }
 }
 
-async fn join_member(member: &Member, join: JoinRequest) -> Result<JoinResponse, Error> {
+async fn has_caught_up(member: &Member, process: CatchUpRequest) -> Result<bool, Error> {
+    let leader = member.leader_state()?;
+    Ok(match process {
+        CatchUpRequest::Member(id) => reconcile::has_caught_up(member, &leader, id),
+        CatchUpRequest::Store(id, uptime) => {
+            let scan =
+                || member.with_view(&leader, |view| catch_up::has_caught_up(id, uptime, view));
+            leader.bulk_work.run(scan).await
+        }
+    })
+}
+
+async fn join_member(
+    member: &Member,
+    mut join: JoinRequest,
+    sender: &PeerInfo,
+) -> Result<JoinResponse, Error> {
     let leader = member.leader_state()?;
     check_text("name", &join.name)?;
     check_text("rpc_address", &join.rpc_address)?;
     check_text("http_address", &join.http_address)?;
     member.group.member_list().check_join(&join)?;
+
+    if join.kind != MemberKind::Separate {
+        if sender.name != join.name {
+            return Err(Error::Invalid(
+                "a server must join under its own name".into(),
+            ));
+        }
+        replacement::replace_server(member, &join).await?;
+        // The slots of these members stay free even if they have not joined yet.
+        join.members = member.group.configured_names();
+    }
     match member.group.propose(&Command::AdmitMember(join)).await? {
         PlacementResult::Joined(response) => {
             leader.wake();

@@ -18,7 +18,6 @@ mod session;
 mod unreachable;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -111,8 +110,8 @@ impl TestPlacement {
             .build()
             .unwrap();
         let shutdown = CancellationToken::new();
-        let render = Arc::new(|| Bytes::from_static(b"metrics"));
-        let task = runtime.spawn(run(self.configs[i].clone(), render, shutdown.clone()));
+        let process = holdfast_common::process::Process::new(|| Bytes::from_static(b"metrics"));
+        let task = runtime.spawn(run(self.configs[i].clone(), process, shutdown.clone()));
         self.running[i] = Some(RunningMember {
             runtime,
             shutdown,

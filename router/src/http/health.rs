@@ -3,24 +3,30 @@
 use http::{Response, StatusCode};
 use serde_json::json;
 
-use crate::membership::{ETCD_VERSION, Membership};
+use crate::membership::ETCD_VERSION;
 use crate::problem::{Problem, ProblemCode};
-use crate::request::RequestContext;
+use crate::request::{RequestContext, Service};
 use crate::transport::body::{Body, JSON};
 
 /// The name of a check, and a function that returns the reason why it fails.
-type Check = (&'static str, fn(&Membership) -> Option<String>);
+type Check = (&'static str, fn(&Service) -> Option<String>);
 
 /// Restarting a router repairs no other process, so it is live while it runs.
 const LIVENESS_CHECKS: &[Check] = &[("serializable_read", |_| None)];
 
-/// etcd's checks. A router has no data that could be corrupt, and is never a learner.
+/// etcd's checks. A router has no data that could be corrupt. A server that is catching up is the
+/// equivalent of a learner.
 const READINESS_CHECKS: &[Check] = &[
     ("data_corruption", |_| None),
-    ("serializable_read", Membership::rejection_reason),
-    ("linearizable_read", Membership::not_ready_reason),
-    ("non_learner", |_| None),
+    ("serializable_read", |it| it.membership.rejection_reason()),
+    ("linearizable_read", |it| it.membership.not_ready_reason()),
+    ("non_learner", catch_up_reason),
 ];
+
+fn catch_up_reason(service: &Service) -> Option<String> {
+    let reason = "the server is catching up after its start";
+    service.process.is_catching_up().then(|| reason.to_owned())
+}
 
 /// Returns the checks for `/livez` or `/readyz`, or the one that a further path segment names.
 pub(super) fn checks(path: &str) -> Option<&'static [Check]> {
@@ -41,7 +47,7 @@ pub(super) fn run_checks(ctx: &RequestContext<'_>) -> Response<Body> {
         if has_parameter(ctx, &format!("exclude={name}")) {
             continue;
         }
-        match check(&ctx.service.membership) {
+        match check(ctx.service) {
             None => text += &format!("[+]{name} ok\n"),
             Some(reason) => {
                 text += &format!("[-]{name} failed: {reason}\n");
@@ -89,13 +95,13 @@ pub(super) fn version() -> Response<Body> {
     Body::full(json.to_string()).respond(JSON)
 }
 
-/// Readiness probe: succeeds if the router can serve data requests.
+/// Readiness probe: succeeds if the router can serve data requests, and its server has caught up.
 pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem> {
     let reason = match has_parameter(ctx, "exclude=linearizable_read") {
         true => ctx.service.membership.rejection_reason(),
         false => ctx.service.membership.not_ready_reason(),
     };
-    match reason {
+    match reason.or_else(|| catch_up_reason(ctx.service)) {
         Some(reason) => Err(Problem::new(ProblemCode::Unavailable, reason)),
         None => Ok(Body::full(r#"{"status":"ready"}"#).respond(JSON)),
     }
@@ -103,7 +109,8 @@ pub(super) fn ready(ctx: &RequestContext<'_>) -> Result<Response<Body>, Problem>
 
 /// Returns all metrics of the process in the Prometheus text format.
 pub(super) fn metrics(ctx: &RequestContext<'_>) -> Response<Body> {
-    Body::full((ctx.service.render_metrics)()).respond("text/plain; version=0.0.4; charset=utf-8")
+    Body::full(ctx.service.process.render_metrics())
+        .respond("text/plain; version=0.0.4; charset=utf-8")
 }
 
 /// Returns the committed OpenAPI document, which a test in `openapi.rs` keeps up to date.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_common::env::clock;
+use holdfast_common::process::Process;
 use holdfast_common::security::budget::Budget;
 use http::StatusCode;
 use tokio::sync::Semaphore;
@@ -19,7 +20,7 @@ use crate::dispatch::progress;
 use crate::kv::count::RemainingCountCache;
 use crate::membership::Membership;
 use crate::memory::MemoryPools;
-use crate::metrics::{RejectionReason, RenderMetrics, RouterMetrics};
+use crate::metrics::{RejectionReason, RouterMetrics};
 use crate::problem::{Problem, ProblemCode};
 use crate::routing::directory::RoutingTable;
 use crate::transport::upload::BodyReadLimits;
@@ -46,7 +47,7 @@ pub(crate) struct Service {
     pub sender: TxnSender,
     pub routing: Arc<RoutingTable>,
     pub metrics: Arc<RouterMetrics>,
-    pub render_metrics: RenderMetrics,
+    pub process: Process,
     pub authorizer: Arc<Authorizer>,
     pub login_ttl: Duration,
     pub conn_quota: Arc<ConnQuota>,
@@ -78,7 +79,7 @@ impl Service {
         sender: TxnSender,
         routing: Arc<RoutingTable>,
         metrics: Arc<RouterMetrics>,
-        render_metrics: RenderMetrics,
+        process: Process,
         authorizer: Arc<Authorizer>,
         limits: &Limits,
         membership: Arc<Membership>,
@@ -93,7 +94,7 @@ impl Service {
             sender,
             routing,
             metrics,
-            render_metrics,
+            process,
             authorizer,
             login_ttl: Duration::from_secs(limits.login_ttl_seconds.max(1)),
             conn_quota: ConnQuota::new(
@@ -134,7 +135,7 @@ impl Service {
             sender,
             routing: self.routing.clone(),
             metrics: self.metrics.clone(),
-            render_metrics: self.render_metrics.clone(),
+            process: self.process.clone(),
             authorizer: self.authorizer.clone(),
             login_ttl: self.login_ttl,
             conn_quota: self.conn_quota.clone(),

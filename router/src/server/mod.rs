@@ -17,6 +17,7 @@ use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpListener;
 use holdfast_common::http::listener::Listener;
 use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::process::Process;
 use holdfast_common::proto::access::AccessUpdate;
 use holdfast_common::proto::placement::MapEvent;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
@@ -34,7 +35,7 @@ use crate::diagnostics::Diagnostics;
 use crate::dispatch::sender::RequestSender;
 use crate::lease;
 use crate::membership::{self, Membership};
-use crate::metrics::{RenderMetrics, RouterMetrics};
+use crate::metrics::RouterMetrics;
 use crate::probe;
 use crate::request::Service;
 use crate::routing::directory::RoutingTable;
@@ -80,7 +81,7 @@ pub struct Router {
     diagnostics: Diagnostics,
     routing: Arc<RoutingTable>,
     metrics: Arc<RouterMetrics>,
-    render_metrics: RenderMetrics,
+    process: Process,
     events: BoxStream<'static, MapEvent>,
     access: BoxStream<'static, AccessUpdate>,
     requires_auth: bool,
@@ -95,17 +96,11 @@ impl Router {
     ///
     /// # Errors
     /// The configuration is invalid, the port cannot be bound, or the threads cannot be started.
-    pub async fn bind(
-        config: Config,
-        threads: usize,
-        render_metrics: RenderMetrics,
-    ) -> Result<Self, Error> {
+    pub async fn bind(config: Config, threads: usize, process: Process) -> Result<Self, Error> {
         config.validate()?;
 
         // The name in the certificate overrides the configured one.
-        let tls = Tls::load_for_process(config.tls_files()?, Role::Router, None)?;
-        let files = config.client_tls_files()?;
-        let tls = tls.map(|tls| tls.with_client_files(files)).transpose()?;
+        let tls = load_tls(&config)?;
         let cert_name = tls.as_ref().map(|tls| tls.identity().name);
         let identity = PeerInfo::new(Role::Router, 0, cert_name.unwrap_or(config.name.clone()));
         let rpc_config = ClientConfig {
@@ -123,7 +118,7 @@ impl Router {
         Self::bind_with(
             config,
             threads,
-            render_metrics,
+            process,
             (client, placement, tls),
             (events, access),
         )
@@ -135,7 +130,7 @@ impl Router {
     pub(crate) async fn bind_with(
         config: Config,
         threads: usize,
-        render_metrics: RenderMetrics,
+        process: Process,
         (client, placement, tls): (Client, PlacementClient, Option<Tls>),
         (events, access): (
             BoxStream<'static, MapEvent>,
@@ -172,7 +167,7 @@ impl Router {
             diagnostics,
             routing,
             metrics,
-            render_metrics,
+            process,
             events,
             access,
             requires_auth,
@@ -224,7 +219,7 @@ impl Router {
             sender,
             self.routing.clone(),
             self.metrics,
-            self.render_metrics,
+            self.process,
             authorizer.clone(),
             limits,
             membership.clone(),
@@ -280,6 +275,16 @@ impl Router {
         self.workers.shutdown_and_join();
         tracing::info!("router stopped");
     }
+}
+
+/// Loads a router's certificates, if it has any.
+///
+/// # Errors
+/// A file is unusable, or the certificate does not allow the role.
+pub fn load_tls(config: &Config) -> Result<Option<Tls>, Error> {
+    let tls = Tls::load_for_process(config.tls_files()?, Role::Router, None)?;
+    let files = config.client_tls_files()?;
+    Ok(tls.map(|tls| tls.with_client_files(files)).transpose()?)
 }
 
 fn conn_config(limits: &Limits) -> ConnConfig {

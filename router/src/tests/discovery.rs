@@ -1,6 +1,5 @@
 //! Tests a router that is configured with only the addresses of the placement driver.
 
-use bytes::Bytes;
 use holdfast_common::proto::access::{AccessRules, AccessUpdate};
 use holdfast_common::proto::placement::Error as PlacementError;
 use holdfast_common::proto::{self, method};
@@ -86,7 +85,7 @@ async fn router_discovers_cluster_and_map_from_the_leader() {
         trace_sample_ratio: 1.0,
         limits: Limits::default(),
     };
-    let router = Router::bind(config, 1, Arc::new(Bytes::new))
+    let router = Router::bind(config, 1, Default::default())
         .await
         .expect("start the router");
     let (address, shutdown) = (router.local_addr(), CancellationToken::new());

@@ -1,15 +1,20 @@
 //! Communication with the placement driver: registration, heartbeats and the cluster map stream. A
 //! registered store keeps working while the placement driver is unavailable.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use holdfast_common::env::clock;
 use holdfast_common::placement_client::{Error, PlacementClient};
+use holdfast_common::process::Process;
 use holdfast_common::proto::method;
-use holdfast_common::proto::placement::{RegisterRequest, RegisterResponse, StoreStopping};
+use holdfast_common::proto::placement::{
+    CatchUpRequest, RegisterRequest, RegisterResponse, StoreStopping,
+};
 use holdfast_common::types::ids::{ClusterId, StoreId};
+use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use super::heartbeat::Heartbeater;
@@ -93,6 +98,26 @@ pub(crate) async fn run(
         () = watch_store_addresses(host, &placement) => Ok(()),
         never = placement.report_broken_links(&registration.rpc_address) => match never {},
     }
+}
+
+/// Tells `process` when the replicas can vote and have caught up. The store serves without the
+/// placement driver, so it also counts as caught up while there is none to ask.
+pub(crate) async fn track_catch_up(
+    host: &Host,
+    placement: &PlacementClient,
+    process: &Process,
+) -> Infallible {
+    let started = clock::now();
+    if !host.replicas().is_empty() {
+        clock::sleep(host.ctx.vote_embargo).await;
+    }
+    let request = || CatchUpRequest::Store(host.ctx.store, started.elapsed().as_millis() as u64);
+    let set_catching_up = |is_behind| process.set_catching_up(Role::Store, is_behind);
+    placement
+        .wait_until_caught_up(request, set_catching_up)
+        .await;
+    set_catching_up(false);
+    std::future::pending().await
 }
 
 /// Reports the shutdown before the store transfers its leaders away. Otherwise the schedulers would

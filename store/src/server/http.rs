@@ -8,11 +8,11 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Json, Response};
 use axum::routing::get;
-use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpListener;
 use holdfast_common::http::acceptor::{self, RemotePeer};
 use holdfast_common::http::listener::Listener;
+use holdfast_common::process::Process;
 use holdfast_common::security::csrf;
 use holdfast_common::security::csrf::AllowedHosts;
 use holdfast_common::security::tls::{IdentityKind, Tls};
@@ -23,13 +23,10 @@ use super::config::Config;
 use crate::host::Host;
 use crate::replica::Replica;
 
-/// Renders the process's metrics in the Prometheus text format.
-pub type Render = Arc<dyn Fn() -> Bytes + Send + Sync>;
-
 /// State shared by the HTTP handlers.
 #[derive(Clone)]
 pub(crate) struct HttpState {
-    render: Render,
+    pub(super) process: Process,
     /// Set once the store has started.
     host: Arc<OnceLock<Arc<Host>>>,
     shutdown: CancellationToken,
@@ -37,9 +34,9 @@ pub(crate) struct HttpState {
 
 impl HttpState {
     /// Creates the state for a store that has not started yet.
-    pub(crate) fn new(render: Render, shutdown: CancellationToken) -> Self {
+    pub(crate) fn new(process: Process, shutdown: CancellationToken) -> Self {
         Self {
-            render,
+            process,
             host: Arc::default(),
             shutdown,
         }
@@ -137,13 +134,14 @@ async fn health(State(http_state): State<HttpState>) -> Response {
     Json(json!({"status": "ok"})).into_response()
 }
 
-/// Readiness probe: succeeds if the store can serve requests.
+/// Readiness probe: succeeds if the store can serve requests and has caught up since its start.
 pub(crate) async fn ready(State(http_state): State<HttpState>) -> Response {
     let state = match http_state.host.get() {
         _ if http_state.shutdown.is_cancelled() => "stopping",
         _ if http_state.is_removed() => "removed",
         None => "starting",
         Some(host) if host.ctx.hibernation.is_log_stalled(clock::now()) => "disk stalled",
+        Some(_) if http_state.process.is_catching_up() => "catching up",
         Some(_) => return Json(json!({"status": "ready"})).into_response(),
     };
     (
@@ -159,7 +157,7 @@ async fn metrics(State(http_state): State<HttpState>) -> Response {
             header::CONTENT_TYPE,
             "text/plain; version=0.0.4; charset=utf-8",
         )],
-        (http_state.render)(),
+        http_state.process.render_metrics(),
     )
         .into_response()
 }

@@ -228,6 +228,11 @@ impl DataDir {
     }
 }
 
+/// Returns the cluster of the store in `dir`, or `None` if no store is known to have registered.
+pub fn cluster_of(dir: &Path) -> Option<ClusterId> {
+    Identity::<StoreFields>::read(dir).ok()??.fields.cluster
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;

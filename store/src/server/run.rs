@@ -5,39 +5,41 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use holdfast_common::placement_client::PlacementClient;
+use holdfast_common::process::Process;
 use holdfast_common::rpc::{Client, ClientConfig, ClusterIdCell, PeerInfo};
 use holdfast_common::security::tls::Tls;
 use holdfast_common::types::role::Role;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Config;
-use super::http::{HttpState, Render};
+use super::http::HttpState;
 use super::identity::DataDir;
 use super::node::Store;
 use super::{Error, http, memory, node, quarantine, rebuild};
+use crate::placement::client::track_catch_up;
 use crate::{metrics, placement};
 
 /// Runs a store until `shutdown` is cancelled, then shuts it down gracefully: transfers leaders
 /// away, stops accepting requests, completes those in flight, stops the Raft groups and closes the
 /// databases.
 ///
-/// `render` returns the process's metrics as text; install the metrics recorder before calling this
-/// function. Works on both single-threaded and multi-threaded runtimes.
+/// Install the metrics recorder first. Works on single-threaded and multi-threaded runtimes.
 ///
 /// # Errors
 /// Fails if the store cannot start or hits a fatal error. The process should then exit immediately
 /// with a failure status. All acknowledged writes are on disk.
 pub fn run(
     config: Config,
-    render: Render,
+    process: Process,
     shutdown: CancellationToken,
 ) -> BoxFuture<'static, Result<(), Error>> {
     // Boxing compiles the future once, in this crate, instead of in every crate that awaits it.
-    Box::pin(serve(config, render, shutdown))
+    Box::pin(serve(config, process, shutdown))
 }
 
-async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> Result<(), Error> {
+async fn serve(config: Config, process: Process, shutdown: CancellationToken) -> Result<(), Error> {
     config.validate()?;
+    process.set_catching_up(Role::Store, true);
     memory::configure_huge_pages(config.total_memory());
     metrics::init();
     let tls = Tls::load_for_process(config.tls_files()?, Role::Store, Some(&config.name))?;
@@ -47,7 +49,7 @@ async fn serve(config: Config, render: Render, shutdown: CancellationToken) -> R
 
     let exit = CancellationToken::new();
     let _http_guard = exit.clone().drop_guard();
-    let http_state = HttpState::new(render, shutdown.clone());
+    let http_state = HttpState::new(process, shutdown.clone());
     let bind_result = http::serve(&config, tls.clone(), http_state.clone(), exit.clone()).await;
     bind_result.map_err(|error| Error::Http {
         address: config.http.clone(),
@@ -136,9 +138,10 @@ async fn run_store(
     let emergency_split_after = Duration::from_millis(config.emergency_split_after_ms);
     let exit = tokio::select! {
         reason = store.fatal_error() => return Err(handle_fatal_error(&dir, &store, reason)),
+        never = track_catch_up(&store.host, &placement, &http_state.process) => match never {},
         exit = placement::client::run(
             &store.host,
-            placement,
+            placement.clone(),
             (registration, is_new),
             emergency_split_after,
             placement::utilization::UtilizationMeter::new(config.modeled_capacity),

@@ -452,7 +452,7 @@ async fn store_with_a_stalled_log_is_not_ready() {
     use crate::server::http::{HttpState, ready};
 
     let cluster = Cluster::with_fast_hibernation(1).await;
-    let state = HttpState::new(std::sync::Arc::new(bytes::Bytes::new), Default::default());
+    let state = HttpState::new(Default::default(), Default::default());
     state.set_host(cluster.store(1).host.clone());
     let since = clock::now() - Duration::from_secs(60);
     eventually("readiness to fail", || async {

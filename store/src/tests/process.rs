@@ -119,6 +119,9 @@ impl Service for MockPlacement {
                     .push(proto::decode(&request.body).unwrap());
                 reply.send(proto::encode(&Ok::<_, PlacementError>(())));
             }
+            method::PLACEMENT_HAS_CAUGHT_UP => {
+                reply.send(proto::encode(&Ok::<_, PlacementError>(true)));
+            }
             method::PLACEMENT_ALLOCATE_IDS => {
                 reply.send(proto::encode(&Ok::<_, PlacementError>(IdBlock {
                     first: 1_000,
@@ -212,8 +215,8 @@ impl RunningStore {
 
     fn start_with(config: Config) -> Self {
         let shutdown = CancellationToken::new();
-        let render = Arc::new(|| Bytes::from_static(b"metrics"));
-        let task = tokio::spawn(run(config.clone(), render, shutdown.clone()));
+        let process = holdfast_common::process::Process::new(|| Bytes::from_static(b"metrics"));
+        let task = tokio::spawn(run(config.clone(), process, shutdown.clone()));
         Self {
             config,
             shutdown,

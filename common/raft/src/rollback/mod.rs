@@ -225,7 +225,8 @@ impl RollbackDetector {
         true
     }
 
-    fn all_peers(&self, raft_peers: Vec<Arc<str>>) -> BTreeSet<Arc<str>> {
+    /// Returns `raft_peers` and all other addresses that this process reports to.
+    pub fn all_peers(&self, raft_peers: Vec<Arc<str>>) -> BTreeSet<Arc<str>> {
         let mut peers = self.learned_peers.lock().clone();
         peers.extend(
             self.config

@@ -29,6 +29,8 @@ const SCHEME: &str = "holdfast://";
 pub enum IdentityKind {
     /// A cluster process with this role.
     Node(Role),
+    /// A server, which has the roles of a placement member, a store and a router.
+    Server,
     /// An HTTP client. It has the permissions granted to its name.
     Client,
     /// A router's client with a certificate from an explicit client CA. The name is its common
@@ -37,6 +39,16 @@ pub enum IdentityKind {
 }
 
 impl IdentityKind {
+    /// Returns true if the holder may act in `role`.
+    pub fn has_role(self, role: Role) -> bool {
+        self == Self::Node(role) || (self == Self::Server && role != Role::Admin)
+    }
+
+    /// Returns true for a process of the cluster, as opposed to an administrator or a client.
+    pub fn is_process(self) -> bool {
+        matches!(self, Self::Node(_) | Self::Server) && !self.has_role(Role::Admin)
+    }
+
     /// Returns the role segment of the URI.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -44,6 +56,7 @@ impl IdentityKind {
             Self::Node(Role::Store) => "store",
             Self::Node(Role::Router) => "router",
             Self::Node(Role::Admin) => "admin",
+            Self::Server => "server",
             Self::Client => "client",
             Self::External => "external",
         }
@@ -55,6 +68,7 @@ impl IdentityKind {
             "store" => Self::Node(Role::Store),
             "router" => Self::Node(Role::Router),
             "admin" => Self::Node(Role::Admin),
+            "server" => Self::Server,
             "client" => Self::Client,
             _ => return None,
         })
@@ -98,7 +112,7 @@ pub enum Error {
     /// The URI is invalid.
     #[error(
         "invalid identity {0:?}: expected {SCHEME}<cluster \
-         id>/<placement|store|router|admin|client>/<name>"
+         id>/<server|placement|store|router|admin|client>/<name>"
     )]
     Name(String),
     /// The certificate is for another cluster.
@@ -182,7 +196,7 @@ impl CertIdentity {
     /// # Errors
     /// Returns [`Error::Mismatch`] or [`Error::Cluster`].
     pub fn check_claim(&self, role: Role, name: &str, cluster: ClusterId) -> Result<(), Error> {
-        if self.kind != IdentityKind::Node(role) || self.name != name {
+        if !self.kind.has_role(role) || self.name != name {
             return Err(Error::Mismatch {
                 identity: self.clone(),
                 used_as: format!("{} {name:?}", IdentityKind::Node(role).as_str()),
@@ -307,5 +321,15 @@ mod tests {
         let client =
             CertIdentity::new(ClusterId(7), IdentityKind::Client, "s1").expect("valid identity");
         assert!(client.check_claim(Role::Store, "s1", ClusterId(7)).is_err());
+    }
+
+    #[test]
+    fn server_has_every_role_but_admin() {
+        let server: CertIdentity = "holdfast://7/server/a".parse().expect("valid identity");
+        let may_claim = |role, name| server.check_claim(role, name, ClusterId(7)).is_ok();
+        for role in [Role::Placement, Role::Store, Role::Router] {
+            assert!(may_claim(role, "a") && !may_claim(role, "b"));
+        }
+        assert!(!may_claim(Role::Admin, "a"));
     }
 }

@@ -8,7 +8,6 @@ use super::files::{ClientTlsFiles, Error, TlsFiles, invalid_file};
 use super::identity::{CertIdentity, IdentityKind};
 use super::revocation::RevokedSet;
 use super::trust::{Rejection, Roots, TrustPath, names};
-use crate::types::role::Role;
 
 /// The certificates, keys, CAs and revocations that are in use.
 #[derive(Clone, Debug)]
@@ -156,8 +155,7 @@ impl TlsMaterial {
 
         // A placement member forwards the console's requests, so its certificate must give them no
         // rights even if only the client CA file still trusts it.
-        let is_process = claimed
-            .is_ok_and(|it| matches!(it.kind, IdentityKind::Node(role) if role != Role::Admin));
+        let is_process = claimed.is_ok_and(|it| it.kind.is_process());
         let kind = match self.client_roots {
             _ if is_process => None,
             Some(_) => Some(IdentityKind::External),

@@ -27,7 +27,7 @@ use holdfast_common::security::acl::{
 };
 use holdfast_common::security::login::LOGIN_PREFIX;
 use holdfast_common::security::redact::without_secrets;
-use holdfast_common::security::tls::{CertIdentity, IdentityKind};
+use holdfast_common::security::tls::CertIdentity;
 use holdfast_common::types::key::Span;
 use holdfast_common::types::role::Role;
 
@@ -183,9 +183,10 @@ fn effective_identity(
     let forwarded = headers
         .get(IDENTITY_HEADER)
         .and_then(|value| value.to_str().ok()?.parse::<CertIdentity>().ok());
-    match (identity.kind, forwarded) {
-        (IdentityKind::Node(Role::Placement), Some(forwarded))
-            if forwarded.cluster.shares_trust_domain(identity.cluster) =>
+    match forwarded {
+        Some(forwarded)
+            if identity.kind.has_role(Role::Placement)
+                && forwarded.cluster.shares_trust_domain(identity.cluster) =>
         {
             Some(forwarded)
         }
@@ -259,6 +260,7 @@ fn write_audit_line(
 
 #[cfg(test)]
 mod tests {
+    use holdfast_common::security::tls::IdentityKind;
     use holdfast_common::types::ids::ClusterId;
 
     use super::*;

@@ -104,7 +104,7 @@ async fn every_operation_is_routed() {
         Arc::default(),
         Config::default(),
         None,
-        Arc::new(bytes::Bytes::new),
+        Default::default(),
         CancellationToken::new(),
     );
     let routes = routes(admin);

@@ -85,11 +85,11 @@ impl ProxyConnection {
             .await
             .map_err(|error| unreachable(&error))?
             .map_err(|error| unreachable(&error))?;
-        let expected = tls_role.map(|(_, role)| IdentityKind::Node(role));
-        if let (Some(expected), Some(peer)) = (expected, peer)
-            && peer.kind != expected
+        if let (Some((_, role)), Some(peer)) = (tls_role, peer)
+            && !peer.kind.has_role(role)
         {
-            let reason = format!("peer is {peer}, expected a {}", expected.as_str());
+            let expected = IdentityKind::Node(role).as_str();
+            let reason = format!("peer is {peer}, expected a {expected}");
             return Err(unreachable(&reason));
         }
 

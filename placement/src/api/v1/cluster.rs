@@ -109,6 +109,7 @@ pub(crate) fn members(ctx: &LeaderContext) -> Vec<Member> {
         reachable: responsive.contains(&replica_id(id)),
         rpc: member.rpc_address.clone(),
         http: member.http_address.clone(),
+        server: member.is_server,
     });
     members.collect()
 }
@@ -143,7 +144,7 @@ pub(crate) async fn transfer_leader(
         let is_voter = raft.voter_ids().any(|voter| voter == replica_id(&target));
         if !is_voter {
             return Err(Problem::conflict(format!(
-                "{to} is not a voter in the placement group yet"
+                "{to} is not a voter in the placement group: `holdfast placement ls` lists the followers"
             )));
         }
 
@@ -266,12 +267,14 @@ pub(crate) async fn remove_router(
     JsonBody(RemoveRouterRequest { address }): JsonBody<RemoveRouterRequest>,
 ) -> Reply<RouterRemoved> {
     let incarnation = ctx.with_view(|view| {
-        let incarnation = view.state.routers.get(&address);
-        match (incarnation, view.router_state(&address)) {
+        match (
+            view.state.routers.get(&address),
+            view.router_state(&address),
+        ) {
             (None, _) => Err(Problem::not_found(format!(
                 "router {address} not found: `holdfast router ls` lists the addresses"
             ))),
-            (Some(incarnation), RouterState::Down | RouterState::Unknown) => Ok(*incarnation),
+            (Some(router), RouterState::Down | RouterState::Unknown) => Ok(router.incarnation),
             (Some(_), RouterState::Up(_) | RouterState::NotReady(_)) => Err(Problem::conflict(
                 format!("router {address} sent a heartbeat in the last few seconds: stop it first"),
             )),

@@ -103,13 +103,18 @@ impl MockCluster {
             rpc_address: "p:1".into(),
             http_address: "p:2".into(),
             is_running: true,
+            is_leaving: false,
+            is_server: false,
         };
         cluster.apply(Command::Bootstrap {
             cluster: ClusterId(7),
             member_id: MemberId(1),
             member,
         });
-        cluster.state.routers.insert(ROUTER.to_owned(), 1);
+        cluster
+            .state
+            .routers
+            .insert(ROUTER.to_owned(), Default::default());
         for (i, zone) in zones.iter().enumerate() {
             let store = register(i as u64 + 1, zone);
             cluster.apply(Command::RegisterStore { store, now_ms: 0 });

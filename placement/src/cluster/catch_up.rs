@@ -1,0 +1,49 @@
+//! Decides when a store that has started is ready, so that the next one may stop. Performs no I/O.
+
+use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::range::Descriptor;
+
+use super::view::{ClusterView, Millis};
+use crate::fsm::state::StoreRecord;
+
+/// Number of log entries by which a follower of a busy range may trail its leader.
+const MAX_LAG: u64 = 128;
+
+/// Returns true if no range waits for a store that started `uptime` ago.
+pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>) -> bool {
+    let Some(store) = view.state.stores.get(&id) else {
+        return true;
+    };
+    // A range that lacks a quorum even with this store must not keep it out of service.
+    let ranges = view.state.map.iter_with_system();
+    let mut ranges =
+        ranges.filter(|range| !view.lacks_quorum(range.id, |it| view.is_unresponsive(it.store)));
+    view.heartbeat_age(id) < uptime
+        && !view.awaits_report(id)
+        && !view.is_unresponsive(id)
+        && !ranges.any(|range| waits_for(range, store, uptime, view))
+}
+
+/// Returns true if the store's voter is behind, or if the range lacks a voter that it can provide.
+fn waits_for(
+    range: &Descriptor,
+    store: &StoreRecord,
+    uptime: Millis,
+    view: &ClusterView<'_>,
+) -> bool {
+    let Some(voter) = range.voters().find(|voter| voter.store == store.id) else {
+        let voters = range.staying_voters();
+        let intact = voters.filter(|voter| !view.is_replica_lost(range.id, voter));
+        return intact.count() < view.target_voters(range)
+            && view.state.settings.schedulers.repair
+            && (range.replica_on(store.id).is_some() || view.is_valid_target(store, range));
+    };
+
+    // A report from before the start describes the previous process.
+    let leader = view.leader(range.id);
+    let leader = leader.filter(|leader| view.heartbeat_age(leader.store) < uptime);
+    let is_current = leader.is_some_and(|leader| {
+        leader.replica == voter.id || view.is_caught_up(range.id, voter.id, MAX_LAG)
+    });
+    !is_current || range.is_joint()
+}

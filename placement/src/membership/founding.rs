@@ -1,0 +1,75 @@
+//! Whether a server with an empty data directory founds a cluster or joins one. Performs no I/O.
+
+use holdfast_common::proto::placement::MemberStatus;
+
+/// The next action of a server that has `--initial-cluster`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Decision {
+    Join,
+    /// This server is first in the list. It must say so to probes before it asks the others again,
+    /// so that of two servers with differently ordered lists, at least one sees the other.
+    Announce,
+    Found,
+    /// The server with this name is also first in its own list.
+    Conflict(String),
+    Wait,
+}
+
+/// Decides from the response of each listed server, if any. `own` is this server's status.
+///
+/// A majority is not enough to found a cluster: any one server may hold an existing cluster's data.
+pub(super) fn decide(own: &MemberStatus, listed: &[Option<MemberStatus>]) -> Decision {
+    let is_own = |status: &MemberStatus| status.directory_id == own.directory_id;
+    let mut others = listed.iter().flatten().filter(|status| !is_own(status));
+    if others.clone().any(|status| status.cluster.is_some()) {
+        Decision::Join
+    } else if !listed.iter().take(1).flatten().any(is_own) || listed.contains(&None) {
+        Decision::Wait
+    } else if !own.bootstrapping {
+        Decision::Announce
+    } else if let Some(other) = others.find(|status| status.bootstrapping) {
+        Decision::Conflict(other.name.clone())
+    } else {
+        Decision::Found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::types::ids::ClusterId;
+
+    use super::*;
+
+    fn empty(directory_id: u64, bootstrapping: bool) -> MemberStatus {
+        MemberStatus {
+            name: "same".into(),
+            directory_id,
+            bootstrapping,
+            ..MemberStatus::default()
+        }
+    }
+
+    #[test]
+    fn only_the_first_server_founds_and_only_if_all_are_empty() {
+        let existing = MemberStatus {
+            cluster: Some(ClusterId(7)),
+            ..empty(3, false)
+        };
+        for (own, third, expected) in [
+            (empty(1, false), Some(empty(3, false)), Decision::Announce),
+            (empty(1, true), Some(empty(3, false)), Decision::Found),
+            (empty(1, true), None, Decision::Wait),
+            (empty(1, true), Some(existing), Decision::Join),
+            (
+                empty(1, true),
+                Some(empty(3, true)),
+                Decision::Conflict("same".into()),
+            ),
+            (empty(2, false), Some(empty(3, false)), Decision::Wait),
+            (empty(4, false), Some(empty(3, false)), Decision::Wait),
+        ] {
+            let listed = [Some(empty(1, true)), Some(empty(2, false)), third];
+            assert_eq!(decide(&own, &listed), expected, "{own:?} {listed:?}");
+        }
+    }
+}

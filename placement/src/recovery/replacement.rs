@@ -1,0 +1,131 @@
+//! Replacement of a store or a server by a process that has its name and an empty disk.
+//!
+//! The new process gets new IDs, so Raft is safe whatever becomes of the old one. The checks here
+//! protect the data instead: the old disk may be the last copy of a range, and may yet come back.
+
+use holdfast_common::proto::placement::{Error, JoinRequest, MemberKind, RegisterRequest};
+use holdfast_common::proto::recovery::CorruptionReport;
+use holdfast_common::types::ids::StoreId;
+
+use super::store_failure::{check_can_lose, handle_store_lost, unresponsive_stores};
+use crate::cluster::view::{ClusterView, StoreHealth};
+use crate::coordinator::member::Member;
+use crate::fsm::state::StoreRecord;
+use crate::membership::raft_group::replica_id;
+
+/// If a new store has the name of an existing one, marks the existing one as lost.
+///
+/// # Errors
+/// Fails without a change if that store is running or a range needs it.
+pub(crate) async fn replace_store(member: &Member, new: &RegisterRequest) -> Result<(), Error> {
+    let old = member.state().store_named(&new.name).cloned();
+    let Some(old) = old.filter(|old| old.directory_id != new.directory_id) else {
+        return Ok(());
+    };
+    let report = check_store(member, &old, old.rpc_address == new.rpc_address).await?;
+    match handle_store_lost(member, &report).await {
+        // An earlier attempt of this request has succeeded.
+        Err(Error::UnknownStore(_)) => Ok(()),
+        result => result,
+    }
+}
+
+/// If a new server has the name of an existing one, removes the existing one's member.
+///
+/// # Errors
+/// Fails without a change if that member is running, or if [`replace_store`] would fail afterward.
+pub(crate) async fn replace_server(member: &Member, new: &JoinRequest) -> Result<(), Error> {
+    let (MemberKind::Server { has_store }, None) = (new.kind, new.identity) else {
+        return Ok(());
+    };
+    let (old, store) = {
+        let state = member.state();
+        let old = state.members.iter().find(|(_, old)| old.name == new.name);
+        let old = old.map(|(id, old)| (*id, old.clone()));
+        (old, state.store_named(&new.name).cloned())
+    };
+    let has_same_address = old
+        .iter()
+        .any(|(_, old)| old.rpc_address == new.rpc_address);
+    let old = old.filter(|(_, old)| old.directory_id != new.directory_id);
+
+    if let Some((id, old)) = &old {
+        if *id == member.id || member.is_reachable(*id).await {
+            return Err(still_running(&new.name, &old.rpc_address));
+        }
+        if member.responsive_members().contains(&replica_id(id)) {
+            return Err(not_down_yet(&new.name));
+        }
+    }
+    if let Some(store) = store.filter(|_| !has_store) {
+        check_store(member, &store, has_same_address).await?;
+    }
+
+    // The removal commits only if the other members have a quorum.
+    match old {
+        Some((id, _)) => member.remove_member(id).await,
+        None => Ok(()),
+    }
+}
+
+/// Checks that the cluster can give up `old`, and returns the request to do so.
+async fn check_store(
+    member: &Member,
+    old: &StoreRecord,
+    has_same_address: bool,
+) -> Result<CorruptionReport, Error> {
+    let report = CorruptionReport {
+        cluster: member.cluster,
+        store: old.id,
+        directory_id: old.directory_id,
+        reason: format!("{} was started with an empty data directory", old.name),
+    };
+    let unresponsive = unresponsive_stores(member).await;
+    let checked = member.with_view(&*member.leader_state()?, |view| {
+        check_is_down(old, has_same_address, &unresponsive, view)?;
+        check_can_lose(&report, &unresponsive, view)
+    });
+    match checked {
+        Ok(()) | Err(Error::UnknownStore(_)) => Ok(report),
+        Err(Error::WouldLoseQuorum {
+            ranges, example, ..
+        }) => Err(Error::CannotReplace {
+            name: old.name.clone(),
+            reason: format!(
+                "{ranges} ranges have no quorum without its old data (for example range \
+                 {example}): restore its data directory, or start the other stores and then this \
+                 one; if they are lost too, see docs/operations/unsafe-recovery.md"
+            ),
+        }),
+        Err(error) => Err(error),
+    }
+}
+
+/// Checks that `old` is not running. Performs no I/O.
+///
+/// A process at another address may have been given the name by mistake. It must not take over
+/// while the real store restarts, so it waits until that store counts as down.
+fn check_is_down(
+    old: &StoreRecord,
+    has_same_address: bool,
+    unresponsive: &[StoreId],
+    view: &ClusterView<'_>,
+) -> Result<(), Error> {
+    if !unresponsive.contains(&old.id) {
+        return Err(still_running(&old.name, &old.rpc_address));
+    }
+    let is_down = view.store_health(old.id) == StoreHealth::Down
+        || (has_same_address && view.is_unresponsive(old.id));
+    is_down.then_some(()).ok_or_else(|| not_down_yet(&old.name))
+}
+
+fn still_running(name: &str, address: &str) -> Error {
+    Error::CannotReplace {
+        name: name.to_owned(),
+        reason: format!("it is running at {address}: stop it, or use another name"),
+    }
+}
+
+fn not_down_yet(name: &str) -> Error {
+    Error::Unavailable(format!("the previous {name} does not count as down yet"))
+}
