@@ -1,6 +1,6 @@
 //! Scrapes the metrics of all processes while this member is the leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api::fetch_text;
 use crate::cluster::routers::RouterState;
-use crate::coordinator::leader_state::LeaderState;
+use crate::cluster::view::ClusterView;
 use crate::coordinator::member::Member;
 use crate::stats::scrape::sample::{Sampler, ScrapeTarget, ScrapedMetrics};
 
@@ -54,7 +54,7 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
         }
 
         let scraped = tokio::select! {
-            scraped = scrape(targets(&member, &leader), tls.as_ref()) => scraped,
+            scraped = scrape(member.with_view(&leader, targets), tls.as_ref()) => scraped,
             () = shutdown.cancelled() => return,
         };
 
@@ -70,23 +70,30 @@ pub(crate) async fn run(member: Arc<Member>, tls: Option<Tls>, shutdown: Cancell
     }
 }
 
-fn targets(member: &Member, leader: &LeaderState) -> Vec<(ScrapeTarget, String)> {
-    member.with_view(leader, |view| {
-        let routers = view
-            .routers()
-            .filter(|(_, state)| *state != RouterState::Down);
-        let routers = routers
-            .map(|(address, _)| (ScrapeTarget::Router(address.to_owned()), address.to_owned()));
-        let stores = view.state.live_stores();
-        let stores =
-            stores.map(|store| (ScrapeTarget::Store(store.id), store.http_address.clone()));
-        let members = view.state.members.values().filter(|peer| peer.is_running);
-        let members = members.map(|peer| {
-            let target = ScrapeTarget::Placement(peer.name.clone());
-            (target, peer.http_address.clone())
-        });
-        routers.chain(stores).chain(members).collect()
-    })
+/// Returns each process once, with its address. Any port of a server has the metrics of all roles.
+fn targets(view: &ClusterView<'_>) -> Vec<(ScrapeTarget, String)> {
+    let members = view.state.members.values();
+    let servers = members.clone().filter(|peer| peer.is_server);
+    let servers = BTreeSet::from_iter(servers.map(|peer| &peer.name));
+
+    let routers = view.state.routers.iter().filter(|(address, router)| {
+        !servers.contains(&router.name) && view.router_state(address) != RouterState::Down
+    });
+    let routers =
+        routers.map(|(address, _)| (ScrapeTarget::Router(address.clone()), address.clone()));
+    let stores = view.state.live_stores().map(|store| {
+        let target = match servers.contains(&store.name) {
+            true => ScrapeTarget::Server(store.name.clone(), store.id),
+            false => ScrapeTarget::Store(store.id),
+        };
+        (target, store.http_address.clone())
+    });
+    let members = members.filter(|peer| peer.is_running && !peer.is_server);
+    let members = members.map(|peer| {
+        let target = ScrapeTarget::Placement(peer.name.clone());
+        (target, peer.http_address.clone())
+    });
+    routers.chain(stores).chain(members).collect()
 }
 
 /// Scrapes all targets, omitting those that do not respond.
@@ -112,4 +119,32 @@ async fn scrape(
         .map(scrape_one)
         .buffer_unordered(MAX_CONCURRENT_SCRAPES);
     responses.filter_map(std::future::ready).collect().await
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::types::ids::StoreId;
+
+    use super::*;
+    use crate::tests::mock_cluster::{MockCluster, ROUTER};
+
+    #[test]
+    fn server_is_scraped_once() {
+        let mut cluster = MockCluster::new(&["a", "b"]);
+        assert_eq!(targets(&cluster.view()).len(), 4);
+
+        let name = cluster.state.stores[&StoreId(1)].name.clone();
+        cluster.state.routers.get_mut(ROUTER).unwrap().name = name.clone();
+        for member in cluster.state.members.values_mut() {
+            (member.name, member.is_server) = (name.clone(), true);
+        }
+        let (targets, _): (Vec<_>, Vec<_>) = targets(&cluster.view()).into_iter().unzip();
+        assert_eq!(
+            targets,
+            [
+                ScrapeTarget::Server(name, StoreId(1)),
+                ScrapeTarget::Store(StoreId(2))
+            ]
+        );
+    }
 }
