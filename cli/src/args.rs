@@ -89,7 +89,7 @@ pub(crate) struct AdminArgs {
     /// Output format
     #[arg(short, long, value_enum, default_value_t)]
     pub(crate) output: OutputFormat,
-    /// URL of any placement driver member
+    /// Admin API URL, or a comma-separated list of servers or members to fail over between
     #[arg(
         long = "placement",
         value_name = "URL",

@@ -129,9 +129,10 @@ impl AuthArgs {
         Ok(token.filter(|token| !token.is_empty()))
     }
 
-    /// Builds a client for the admin API, or for the probe endpoints of any process.
-    pub(crate) fn admin_client(&self, url: &str) -> CliResult<AdminClient> {
-        if url.starts_with("https:") && self.ca.is_none() {
+    /// Builds a client for the admin API, or for the probe endpoints of any process. `urls` is a
+    /// comma-separated list.
+    pub(crate) fn admin_client(&self, urls: &str) -> CliResult<AdminClient> {
+        if urls.starts_with("https:") && self.ca.is_none() {
             let message = "https requires --ca, the CA that signed the server certificate";
             return Err(CliError::usage(message));
         }
@@ -141,7 +142,8 @@ impl AuthArgs {
             connect_timeout: Duration::from_secs(5),
             ..self.client_options()?
         };
-        Ok(AdminClient::new(&with_default_scheme(url), &options)?)
+        let urls = urls.split(',').map(with_default_scheme);
+        Ok(AdminClient::with_members(urls, &options)?)
     }
 
     /// Builds the options for a router client.
@@ -195,6 +197,7 @@ impl AuthArgs {
 
 /// Prepends `http://` to an address that has no scheme.
 pub(crate) fn with_default_scheme(url: &str) -> String {
+    let url = url.trim();
     if url.contains("://") {
         url.to_owned()
     } else {

@@ -165,6 +165,8 @@ impl Default for Command {
 /// Arguments of `holdfast server`: the server, or an admin subcommand.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<admin::server::ServerCommand>,
     #[command(flatten)]
     pub(crate) role: roles::server::ServerRoleArgs,
 }
@@ -199,7 +201,10 @@ pub(crate) struct RouterArgs {
 /// Runs a parsed command line.
 pub(crate) fn run(cli: Cli) -> CliResult {
     match cli.command.unwrap_or_default() {
-        Command::Server(args) => roles::server::run(args.role),
+        Command::Server(args) => match args.command {
+            Some(command) => run_client(admin::server::run(command)),
+            None => roles::server::run(args.role),
+        },
         Command::Up(args) => up::run(args),
         Command::Placement(args) => match args.command {
             Some(command) => run_client(admin::placement::run(command)),
@@ -329,6 +334,41 @@ mod tests {
             );
         }
         assert!(parse("cert create-node --role store --name a --host a:7420").is_err());
+    }
+
+    #[test]
+    fn commands_quoted_in_messages_exist() {
+        let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let crates = ["cli", "client", "common", "placement", "router", "store"];
+        let (mut paths, mut checked) = (Vec::from(crates.map(|name| root.join(name))), 0);
+        paths.push(root.join("docs/operations/runbook.md"));
+        while let Some(path) = paths.pop() {
+            paths.extend(
+                path.read_dir()
+                    .into_iter()
+                    .flatten()
+                    .map(|it| it.unwrap().path()),
+            );
+            let text = std::fs::read_to_string(&path).unwrap_or_default();
+            let lines = text.lines().filter(|line| !line.trim().starts_with("//"));
+            let words = lines.flat_map(|line| line.trim_end_matches('\\').split_whitespace());
+            let text = Vec::from_iter(words).join(" ");
+
+            for rest in text.split(concat!('`', "holdfast ")).skip(1) {
+                // A message may omit arguments, or have placeholders for them.
+                let line = rest.split('`').next().unwrap();
+                let is_wrong = parse(line).is_err_and(|error| {
+                    use ErrorKind::{ArgumentConflict, InvalidSubcommand, UnknownArgument};
+                    matches!(
+                        error.kind(),
+                        ArgumentConflict | InvalidSubcommand | UnknownArgument
+                    )
+                });
+                assert!(!is_wrong, "{}: {line}", path.display());
+                checked += 1;
+            }
+        }
+        assert!(checked > 30, "{checked}");
     }
 
     #[test]

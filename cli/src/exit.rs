@@ -109,7 +109,8 @@ impl From<holdfast_client::Error> for CliError {
                 &problem,
                 match problem.code.as_str() {
                     NOT_ADMIN_API => {
-                        "check that --placement is the HTTP address of a placement member"
+                        "check that --placement is the HTTP address of a placement member (port \
+                         7410 by default)"
                     }
                     _ => "check that --router is the HTTP address of a router",
                 },

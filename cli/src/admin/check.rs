@@ -5,6 +5,7 @@ use clap::Args;
 use holdfast_client::admin::range::{CheckReport, CheckVerdict, ReplicaCheck};
 use serde_json::{Value, json};
 
+use super::names::StoreNames;
 use super::print::{cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -27,6 +28,7 @@ type Outcome = Result<CheckReport, (u64, String)>;
 
 pub(super) async fn run(args: CheckArgs) -> CliResult {
     let api = args.admin.api()?;
+    let names = StoreNames::fetch(&api).await?;
     let mut reports = Vec::new();
     if let Some(id) = args.id {
         reports.push(Ok(api.check(id).await?));
@@ -48,7 +50,7 @@ pub(super) async fn run(args: CheckArgs) -> CliResult {
         "RANGE", "VERDICT", "INDEX", "REPLICA", "STORE", "ROWS", "BYTES", "CHECKSUM", "NOTE",
     ];
     output::print(args.admin.output, &document, &header, |_| {
-        reports.iter().flat_map(rows).collect()
+        reports.iter().flat_map(|it| rows(it, &names)).collect()
     })?;
     exit_result(&reports)
 }
@@ -79,7 +81,7 @@ fn exit_result(reports: &[Outcome]) -> CliResult {
     }
 }
 
-fn rows(outcome: &Outcome) -> Vec<Vec<String>> {
+fn rows(outcome: &Outcome, names: &StoreNames) -> Vec<Vec<String>> {
     let report = match outcome {
         Ok(report) => report,
         Err((id, reason)) => return vec![cells![id, "failed", "", "", "", "", "", "", reason]],
@@ -96,7 +98,7 @@ fn rows(outcome: &Outcome) -> Vec<Vec<String>> {
             verdict,
             index,
             replica.replica_id,
-            replica.store_id,
+            names.name(replica.store_id),
             optional(replica.rows),
             optional(replica.bytes),
             optional(replica.checksum.as_ref()),
@@ -154,11 +156,14 @@ mod tests {
             },
             {"replica_id": 3, "store_id": 3, "suspect": false, "unknown_reason": "away"},
         ]});
-        let rows = rows(&Ok(serde_json::from_value(report).unwrap()));
+        let rows = rows(
+            &Ok(serde_json::from_value(report).unwrap()),
+            &StoreNames::default(),
+        );
         assert_eq!(rows.iter().map(Vec::len).collect::<Vec<_>>(), [9, 9, 9]);
         assert_eq!(rows[1][8], "differs from majority");
         assert_eq!(rows[2][8], "away");
-        let failed = super::rows(&Err((7, "no leader".to_owned())));
+        let failed = super::rows(&Err((7, "no leader".to_owned())), &StoreNames::default());
         assert_eq!((failed.len(), failed[0].len()), (1, 9));
     }
 }

@@ -7,6 +7,7 @@ use holdfast_common::env::clock;
 use indicatif::ProgressBar;
 use serde_json::json;
 
+use super::names::StoreNames;
 use super::print::cells;
 use crate::args::ChangeArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -14,10 +15,14 @@ use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) async fn run(args: &ChangeArgs, id: u64) -> CliResult {
+pub(super) async fn run(args: &ChangeArgs, store: &str) -> CliResult {
     let api = args.admin.api()?;
+    let names = StoreNames::fetch(&api).await?;
+    let id = names.id(store)?;
+    let name = names.name(id);
+
     let mut status = api.compact(id).await?;
-    let progress = ProgressBar::new_spinner().with_message(format!("compacting store {id}"));
+    let progress = ProgressBar::new_spinner().with_message(format!("compacting store {name}"));
     while !args.no_wait && matches!(status.state, Queued | Running) {
         progress.tick();
         clock::sleep(POLL_INTERVAL).await;
@@ -27,20 +32,20 @@ pub(super) async fn run(args: &ChangeArgs, id: u64) -> CliResult {
 
     let [size, dead] = [status.sst_bytes, status.dead_bytes].map(output::bytes);
     let header = ["STORE", "STATE", "SIZE", "DEAD"];
-    let rows = vec![cells![id, status.state, size, dead]];
+    let rows = vec![cells![name, status.state, size, dead]];
     output::print(args.admin.output, &json!(status), &header, |_| rows)?;
 
     match status.state {
         Failed => Err(CliError::new(
             ExitKind::Other,
             format!(
-                "store {id} has no space for a copy of its live data, or has a compaction backlog: \
+                "store {name} has no space for a copy of its live data, or has a compaction backlog: \
                  grow its disk, or retry under a lighter write load"
             ),
         )),
         Idle => Err(CliError::new(
             ExitKind::OutcomeUnknown,
-            format!("store {id} restarted during the compaction: run the command again"),
+            format!("store {name} restarted during the compaction: run the command again"),
         )),
         _ => Ok(()),
     }

@@ -89,12 +89,17 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
         return Err(CliError::usage(format!("{} already exists", name())));
     }
 
-    let url = Url::parse(&with_default_scheme(&args.admin.url))
-        .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
-    // The bundle quotes errors, which must not contain a password from the URL.
-    let address = url.authority().rsplit('@').next().unwrap_or_default();
-    let base = format!("{}://{address}{}", url.scheme(), url.path());
-    let api = args.admin.auth.admin_client(&base)?;
+    // The bundle quotes errors, which must not contain a password from a URL.
+    let (mut bases, mut members, mut scheme) = (Vec::new(), BTreeMap::new(), String::new());
+    for url in args.admin.url.split(',') {
+        let url = Url::parse(&with_default_scheme(url))
+            .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
+        let address = url.authority().rsplit('@').next().unwrap_or_default();
+        scheme = url.scheme().to_owned();
+        bases.push(format!("{scheme}://{address}{}", url.path()));
+        members.insert(address.to_owned(), "placement");
+    }
+    let api = args.admin.auth.admin_client(&bases.join(","))?;
 
     let mut bundle = Bundle::create(&args.file).with_context(name)?;
     if let Some(dir) = &args.logs {
@@ -103,7 +108,7 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
 
     let mut processes = add_cluster(&mut bundle, &api).await?;
     if processes.is_empty() {
-        processes.insert(address.to_owned(), "placement");
+        processes = members;
     }
     for address in &args.process {
         let address = address
@@ -111,7 +116,7 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
             .map_or(&**address, |(_, rest)| rest);
         processes.entry(address.to_owned()).or_insert("process");
     }
-    add_processes(&mut bundle, &processes, url.scheme(), &args.admin).await?;
+    add_processes(&mut bundle, &processes, &scheme, &args.admin).await?;
 
     if bundle.files.is_empty()
         && let Some((_, error)) = bundle.errors.pop_first()

@@ -8,13 +8,14 @@ use holdfast_client::admin::store::{DrainProgress, EvacuationPlan, Store, StoreS
 use holdfast_common::env::clock;
 use holdfast_common::text::escape;
 
+use super::names::StoreNames;
 use super::print;
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
 /// Interval between polls of the store's state.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A way to take a store out of service.
 #[derive(Clone, Copy)]
@@ -25,32 +26,33 @@ pub(super) enum Action {
 
 /// Prints the plan for a drain or decommission without starting it. Fails if the plan is not
 /// feasible.
-async fn plan(admin: &AdminArgs, id: u64, action: Action) -> CliResult {
+async fn plan(admin: &AdminArgs, id: u64, action: Action, names: &StoreNames) -> CliResult {
+    let name = names.name(id);
     let plan = match action {
         Action::Drain => admin.api()?.plan_drain(id).await?,
         Action::Decommission => admin.api()?.plan_decommission(id).await?,
     };
-    print::report(admin, &plan, |plan| print_plan(id, plan))?;
+    print::report(admin, &plan, |plan| print_plan(&name, plan, names))?;
     if plan.possible {
         return Ok(());
     }
-    let message = format!("store {id} cannot be taken out of service now");
+    let message = format!("store {name} cannot be taken out of service now");
     Err(CliError::new(ExitKind::Other, message))
 }
 
-fn print_plan(id: u64, plan: &EvacuationPlan) -> CliResult {
+fn print_plan(name: &str, plan: &EvacuationPlan, names: &StoreNames) -> CliResult {
     let (ranges, size, leaders) = (plan.ranges, output::bytes(plan.size_bytes), plan.leaders);
     output::line(format!(
-        "store {id} has {ranges} replicas ({size}) and {leaders} leaders"
+        "store {name} has {ranges} replicas ({size}) and {leaders} leaders"
     ))?;
     if plan.sequencer_leader {
-        output::line(format!("store {id} also leads the sequencer"))?;
+        output::line(format!("store {name} also leads the sequencer"))?;
     } else if plan.sequencer_replica {
-        output::line(format!("store {id} also has a replica of the sequencer"))?;
+        output::line(format!("store {name} also has a replica of the sequencer"))?;
     }
 
     for planned in &plan.moves {
-        let (range, to) = (planned.range_id, planned.to_store);
+        let (range, to) = (planned.range_id, names.name(planned.to_store));
         let size = output::bytes(planned.size_bytes);
         output::line(format!("range {range} would move to store {to} ({size})"))?;
     }
@@ -64,48 +66,72 @@ fn print_plan(id: u64, plan: &EvacuationPlan) -> CliResult {
 }
 
 /// Puts a store back into service.
-pub(super) async fn resume(admin: &AdminArgs, id: u64) -> CliResult {
-    print_store(admin, &admin.api()?.resume(id).await?)
+pub(super) async fn resume(admin: &AdminArgs, store: &str) -> CliResult {
+    let api = admin.api()?;
+    let id = StoreNames::fetch(&api).await?.id(store)?;
+    print_store(admin, &api.resume(id).await?)
 }
 
-/// Starts a drain or decommission and waits for it to finish, unless `--no-wait` is set. Fails if
-/// another request changes the store's target state in the meantime.
-pub(super) async fn run(args: &ChangeArgs, id: u64, action: Action, dry_run: bool) -> CliResult {
+/// Starts a drain or decommission and waits for it to finish, unless `--no-wait` is set.
+pub(super) async fn run(
+    args: &ChangeArgs,
+    store: &str,
+    action: Action,
+    dry_run: bool,
+) -> CliResult {
+    let api = args.admin.api()?;
+    let names = StoreNames::fetch(&api).await?;
+    let id = names.id(store)?;
     if dry_run {
-        return plan(&args.admin, id, action).await;
+        return plan(&args.admin, id, action, &names).await;
     }
 
-    let api = args.admin.api()?;
-    let (mut store, unit) = match action {
-        Action::Drain => (api.drain(id).await?, "leaders transferred"),
-        Action::Decommission => (api.decommission(id, false).await?, "replicas moved"),
+    let mut store = match action {
+        Action::Drain => api.drain(id).await?,
+        Action::Decommission => api.decommission(id, false).await?,
     };
-
     if !args.no_wait {
-        let (progress, mut total) = (output::progress_bar(0), 0);
-        store = poll_store(&api, id).await?;
-        while let Some(remaining) = remaining_work(&store, action)? {
-            total = total.max(remaining as u64);
-            progress.set_length(total);
-            progress.set_position(total - remaining as u64);
-            let details = print::optional(store.drain.as_ref().map(progress_details));
-            progress.set_message(escape::single_line(format!("{unit}{details}")));
-            clock::sleep(POLL_INTERVAL).await;
-            store = poll_store(&api, id).await?;
-        }
+        store = wait(&api, id, action).await?;
     }
     print_store(&args.admin, &store)
 }
 
-/// Fetches a store once the placement leader has heard from all stores. A new leader does not
-/// know any range leaders yet, and would report every store as drained.
+/// Shows the progress of a drain or decommission until it ends. Fails if another request changes
+/// the store's target state in the meantime.
+pub(super) async fn wait(api: &AdminClient, id: u64, action: Action) -> CliResult<Store> {
+    let unit = match action {
+        Action::Drain => "leaders transferred",
+        Action::Decommission => "replicas moved",
+    };
+    let (progress, mut total) = (output::progress_bar(0), 0);
+    loop {
+        let store = poll_store(api, id).await?;
+        let Some(remaining) = remaining_work(&store, action)? else {
+            return Ok(store);
+        };
+        total = total.max(remaining as u64);
+        progress.set_length(total);
+        progress.set_position(total - remaining as u64);
+        let details = print::optional(store.drain.as_ref().map(progress_details));
+        progress.set_message(escape::single_line(format!("{unit}{details}")));
+        clock::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fetches a store once the placement leader has the stores' reports. A new leader does not know
+/// any range leaders yet, and would report every store as drained.
 async fn poll_store(api: &AdminClient, id: u64) -> CliResult<Store> {
     let api = api.polling();
     let awaits_reports = |problem: &HealthProblem| problem.check == "not_settled";
-    while api.cluster().await?.problems.iter().any(awaits_reports) {
+    loop {
+        if !api.cluster().await?.problems.iter().any(awaits_reports) {
+            let store = api.store(id).await?;
+            if store.state != StoreState::Draining || store.last_heartbeat_age_ms.is_some() {
+                return Ok(store);
+            }
+        }
         clock::sleep(POLL_INTERVAL).await;
     }
-    Ok(api.store(id).await?)
 }
 
 /// Returns the number of leaders (drain) or replicas (decommission) left to move, or `None` once
@@ -115,7 +141,7 @@ async fn poll_store(api: &AdminClient, id: u64) -> CliResult<Store> {
 /// # Errors
 /// Fails if the action was cancelled or replaced by another one.
 fn remaining_work(store: &Store, action: Action) -> CliResult<Option<usize>> {
-    let Store { id, state, .. } = *store;
+    let (name, state) = (&store.name, store.state);
     match (action, state, &store.drain) {
         (Action::Drain, _, Some(drain)) => Ok(Some(drain.leaders_left).filter(|left| *left > 0)),
         (Action::Decommission, StoreState::Removed, _) => Ok(None),
@@ -126,7 +152,7 @@ fn remaining_work(store: &Store, action: Action) -> CliResult<Option<usize>> {
         }
         _ => Err(CliError::new(
             ExitKind::PreconditionFailed,
-            format!("interrupted by another request: store {id} is now {state}"),
+            format!("interrupted by another request: store {name} is now {state}"),
         )),
     }
 }
@@ -149,7 +175,7 @@ fn progress_details(drain: &DrainProgress) -> String {
 fn print_store(admin: &AdminArgs, store: &Store) -> CliResult {
     let text = format!(
         "store {}: {}, {} replicas, {} leaders",
-        store.id, store.state, store.ranges, store.leaders
+        store.name, store.state, store.ranges, store.leaders
     );
     print::line(admin, store, text)
 }
@@ -163,12 +189,8 @@ mod tests {
     #[test]
     fn completes_only_in_the_requested_state() {
         let remaining = |action, state: &str, drain: Value| {
-            let store = json!({
-                "id": 4, "state": state, "ranges": 1, "drain": drain,
-                "name": "", "labels": {}, "rpc": "", "http": "", "leaders": 0, "operators": 0,
-                "sequencer_replica": false, "sequencer_leader": false,
-            });
-            let store = serde_json::from_value(store).unwrap();
+            let mut store = crate::admin::mock::store(4, "d", state);
+            store.drain = serde_json::from_value(drain).unwrap();
             remaining_work(&store, action).map_err(|error| error.kind())
         };
         let drain = |leaders: u64, ranges: u64| {

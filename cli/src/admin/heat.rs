@@ -2,6 +2,7 @@
 
 use holdfast_client::admin::range::{HotKey, Range};
 
+use super::names::StoreNames;
 use super::print::{self, cells, optional};
 use crate::args::AdminArgs;
 use crate::exit::CliResult;
@@ -22,13 +23,15 @@ const HEADER: [&str; 10] = [
 
 /// Prints the `top` ranges in descending order of load.
 pub(super) async fn run(admin: &AdminArgs, top: usize) -> CliResult {
-    let mut ranges = admin.api()?.ranges(false).await?;
+    let api = admin.api()?;
+    let names = StoreNames::fetch(&api).await?;
+    let mut ranges = api.ranges(false).await?;
     ranges.sort_by(|a, b| b.load.total_cmp(&a.load));
     ranges.truncate(top);
-    print::table(admin, &ranges, &HEADER, row)
+    print::table(admin, &ranges, &HEADER, |range| row(range, &names))
 }
 
-fn row(range: &Range) -> Vec<String> {
+fn row(range: &Range, names: &StoreNames) -> Vec<String> {
     let (start, end) = print::bounds(&range.span);
     let hot_key = range.hot_key.as_ref().map(|HotKey { key, percent }| {
         let key = print::key(Some(&key.key), &key.key_base64);
@@ -38,7 +41,7 @@ fn row(range: &Range) -> Vec<String> {
         range.id,
         start,
         end,
-        optional(range.leader_store),
+        names.optional(range.leader_store),
         format!("{:.0}", range.load),
         format!("{:.0}", range.reads_per_second),
         format!("{:.0}", range.writes_per_second),

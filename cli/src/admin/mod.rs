@@ -8,6 +8,7 @@ mod decommission;
 mod heat;
 #[cfg(test)]
 mod mock;
+mod names;
 pub(crate) mod operator;
 pub(crate) mod placement;
 pub(crate) mod plan;
@@ -18,6 +19,7 @@ mod recover;
 pub(crate) mod role;
 pub(crate) mod router;
 pub(crate) mod rule;
+pub(crate) mod server;
 pub(crate) mod status;
 pub(crate) mod store;
 pub(crate) mod token;

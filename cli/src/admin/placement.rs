@@ -109,6 +109,12 @@ async fn replace(name: &str, args: &ChangeArgs) -> CliResult {
         return Err(CliError::new(ExitKind::NotFound, message));
     };
 
+    if old.server {
+        return Err(CliError::usage(format!(
+            "{name} is a server: to replace it, start it with an empty data directory"
+        )));
+    }
+
     let removed = api.remove_member(name).await?;
     output::note(format!(
         "holdfast: {name} was removed: start it with the same name and an empty data \

@@ -6,6 +6,7 @@ use holdfast_client::admin::plan::{
 };
 use holdfast_common::text::units::Unit;
 
+use super::names::StoreNames;
 use super::print::{self, cells, optional};
 use super::rule::{self, RuleArgs};
 use crate::args::{AdminArgs, check_unique, parse_pair};
@@ -25,10 +26,10 @@ pub(crate) struct PlanArgs {
         value_parser = parse_pair,
     )]
     labels: Vec<(String, String)>,
-    /// ID of a store to decommission (repeatable)
+    /// Name or ID of a store to decommission (repeatable)
     #[arg(long = "remove-store", value_name = "STORE")]
-    remove_stores: Vec<u64>,
-    /// Stores that fail permanently: store=ID, or a label such as zone=a (repeatable)
+    remove_stores: Vec<String>,
+    /// Stores that fail permanently: store=NAME, or a label such as zone=a (repeatable)
     #[arg(long, value_name = "SELECTOR")]
     fail: Vec<String>,
     /// Name of a placement rule to delete (repeatable)
@@ -48,32 +49,44 @@ pub(crate) struct PlanArgs {
 
 /// Requests a plan and prints it. Fails if a store in `--remove-store` cannot be decommissioned,
 /// or if `--set-rule` leaves a rule unsatisfiable.
-pub(crate) async fn run(args: PlanArgs) -> CliResult {
+pub(crate) async fn run(mut args: PlanArgs) -> CliResult {
     check_unique(&args.labels)?;
+    let set_rules = match args.name {
+        Some(name) => [(name, args.rule.to_spec()?)].into(),
+        None => [].into(),
+    };
+
+    let api = args.admin.api()?;
+    let names = StoreNames::fetch(&api).await?;
+    for selector in &mut args.fail {
+        if let Some(store) = selector.strip_prefix("store=") {
+            *selector = format!("store={}", names.id(store)?);
+        }
+    }
+
     let request = PlanRequest {
-        set_rules: match args.name {
-            Some(name) => [(name, args.rule.to_spec()?)].into(),
-            None => [].into(),
-        },
+        set_rules,
         delete_rules: args.delete_rules,
         add_stores: args.add_stores,
         labels: args.labels.into_iter().collect(),
-        remove_stores: args.remove_stores,
+        remove_stores: names.ids(&args.remove_stores)?,
         fail: args.fail,
         bytes_per_second: args.bytes_per_second,
     };
-    let plan = args.admin.api()?.plan(&request).await?;
-    print::report(&args.admin, &plan, |plan| print_plan(&args.admin, plan))?;
+    let plan = api.plan(&request).await?;
+    print::report(&args.admin, &plan, |plan| {
+        print_plan(&args.admin, plan, &names)
+    })?;
 
     if !request.set_rules.is_empty() && !plan.rule_problems.is_empty() {
         return Err(rule::unsatisfiable());
     }
-    check_removals(&plan.refused)
+    check_removals(&plan.refused, &names)
 }
 
 /// Fails with the same exit code as `store decommission --dry-run` if any removal was rejected.
-fn check_removals(rejected: &[RejectedRemoval]) -> CliResult {
-    let stores = Vec::from_iter(rejected.iter().map(|removal| removal.store_id.to_string()));
+fn check_removals(rejected: &[RejectedRemoval], names: &StoreNames) -> CliResult {
+    let stores = Vec::from_iter(rejected.iter().map(|it| names.name(it.store_id)));
     if stores.is_empty() {
         return Ok(());
     }
@@ -81,16 +94,16 @@ fn check_removals(rejected: &[RejectedRemoval]) -> CliResult {
     Err(CliError::new(ExitKind::Other, message))
 }
 
-fn print_plan(admin: &AdminArgs, plan: &Plan) -> CliResult {
+fn print_plan(admin: &AdminArgs, plan: &Plan, names: &StoreNames) -> CliResult {
     let header = ["ROUND", "RANGE", "CHANGE", "FROM", "TO", "SIZE", "TRIGGER"];
-    print::table(admin, &plan.changes, &header, change_row)?;
+    print::table(admin, &plan.changes, &header, |it| change_row(it, names))?;
     let omitted = plan.changes_total.saturating_sub(plan.changes.len());
     if omitted > 0 {
         output::line(format!("and {omitted} more changes"))?;
     }
 
     let header = ["STORE", "REPLICAS", "LEADERS", "SEQUENCER", "SIZE"];
-    print::table(admin, &plan.stores, &header, store_row)?;
+    print::table(admin, &plan.stores, &header, |it| store_row(it, names))?;
     output::line(format!(
         "{} moves, {} in total, about {} s at {}/s",
         plan.moves_total,
@@ -102,21 +115,26 @@ fn print_plan(admin: &AdminArgs, plan: &Plan) -> CliResult {
     if !plan.converged {
         output::line("plan is incomplete: the simulation did not converge")?;
     }
-    print_violations("violation before the moves", &plan.initial_violations)?;
-    print_violations("remaining violation", &plan.violations)?;
+    print_violations(
+        "violation before the moves",
+        &plan.initial_violations,
+        names,
+    )?;
+    print_violations("remaining violation", &plan.violations, names)?;
     print::messages("problem: ", &plan.rule_problems)?;
     print::messages("blocked: ", &plan.stuck)?;
     for RejectedRemoval { store_id, problems } in &plan.refused {
-        print::messages(&format!("store {store_id} cannot be removed: "), problems)?;
+        let name = names.name(*store_id);
+        print::messages(&format!("store {name} cannot be removed: "), problems)?;
     }
     Ok(())
 }
 
-fn print_violations(phase: &str, violations: &Violations) -> CliResult {
+fn print_violations(phase: &str, violations: &Violations, names: &StoreNames) -> CliResult {
     for item in &violations.items {
         let location = match (item.range_id, item.store_id) {
             (None, None) => String::new(),
-            (None, Some(store)) => format!(" (store {store})"),
+            (None, Some(store)) => format!(" (store {})", names.name(store)),
             (Some(range), _) => format!(" (range {range})"),
         };
         output::line(format!("{phase}: {}{location}", item.rule))?;
@@ -124,25 +142,25 @@ fn print_violations(phase: &str, violations: &Violations) -> CliResult {
     Ok(())
 }
 
-fn change_row(planned: &PlannedChange) -> Vec<String> {
+fn change_row(planned: &PlannedChange, names: &StoreNames) -> Vec<String> {
     cells![
         planned.round,
         planned.range_id,
         planned.kind,
-        optional(planned.change.from_store),
-        optional(planned.change.to_store),
+        names.optional(planned.change.from_store),
+        names.optional(planned.change.to_store),
         optional((planned.size_bytes > 0).then(|| output::bytes(planned.size_bytes))),
         planned.why
     ]
 }
 
-fn store_row(store: &PlannedStore) -> Vec<String> {
+fn store_row(store: &PlannedStore, names: &StoreNames) -> Vec<String> {
     let change = |cell: fn(StoreSummary) -> String| {
         let (before, after) = (store.before.map(cell), store.after.map(cell));
         format!("{} -> {}", optional(before), optional(after))
     };
     cells![
-        store.id,
+        names.name(store.id),
         change(|summary| summary.replicas.to_string()),
         change(|summary| summary.leaders.to_string()),
         change(|summary| u8::from(summary.sequencer_replica).to_string()),
@@ -156,7 +174,9 @@ mod tests {
 
     #[test]
     fn rejected_removal_fails_the_plan() {
-        let exit = |rejected: &[_]| check_removals(rejected).map_err(|error| error.kind());
+        let exit = |rejected: &[_]| {
+            check_removals(rejected, &StoreNames::default()).map_err(|error| error.kind())
+        };
         assert_eq!(exit(&[]), Ok(()));
         let rejected = RejectedRemoval {
             store_id: 3,

@@ -3,7 +3,6 @@
 use std::fmt::Display;
 
 use holdfast_client::admin::key::Span;
-use holdfast_client::admin::range::ReplicaRole;
 use holdfast_common::text::escape;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -74,15 +73,6 @@ pub(super) fn key(text: Option<&String>, base64: &Option<String>) -> String {
 pub(super) fn bounds(span: &Span) -> (String, String) {
     let start = key(span.start.as_ref(), &span.start_base64);
     (start, key(span.end.as_ref(), &span.end_base64))
-}
-
-/// Formats a range's replicas as store IDs, with the role of each that is not a voter.
-pub(super) fn replicas(replicas: impl Iterator<Item = (u64, ReplicaRole)>) -> String {
-    let stores = replicas.map(|(store, role)| match role {
-        ReplicaRole::Voter => store.to_string(),
-        _ => format!("{store} ({role})"),
-    });
-    Vec::from_iter(stores).join(" ")
 }
 
 /// Lists the fields of a document in alphabetical order, with nested ones as `outer.inner`.

@@ -4,10 +4,11 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::{Args, Subcommand};
-use holdfast_client::admin::range::Range;
+use holdfast_client::admin::range::{Range, ReplicaRole};
 
 use super::heat;
-use super::print::{self, cells, optional};
+use super::names::StoreNames;
+use super::print::{self, cells};
 use super::wait::run_operator;
 use crate::args::{AdminArgs, ChangeArgs};
 use crate::exit::CliResult;
@@ -45,12 +46,12 @@ pub(crate) enum RangeCommand {
     Move {
         /// Range ID
         id: u64,
-        /// Source store ID
+        /// Source store name or ID
         #[arg(long)]
-        from: u64,
-        /// Target store ID
+        from: String,
+        /// Target store name or ID
         #[arg(long)]
-        to: u64,
+        to: String,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -58,9 +59,9 @@ pub(crate) enum RangeCommand {
     TransferLeader {
         /// Range ID
         id: u64,
-        /// Target store ID
+        /// Target store name or ID
         #[arg(long)]
-        to: u64,
+        to: String,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -103,7 +104,7 @@ pub(crate) async fn run(command: RangeCommand) -> CliResult {
     match command {
         RangeCommand::Ls(args) => list(args).await,
         RangeCommand::Heat { top, admin } => heat::run(&admin, top).await,
-        RangeCommand::Show { id, admin } => print(&admin, &[admin.api()?.range(id).await?]),
+        RangeCommand::Show { id, admin } => print(&admin, &[admin.api()?.range(id).await?]).await,
         RangeCommand::Split(args) => match (args.at, args.id) {
             (Some(key), _) => {
                 run_operator(&args.change, async |api| api.split_at(key.as_bytes()).await).await
@@ -119,9 +120,20 @@ pub(crate) async fn run(command: RangeCommand) -> CliResult {
             from,
             to,
             change,
-        } => run_operator(&change, async |api| api.move_replica(id, from, to).await).await,
+        } => {
+            run_operator(&change, async |api| {
+                let names = StoreNames::fetch(api).await?;
+                let (from, to) = (names.id(&from)?, names.id(&to)?);
+                CliResult::Ok(api.move_replica(id, from, to).await?)
+            })
+            .await
+        }
         RangeCommand::TransferLeader { id, to, change } => {
-            run_operator(&change, async |api| api.transfer_leader(id, to).await).await
+            run_operator(&change, async |api| {
+                let to = StoreNames::fetch(api).await?.id(&to)?;
+                CliResult::Ok(api.transfer_leader(id, to).await?)
+            })
+            .await
         }
         RangeCommand::Check(args) => super::check::run(args).await,
         RangeCommand::Scatter(args) => super::presplit::scatter(args).await,
@@ -135,29 +147,33 @@ async fn list(args: LsArgs) -> CliResult {
         Some(key) => Vec::from_iter(api.range_of(key.as_bytes()).await?),
         None => api.ranges(args.system).await?,
     };
-    print(&args.admin, &ranges)
+    print(&args.admin, &ranges).await
 }
 
-fn print(admin: &AdminArgs, ranges: &[Range]) -> CliResult {
+async fn print(admin: &AdminArgs, ranges: &[Range]) -> CliResult {
     let header = [
         "RANGE", "START", "END", "EPOCH", "LEADER", "STORES", "SIZE", "KEYS", "STATE",
     ];
-    print::table(admin, ranges, &header, row)
+    let names = StoreNames::fetch(&admin.api()?).await?;
+    print::table(admin, ranges, &header, |range| row(range, &names))
 }
 
-fn row(range: &Range) -> Vec<String> {
+fn row(range: &Range, names: &StoreNames) -> Vec<String> {
     let (start, end) = match range.span.system {
         true => ("(sequencer)".to_owned(), String::new()),
         false => print::bounds(&range.span),
     };
-    let replicas = range.replicas.iter();
+    let replicas = range.replicas.iter().map(|replica| match replica.role {
+        ReplicaRole::Voter => names.name(replica.store_id),
+        role => format!("{} ({role})", names.name(replica.store_id)),
+    });
     cells![
         range.id,
         start,
         end,
         format!("{}.{}", range.epoch.bounds, range.epoch.membership),
-        optional(range.leader_store),
-        print::replicas(replicas.map(|replica| (replica.store_id, replica.role))),
+        names.optional(range.leader_store),
+        Vec::from_iter(replicas).join(" "),
         output::bytes(range.size_bytes),
         range.keys,
         range.state

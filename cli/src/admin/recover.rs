@@ -7,6 +7,7 @@ use holdfast_client::admin::recovery::{
     RangeRecovery, Recovery, RecoveryRequest, RecoveryVerdict as Verdict,
 };
 
+use super::names::StoreNames;
 use super::print::{self, optional};
 use crate::args::ChangeArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -16,9 +17,9 @@ use crate::output;
 pub(crate) struct RecoverArgs {
     /// Range ID [default: all ranges that lost quorum because of the lost stores]
     id: Option<u64>,
-    /// ID of a permanently lost store; repeat for every lost store
+    /// Name or ID of a permanently lost store; repeat for every lost store
     #[arg(long = "lost-store", required = true, value_name = "STORE")]
-    lost_stores: Vec<u64>,
+    lost_stores: Vec<String>,
     /// Recreate ranges that have no surviving replica as empty ranges
     #[arg(long)]
     create_empty: bool,
@@ -31,8 +32,9 @@ pub(crate) struct RecoverArgs {
 
 pub(super) async fn run(args: RecoverArgs) -> CliResult {
     let api = args.change.admin.api()?;
+    let names = StoreNames::fetch(&api).await?;
     let request = RecoveryRequest {
-        lost_stores: args.lost_stores,
+        lost_stores: names.ids(&args.lost_stores)?,
         create_empty: args.create_empty,
     };
     let mut response = api.recover(args.id, &request, args.dry_run).await?;
@@ -43,7 +45,7 @@ pub(super) async fn run(args: RecoverArgs) -> CliResult {
     };
 
     // Print the potential data loss even if waiting for the operators failed.
-    print::report(&args.change.admin, &response, print_report)?;
+    print::report(&args.change.admin, &response, |it| print_report(it, &names))?;
     wait_result?;
 
     let unrecovered = count_unrecovered(&response);
@@ -79,19 +81,23 @@ fn count_unrecovered(response: &Recovery) -> usize {
     stuck.count() + failed.count()
 }
 
-fn print_report(response: &Recovery) -> CliResult {
+fn print_report(response: &Recovery, names: &StoreNames) -> CliResult {
     for item in &response.items {
         let span = match print::bounds(&item.span) {
             _ if item.span.system => "(sequencer)".to_owned(),
             (start, end) => format!("[{start}, {end})"),
         };
-        output::line(format!("range {} {span}: {}", item.range_id, action(item)))?;
+        output::line(format!(
+            "range {} {span}: {}",
+            item.range_id,
+            action(item, names)
+        ))?;
     }
     output::line(format!("warning: {}", response.warning))
 }
 
-fn action(item: &RangeRecovery) -> String {
-    let store = optional(item.from_store);
+fn action(item: &RangeRecovery, names: &StoreNames) -> String {
+    let store = names.optional(item.from_store);
     match (item.verdict, item.survivors.first()) {
         (Verdict::RecreateEmpty, _) => format!("recreate empty on store {store}"),
         (Verdict::Recover, Some(best)) => {

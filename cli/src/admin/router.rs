@@ -27,8 +27,8 @@ pub(crate) async fn run(command: RouterCommand) -> CliResult {
     match command {
         RouterCommand::Ls { admin } => {
             let routers = admin.api()?.cluster().await?.routers;
-            print::table(&admin, &routers, &["ADDRESS", "STATE"], |router| {
-                cells![router.address, router.state]
+            print::table(&admin, &routers, &["ADDRESS", "STATE", "NAME"], |router| {
+                cells![router.address, router.state, router.name]
             })
         }
         RouterCommand::Remove { address, admin } => {

@@ -5,14 +5,19 @@ use std::time::Duration;
 use clap::Args;
 use futures::future::join_all;
 use holdfast_client::Error;
-use holdfast_client::admin::cluster::{Cluster, HealthStatus, ProcessReadiness};
+use holdfast_client::admin::cluster::{Cluster, HealthStatus, ProcessReadiness, RouterState};
+use holdfast_client::admin::store::{Store, StoreState};
+use holdfast_common::text::rfc3339;
 use serde::Serialize;
-use serde_json::{Value, json};
 
+use super::names::is_live;
 use super::print::{self, cells};
 use crate::args::AdminArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
-use crate::output;
+use crate::output::{self, OutputFormat};
+
+/// Maximum number of rows in a table, so that the output fits on a screen.
+const MAX_ROWS: usize = 9;
 
 /// Timeout of each request. A member that has just started may wait 5 s for the stores.
 const TIMEOUT: Duration = Duration::from_secs(8);
@@ -59,11 +64,15 @@ pub(crate) async fn run(
         result => result?,
     };
 
-    print::report(&args, &cluster, |cluster| {
-        output::line(format!("cluster {}: {}", cluster.id, cluster.health))?;
-        print::messages("  ", &cluster.reasons)?;
-        output::print(args.output, cluster, &["FIELD", "VALUE"], rows)
-    })?;
+    match args.output {
+        OutputFormat::Json => print::json(&cluster)?,
+        OutputFormat::Table => {
+            output::line(format!("cluster {}: {}", cluster.id, cluster.health))?;
+            print::messages("  ", &cluster.reasons)?;
+            // The health is known, so a failure here must not change the exit code.
+            print_details(&args, &cluster, api.stores().await.unwrap_or_default())?;
+        }
+    }
     check_health(cluster.health)
 }
 
@@ -95,7 +104,9 @@ fn report_partial(args: &AdminArgs, error: Error, processes: Vec<ProcessReadines
     }
 
     // A router that does not respond may still serve its clients.
-    let routers = processes.iter().filter(|process| process.role == "router");
+    let routers = processes
+        .iter()
+        .filter(|process| matches!(&*process.role, "router" | "server"));
     let (health, exit, finding) = match routers.filter_map(|router| router.ready).max() {
         Some(false) => (
             "critical",
@@ -115,12 +126,10 @@ fn report_partial(args: &AdminArgs, error: Error, processes: Vec<ProcessReadines
     print::report(args, &status, |status| {
         output::line(format!("cluster: {}", status.health))?;
         print::messages("  ", &status.reasons)?;
-        print::table(
-            args,
-            &status.processes,
-            &["ROLE", "NAME", "STATE", "REASON"],
-            process_row,
-        )
+        let mut processes = Vec::from_iter(&status.processes);
+        processes.sort_by_key(|process| process.ready);
+        let rows = processes.into_iter().map(process_row).collect();
+        print_rows(args, &["ROLE", "NAME", "STATE", "REASON"], rows, "-o json")
     })?;
     Err(CliError::silent(exit))
 }
@@ -147,28 +156,106 @@ fn check_health(health: HealthStatus) -> CliResult {
     Ok(())
 }
 
-/// Builds one row for each scalar field and count of the cluster.
-fn rows(cluster: &Cluster) -> Vec<Vec<String>> {
-    let replicas = cluster.sequencer.iter().flat_map(|range| &range.replicas);
-    let stores = print::replicas(replicas.map(|replica| (replica.store_id, replica.role)));
-
-    let mut rows = Vec::new();
-    for (name, value) in print::fields(&json!(cluster)) {
-        rows.push(match (name.as_str(), value) {
-            // Already printed above the table.
-            ("reasons" | "problems", _) => continue,
-            ("sequencer.replicas", _) => cells!["sequencer.stores", stores],
-            (_, Value::Array(items)) => cells![name, items.len()],
-            _ => cells![name, print::value(value)],
-        });
+/// Prints the first rows of a table. `full_list` is the way to see all of them.
+fn print_rows(
+    args: &AdminArgs,
+    header: &[&str],
+    rows: Vec<Vec<String>>,
+    full_list: &str,
+) -> CliResult {
+    let (shown, omitted) = rows.split_at(rows.len().min(MAX_ROWS));
+    output::line("")?;
+    print::table(args, shown, header, Vec::clone)?;
+    match omitted.len() {
+        0 => Ok(()),
+        count => output::line(format!(" and {count} more: see {full_list}")),
     }
-    rows
+}
+
+fn print_details(args: &AdminArgs, cluster: &Cluster, stores: Vec<Store>) -> CliResult {
+    let header = [
+        "NAME",
+        "STATE",
+        "PLACEMENT",
+        "RANGES",
+        "LEADERS",
+        "USED",
+        "AVAILABLE",
+    ];
+    print_rows(
+        args,
+        &header,
+        store_rows(cluster, stores),
+        "`holdfast store ls`",
+    )?;
+
+    let Cluster {
+        members,
+        routers,
+        counts,
+        ..
+    } = cluster;
+    let reachable = members.iter().filter(|member| member.reachable).count();
+    let serving = routers.iter().filter(|it| it.state == RouterState::Up);
+    let stores_up = cluster.stores.get(&StoreState::Up).unwrap_or(&0);
+    let backup = cluster
+        .backup
+        .as_ref()
+        .map_or("none reported".to_owned(), |backup| {
+            rfc3339::format_ms(backup.time_ms)
+        });
+    let lines = [
+        String::new(),
+        format!("stores:     {stores_up} of {} up", counts.stores),
+        format!("routers:    {} of {} up", serving.count(), routers.len()),
+        format!(
+            "placement:  {reachable} of {} up, led by {}",
+            members.len(),
+            cluster.leader
+        ),
+        format!(
+            "ranges:     {}, of which {} under-replicated; {} operators running",
+            counts.ranges, cluster.under_replicated_ranges, counts.operators
+        ),
+        format!("backup:     {backup}"),
+    ];
+    print::messages("", &lines)
+}
+
+/// Builds a row for each server or store, starting with those that are not up.
+fn store_rows(cluster: &Cluster, mut stores: Vec<Store>) -> Vec<Vec<String>> {
+    stores.retain(is_live);
+    stores.sort_by_key(|store| (store.state == StoreState::Up, store.name.clone()));
+    let row = |store: &Store| {
+        let mut servers = cluster.members.iter().filter(|member| member.server);
+        let member = servers.find(|member| member.name == store.name);
+        let capacity = store.capacity.as_ref();
+        cells![
+            store.name,
+            store.state,
+            member.map_or("-", |member| member.role.name()),
+            store.ranges,
+            store.leaders,
+            print::optional(capacity.map(|it| output::bytes(it.used))),
+            print::optional(capacity.map(|it| output::bytes(it.available)))
+        ]
+    };
+    stores.iter().map(row).collect()
 }
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
+    use crate::admin::mock::store;
+
+    #[test]
+    fn dead_store_is_listed_first_and_once() {
+        let mut stores = Vec::from_iter((1..99).map(|id| store(id, &format!("kv{id}"), "up")));
+        stores.extend([store(99, "z", "lost"), store(100, "z", "down")]);
+        let rows = store_rows(&Cluster::default(), stores);
+        assert_eq!(rows[0][..2], ["z", "down"]);
+        assert_eq!(rows[1][..2], ["kv1", "up"]);
+    }
 
     #[test]
     fn only_critical_health_fails() {

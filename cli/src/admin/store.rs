@@ -6,6 +6,7 @@ use clap::Subcommand;
 use holdfast_client::admin::store::Store;
 
 use super::decommission::{self, Action};
+use super::names::StoreNames;
 use super::print::{self, cells, optional};
 use super::{compact, verify};
 use crate::args::{AdminArgs, ChangeArgs};
@@ -21,15 +22,15 @@ pub(crate) enum StoreCommand {
     },
     /// Show a store
     Show {
-        /// Store ID
-        id: u64,
+        /// Store name or ID
+        store: String,
         #[command(flatten)]
         admin: AdminArgs,
     },
     /// Transfer all leaders off a store
     Drain {
-        /// Store ID
-        id: u64,
+        /// Store name or ID
+        store: String,
         /// Show the work required and whether it is feasible, without draining
         #[arg(long)]
         dry_run: bool,
@@ -38,8 +39,8 @@ pub(crate) enum StoreCommand {
     },
     /// Move all replicas off a store and remove it permanently
     Decommission {
-        /// Store ID
-        id: u64,
+        /// Store name or ID
+        store: String,
         /// Show the planned moves and whether they are feasible, without decommissioning
         #[arg(long)]
         dry_run: bool,
@@ -48,8 +49,8 @@ pub(crate) enum StoreCommand {
     },
     /// Cancel a drain or decommission and return the store to service
     Resume {
-        /// Store ID
-        id: u64,
+        /// Store name or ID
+        store: String,
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -58,14 +59,14 @@ pub(crate) enum StoreCommand {
     /// Rewrites all data of the store, which needs free space for a copy of its live data and can
     /// throttle heavy writes. Compact one store at a time.
     Compact {
-        /// Store ID
-        id: u64,
+        /// Store name or ID
+        store: String,
         #[command(flatten)]
         change: ChangeArgs,
     },
     /// Check a stopped store's data directory for corruption
     Verify {
-        /// Data directory of the store
+        /// Data directory of the store or server
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
         /// Output format
@@ -78,19 +79,23 @@ pub(crate) enum StoreCommand {
 pub(crate) async fn run(command: StoreCommand) -> CliResult {
     match command {
         StoreCommand::Ls { admin } => print(&admin, &admin.api()?.stores().await?),
-        StoreCommand::Show { id, admin } => print(&admin, &[admin.api()?.store(id).await?]),
+        StoreCommand::Show { store, admin } => {
+            let api = admin.api()?;
+            let id = StoreNames::fetch(&api).await?.id(&store)?;
+            print(&admin, &[api.store(id).await?])
+        }
         StoreCommand::Drain {
-            id,
+            store,
             dry_run,
             change,
-        } => decommission::run(&change, id, Action::Drain, dry_run).await,
+        } => decommission::run(&change, &store, Action::Drain, dry_run).await,
         StoreCommand::Decommission {
-            id,
+            store,
             dry_run,
             change,
-        } => decommission::run(&change, id, Action::Decommission, dry_run).await,
-        StoreCommand::Resume { id, admin } => decommission::resume(&admin, id).await,
-        StoreCommand::Compact { id, change } => compact::run(&change, id).await,
+        } => decommission::run(&change, &store, Action::Decommission, dry_run).await,
+        StoreCommand::Resume { store, admin } => decommission::resume(&admin, &store).await,
+        StoreCommand::Compact { store, change } => compact::run(&change, &store).await,
         StoreCommand::Verify { data_dir, output } => verify::run(&data_dir, output).await,
     }
 }

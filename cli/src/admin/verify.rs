@@ -9,8 +9,11 @@ use indicatif::ProgressBar;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
-/// Reads all data in a store's directory. Fails if any of it is corrupt.
+/// Reads all data in a store's or a server's directory. Fails if any of it is corrupt.
 pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
+    let of_server = dir.join("store");
+    let dir = if of_server.is_dir() { &of_server } else { dir };
+
     let progress = ProgressBar::new_spinner();
     let spinner = progress.clone();
     let report = verify(dir, move |report: &VerifyReport| {
@@ -26,7 +29,7 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
         .store
         .map_or_else(|| "-".to_owned(), |id| id.to_string());
     let counts = [
-        ("store", store),
+        ("store ID", store),
         ("SSTs", report.ssts.to_string()),
         ("ranges", report.ranges.to_string()),
         ("Raft logs", report.logs.to_string()),

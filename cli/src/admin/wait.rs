@@ -15,14 +15,14 @@ use crate::output;
 
 /// Submits a request that creates an operator and waits for the operator to finish, unless
 /// `--no-wait` is set. Fails if the operator failed, was cancelled or timed out.
-pub(super) async fn run_operator(
+pub(super) async fn run_operator<E: Into<CliError>>(
     args: &ChangeArgs,
-    start: impl AsyncFnOnce(&AdminClient) -> Result<Operator, holdfast_client::Error>,
+    start: impl AsyncFnOnce(&AdminClient) -> Result<Operator, E>,
 ) -> CliResult {
     let api = args.admin.api()?;
     let progress = output::spinner().with_message("running");
     progress.enable_steady_tick(Duration::from_millis(100));
-    let mut operator = start(&api).await?;
+    let mut operator = start(&api).await.map_err(E::into)?;
     if !args.no_wait {
         operator = api.wait(operator).await?;
     }

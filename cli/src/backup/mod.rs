@@ -44,7 +44,7 @@ pub(crate) async fn run(command: BackupCommand) -> CliResult {
 /// Arguments of the commands that use both a router and the placement driver.
 #[derive(Debug, Args)]
 struct ClusterArgs {
-    /// URL of any placement driver member
+    /// Admin API URL, or a comma-separated list of servers or members to fail over between
     #[arg(
         long,
         value_name = "URL",

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::select_ok;
 use holdfast_api::Page;
 use reqwest::header::AUTHORIZATION;
 use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{ClientOptions, build_http_client, validate_address};
 use crate::error::{Error, Problem};
+use crate::routers::RouterSet;
 use crate::security::{HTTP1, HTTP2, NODE, Token};
 use crate::transport::encoding::{self, append_query, url_encode};
 use crate::transport::send::describe_error;
@@ -24,10 +26,13 @@ const NO_CODE: &str = "unknown";
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// A client for one placement member, which forwards requests to the leader. Cheap to clone.
+/// Time to wait for any of several members to respond before the first request.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client for the placement members, which forward requests to the leader. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
-    base: String,
+    members: RouterSet,
     /// Asks for the node certificate, which matches the cluster's CA and addresses.
     http: reqwest::Client,
     /// With TLS, connects like an application. A router can have another certificate for those.
@@ -48,10 +53,27 @@ impl AdminClient {
     /// # Errors
     /// Returns [`Error::InvalidAddress`] or [`Error::InvalidCredentials`].
     pub fn new(address: &str, options: &ClientOptions) -> Result<Self, Error> {
+        Self::with_members([address], options)
+    }
+
+    /// Like [`Self::new`], for several members of one cluster. A request goes to the next member
+    /// only after [`Error::Unavailable`], so a change that may have been applied is not repeated.
+    pub fn with_members<A: AsRef<str>>(
+        addresses: impl IntoIterator<Item = A>,
+        options: &ClientOptions,
+    ) -> Result<Self, Error> {
+        let addresses = addresses
+            .into_iter()
+            .map(|address| validate_address(address.as_ref(), options))
+            .collect::<Result<Vec<_>, _>>()?;
+        if addresses.is_empty() {
+            return Err(Error::InvalidAddress(String::new()));
+        }
+
         let build = |protocols| build_http_client(reqwest::Client::builder(), protocols, options);
         let fallback = options.tls.as_ref().map(|_| build(&[HTTP2, HTTP1]));
         Ok(Self {
-            base: validate_address(address, options)?,
+            members: RouterSet::new(addresses),
             http: build(&[HTTP2, HTTP1, NODE])?,
             fallback: fallback.transpose()?,
             token: None,
@@ -152,11 +174,10 @@ impl AdminClient {
         path: &str,
         add_body: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Bytes, Error> {
-        let (url, started) = (format!("{}{path}", self.base), Instant::now());
-        let mut unknown = None;
+        self.select_first_member().await;
+        let (started, mut unknown) = (Instant::now(), None);
         loop {
-            let request = add_body(self.http.request(method.clone(), &url));
-            let error = match self.send_once(request, method.is_safe()).await {
+            let error = match self.send_to_any(&method, path, &add_body).await {
                 Ok(body) => return Ok(body),
                 Err(error) => error,
             };
@@ -182,12 +203,56 @@ impl AdminClient {
         }
     }
 
-    async fn send_once(&self, mut request: RequestBuilder, is_read: bool) -> Result<Bytes, Error> {
+    /// Starts with the member that responds first. A change that is sent to a stalled member would
+    /// have an unknown outcome.
+    async fn select_first_member(&self) {
+        if self.members.count() == 1 || self.members.ever_reached() {
+            return;
+        }
+        let mut probes = Vec::new();
+        for (index, base) in self.members.in_order() {
+            let probe = self.send_once(base, self.http.get(format!("{base}/livez")), true);
+            probes.push(Box::pin(async move { probe.await.map(|_| index) }));
+        }
+        if let Ok(Ok((index, _))) = timeout(PROBE_TIMEOUT, select_ok(probes)).await {
+            self.members.select(index);
+            self.members.mark_reached();
+        }
+    }
+
+    /// Tries each member once, until one may have processed the request.
+    async fn send_to_any(
+        &self,
+        method: &Method,
+        path: &str,
+        add_body: &impl Fn(RequestBuilder) -> RequestBuilder,
+    ) -> Result<Bytes, Error> {
+        let mut first_reason = None;
+        for (index, base) in self.members.in_order() {
+            let request = add_body(self.http.request(method.clone(), format!("{base}{path}")));
+            let result = self.send_once(base, request, method.is_safe()).await;
+            if result.as_ref().is_err_and(Error::is_transient) {
+                self.members.fail_over(index);
+            }
+            match result {
+                Err(Error::Unavailable(reason)) => first_reason.get_or_insert(reason),
+                result => return result,
+            };
+        }
+        Err(Error::Unavailable(first_reason.unwrap_or_default()))
+    }
+
+    async fn send_once(
+        &self,
+        base: &str,
+        mut request: RequestBuilder,
+        is_read: bool,
+    ) -> Result<Bytes, Error> {
         // A read has no side effects, so its outcome is never unknown. A change is known not to
         // have been applied only if the connection was never established.
         let lost = |error: reqwest::Error| match is_read || error.is_connect() {
-            true => Error::Unavailable(describe_error(&self.base, &error)),
-            false => Error::OutcomeUnknown(describe_error(&self.base, &error)),
+            true => Error::Unavailable(describe_error(base, &error)),
+            false => Error::OutcomeUnknown(describe_error(base, &error)),
         };
 
         if let Some(Token(value)) = &self.token {
@@ -266,6 +331,32 @@ mod tests {
             let result = client(&server.address).revoke_token(1).await;
             assert!(matches!(result, Err(Error::OutcomeUnknown(_))), "{status}");
         }
+    }
+
+    #[tokio::test]
+    async fn change_fails_over_only_if_it_was_not_applied() -> Result<(), Error> {
+        let no_leader = r#"{"status":503,"code":"unavailable","detail":"","request_id":""}"#;
+        for (response, fails_over) in [(reply(503, "", no_leader), true), (String::new(), false)] {
+            let first = MockRouter::start(vec![response]).await;
+            let second = MockRouter::start(vec![reply(204, "", "")]).await;
+            let members = ["http://127.0.0.1:1", &first.address, &second.address];
+            let admin = AdminClient::with_members(members, &ClientOptions::default())?;
+            admin.members.select(0);
+            admin.members.mark_reached();
+            assert_eq!(admin.revoke_token(1).await.is_ok(), fails_over);
+            assert_eq!(second.requests().len(), usize::from(fails_over));
+        }
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn stalled_member_gets_no_change() -> Result<(), Error> {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
+        let stalled = format!("http://{}", listener.local_addr().expect("has an address"));
+        let live = MockRouter::start(vec![reply(204, "", ""); 2]).await;
+        let admin = AdminClient::with_members([&stalled, &live.address], &Default::default())?;
+        admin.members.select(0);
+        admin.revoke_token(1).await.map(drop)
     }
 
     #[tokio::test]

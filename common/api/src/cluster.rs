@@ -102,6 +102,8 @@ pub struct Member {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Router {
+    /// Its name. Separate routers may share one.
+    pub name: String,
     /// The address under which it is registered.
     pub address: String,
     /// Its liveness.
@@ -234,7 +236,7 @@ pub struct Readiness {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ProcessReadiness {
-    /// `placement`, `store` or `router`.
+    /// `server`, `placement`, `store` or `router`.
     pub role: String,
     /// The name of the process, or the address of a router.
     pub name: String,

@@ -39,7 +39,7 @@ pub enum Error {
     },
     /// A different store is registered under this name.
     #[error(
-        "the name {name} belongs to store {store}, which has a different data directory: stop \
+        "the name {name} belongs to a store (ID {store}) with a different data directory: stop \
          one of the two processes, or use another name"
     )]
     NameTaken {
@@ -50,8 +50,8 @@ pub enum Error {
     },
     /// The store ID is not, or is no longer, a member of the cluster.
     #[error(
-        "store {0} is not a member of the cluster: start with an empty data directory to join as a \
-         new store"
+        "this store (ID {0}) is not a member of the cluster: start with an empty data directory to \
+         join as a new store"
     )]
     UnknownStore(StoreId),
     /// The placement driver cannot serve the request now, and may or may not have applied it. All
@@ -73,7 +73,7 @@ pub enum Error {
     },
     /// The store was not marked as lost, because some ranges would have no quorum without it.
     #[error(
-        "store {store} cannot be marked as lost: {ranges} of its ranges would have no quorum (for \
+        "this store cannot be marked as lost: {ranges} of its ranges would have no quorum (for \
          example range {example}); bring the other stores back and retry, or see \
          docs/operations/unsafe-recovery.md"
     )]
@@ -304,6 +304,9 @@ pub struct ReplicaReport {
     pub term: u64,
     /// Set if the replica is the leader.
     pub leader_stats: Option<LeaderStats>,
+    /// The totals of the requests that the replica has served since it started, if any. Unlike the
+    /// rates, they do not restart after a split or a leader change.
+    pub served: Option<Box<Load>>,
 }
 
 /// Range stats that only the leader reports.

@@ -50,6 +50,16 @@ impl Load {
         }
     }
 
+    /// Returns the sum of both loads.
+    pub fn plus(&self, other: &Self) -> Self {
+        Self {
+            reads: self.reads + other.reads,
+            writes: self.writes + other.writes,
+            read_bytes: self.read_bytes + other.read_bytes,
+            written_bytes: self.written_bytes + other.written_bytes,
+        }
+    }
+
     /// Returns the number of reads and writes per second.
     pub fn operations(&self) -> f64 {
         self.reads + self.writes

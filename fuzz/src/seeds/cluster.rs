@@ -218,6 +218,7 @@ pub(super) fn heartbeat(sequence: u64) -> StoreHeartbeat {
             descriptor: descriptor(),
             term: 3,
             leader_stats: Some(leader_stats),
+            served: None,
         }],
         removed_replicas: vec![ReplicaId(9)],
         utilization: Default::default(),

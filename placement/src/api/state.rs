@@ -169,7 +169,7 @@ impl<S: Sync> FromRequestParts<S> for LeaderContext {
     type Rejection = Problem;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Problem> {
-        let ctx = parts.extensions.remove();
+        let ctx = parts.extensions.get().cloned();
         ctx.ok_or_else(|| Problem::unavailable("this member is not the placement leader"))
     }
 }

@@ -2,6 +2,9 @@
 //!
 //! A cluster is `ok` if every key can be read and written, all members of every role are up, every
 //! replica is present and keeping up, and repair is enabled.
+//!
+//! A dead server or store is one problem: the checks of replicas, routers and members ignore what
+//! follows from it. A lost quorum is always reported.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +12,7 @@ use holdfast_api::cluster::{HealthProblem, HealthStatus};
 use holdfast_api::store::StoreState;
 use holdfast_common::types::range::Descriptor;
 
+use super::links::Process;
 use super::routers::RouterState;
 use super::rule_status;
 use super::view::{ClusterView, StoreHealth, store_state};
@@ -40,6 +44,9 @@ const CHECKS: &[(&str, HealthStatus, Check)] = &[
     ),
     ("puts_rejected", HealthStatus::Critical, puts_rejected),
     ("no_router", HealthStatus::Critical, no_router),
+    ("server_not_up", HealthStatus::Degraded, server_not_up),
+    ("store_not_up", HealthStatus::Degraded, store_not_up),
+    ("no_redundancy", HealthStatus::Degraded, no_redundancy),
     ("not_settled", HealthStatus::Degraded, not_settled),
     ("unknown_spans", HealthStatus::Degraded, unknown_spans),
     ("under_replicated", HealthStatus::Degraded, under_replicated),
@@ -53,7 +60,6 @@ const CHECKS: &[(&str, HealthStatus, Check)] = &[
     ("disk_full", HealthStatus::Degraded, disk_full),
     ("disk_slow", HealthStatus::Degraded, disk_slow),
     ("link_broken", HealthStatus::Degraded, link_broken),
-    ("store_not_up", HealthStatus::Degraded, store_not_up),
     ("router_not_up", HealthStatus::Degraded, router_not_up),
     (
         "restore_unfinished",
@@ -71,6 +77,13 @@ pub(crate) fn check_names() -> impl Iterator<Item = &'static str> {
     CHECKS.iter().map(|(name, ..)| *name).chain([MEMBER_CHECK])
 }
 
+/// A problem of the placement group.
+pub(crate) struct MemberProblem {
+    /// The affected member, if there is one.
+    pub(crate) name: Option<String>,
+    pub(crate) reason: String,
+}
+
 /// Health summary of the cluster.
 pub(crate) struct ClusterHealth {
     /// The failed checks, most severe first.
@@ -79,8 +92,13 @@ pub(crate) struct ClusterHealth {
 
 impl ClusterHealth {
     /// Evaluates the leader's view of the cluster and the problems of the placement members.
-    pub(crate) fn evaluate(view: &ClusterView<'_>, member_problems: Vec<String>) -> Self {
-        let members = join_truncated(member_problems.into_iter());
+    pub(crate) fn evaluate(view: &ClusterView<'_>, mut members: Vec<MemberProblem>) -> Self {
+        members.retain(|it| {
+            !it.name
+                .as_ref()
+                .is_some_and(|name| is_server_affected(name, view))
+        });
+        let members = join_truncated(members.into_iter().map(|it| it.reason));
         let problems = CHECKS
             .iter()
             .map(|(name, severity, check)| (*name, *severity, check(view)))
@@ -115,7 +133,7 @@ fn no_range_map(view: &ClusterView<'_>) -> Option<String> {
     let foreign = view.reports.foreign_stores.active(view.now);
     let foreign = foreign.filter(|_| view.state.map.is_empty());
     let unknown = view.reports.unknown_stores.active(view.now).chain(foreign);
-    if let Some(stores) = join_truncated(unknown.map(|(id, name)| format!("store {id} ({name})"))) {
+    if let Some(stores) = join_truncated(unknown.map(|(id, name)| format!("{name} (ID {id})"))) {
         return Some(format!(
             "the placement driver has lost its state and does not know {stores}: see \
              HoldfastPlacementStateLost in docs/operations/runbook.md"
@@ -156,10 +174,11 @@ fn sequencer_unavailable(view: &ClusterView<'_>) -> Option<String> {
 
 fn sequencer_under_replicated(view: &ClusterView<'_>) -> Option<String> {
     let range = view.state.map.system()?;
-    // `under_replicated` covers a shortage of stores.
+    // `no_redundancy` covers a shortage of stores.
     let required = view.required_voters(range).min(view.target_voters(range));
     let live = view.live_voters(range);
-    (live < required).then(|| format!("the sequencer has {live} of {required} required voters"))
+    (accounted_voters(range, view) < required)
+        .then(|| format!("the sequencer has {live} of {required} required voters"))
 }
 
 fn ranges_unavailable(view: &ClusterView<'_>) -> Option<String> {
@@ -193,7 +212,10 @@ fn no_router(view: &ClusterView<'_>) -> Option<String> {
 
 fn not_settled(view: &ClusterView<'_>) -> Option<String> {
     let reason = "the placement leader has not received full heartbeats from all stores yet";
-    (!view.has_all_reports()).then(|| reason.to_owned())
+    let mut stores = view.state.live_stores();
+    stores
+        .any(|store| view.awaits_report(store.id) && !is_absent(store, view))
+        .then(|| reason.to_owned())
 }
 
 fn unknown_spans(view: &ClusterView<'_>) -> Option<String> {
@@ -230,7 +252,7 @@ fn replicas_lagging(view: &ClusterView<'_>) -> Option<String> {
         }
     }
     let stores = join_truncated(view.state.live_stores().filter_map(|store| {
-        let count = counts.get(&store.id)?;
+        let count = counts.get(&store.id).filter(|_| !is_absent(store, view))?;
         Some(format!("{count} on {}", store_label(store)))
     }))?;
     Some(format!(
@@ -262,33 +284,102 @@ fn link_broken(view: &ClusterView<'_>) -> Option<String> {
     Some(format!("traffic is relayed around broken links: {links}"))
 }
 
+/// Returns true if a store is lost or does not respond. Other processes can notice that before the
+/// store is suspect, so two missed heartbeats are enough if there is a second sign.
+fn is_absent(store: &StoreRecord, view: &ClusterView<'_>) -> bool {
+    let misses_store = |(address, state): (&str, RouterState<'_>)| match state {
+        RouterState::Up(heartbeat) => heartbeat.unreachable_stores.contains(&store.id),
+        RouterState::Down => view.state.routers[address].name == store.name,
+        RouterState::NotReady(_) | RouterState::Unknown => false,
+    };
+    view.store_health(store.id) == StoreHealth::Down
+        || view.is_unresponsive(store.id)
+        || (is_late(store, view)
+            && (view.reports.store(store.id).is_none() || view.routers().any(misses_store)))
+}
+
+fn is_late(store: &StoreRecord, view: &ClusterView<'_>) -> bool {
+    view.heartbeat_age(store.id) / 2 >= view.state.settings.heartbeat_interval_ms
+}
+
+/// Returns true if the problems of the member or router `name` follow from those of its server.
+fn is_server_affected(name: &str, view: &ClusterView<'_>) -> bool {
+    let mut stores = view.state.present_stores().filter(|it| it.name == name);
+    view.state.is_server(name) && stores.any(|it| is_absent(it, view) || view.awaits_report(it.id))
+}
+
+/// Counts the voters of a range that are live, or whose store is reported as absent.
+fn accounted_voters(range: &Descriptor, view: &ClusterView<'_>) -> usize {
+    let accounted = range.staying_voters().filter(|voter| {
+        let store = view.state.stores.get(&voter.store);
+        !view.is_voter_down(range.id, voter) || store.is_some_and(|it| is_absent(it, view))
+    });
+    accounted.count()
+}
+
+fn server_not_up(view: &ClusterView<'_>) -> Option<String> {
+    hosts_not_up(true, view)
+}
+
 fn store_not_up(view: &ClusterView<'_>) -> Option<String> {
-    join_truncated(view.state.present_stores().filter_map(|store| {
-        let state = store_state(store.intent, view.store_health(store.id));
-        (state != StoreState::Up).then(|| format!("{} is {state}", store_label(store)))
-    }))
+    hosts_not_up(false, view)
+}
+
+/// Describes the servers, or else the separate stores, that are not up.
+fn hosts_not_up(servers: bool, view: &ClusterView<'_>) -> Option<String> {
+    let kind = if servers { "server" } else { "store" };
+    let (mut hosts, mut needs_start) = (BTreeMap::new(), false);
+    // A replacement has a higher ID, so its problem overwrites that of the lost store.
+    for store in view.state.present_stores() {
+        let is_replaced = || view.state.store_named(&store.name).is_some();
+        let (problem, is_stopped) = match store_state(store.intent, view.store_health(store.id)) {
+            StoreState::Lost if is_replaced() => ("is being rebuilt", false),
+            StoreState::Lost => ("has lost its data", true),
+            _ if store.is_leaving() => ("is decommissioning", false),
+            StoreState::Down => ("is down", true),
+            _ if is_absent(store, view) => ("is not responding", true),
+            StoreState::Draining => ("is draining", false),
+            _ => continue,
+        };
+        if view.state.is_server(&store.name) == servers {
+            hosts.insert(&store.name, format!("{kind} {} {problem}", store.name));
+            needs_start |= is_stopped;
+        }
+    }
+
+    let remedy = match (needs_start, hosts.len()) {
+        (false, _) => "",
+        (true, 1) => ": start it again, with an empty directory if its disk is lost",
+        (true, _) => ": start those that have stopped",
+    };
+    Some(join_truncated(hosts.into_values())? + remedy)
 }
 
 fn router_not_up(view: &ClusterView<'_>) -> Option<String> {
-    join_truncated(view.routers().filter_map(|(address, state)| {
-        let problem = match state {
+    join_truncated(view.state.routers.iter().filter_map(|(address, router)| {
+        let problem = match view.router_state(address) {
             RouterState::Up(heartbeat) => {
                 let unreachable = view.state.live_stores().filter(|store| {
                     heartbeat.unreachable_stores.contains(&store.id)
                         && view.store_health(store.id) == StoreHealth::Up
+                        && !is_late(store, view)
                 });
                 format!(
                     "cannot reach {}",
                     join_truncated(unreachable.map(store_label))?
                 )
             }
+            _ if is_server_affected(&router.name, view) => return None,
             RouterState::NotReady(reason) => format!("is not ready ({reason})"),
+            RouterState::Unknown if not_settled(view).is_some() => return None,
             RouterState::Unknown => "has not reported to the new placement leader yet".to_owned(),
+            RouterState::Down if view.state.is_server(&router.name) => "is down".to_owned(),
             RouterState::Down => {
                 format!("is down (start it, or run `holdfast router remove {address}`)")
             }
         };
-        Some(format!("router {address} {problem}"))
+        let label = Process::Router(address.clone()).label(view.state)?;
+        Some(format!("{label} {problem}"))
     }))
 }
 
@@ -305,27 +396,41 @@ fn repair_disabled(view: &ClusterView<'_>) -> Option<String> {
     (!view.state.settings.schedulers.repair).then(|| reason.to_owned())
 }
 
-fn under_replicated(view: &ClusterView<'_>) -> Option<String> {
-    let ranges = view.state.map.iter();
-    let count = ranges
-        .filter(|range| view.is_under_replicated(range))
-        .count();
-    let (configured, possible) = (
+fn no_redundancy(view: &ClusterView<'_>) -> Option<String> {
+    let (factor, stores) = (
         view.state.replication_factor(),
         view.state.target_voters(None),
     );
+    if stores == 0 || stores >= factor {
+        return None;
+    }
+    let degree = if stores < 3 { "no" } else { "reduced" };
+    let (kind, how) = match view.state.members.values().any(|it| it.is_server) {
+        true => ("servers", " with `holdfast server --join`"),
+        false => ("stores", ", or lower replication_factor"),
+    };
+    let missing = factor - stores;
+    Some(format!(
+        "{degree} redundancy with {stores} of {factor} {kind}: start {missing} more{how}"
+    ))
+}
+
+fn under_replicated(view: &ClusterView<'_>) -> Option<String> {
+    // Other checks cover absent stores and a shortage of stores.
+    let ranges = view.state.map.iter();
+    let count = ranges
+        .filter(|range| view.is_under_replicated(range))
+        .filter(|range| accounted_voters(range, view) < view.target_voters(range))
+        .count();
+    let configured = view.state.replication_factor();
     let or_rule = if view.state.rules.is_empty() {
         ""
     } else {
         " or their placement rule"
     };
-    let mut reason = format!(
+    let reason = format!(
         "ranges with fewer replicas than replication_factor ({configured}){or_rule}: {count}"
     );
-    if possible < configured {
-        reason +=
-            &format!("; only {possible} can be placed: add stores or lower replication_factor");
-    }
     (count > 0).then_some(reason)
 }
 
@@ -340,7 +445,7 @@ fn full_stores<'a>(view: &ClusterView<'a>) -> (Vec<&'a StoreRecord>, Vec<&'a Sto
 }
 
 fn store_label(store: &StoreRecord) -> String {
-    format!("store {} ({})", store.id, store.name)
+    format!("store {}", store.name)
 }
 
 /// Lists `items`, or returns `None` if there are none.
@@ -357,10 +462,11 @@ fn join_truncated(items: impl Iterator<Item = String>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use holdfast_common::proto::disk::SlowDiskReport;
-    use holdfast_common::types::ids::{RangeId, StoreId};
+    use holdfast_common::types::ids::{MemberId, RangeId, StoreId};
 
     use super::*;
     use crate::cluster::lag::LagTracker;
+    use crate::fsm::state::{MemberRecord, RouterRecord};
     use crate::operator::SYSTEM_RANGE;
     use crate::tests::mock_cluster::{MockCluster, ROUTER};
 
@@ -400,7 +506,7 @@ mod tests {
         let missing = after(|cluster| cluster.stores.running.get_mut(&StoreId(2)).unwrap().clear());
         for (cluster, count) in [(stuck, 1), (missing, 2)] {
             assert_eq!(failed_checks(&cluster), ["replicas_lagging"]);
-            assert!(health_of(&cluster).1[0].contains(&format!("{count} on store 2")));
+            assert!(health_of(&cluster).1[0].contains(&format!("{count} on store store-2")));
         }
     }
 
@@ -409,6 +515,49 @@ mod tests {
         let cluster = after(|cluster| cluster.stores.range_mut(SYSTEM_RANGE).leader = None);
         assert_eq!(failed_checks(&cluster), ["sequencer_unavailable"]);
         assert_eq!(health_of(&cluster).0, "critical");
+    }
+
+    #[test]
+    fn dead_server_is_one_problem_at_all_times() {
+        for has_new_leader in [false, true] {
+            let mut cluster = after(|_| {});
+            let name = || "store-2".to_owned();
+            let member = MemberRecord {
+                name: name(),
+                is_server: true,
+                ..Default::default()
+            };
+            let router = RouterRecord {
+                name: name(),
+                incarnation: 9,
+            };
+            cluster.state.members.insert(MemberId(9), member);
+            cluster.state.routers.insert("b:7400".to_owned(), router);
+            cluster.stores.running.remove(&StoreId(2));
+            if has_new_leader {
+                cluster.reports = Default::default();
+            }
+
+            let since = cluster.now;
+            cluster.heartbeats();
+            for _ in 0..40 {
+                cluster.heartbeats();
+                cluster.reports.lag = LagTracker::observe(&cluster.view());
+                let (_, heartbeat) = cluster.reports.routers.get_mut(ROUTER).unwrap();
+                heartbeat.unreachable_stores.insert(StoreId(2));
+
+                let view = ClusterView::new(&cluster.state, &cluster.reports, cluster.now, since);
+                let member = MemberProblem {
+                    name: Some(name()),
+                    reason: "unreachable".to_owned(),
+                };
+                let reasons = ClusterHealth::evaluate(&view, vec![member]).reasons();
+                assert!(
+                    reasons.len() == 1 && reasons[0].starts_with("server store-2 is"),
+                    "{reasons:?}"
+                );
+            }
+        }
     }
 
     #[test]
@@ -475,11 +624,11 @@ mod tests {
     }
 
     #[test]
-    fn single_store_is_under_replicated() {
+    fn single_store_has_no_redundancy() {
         let mut cluster = MockCluster::with_sequencer(&["a"]);
         let (health, reasons) = health_of(&cluster);
         assert_eq!((health, reasons.len()), ("degraded", 1), "{reasons:?}");
-        assert!(reasons[0].contains("only 1 can be placed"), "{reasons:?}");
+        assert!(reasons[0].contains("no redundancy"), "{reasons:?}");
         cluster.state.settings.replication_factor = 1;
         assert_eq!(
             health_of(&cluster),
@@ -493,12 +642,12 @@ mod tests {
         let mut cluster = MockCluster::with_sequencer(&["a", "b", "c"]);
         cluster.stores.usable_bytes.insert(StoreId(2), 0);
         cluster.heartbeats();
-        let follower = "disk is full on store 2 (store-2)".to_owned();
+        let follower = "disk is full on store store-2".to_owned();
         assert_eq!(health_of(&cluster), ("degraded", vec![follower.clone()]));
         // Store 1 leads the only range.
         cluster.stores.usable_bytes.insert(StoreId(1), 0);
         cluster.heartbeats();
-        let leader = "puts are rejected because the disk is full on store 1 (store-1)".to_owned();
+        let leader = "puts are rejected because the disk is full on store store-1".to_owned();
         assert_eq!(health_of(&cluster), ("critical", vec![leader, follower]));
     }
 
@@ -510,7 +659,7 @@ mod tests {
             is_slow: true,
         };
         cluster.reports.record_slow_disk(report, cluster.now);
-        let reason = "slow Raft log disk on store 2 (store-2)".to_owned();
+        let reason = "slow Raft log disk on store store-2".to_owned();
         assert_eq!(health_of(&cluster), ("degraded", vec![reason]));
         cluster.now += 30_000;
         cluster.heartbeats();
@@ -532,7 +681,7 @@ mod tests {
         let (health, reasons) = health_of(&cluster);
         assert_eq!((health, reasons.len()), ("critical", 1), "{reasons:?}");
         assert!(
-            reasons[0].contains("does not know store 3 (store-3)"),
+            reasons[0].contains("does not know store-3 (ID 3)"),
             "{reasons:?}"
         );
     }

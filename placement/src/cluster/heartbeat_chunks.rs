@@ -85,6 +85,7 @@ mod tests {
             descriptor: Descriptor::unknown(RangeId(sequence)),
             term: 1,
             leader_stats: None,
+            served: None,
         };
         StoreHeartbeat {
             store: STORE,

@@ -39,9 +39,12 @@ impl Process {
     /// Returns the process's name for messages, or `None` if it has left the cluster.
     pub(super) fn label(&self, state: &ClusterState) -> Option<String> {
         Some(match self {
-            Self::Store(id) => format!("store {id} ({})", state.stores.get(id)?.name),
+            Self::Store(id) => format!("store {}", state.stores.get(id)?.name),
             Self::Member(id) => format!("placement member {}", state.members.get(id)?.name),
-            Self::Router(address) => format!("router {address}"),
+            Self::Router(address) => match &state.routers.get(address)?.name {
+                name if state.is_server(name) => format!("router {name}"),
+                _ => format!("router {address}"),
+            },
         })
     }
 }
@@ -107,7 +110,7 @@ mod tests {
             |cluster: &MockCluster| ClusterHealth::evaluate(&cluster.view(), Vec::new()).reasons();
 
         cluster.reports.links.record(two, one.clone(), cluster.now);
-        assert!(reasons(&cluster)[0].ends_with("store 2 (store-2) cannot reach store 1 (store-1)"));
+        assert!(reasons(&cluster)[0].ends_with("store store-2 cannot reach store store-1"));
         assert!(!cluster.view().is_behind_relays(&one));
 
         cluster

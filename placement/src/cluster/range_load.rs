@@ -150,6 +150,7 @@ mod tests {
                 is_measured,
                 hot: None,
             }),
+            served: None,
         }
     }
 

@@ -43,6 +43,8 @@ pub struct StoreReports {
     /// For each range, the peers that its leader cannot reach, and since when.
     unreachable_since: HashMap<RangeId, Vec<(ReplicaId, Millis)>>,
     loads: RangeLoads,
+    /// The requests that each range has served since the heatmap was last updated.
+    pub(crate) served: HashMap<RangeId, Load>,
     /// Ranges with diverged replicas, by reporting store.
     diverged: BTreeMap<StoreId, Vec<CheckReport>>,
     /// The incarnation of each store that last reported a shutdown.
@@ -128,6 +130,8 @@ impl StoreReports {
             return effects;
         }
 
+        self.count_served(heartbeat);
+
         // Collect the ranges that the store may no longer lead, before updating its replicas.
         let previous = self.reset_unless_incremental(heartbeat, expected.is_some());
         let led_by_removed = self.led_by(heartbeat.store, &heartbeat.removed_replicas);
@@ -204,6 +208,35 @@ impl StoreReports {
             self.bounds.retain(|range, _| leaders.contains_key(range));
         }
         effects
+    }
+
+    /// Adds the requests since the store's previous report to `served`.
+    fn count_served(&mut self, heartbeat: &StoreHeartbeat) {
+        let store = self.stores.get(&heartbeat.store);
+        let Some(store) = store.filter(|it| it.complete && it.incarnation == heartbeat.incarnation)
+        else {
+            return;
+        };
+        let total = |report: &ReplicaReport| report.served.as_deref().copied().unwrap_or_default();
+        for report in &heartbeat.replicas {
+            let before = store
+                .replicas
+                .get(&report.replica)
+                .map(total)
+                .unwrap_or_default();
+            let added = total(report).plus(&before.scaled(-1.0));
+            // A replica that has restarted counts from zero.
+            let counts = [
+                added.reads,
+                added.writes,
+                added.read_bytes,
+                added.written_bytes,
+            ];
+            if added != Load::default() && counts.iter().all(|count| *count >= 0.0) {
+                let sum = self.served.entry(report.descriptor.id).or_default();
+                *sum = sum.plus(&added);
+            }
+        }
     }
 
     /// Drops the store's previous report if this heartbeat replaces it. In that case, returns the
@@ -515,6 +548,7 @@ mod tests {
             descriptor,
             term,
             leader_stats: is_leader.then_some(stats),
+            served: None,
         }
     }
 
@@ -752,5 +786,23 @@ mod tests {
         let remaining: Vec<StoreId> = reports.stores().map(|(store, _)| store).collect();
         assert_eq!((remaining, leader(&reports, 1)), (vec![S2], None));
         assert_eq!(leader(&reports, 2), Some(2));
+    }
+
+    #[test]
+    fn requests_are_counted_once_across_a_split_and_a_leader_change() {
+        let cluster = crate::tests::mock_cluster::MockCluster::new(&["a"]);
+        let mut reports = StoreReports::default();
+        for (sequence, writes) in [(1, 100.0), (2, 600.0), (3, 600.0), (4, 1_000.0)] {
+            let mut heartbeat = cluster.stores.heartbeat(S1, 1, sequence);
+            let report = &mut heartbeat.replicas[0];
+            report.served = Some(Box::new(Load {
+                writes,
+                ..Load::default()
+            }));
+            report.descriptor.epoch.bounds += sequence;
+            report.leader_stats.take_if(|_| sequence == 4);
+            reports.apply_heartbeat(&heartbeat, 0);
+        }
+        assert_eq!(reports.served[&RangeId(1)].writes, 900.0);
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_common::env::clock;
 use holdfast_common::env::clock::Instant;
-use holdfast_common::proto::placement::{Error, LeaderStats, Step, StepError};
+use holdfast_common::proto::placement::{Error, Step, StepError};
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::telemetry::scoped::GaugeGuard;
@@ -228,24 +228,23 @@ async fn update_stats(
 }
 
 fn update_loads(member: &Member, leader: &LeaderState, elapsed: Duration) {
+    let served = std::mem::take(&mut leader.reports().served);
+    let seconds = elapsed.as_secs_f64().max(0.001);
     let loads: Vec<(Bytes, Load)> = member.with_view(leader, |view| {
         leader.set_sample_threshold(store_load::sampling_threshold(view));
         let load = |range| {
-            view.reports
-                .leader_stats(range)
-                .map(LeaderStats::load)
-                .unwrap_or_default()
+            served
+                .get(&range)
+                .map_or_else(Load::default, |sum| sum.scaled(1.0 / seconds))
         };
         let ranges = view.state.map.iter();
         ranges
             .map(|range| (range.span.start().clone(), load(range.id)))
             .collect()
     });
-    leader.heatmap().observe(
-        clock::wall_ms() / 1_000,
-        elapsed.as_secs_f64(),
-        loads.into_iter(),
-    );
+    leader
+        .heatmap()
+        .observe(clock::wall_ms() / 1_000, seconds, loads.into_iter());
 }
 
 fn reconcile_reports(member: &Member, leader: &LeaderState) {
@@ -453,6 +452,7 @@ async fn schedule(member: &Member, leader: &LeaderState) -> Result<Duration, Err
             intent: StoreIntent::Removed,
         };
         if member.group.propose(&command).await? == PlacementResult::Applied(true) {
+            let store = member.state().store_name(store);
             tracing::info!(%store, "store is empty and was removed from the cluster");
         }
     }
@@ -613,6 +613,7 @@ async fn on_step_rejected(
     let step = operator
         .current_step()
         .map_or("", |step| step.name().name());
+    let store = member.state().store_name(store);
     let status = OperatorStatus::Failed(format!("{step}: rejected by store {store}: {reason}"));
     if let Err(error) = end_operator(member, leader, &operator, status).await {
         tracing::debug!(%error, "failed to record step rejection; will resend the step");

@@ -280,7 +280,7 @@ impl LeaderState {
         {
             return;
         }
-        let store = divergence.store;
+        let store = state.store_name(divergence.store);
         let ranges: Vec<_> = divergence.diverged.iter().map(|it| it.range.0).collect();
         if !self.reports.lock().record_divergence(divergence) {
             return;

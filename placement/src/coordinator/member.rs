@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
 use super::leader_state::LeaderState;
-use crate::cluster::health::ClusterHealth;
+use crate::cluster::health::{ClusterHealth, MemberProblem};
 use crate::cluster::view::{ClusterView, Millis};
 use crate::fsm::command::Command;
 use crate::fsm::state::ClusterState;
@@ -147,7 +147,7 @@ impl Member {
     }
 
     /// Describes each member that is not a responsive, up-to-date voter. Valid only on the leader.
-    pub(crate) fn member_problems(&self) -> Vec<String> {
+    pub(crate) fn member_problems(&self) -> Vec<MemberProblem> {
         let (list, responsive) = (self.group.member_list(), self.responsive_members());
         let metrics = self.group.raft().metrics().borrow_watched().clone();
         let configs = metrics.membership_config.membership().get_joint_config();
@@ -185,8 +185,11 @@ impl Member {
                 list.never_joined(&state)
                     .map(|name| (name, "has not joined yet")),
             )
-            .map(|(name, problem)| format!("placement member {name} {problem}"))
-            .chain(vacancy)
+            .map(|(name, problem)| MemberProblem {
+                name: Some(name.to_owned()),
+                reason: format!("placement member {name} {problem}"),
+            })
+            .chain(vacancy.map(|reason| MemberProblem { name: None, reason }))
             .collect()
     }
 

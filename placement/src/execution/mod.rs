@@ -82,6 +82,9 @@ pub fn reassign_initial_range(view: &ClusterView<'_>) -> Option<OperatorIntent> 
     let (range, departed) = bootstrap::abandoned_range(view.state)?;
     let descriptor = Descriptor::unknown(range);
     let on = view.candidates(&descriptor).next()?.id;
-    let reason = format!("store {departed} left the cluster without reporting range {range}");
+    let reason = format!(
+        "store {departed} left the cluster without reporting range {range}",
+        departed = view.state.store_name(departed)
+    );
     Some(bootstrap::intent(range, on, reason))
 }

@@ -171,7 +171,10 @@ pub(super) fn outage_reason(
     };
 
     match missing {
-        Some(replica) => Some(format!("store {} has stopped responding", replica.store)),
+        Some(replica) => Some(format!(
+            "store {} has stopped responding",
+            view.state.store_name(replica.store)
+        )),
         None => view
             .lacks_quorum(range, is_out)
             .then(|| format!("range {range} has no quorum")),
@@ -192,13 +195,19 @@ pub(super) fn failure_reason(
         | OperatorStep::TransferLeader { to: replica }
             if view.store_health(replica.store) == StoreHealth::Down =>
         {
-            Some(format!("store {} is down", replica.store))
+            Some(format!(
+                "store {} is down",
+                view.state.store_name(replica.store)
+            ))
         }
         // Repairs of user ranges may be waiting for this operator.
         OperatorStep::CatchUp { replica }
             if view.state.map.is_system(range) && view.is_voter_down(range, replica) =>
         {
-            Some(format!("the leader cannot reach store {}", replica.store))
+            Some(format!(
+                "the leader cannot reach store {}",
+                view.state.store_name(replica.store)
+            ))
         }
         // A full store rejects every snapshot that the leader builds.
         OperatorStep::CreateReplica { replica }
@@ -206,7 +215,10 @@ pub(super) fn failure_reason(
         | OperatorStep::CatchUp { replica }
             if view.is_full(replica.store) =>
         {
-            Some(format!("the disk of store {} is full", replica.store))
+            Some(format!(
+                "the disk of store {} is full",
+                view.state.store_name(replica.store)
+            ))
         }
         OperatorStep::Split { bounds, right, .. } => {
             split_failure_reason(range, *bounds, *right, view)
@@ -248,7 +260,7 @@ fn merge_failure_reason(range: &Descriptor, bounds: u64, view: &ClusterView<'_>)
     let mut replicas = range.replicas.iter();
     let down = replicas.find(|replica| view.store_health(replica.store) == StoreHealth::Down);
     down.filter(|_| range.epoch.bounds == bounds)
-        .map(|replica| format!("store {} is down", replica.store))
+        .map(|replica| format!("store {} is down", view.state.store_name(replica.store)))
 }
 
 /// Returns the command for a voter change. While the leader is among the replicas to remove,

@@ -172,7 +172,7 @@ fn move_fails_and_keeps_voters_when_target_goes_down() {
     cluster.run();
     assert!(matches!(
         &cluster.operator(id).status,
-        OperatorStatus::Failed(reason) if reason.contains("store 4 is down")
+        OperatorStatus::Failed(reason) if reason.contains("store-4 is down")
     ));
     assert_eq!(stores_of(&cluster, 1), [1, 2, 3]);
 }
@@ -206,9 +206,9 @@ fn stopping_store_is_suspect_until_it_restarts() {
 fn operators_do_not_wait_for_stopped_stores() {
     let transfer = || OperatorKind::TransferLeader { to: StoreId(2) };
     for (kind, stores, is_killed, expected) in [
-        (transfer(), &[2][..], false, "store 2 has stopped"),
-        (transfer(), &[2], true, "store 2 has stopped"),
-        (MOVE_2_TO_4, &[4], false, "store 4 has stopped"),
+        (transfer(), &[2][..], false, "store-2 has stopped"),
+        (transfer(), &[2], true, "store-2 has stopped"),
+        (MOVE_2_TO_4, &[4], false, "store-4 has stopped"),
         (
             OperatorKind::Split { at: None },
             &[2, 3],

@@ -250,6 +250,18 @@ impl ClusterState {
         self.live_stores().find(|store| store.name == name)
     }
 
+    /// Returns the name of a store for messages, or its ID if it has never registered.
+    pub fn store_name(&self, id: StoreId) -> String {
+        let record = self.stores.get(&id);
+        record.map_or_else(|| id.to_string(), |store| store.name.clone())
+    }
+
+    /// Returns true if `name` is the name of a server.
+    pub fn is_server(&self, name: &str) -> bool {
+        let mut members = self.members.values();
+        members.any(|member| member.is_server && member.name == name)
+    }
+
     /// Returns the configured number of voters per range. Range health is reported against this
     /// number, so that a shortage of stores stays visible.
     pub fn replication_factor(&self) -> usize {

@@ -60,6 +60,7 @@ pub(crate) async fn restore_state(
         now_ms: clock::wall_ms(),
     };
     if member.group.propose(&command).await? == PlacementResult::Applied(true) {
+        let store = member.state().store_name(store);
         tracing::warn!(%store, "disk rollback detected: a store has seen newer placement state; \
             restored it from that store, see docs/operations/runbook.md");
         leader.wake();

@@ -56,7 +56,8 @@ pub(crate) async fn handle_store_lost(
     match member.group.propose_serialized(make_command).await? {
         PlacementResult::Applied(true) => {
             let reason = request.reason.as_str();
-            tracing::warn!(store = %request.store, reason, "store data is unusable: marked the \
+            let store = member.state().store_name(request.store);
+            tracing::warn!(%store, reason, "store data is unusable: marked the \
                 store as lost; its replicas will be replaced");
             leader.wake();
             Ok(())

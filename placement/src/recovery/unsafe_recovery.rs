@@ -79,7 +79,8 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
             StoreHealth::Down => {}
             StoreHealth::Up => {
                 return Err(format!(
-                    "store {store} is up, so it cannot be declared lost"
+                    "store {store} is up, so it cannot be declared lost",
+                    store = view.state.store_name(*store)
                 ));
             }
             StoreHealth::Suspect => {
@@ -87,7 +88,8 @@ pub fn check_lost_stores(lost: &BTreeSet<StoreId>, view: &ClusterView<'_>) -> Re
                     "store {store} is not down yet (last heartbeat {} ms ago, down after \
                      {} ms): it may still return",
                     view.heartbeat_age(*store),
-                    view.state.settings.store_down_after_ms
+                    view.state.settings.store_down_after_ms,
+                    store = view.state.store_name(*store)
                 ));
             }
         }
@@ -160,7 +162,8 @@ fn decide_missing_sequencer(
         .find(may_have_replica)
         .map_or(RecoveryDecision::NoSurvivor, |store| {
             RecoveryDecision::Blocked(format!(
-                "store {store} may have a replica: wait for its heartbeat, or declare it lost too"
+                "store {store} may have a replica: wait for its heartbeat, or declare it lost too",
+                store = view.state.store_name(store)
             ))
         })
 }
@@ -312,13 +315,14 @@ fn decide(
     let unresponsive = stores.find(|store| !lost.contains(store) && !reports.contains_key(store));
     if let Some((store, _)) = survivors.iter().find(|(_, survivor)| survivor.has_quorum) {
         return RecoveryDecision::HasQuorum(format!(
-            "the replica on store {store} is the leader or follows one, and a quorum is reachable"
+            "the replica on store {store} is the leader or follows one, and a quorum is reachable",
+            store = view.state.store_name(*store)
         ));
     }
 
     let Some((store, best)) = survivors.first() else {
         return match unresponsive {
-            Some(store) => blocked_by_store(store),
+            Some(store) => blocked_by_store(store, view),
             None => quorum_from_map(range, lost)
                 .or_else(|| blocked_by_unsplit_parent(range, lost, view))
                 .unwrap_or(RecoveryDecision::NoSurvivor),
@@ -332,7 +336,7 @@ fn decide(
 
     // A store that has not responded may have a longer log than the best known survivor.
     if let Some(store) = unresponsive {
-        return blocked_by_store(store);
+        return blocked_by_store(store, view);
     }
 
     let Some((span, next_bounds)) = recovered_span(range, best, survivors, lost, view) else {
@@ -378,7 +382,8 @@ fn check_in_progress(
         .filter(|(store, _)| !lost.contains(store))?;
     Some(RecoveryDecision::Blocked(format!(
         "operator {} is already recovering it on store {store}",
-        operator.id
+        operator.id,
+        store = view.state.store_name(store)
     )))
 }
 
@@ -413,13 +418,15 @@ fn blocked_by_unsplit_parent(
     })?;
     Some(RecoveryDecision::Blocked(format!(
         "store {store} has not applied the split of range {parent} and still has these keys: \
-         recover that range first, or declare the store lost too"
+         recover that range first, or declare the store lost too",
+        store = view.state.store_name(store)
     )))
 }
 
-fn blocked_by_store(store: StoreId) -> RecoveryDecision {
+fn blocked_by_store(store: StoreId, view: &ClusterView<'_>) -> RecoveryDecision {
     RecoveryDecision::Blocked(format!(
-        "store {store} has a replica but is not responding: start it, or declare it lost too"
+        "store {store} has a replica but is not responding: start it, or declare it lost too",
+        store = view.state.store_name(store)
     ))
 }
 

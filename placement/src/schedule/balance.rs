@@ -231,7 +231,10 @@ impl<'a> BalancePlan<'a> {
                 })
             });
             if let Some((range, weight, to)) = candidate {
-                let reason = format!("the disk of store {from} is nearly full");
+                let reason = format!(
+                    "the disk of store {from} is nearly full",
+                    from = self.view.state.store_name(from)
+                );
                 return Some(self.propose_move(range, weight, (from, to), reason));
             }
         }
@@ -247,7 +250,9 @@ impl<'a> BalancePlan<'a> {
                 self.zone_moves += 1;
                 let reason = format!(
                     "zone imbalance: the zone of store {from} has more replicas of this range than \
-                     the zone of store {to}"
+                     the zone of store {to}",
+                    from = self.view.state.store_name(from),
+                    to = self.view.state.store_name(to)
                 );
                 return Some(self.propose_move(skewed.range, skewed.weight, (from, to), reason));
             }
@@ -314,7 +319,9 @@ impl<'a> BalancePlan<'a> {
                     let target_ratio = ratio(*target_weight, mean.max(1));
                     let reason = format!(
                         "size imbalance: store {from} is at {source_ratio:.2}x the mean, store \
-                         {to} at {target_ratio:.2}x"
+                         {to} at {target_ratio:.2}x",
+                        from = self.view.state.store_name(*from),
+                        to = self.view.state.store_name(*to)
                     );
                     return Some(self.propose_move(range, weight, (*from, *to), reason));
                 }

@@ -70,7 +70,7 @@ impl Scheduler for BalanceLeaders {
         if let Some(range) = view.state.map.system().filter(|range| view.is_idle(range))
             && let Some((from, to)) = preferred_transfer(range, &counts, view)
         {
-            proposals.push(preference_proposal(range, from, to));
+            proposals.push(preference_proposal(range, from, to, view));
         }
         let mut store_loads = StoreLoads::new(view);
         for range in led_ranges.values().flatten() {
@@ -81,7 +81,7 @@ impl Scheduler for BalanceLeaders {
                 *counts.entry(to).or_default() += 1;
                 store_loads.apply_move(from, to, range_load(range.id, view));
                 chosen.insert(range.id);
-                proposals.push(preference_proposal(range, from, to));
+                proposals.push(preference_proposal(range, from, to, view));
             }
         }
 
@@ -134,8 +134,17 @@ fn preferred_transfer(
     Some((from, to))
 }
 
-fn preference_proposal(range: &Descriptor, from: StoreId, to: StoreId) -> Proposal {
-    let reason = format!("leader_preference ranks store {to} above store {from}");
+fn preference_proposal(
+    range: &Descriptor,
+    from: StoreId,
+    to: StoreId,
+    view: &ClusterView<'_>,
+) -> Proposal {
+    let reason = format!(
+        "leader_preference ranks store {to} above store {from}",
+        to = view.state.store_name(to),
+        from = view.state.store_name(from)
+    );
     Proposal::new(range, OperatorKind::TransferLeader { to }, reason, vec![])
 }
 
@@ -193,7 +202,9 @@ fn best_transfer(
         if source_count.saturating_sub(target_count) > tolerance {
             let scores = ranked(counts.iter().map(|(store, count)| (*store, as_f64(*count))));
             let reason = format!(
-                "leader imbalance: store {from} has {source_count}, store {to} has {target_count}"
+                "leader imbalance: store {from} has {source_count}, store {to} has {target_count}",
+                from = view.state.store_name(from),
+                to = view.state.store_name(to)
             );
             let change = OperatorKind::TransferLeader { to };
             let proposal = Proposal::new(range, change, reason, scores);

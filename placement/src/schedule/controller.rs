@@ -182,7 +182,8 @@ impl SchedulerPass {
             if moves >= limit {
                 return Err(format!(
                     "max_operators_per_store reached: {moves} operators are moving data to or from \
-                     store {store}"
+                     store {store}",
+                    store = view.state.store_name(*store)
                 ));
             }
         }
@@ -320,7 +321,10 @@ mod tests {
             .collect();
         assert_eq!(
             rejected,
-            ["max_operators_per_store reached: 3 operators are moving data to or from store 2"]
+            [
+                "max_operators_per_store reached: 3 operators are moving data to or from store \
+                 store-2"
+            ]
         );
         cluster.state.settings.max_operators = 2;
         assert_eq!(

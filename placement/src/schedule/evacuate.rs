@@ -95,7 +95,7 @@ fn move_replica(
         return None; // `repair` removes leftover learners.
     }
 
-    let reason = format!("store {} is being decommissioned", store.id);
+    let reason = format!("store {} is being decommissioned", store.name);
     // A surplus voter can simply be removed, unless other voters are down; `repair` removes those
     // first. A required voter is never a surplus, however few stores remain: another store
     // may have been lost since decommissioning started.
@@ -133,8 +133,8 @@ fn transfer_leader(
         *assignments.leaders.entry(to).or_default() += 1;
     }
     let reason = match is_draining {
-        true => format!("store {} is being drained", store.id),
-        false => format!("most stores cannot reach store {} directly", store.id),
+        true => format!("store {} is being drained", store.name),
+        false => format!("most stores cannot reach store {} directly", store.name),
     };
     Some(Proposal {
         range: range.id,

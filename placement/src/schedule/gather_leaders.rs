@@ -91,7 +91,10 @@ impl Scheduler for GatherLeaders {
                 "the range is written, store {sequencer} leads the sequencer, and spreading would \
                  not help: store {to} is {}% utilized and store {from} {}%",
                 target.total(),
-                source.total()
+                source.total(),
+                sequencer = view.state.store_name(sequencer),
+                to = view.state.store_name(to),
+                from = view.state.store_name(from)
             );
             let change = OperatorKind::TransferLeader { to };
             Some(Proposal::new(range, change, reason, Vec::new()))

@@ -375,10 +375,11 @@ impl<'a> HotPlan<'a> {
                  {:.2}x; this range accounts for {:.2}x",
                 self.utilization(from),
                 ratio(load),
-                solution.to,
+                self.view.state.store_name(solution.to),
                 self.utilization(solution.to),
                 ratio(target_load),
-                ratio(solution.units)
+                ratio(solution.units),
+                from = self.view.state.store_name(from)
             ),
             scores: self.store_loads.scores(),
         };
@@ -417,7 +418,8 @@ impl<'a> HotPlan<'a> {
                 "store {from} is at {:.2}x the mean load and no move would help: this range alone \
                  accounts for {:.2}x{hot_key_note}",
                 self.store_loads.ratio_to_mean(load),
-                self.store_loads.ratio_to_mean(units)
+                self.store_loads.ratio_to_mean(units),
+                from = self.view.state.store_name(from)
             ),
             scores: self.store_loads.scores(),
         })

@@ -112,7 +112,10 @@ fn spread_over_zones(range: &Descriptor, view: &ClusterView<'_>) -> Option<Propo
     let to = scores.first()?.store;
     let is_needed = 2 * (peers + 1) >= range.voters().count();
     (is_needed && zone_peers(to, voter) < peers).then(|| {
-        let reason = format!("a failure of the zone of store {from} would leave no quorum");
+        let reason = format!(
+            "a failure of the zone of store {from} would leave no quorum",
+            from = view.state.store_name(from)
+        );
         let change = OperatorKind::MoveReplica { from, to };
         Proposal::new(range, change, reason, scores)
     })
@@ -188,7 +191,8 @@ fn propose_repair(
         RepairAction::RemoveLearner(stray) => {
             let reason = format!(
                 "learner {} on store {} is left over from an earlier operator",
-                stray.id, stray.store
+                stray.id,
+                view.state.store_name(stray.store)
             );
             let change = OperatorKind::RemoveReplica { replica: stray.id };
             Some(Proposal::new(range, change, reason, Vec::new()))
@@ -221,15 +225,22 @@ fn add_voter(range: &Descriptor, view: &ClusterView<'_>) -> Proposal {
 fn replace_voter(range: &Descriptor, lost: Replica, view: &ClusterView<'_>) -> Proposal {
     let from = lost.store;
     let reason = if is_store_lost(from, view) {
-        format!("store {from} has lost its data")
+        format!(
+            "store {from} has lost its data",
+            from = view.state.store_name(from)
+        )
     } else if view.store_health(from) == StoreHealth::Down {
         format!(
             "store {from} has been down for {} s",
-            view.heartbeat_age(from) / 1_000
+            view.heartbeat_age(from) / 1_000,
+            from = view.state.store_name(from)
         )
     } else {
         let seconds = view.unreachable_for(range.id, lost.id) / 1_000;
-        format!("store {from} has been unreachable from the leader for {seconds} s")
+        format!(
+            "store {from} has been unreachable from the leader for {seconds} s",
+            from = view.state.store_name(from)
+        )
     };
     let scores = rank_targets(range, Some(lost), view);
     match choose_target(&scores, view) {
@@ -392,7 +403,10 @@ mod tests {
             })]
         );
         let reason = &RepairReplicas.propose(&cluster.view())[0].reason;
-        assert!(reason.starts_with("store 3 has been down for"), "{reason}");
+        assert!(
+            reason.starts_with("store store-3 has been down for"),
+            "{reason}"
+        );
     }
 
     #[test]
@@ -434,7 +448,7 @@ mod tests {
         let status = &cluster.operator(id).status;
         assert_eq!(
             status.reason(),
-            Some("create_replica: the disk of store 2 is full")
+            Some("create_replica: the disk of store store-2 is full")
         );
         assert_eq!(changes(&cluster), add(3));
     }

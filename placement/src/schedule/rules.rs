@@ -83,6 +83,10 @@ fn move_replica(
         .filter(|voter| !view.is_allowed(range, voter.store));
     let voter =
         excluded.max_by_key(|voter| (view.is_voter_down(range.id, voter), voter.id != leader))?;
-    let reason = format!("rule {} does not allow store {}", rule.name, voter.store);
+    let reason = format!(
+        "rule {} does not allow store {}",
+        rule.name,
+        view.state.store_name(voter.store)
+    );
     Some(propose_move(range, *voter, reason, assigned, view))
 }

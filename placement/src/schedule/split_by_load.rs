@@ -67,7 +67,8 @@ impl Scheduler for SplitByLoad {
                 is_too_hot.then(|| {
                     format!(
                         "store {store} is {used}% utilized and this range accounts for {ratio:.2}x \
-                         the mean store load"
+                         the mean store load",
+                        store = view.state.store_name(store)
                     )
                 })
             });

@@ -271,7 +271,8 @@ fn decommission_command(store: StoreId, view: &ClusterView<'_>) -> Result<Comman
         return Ok(Command::SetStoreIntent { store, intent });
     }
     Err(Error::Invalid(format!(
-        "cannot take store {store} out of service: {problems}"
+        "cannot take store {store} out of service: {problems}",
+        store = view.state.store_name(store)
     )))
 }
 

@@ -534,7 +534,7 @@ fn check_not_running(
         match moved.filter(|existing| view.store_health(existing.id) == StoreHealth::Up) {
             Some(existing) => Err(Error::Unavailable(format!(
                 "store {} is still sending heartbeats from {}: is this data directory a copy?",
-                existing.id, existing.rpc_address
+                existing.name, existing.rpc_address
             ))),
             None => Ok(()),
         }
@@ -551,12 +551,14 @@ fn check_no_unknown_stores(
     if store.identity.is_some() {
         return Ok(());
     }
-    member.with_view(leader, |view| match view.reports.unknown_stores.active(view.now).next() {
-        Some((id, name)) => Err(Error::Unavailable(format!(
-            "placement state was lost: store {id} ({name}) is running but unknown; no new store \
-             can join until this is resolved"
-        ))),
-        None => Ok(()),
+    member.with_view(leader, |view| {
+        match view.reports.unknown_stores.active(view.now).next() {
+            Some((id, name)) => Err(Error::Unavailable(format!(
+                "placement state was lost: store {name} (ID {id}) is running but unknown; no new \
+             store can join until this is resolved"
+            ))),
+            None => Ok(()),
+        }
     })
 }
 

@@ -9,7 +9,7 @@
 //! A query uses the same buckets for all columns: the union of their boundaries, coalesced in the
 //! same way. A row's load is divided evenly among the buckets that it covers.
 //!
-//! The placement leader builds the heatmap from the reports of range leaders, and keeps it until it
+//! The placement leader builds the heatmap from the replicas' request counts, and keeps it until it
 //! loses leadership.
 
 use std::collections::VecDeque;
@@ -200,7 +200,7 @@ fn overlay(one: &[HeatmapRow], other: &[HeatmapRow]) -> Vec<HeatmapRow> {
     all.dedup();
     let mut sums = distribute(one, &all);
     for (sum, addend) in sums.iter_mut().zip(distribute(other, &all)) {
-        *sum = add_loads(sum, &addend);
+        *sum = sum.plus(&addend);
     }
     let rows = all.into_iter().zip(sums);
     rows.map(|(start, sum)| HeatmapRow { start, sum }).collect()
@@ -267,7 +267,7 @@ fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
                         && merged < excess
                         && last.sum.units() + row.sum.units() <= limit =>
                 {
-                    last.sum = add_loads(&last.sum, &row.sum);
+                    last.sum = last.sum.plus(&row.sum);
                     (merged, just_merged) = (merged + 1, true);
                 }
                 _ => {
@@ -279,15 +279,6 @@ fn coalesce(mut rows: Vec<HeatmapRow>) -> Vec<HeatmapRow> {
         rows = output;
     }
     rows
-}
-
-fn add_loads(one: &Load, other: &Load) -> Load {
-    Load {
-        reads: one.reads + other.reads,
-        writes: one.writes + other.writes,
-        read_bytes: one.read_bytes + other.read_bytes,
-        written_bytes: one.written_bytes + other.written_bytes,
-    }
 }
 
 #[cfg(test)]

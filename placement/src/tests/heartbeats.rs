@@ -122,6 +122,7 @@ async fn full_heartbeat_can_be_chunked() {
                 descriptor: Descriptor::unknown(RangeId(id)),
                 term: 0,
                 leader_stats: None,
+                served: None,
             })
             .collect(),
         removed_replicas: Vec::new(),
@@ -181,6 +182,7 @@ fn sole_voter_report(
         },
         term: 1,
         leader_stats: None,
+        served: None,
     }
 }
 

@@ -89,7 +89,7 @@ async fn unknown_stores_are_not_removed_and_block_new_stores() {
     let status = placement.get(0, "/v1/cluster").await;
     let reasons = status["reasons"].to_string();
     assert!(
-        reasons.contains("store 2 (store-2), store 3 (store-3)"),
+        reasons.contains("store-2 (ID 2), store-3 (ID 3)"),
         "{reasons}"
     );
     assert_eq!(status["counts"]["stores"], 0);

@@ -110,8 +110,8 @@ pub(crate) struct RequestError {
     pub code: FailureCode,
     /// Failure of the last attempt.
     pub failure: AttemptFailure,
-    /// Range and store of the last attempt, if it had a destination.
-    pub last_target: Option<(RangeId, StoreId)>,
+    /// Range and store name of the last attempt, if it had a destination.
+    pub last_target: Option<(RangeId, Arc<str>)>,
 }
 
 impl RequestError {
@@ -148,7 +148,7 @@ impl From<AttemptFailure> for RequestError {
 impl fmt::Display for RequestError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.failure)?;
-        match (self.code, self.last_target) {
+        match (self.code, &self.last_target) {
             // These errors need an operator's attention, so include the location.
             (
                 FailureCode::Unavailable | FailureCode::OutcomeUnknown | FailureCode::DiskFull,
@@ -406,13 +406,14 @@ impl RequestSender {
         match decoded.map(|(result, _)| result) {
             Ok(Ok(response)) if operation.is_valid_response(&response) => Ok(response),
             Ok(Ok(_)) => {
-                tracing::error!(store = %destination.store, "store response contradicts the \
+                tracing::error!(store = %destination.store_name(), "store response contradicts the \
                     request");
                 Err(AttemptFailure::InvalidResponse)
             }
             Ok(Err(error)) => Err(self.on_rejection(destination, &error)),
             Err(error) => {
-                tracing::error!(store = %destination.store, %error, "cannot decode store response");
+                tracing::error!(store = %destination.store_name(), %error, "cannot decode store \
+                    response");
                 Err(AttemptFailure::InvalidResponse)
             }
         }
@@ -430,7 +431,7 @@ impl RequestSender {
         destination: &Destination,
         error: &kv::Error,
     ) -> AttemptFailure {
-        let (store, range) = (destination.store, destination.route.descriptor.id);
+        let (store, range) = (destination.store_name(), destination.route.descriptor.id);
         match error {
             kv::Error::Invalid(reason) => {
                 tracing::error!(%store, %range, reason, "invalid request")
@@ -488,7 +489,7 @@ impl RequestSender {
 
         let request_error = |code| RequestError {
             last_target: destination
-                .map(|destination| (destination.route.descriptor.id, destination.store)),
+                .map(|destination| (destination.route.descriptor.id, destination.store_name())),
             ..RequestError::new(code, failure)
         };
         if !O::RETRY_IF_AMBIGUOUS && retry_state.may_be_applied {
@@ -643,10 +644,10 @@ pub(crate) fn transport_failure(destination: &Destination, error: &rpc::Error) -
         failure,
         AttemptFailure::InvalidRequest | AttemptFailure::Unsupported
     ) {
-        tracing::error!(store = %destination.store, %error, "store cannot accept this router's \
-            request: invalid or unsupported");
+        tracing::error!(store = %destination.store_name(), %error, "store cannot accept this \
+            router's request: invalid or unsupported");
     } else {
-        tracing::debug!(store = %destination.store, %error, "store RPC failed");
+        tracing::debug!(store = %destination.store_name(), %error, "store RPC failed");
     }
     failure
 }

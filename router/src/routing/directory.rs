@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use holdfast_common::env::clock;
@@ -53,6 +53,14 @@ pub(crate) struct Destination {
     pub connections: Arc<StoreConnections>,
 }
 
+impl Destination {
+    /// Returns the store's name for messages, or else its ID.
+    pub(crate) fn store_name(&self) -> Arc<str> {
+        let name = self.connections.name.get().cloned();
+        name.unwrap_or_else(|| self.store.to_string().into())
+    }
+}
+
 /// Reason why no store could be selected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RouteError {
@@ -66,6 +74,8 @@ pub(crate) enum RouteError {
 #[derive(Debug)]
 pub(crate) struct StoreConnections {
     address: String,
+    /// Unset if the store is known only from a hint of another store.
+    name: OnceLock<Arc<str>>,
     per_worker: Vec<WorkerConnections>,
 }
 
@@ -330,10 +340,16 @@ impl RoutingTable {
     pub(crate) fn apply_map_event(&self, event: MapEvent) {
         let mut state = self.state.write();
         for StoreRoute {
-            id, rpc_address, ..
+            id,
+            name,
+            rpc_address,
+            ..
         } in event.stores
         {
             self.set_address(&mut state, id, &rpc_address);
+            if let Some((connections, name)) = state.stores.get(&id).zip(name) {
+                connections.name.get_or_init(|| name.into());
+            }
         }
 
         // A new placement leader's map replaces the cached routes. After a rollback of all disks,
@@ -427,6 +443,7 @@ impl RoutingTable {
         };
         let connections = StoreConnections {
             address: address.to_owned(),
+            name: OnceLock::new(),
             per_worker: self.clients.iter().map(lanes).collect(),
         };
         state.stores.insert(store, Arc::new(connections));

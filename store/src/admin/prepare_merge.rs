@@ -221,7 +221,12 @@ impl Replica {
     }
 
     async fn send_to_store(&self, store: StoreId, request: &MergeRequest) -> Result<(), StepError> {
-        let unreachable = || busy(format!("store {store} is unreachable"));
+        let unreachable = || {
+            busy(format!(
+                "store {store} is unreachable",
+                store = self.ctx.addresses.label(store)
+            ))
+        };
         let address = self.ctx.addresses.get(store).ok_or_else(unreachable)?;
         let deadline = clock::now() + COMMIT_TIMEOUT;
         let call = self.ctx.client.call(

@@ -55,6 +55,11 @@ impl StoreAddresses {
         self.names.read().get(&store)?.clone()
     }
 
+    /// Returns the name of `store` for messages, or else its ID.
+    pub(crate) fn label(&self, store: StoreId) -> String {
+        self.name(store).unwrap_or_else(|| store.to_string())
+    }
+
     /// Returns the addresses of all stores but `local`.
     pub(crate) fn peers_of(&self, local: StoreId) -> Vec<Arc<str>> {
         let addresses = self.addresses.read();

@@ -30,8 +30,15 @@ pub(crate) fn tick(host: &Host, last: &mut DiskStatusState, now: Instant) {
     last.local_almost_full = local_almost_full;
     let almost_full_peers = host.ctx.almost_full_stores.affected_stores(now);
     if almost_full_peers != last.almost_full_peers {
-        tracing::warn!(stores = ?almost_full_peers, "set of peer stores with almost full disks \
-            changed; replication to them is paused unless needed for a quorum");
+        let names = almost_full_peers
+            .iter()
+            .map(|id| host.ctx.addresses.label(*id));
+        let stores = Vec::from_iter(names);
+        tracing::warn!(
+            ?stores,
+            "set of peer stores with almost full disks \
+            changed; replication to them is paused unless needed for a quorum"
+        );
     }
     // Runs once more after the set becomes empty, to resume replication.
     if !almost_full_peers.is_empty() || !last.almost_full_peers.is_empty() {

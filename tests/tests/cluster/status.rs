@@ -64,7 +64,7 @@ async fn health_tracks_routers_and_stopping_stores() -> anyhow::Result<()> {
     await_health(&cluster, "ok", "").await?;
 
     cluster.stop_member("store-1").await?;
-    await_health(&cluster, "critical", "store 1 (store-1) is suspect").await?;
+    await_health(&cluster, "critical", "store-1 is not responding").await?;
     await_health(&cluster, "critical", "the sequencer is unreachable").await?;
     cluster.start_member("store-1").await?;
     await_health(&cluster, "ok", "").await?;
@@ -88,7 +88,7 @@ async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result
     ensure!(
         degraded.status.success()
             && stdout.contains(": degraded")
-            && stdout.contains("only 1 can be placed"),
+            && stdout.contains("no redundancy"),
         "{degraded:?}"
     );
 
@@ -115,7 +115,7 @@ async fn full_disk_makes_status_critical_and_names_the_store() -> anyhow::Result
         "{full:?}"
     );
     ensure!(
-        text(&full.stdout).contains("rejected because the disk is full on store 1 (store-1)"),
+        text(&full.stdout).contains("rejected because the disk is full on store store-1"),
         "{full:?}"
     );
     // Alerts rely on this metric.

@@ -27,7 +27,7 @@ impl Endpoint {
             .split('/')
             .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
         let parameters = names.map(|name| {
-            let schema = if name == "id" {
+            let schema = if name == "id" && !path.starts_with("/v1/stores/") {
                 u64::schema()
             } else {
                 String::schema()

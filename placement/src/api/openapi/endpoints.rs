@@ -83,7 +83,7 @@ pub(super) fn all() -> Vec<Endpoint> {
             .page::<Store>()
             .problems(READ_ERRORS),
         Endpoint::new("GET /v1/stores/{id}")
-            .summary("Get a store")
+            .summary("Get a store. In all store paths, `id` can also be the name of a live store")
             .ok::<Store>()
             .problems(LOOKUP_ERRORS),
         Endpoint::new("POST /v1/stores/{id}/drain")

@@ -20,7 +20,7 @@ use crate::api::problem::Problem;
 use crate::api::render;
 use crate::api::response::Reply;
 use crate::api::state::LeaderContext;
-use crate::cluster::health::ClusterHealth;
+use crate::cluster::health::{ClusterHealth, MemberProblem};
 use crate::cluster::routers::RouterState;
 use crate::cluster::view::{ClusterView, store_state};
 use crate::fsm::command::{Command, PlacementResult, check_text};
@@ -41,7 +41,7 @@ pub(crate) async fn show(ctx: LeaderContext, _: NoQuery) -> Json<Cluster> {
 pub(crate) fn status(
     ctx: &LeaderContext,
     members: Vec<Member>,
-    member_problems: Vec<String>,
+    member_problems: Vec<MemberProblem>,
     view: &ClusterView<'_>,
 ) -> Cluster {
     let mut stores = BTreeMap::new();
@@ -58,9 +58,10 @@ pub(crate) fn status(
     }
 
     let health = ClusterHealth::evaluate(view, member_problems);
-    let routers = view.routers().map(|(address, state)| Router {
-        address: address.to_owned(),
-        state: state.name(),
+    let routers = view.state.routers.iter().map(|(address, router)| Router {
+        name: router.name.clone(),
+        address: address.clone(),
+        state: view.router_state(address).name(),
     });
     let divergent_ranges = view.divergent_ranges().into_iter().map(render_report);
 

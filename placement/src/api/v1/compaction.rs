@@ -13,7 +13,8 @@ use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
 use holdfast_common::types::ids::StoreId;
 
-use crate::api::extract::{Id, NoQuery, Wait};
+use super::stores::StorePath;
+use crate::api::extract::{NoQuery, Wait};
 use crate::api::problem::Problem;
 use crate::api::response::ok_or_accepted;
 use crate::api::state::LeaderContext;
@@ -24,7 +25,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// `POST /v1/stores/{id}/compact`
 pub(crate) async fn start(
     ctx: LeaderContext,
-    Id(id): Id<StoreId>,
+    StorePath(id): StorePath,
     Wait(wait): Wait,
 ) -> Result<Response, Problem> {
     call_store(&ctx, id, CompactionRequest { start: true, wait }).await
@@ -33,7 +34,7 @@ pub(crate) async fn start(
 /// `GET /v1/stores/{id}/compact`
 pub(crate) async fn show(
     ctx: LeaderContext,
-    Id(id): Id<StoreId>,
+    StorePath(id): StorePath,
     _: NoQuery,
 ) -> Result<Response, Problem> {
     let request = CompactionRequest {
@@ -48,17 +49,18 @@ async fn call_store(
     id: StoreId,
     request: CompactionRequest,
 ) -> Result<Response, Problem> {
+    let name = ctx.state().store_name(id);
     let address = ctx.with_view(|view| {
         let store = view.state.present_stores().find(|store| store.id == id);
         store.map(|store| store.rpc_address.clone())
     });
-    let address = address.ok_or_else(|| Problem::not_found(format!("store {id} not found")))?;
+    let address = address.ok_or_else(|| Problem::not_found(format!("store {name} not found")))?;
 
     let deadline = clock::now() + STORE_TIMEOUT + MAX_WAIT * u32::from(request.wait);
     let (client, body) = (&ctx.member.client, proto::encode(&request));
     let response = client.call(&address, Lane::Fast, method::STORE_COMPACT, body, deadline);
     let response = response.await.map_err(|error| {
-        let detail = format!("store {id} did not respond: {error}");
+        let detail = format!("store {name} did not respond: {error}");
         if request.start && !error.certainly_not_delivered() {
             Problem::outcome_unknown(detail)
         } else {
@@ -66,7 +68,7 @@ async fn call_store(
         }
     })?;
     let status: CompactionStatus = proto::decode(&response).map_err(|error| {
-        Problem::unavailable(format!("invalid response from store {id}: {error}"))
+        Problem::unavailable(format!("invalid response from store {name}: {error}"))
     })?;
 
     let state = match status.state {

@@ -8,7 +8,8 @@ use holdfast_api::store as api;
 use holdfast_common::env::clock;
 use holdfast_common::types::ids::StoreId;
 
-use crate::api::extract::{Id, RunMode};
+use super::stores::StorePath;
+use crate::api::extract::RunMode;
 use crate::api::problem::Problem;
 use crate::api::response::ok_or_accepted;
 use crate::api::state::LeaderContext;
@@ -27,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// `POST /v1/stores/{id}/drain`
 pub(crate) async fn drain(
     ctx: LeaderContext,
-    Id(id): Id<StoreId>,
+    StorePath(id): StorePath,
     mode: RunMode,
 ) -> Result<Response, Problem> {
     set_intent(&ctx, id, mode, StoreIntent::Draining).await
@@ -36,7 +37,7 @@ pub(crate) async fn drain(
 /// `POST /v1/stores/{id}/decommission`
 pub(crate) async fn start(
     ctx: LeaderContext,
-    Id(id): Id<StoreId>,
+    StorePath(id): StorePath,
     mode: RunMode,
 ) -> Result<Response, Problem> {
     set_intent(&ctx, id, mode, StoreIntent::Decommissioning).await
@@ -45,7 +46,7 @@ pub(crate) async fn start(
 /// `POST /v1/stores/{id}/resume`
 pub(crate) async fn resume(
     ctx: LeaderContext,
-    Id(id): Id<StoreId>,
+    StorePath(id): StorePath,
     mode: RunMode,
 ) -> Result<Response, Problem> {
     set_intent(&ctx, id, mode, StoreIntent::Active).await
@@ -58,6 +59,7 @@ async fn set_intent(
     RunMode { wait, dry_run }: RunMode,
     intent: StoreIntent,
 ) -> Result<Response, Problem> {
+    let name = ctx.state().store_name(id);
     let check = || ctx.with_view(|view| precheck(id, intent, dry_run, view));
     if dry_run {
         return Ok(Json(render_plan(check()?)).into_response());
@@ -72,13 +74,13 @@ async fn set_intent(
         }
         let problems = plan.problems.join("; ");
         Err(Problem::conflict(format!(
-            "cannot take store {id} out of service: {problems}"
+            "cannot take store {name} out of service: {problems}",
         )))
     };
     if ctx.member.group.propose_serialized(make_command).await? != PlacementResult::Applied(true) {
-        return Err(Problem::conflict(format!("store {id} has been removed")));
+        return Err(Problem::conflict(format!("store {name} has been removed",)));
     }
-    tracing::info!(store = %id, ?intent, "store target state changed");
+    tracing::info!(store = %name, ?intent, "store target state changed");
     ctx.leader_state.wake();
 
     let finished = wait && wait_until_done(ctx, id, intent).await?;
@@ -97,7 +99,12 @@ fn precheck(
     view: &ClusterView<'_>,
 ) -> Result<EvacuationPlan, Problem> {
     let store = view.state.stores.get(&id).filter(|store| store.is_alive());
-    let store = store.ok_or_else(|| Problem::not_found(format!("store {id} not found")))?;
+    let store = store.ok_or_else(|| {
+        Problem::not_found(format!(
+            "store {id} not found",
+            id = view.state.store_name(id)
+        ))
+    })?;
     let plan = plan_evacuation(store, intent, view);
     // A store that has not reported to this leader yet does not count as a target, so the plan may
     // be wrong.
@@ -146,7 +153,8 @@ fn is_done(id: StoreId, target: StoreIntent, view: &ClusterView<'_>) -> Result<b
         // The store's data is corrupt. It is removed once its replicas are replaced.
         StoreIntent::Lost if target == StoreIntent::Decommissioning => Ok(false),
         current if current != target => Err(Problem::conflict(format!(
-            "the target state of store {id} was changed by another request"
+            "the target state of store {} was changed by another request",
+            store.name
         ))),
         // A new placement leader does not know the range leaders yet.
         StoreIntent::Draining => {
@@ -209,7 +217,8 @@ mod tests {
         );
 
         set_intent(&mut cluster, 2, StoreIntent::Active);
-        let conflict = Err("the target state of store 2 was changed by another request".to_owned());
+        let conflict =
+            Err("the target state of store store-2 was changed by another request".to_owned());
         assert_eq!(done(2, draining, &cluster.view()), conflict);
         assert_eq!(done(2, StoreIntent::Active, &cluster.view()), Ok(true));
         assert_eq!(

@@ -179,7 +179,10 @@ fn check_not_down(ctx: &LeaderContext, store: StoreId) -> Result<(), Problem> {
         let is_down =
             view.state.stores.contains_key(&store) && view.store_health(store) == StoreHealth::Down;
         if is_down {
-            Err(Problem::conflict(format!("store {store} is down")))
+            Err(Problem::conflict(format!(
+                "store {store} is down",
+                store = view.state.store_name(store)
+            )))
         } else {
             Ok(())
         }
@@ -195,7 +198,8 @@ fn check_sequencer_rule(ctx: &LeaderContext, range: RangeId, to: StoreId) -> Res
         match excluded.and_then(|system| view.rule(system)) {
             Some(rule) => Err(Problem::conflict(format!(
                 "rule {} does not allow the sequencer on store {to}",
-                rule.name
+                rule.name,
+                to = view.state.store_name(to)
             ))),
             None => Ok(()),
         }

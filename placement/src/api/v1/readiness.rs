@@ -9,7 +9,6 @@ use futures::stream::{self, StreamExt};
 use holdfast_api::cluster::{ProcessReadiness, Readiness};
 use holdfast_common::env::clock;
 use holdfast_common::security::acl::{AccessDenied, Principal};
-use holdfast_common::security::tls::IdentityKind;
 use holdfast_common::types::role::Role;
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -35,8 +34,8 @@ const MAX_RESPONSE_BYTES: usize = 4096;
 #[derive(Clone, Default)]
 pub(crate) struct CheckLock(Arc<Mutex<()>>);
 
-/// A process's role, name and HTTP address.
-type Process = (Role, String, String);
+/// A process's kind, the role that is checked, its name and its HTTP address.
+type Process = (String, Role, String, String);
 
 /// `GET /v1/readiness`
 pub(crate) async fn show(
@@ -59,20 +58,40 @@ pub(crate) async fn show(
     Ok(Json(Readiness { processes }))
 }
 
+/// Lists each process once. A server is checked on its client port.
 fn known_processes(state: &ClusterState) -> Vec<Process> {
-    let members = state.members.values();
-    let members = members.map(|member| (Role::Placement, &member.name, &member.http_address));
-    let stores = state.present_stores();
-    let stores = stores.map(|store| (Role::Store, &store.name, &store.http_address));
-    let routers = state.routers.keys();
-    let routers = routers.map(|address| (Role::Router, address, address));
+    let members = state.members.values().map(|member| {
+        let router = state.routers.iter().find(|(_, it)| it.name == member.name);
+        match (member.is_server, router) {
+            (true, Some((address, _))) => ("server", Role::Router, &member.name, address),
+            (true, None) => (
+                "server",
+                Role::Placement,
+                &member.name,
+                &member.http_address,
+            ),
+            (false, _) => (
+                "placement",
+                Role::Placement,
+                &member.name,
+                &member.http_address,
+            ),
+        }
+    });
+    let stores = state.live_stores().filter(|it| !state.is_server(&it.name));
+    let stores = stores.map(|store| ("store", Role::Store, &store.name, &store.http_address));
+    let routers = state
+        .routers
+        .iter()
+        .filter(|(_, it)| !state.is_server(&it.name));
+    let routers = routers.map(|(address, _)| ("router", Role::Router, address, address));
 
     let all = members.chain(stores).chain(routers);
-    all.map(|(role, name, address)| (role, name.clone(), address.clone()))
+    all.map(|(kind, role, name, address)| (kind.to_owned(), role, name.clone(), address.clone()))
         .collect()
 }
 
-async fn check(admin: &AdminState, (role, name, address): Process) -> ProcessReadiness {
+async fn check(admin: &AdminState, (kind, role, name, address): Process) -> ProcessReadiness {
     let tls_role = admin.tls.as_ref().map(|tls| (tls, role));
     let request = fetch(&address, tls_role, "/ready", MAX_RESPONSE_BYTES);
     let response = clock::timeout(TIMEOUT, request).await.ok().flatten();
@@ -87,7 +106,7 @@ async fn check(admin: &AdminState, (role, name, address): Process) -> ProcessRea
             reason.map(str::to_owned)
         });
     ProcessReadiness {
-        role: IdentityKind::Node(role).as_str().to_owned(),
+        role: kind,
         name,
         ready,
         reason,

@@ -181,9 +181,10 @@ async fn query_survivors(
         let (body, deadline) = (proto::encode(&request), clock::now() + STORE_QUERY_TIMEOUT);
         let (client, method) = (&ctx.member.client, method::STORE_RECOVERY_STATUS);
         let response = client.call(address, Lane::Fast, method, body, deadline);
-        let response = response.await.map_err(
-            |error| tracing::warn!(%store, %error, "failed to query store for surviving replicas"),
-        );
+        let response = response.await.map_err(|error| {
+            let store = ctx.state().store_name(store);
+            tracing::warn!(%store, %error, "failed to query store for surviving replicas");
+        });
 
         let response: RecoveryStatusResponse = proto::decode(&response.ok()?).ok()?;
         survivors.replicas.extend(response.replicas);
@@ -201,16 +202,17 @@ async fn start_recovery(
         return Err(Problem::conflict("nothing to recover"));
     };
     let (range, kind) = (assessment.range, OperatorKind::Recover(recovery.clone()));
-    let lost: Vec<u64> = recovery.lost_stores.iter().map(|store| store.0).collect();
-    let (store, last) = (recovery.survivor.store, recovery.log_end);
+    let name = |store: &StoreId| ctx.state().store_name(*store);
+    let lost = Vec::from_iter(recovery.lost_stores.iter().map(name)).join(", ");
+    let (store, last) = (name(&recovery.survivor.store), recovery.log_end);
     let reason = if recovery.survivor.id.is_some() {
         format!(
-            "stores {lost:?} were declared lost; the replica on store {store} has the newest log, \
+            "stores {lost} were declared lost; the replica on store {store} has the newest log, \
              {last}"
         )
     } else {
         format!(
-            "stores {lost:?} were declared lost and no replica remains; recreating the range empty \
+            "stores {lost} were declared lost and no replica remains; recreating the range empty \
              on store {store}"
         )
     };

@@ -64,7 +64,13 @@ fn idle_range(state: &ClusterState, range: RangeId) -> Result<&Descriptor, PlanE
 fn voter_on(state: &ClusterState, range: &Descriptor, on: StoreId) -> Result<Replica, PlanError> {
     state.stores.get(&on).ok_or(PlanError::NoSuchStore(on))?;
     let voter = range.staying_voters().copied().find(|it| it.store == on);
-    voter.ok_or_else(|| conflict(format!("range {} has no voter on store {on}", range.id)))
+    voter.ok_or_else(|| {
+        conflict(format!(
+            "range {} has no voter on store {on}",
+            range.id,
+            on = state.store_name(on)
+        ))
+    })
 }
 
 fn split(
@@ -201,7 +207,8 @@ fn add_learner_steps(
     let store = state.stores.get(&to).ok_or(PlanError::NoSuchStore(to))?;
     if store.intent != StoreIntent::Active {
         return Err(conflict(format!(
-            "store {to} is not active and accepts no new replicas"
+            "store {to} is not active and accepts no new replicas",
+            to = state.store_name(to)
         )));
     }
 
@@ -211,14 +218,17 @@ fn add_learner_steps(
     {
         return Err(conflict(format!(
             "rule {} does not allow range {} on store {to}",
-            rule.name, range.id
+            rule.name,
+            range.id,
+            to = state.store_name(to)
         )));
     }
 
     if range.replica_on(to).is_some() {
         return Err(conflict(format!(
             "range {} already has a replica on store {to}",
-            range.id
+            range.id,
+            to = state.store_name(to)
         )));
     }
 

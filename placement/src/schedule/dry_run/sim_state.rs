@@ -239,6 +239,7 @@ impl SimState {
                 peers,
                 ..stats.clone()
             }),
+            served: None,
         }
     }
 

@@ -124,6 +124,7 @@ impl MockStores {
             descriptor,
             term: mock_range.term,
             leader_stats: stats,
+            served: None,
         }
     }
 
@@ -504,5 +505,6 @@ fn uninitialized_report(replica: ReplicaId, range: RangeId) -> ReplicaReport {
         descriptor,
         term: 0,
         leader_stats: None,
+        served: None,
     }
 }

@@ -174,6 +174,7 @@ mod tests {
             descriptor,
             term,
             leader_stats: None,
+            served: None,
         }
     }
 

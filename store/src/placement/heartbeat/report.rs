@@ -177,11 +177,19 @@ fn report(replica: &Replica, view: AppliedState, load_state: &ReplicaLoadState) 
         || Descriptor::unknown(replica.range),
         |descriptor| (*descriptor).clone(),
     );
+    let totals = replica.load.totals();
+    let served = Load {
+        reads: totals.reads as f64,
+        writes: totals.writes as f64,
+        read_bytes: totals.read_bytes as f64,
+        written_bytes: totals.written_bytes as f64,
+    };
     ReplicaReport {
         replica: replica.id,
         descriptor,
         term: replica.term(),
         leader_stats: leading,
+        served: (served != Load::default()).then(|| Box::new(served)),
     }
 }
 

@@ -197,7 +197,7 @@ impl Host {
         request: &ChecksumRequest,
     ) -> Result<ChecksumResponse, NetError> {
         let unreachable = |reason: &str| NetError::Unreachable {
-            addr: format!("store {store}").into(),
+            addr: format!("store {store}", store = self.ctx.addresses.label(store)).into(),
             reason: reason.into(),
         };
         let peer = self.ctx.peer(store);
@@ -331,7 +331,8 @@ impl Host {
             let (body, deadline) = (proto::encode(report), clock::now() + RPC_TIMEOUT);
             let delivery = peer.call(method::STORE_CHECK_REPORT, body, deadline).await;
             if let Err(error) = delivery {
-                tracing::warn!(store = %other.store, %error, "failed to send the consistency check \
+                let store = self.ctx.addresses.label(other.store);
+                tracing::warn!(%store, %error, "failed to send the consistency check \
                     report to a store");
             }
         });
@@ -362,7 +363,7 @@ impl std::fmt::Display for DisplayChecksums<'_> {
         for (index, member) in self.0.replicas.iter().enumerate() {
             let separator = if index > 0 { ", " } else { "" };
             let (replica, store) = (member.replica, member.store);
-            write!(f, "{separator}replica {replica} on store {store}: ")?;
+            write!(f, "{separator}replica {replica} on store ID {store}: ")?;
             match &member.checksum {
                 Ok(sum) => write!(
                     f,

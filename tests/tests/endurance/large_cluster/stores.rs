@@ -147,6 +147,7 @@ fn layout(
                 descriptor: descriptor.clone(),
                 term: 1_000,
                 leader_stats: (replica.id == leader).then(|| stats.clone()),
+                served: None,
             };
             reports.entry(replica.store).or_default().push(report);
         }

@@ -1,0 +1,116 @@
+//! `holdfast server remove`: takes a server out of the cluster.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use holdfast_client::admin::AdminClient;
+use holdfast_client::admin::cluster::{Cluster, MemberRemoved, MemberRole, Outcome};
+use holdfast_client::admin::store::StoreState;
+use holdfast_common::env::clock;
+
+use super::decommission::{self, Action, POLL_INTERVAL};
+use super::names::{StoreNames, is_live};
+use super::print;
+use crate::args::AdminArgs;
+use crate::exit::{CliError, CliResult, ExitKind};
+
+/// Time allowed for each step other than moving the replicas.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ServerCommand {
+    /// Move all replicas off a running or dead server, and remove it permanently
+    ///
+    /// A running server then exits with code 0. If this command is interrupted, the removal
+    /// continues: run it again to wait, or cancel with `holdfast store resume NAME`.
+    Remove {
+        /// Server name
+        name: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}
+
+/// Runs a server command.
+pub(crate) async fn run(ServerCommand::Remove { name, admin }: ServerCommand) -> CliResult {
+    let api = admin.api()?;
+    let cluster = api.cluster().await?;
+    // Every step is safe to repeat.
+    let api = api.with_retries(STEP_TIMEOUT);
+
+    // `--placement` may name only the server that is about to exit, so poll the others too.
+    let scheme = if admin.url.contains("https://") {
+        "https"
+    } else {
+        "http"
+    };
+    let mut urls = admin.url.clone();
+    for member in cluster.members.iter().filter(|it| !it.http.is_empty()) {
+        urls += &format!(",{scheme}://{}", member.http);
+    }
+    let any_member = admin.auth.admin_client(&urls)?;
+
+    let is_server = cluster
+        .members
+        .iter()
+        .any(|it| it.server && it.name == name);
+    match (is_server, StoreNames::fetch(&api).await?.find(&name)) {
+        // The placement leader removes the member once the store is removed.
+        (true, Some(store)) if is_live(store) => {
+            if store.state != StoreState::Decommissioning {
+                api.decommission(store.id, false).await?;
+            }
+            decommission::wait(&any_member, store.id, Action::Decommission).await?;
+            wait_until_gone(&any_member, &name).await?;
+        }
+        (true, _) => remove_member(&api, &cluster, &name).await?,
+        (false, Some(store)) if is_live(store) => {
+            return Err(CliError::usage(format!(
+                "{name} is a separate store: run `holdfast store decommission {name}`"
+            )));
+        }
+        // An earlier run has removed it.
+        (false, Some(_)) => {}
+        (false, None) => {
+            let message = format!("server {name} not found: `holdfast store ls` lists the names");
+            return Err(CliError::new(ExitKind::NotFound, message));
+        }
+    }
+
+    let (text, state) = (format!("{name}: removed"), Outcome::Removed);
+    print::line(&admin, &MemberRemoved { name, state }, text)
+}
+
+async fn remove_member(api: &AdminClient, cluster: &Cluster, name: &str) -> CliResult {
+    let mut reachable = cluster.members.iter().filter(|member| member.reachable);
+    if cluster.leader == name
+        && let Some(next) = reachable.find(|member| member.role == MemberRole::Follower)
+    {
+        api.transfer_placement_leader(&next.name).await?;
+    }
+    match api.remove_member(name).await {
+        Err(error) if !error.is_not_found() => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+async fn wait_until_gone(api: &AdminClient, name: &str) -> CliResult {
+    let (api, deadline) = (api.polling(), clock::now() + STEP_TIMEOUT);
+    while api
+        .cluster()
+        .await?
+        .members
+        .iter()
+        .any(|it| it.name == name)
+    {
+        if clock::now() > deadline {
+            let message = format!(
+                "{name} is still a placement member: check `holdfast status`, and run this \
+                 command again"
+            );
+            return Err(CliError::new(ExitKind::OutcomeUnknown, message));
+        }
+        clock::sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
