@@ -1,13 +1,15 @@
 //! The simulated cluster: one or three placement members, four stores, two routers and one client
-//! machine.
+//! machine. Without separate members, each store's machine runs one as a server does.
 
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use holdfast_common::process::Process;
 use holdfast_common::testing::failpoint::CrashPoint;
 use holdfast_common::testing::simulation::SimWorld;
 use holdfast_common::testing::simulation::volume::CrashKind;
+use holdfast_placement::config::{Founding, ServerMember};
 use rand::Rng;
 
 use crate::machine::{Machine, MachineRole, ProcessFuture, never_cancelled, process_future};
@@ -63,6 +65,9 @@ impl SimCluster {
         add(MachineRole::Store, "s", STORES, 20);
         add(MachineRole::Router, "r", ROUTERS, 30);
         add(MachineRole::Clients, "c", 1, 40);
+        for machine in &mut machines {
+            machine.is_server = placements == 0 && machine.role == MachineRole::Store;
+        }
         let mut cluster = Self {
             world,
             machines,
@@ -100,9 +105,16 @@ impl SimCluster {
 
     /// Returns the HTTP addresses of the placement members.
     pub(crate) fn admin_urls(placements: u8) -> Vec<String> {
-        (1..=placements)
-            .map(|number| format!("http://127.0.0.{}:{PLACEMENT_HTTP}", 10 + number))
+        Self::member_octets(placements)
+            .map(|octet| format!("http://127.0.0.{octet}:{PLACEMENT_HTTP}"))
             .collect()
+    }
+
+    fn member_octets(placements: u8) -> impl Iterator<Item = u8> {
+        match placements {
+            0 => 21..=20 + STORES,
+            _ => 11..=10 + placements,
+        }
     }
 
     /// Returns the IP address of a store or placement member by name, or of a router by address.
@@ -135,9 +147,11 @@ impl SimCluster {
     /// Returns the indexes of the machines with this role.
     pub(crate) fn with_role(&self, role: MachineRole) -> Vec<usize> {
         let all = self.machines.iter().enumerate();
-        all.filter(|(_, machine)| machine.role == role)
-            .map(|(index, _)| index)
-            .collect()
+        all.filter(|(_, machine)| {
+            machine.role == role || (machine.is_server && role == MachineRole::Placement)
+        })
+        .map(|(index, _)| index)
+        .collect()
     }
 
     /// Advances the simulation by one millisecond.
@@ -205,8 +219,12 @@ impl SimCluster {
     }
 
     fn process_for(&self, machine: &Machine) -> ProcessFuture {
-        let placement: Vec<String> = (1..=self.with_role(MachineRole::Placement).len())
-            .map(|number| format!("127.0.0.{}:{PLACEMENT_RPC}", 10 + number))
+        let separate = self
+            .machines
+            .iter()
+            .filter(|it| it.role == MachineRole::Placement);
+        let placement: Vec<String> = Self::member_octets(separate.count() as u8)
+            .map(|octet| format!("127.0.0.{octet}:{PLACEMENT_RPC}"))
             .collect();
         let name = machine.name.clone();
         match machine.role {
@@ -231,7 +249,7 @@ impl SimCluster {
                 let config = holdfast_store::Config {
                     labels: [("host".to_owned(), name.clone())].into(),
                     name,
-                    data_dir: machine.dir().to_owned(),
+                    data_dir: machine.store_dir(),
                     http: machine.address(STORE_HTTP),
                     rpc: machine.address(STORE_RPC),
                     placement,
@@ -246,6 +264,9 @@ impl SimCluster {
                     modeled_capacity: self.modeled_capacity,
                     ..holdfast_store::Config::default()
                 };
+                if machine.is_server {
+                    return server(machine, config);
+                }
                 process_future(holdfast_store::run(
                     config,
                     Default::default(),
@@ -276,4 +297,35 @@ impl SimCluster {
             MachineRole::Clients => process_future(std::future::ready(Ok::<_, String>(()))),
         }
     }
+}
+
+/// Runs a store together with a server's placement member. The first three found the cluster.
+fn server(machine: &Machine, mut store: holdfast_store::Config) -> ProcessFuture {
+    let member = holdfast_placement::Config {
+        name: machine.name.clone(),
+        data_dir: machine.dir().join("placement"),
+        http: machine.address(PLACEMENT_HTTP),
+        rpc: machine.address(PLACEMENT_RPC),
+        server: Some(ServerMember {
+            seeds: store.placement[..3].to_vec(),
+            founding: Founding::IfFirst,
+            store_cluster: holdfast_store::cluster_of(&store.data_dir),
+        }),
+        ..holdfast_placement::Config::default()
+    };
+    store.placement = vec![member.rpc.clone()];
+
+    let process = Process::default();
+    let member = holdfast_placement::run(member, process.clone(), never_cancelled());
+    let store = process_future(async move {
+        process.joined.cancelled().await;
+        holdfast_store::run(store, process, never_cancelled()).await
+    });
+    Box::pin(async {
+        tokio::select! {
+            biased;
+            exit = process_future(member) => exit,
+            exit = store => exit,
+        }
+    })
 }

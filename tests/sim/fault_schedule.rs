@@ -64,6 +64,8 @@ pub(crate) struct FaultOptions {
     pub(crate) power_loss_only: bool,
     /// Erase one store's disks after all other faults have healed.
     pub(crate) wipe_store: bool,
+    /// Run the placement members in the stores' processes.
+    pub(crate) servers: bool,
     /// Restart this process from a snapshot of its disks.
     pub(crate) rollback: Option<RollbackVictim>,
 }

@@ -61,6 +61,8 @@ pub(crate) struct Machine {
     /// The machine does not run until this simulated time.
     pub(crate) paused_until: u64,
     pub(crate) was_rolled_back: bool,
+    /// True if the process is a placement member as well as a store.
+    pub(crate) is_server: bool,
 }
 
 struct SimProcess {
@@ -83,11 +85,19 @@ impl Machine {
             clock_skew_ms: 0,
             paused_until: 0,
             was_rolled_back: false,
+            is_server: false,
         }
     }
 
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    pub(crate) fn store_dir(&self) -> PathBuf {
+        match self.is_server {
+            true => self.dir.join("store"),
+            false => self.dir.clone(),
+        }
     }
 
     pub(crate) fn is_running(&self) -> bool {
@@ -196,7 +206,7 @@ impl Machine {
         if crash == CrashKind::PowerLoss {
             // These files are never synced, so they may be arbitrarily stale after a power loss.
             // Simulate the worst case.
-            for database in ["raft", "data"] {
+            for database in ["raft", "data", "placement/raft", "store/raft", "store/data"] {
                 let _ = std::fs::remove_file(self.dir.join(database).join("acknowledged"));
             }
         }

@@ -59,8 +59,7 @@ struct Args {
     /// Replace process kills with power loss
     #[arg(long)]
     power_loss_only: bool,
-    /// Erase one store's disks after the other faults end; the store must detect this and exit. For
-    /// use with `just mutants`
+    /// Erase one store's disks after the other faults end; the store must be rebuilt
     #[arg(long)]
     wipe_store: bool,
     /// Log filter for the simulated machines, in RUST_LOG syntax
@@ -103,13 +102,15 @@ fn run_in_process(seed: u64, args: &Args) -> anyhow::Result<()> {
         .init();
     let _failpoints = fail::FailScenario::setup();
     let root_dir = scratch_dir(seed)?;
+    let servers = seed.is_multiple_of(7) && !args.directed;
     let options = FaultOptions {
         crash_at: args.crash_at,
         directed: args.directed,
         leases: args.leases,
         collects_history: seed.is_multiple_of(4),
         power_loss_only: args.power_loss_only,
-        wipe_store: args.wipe_store,
+        wipe_store: args.wipe_store || servers,
+        servers,
         rollback: RollbackVictim::for_seed(seed).filter(|_| !args.wipe_store),
     };
     let report = run::run_seed(seed, &root_dir, options);

@@ -76,7 +76,10 @@ impl MachineSnapshot {
 /// clients would notice only under a rare sequence of further faults.
 pub(crate) fn violations(cluster: &SimCluster) -> impl Iterator<Item = String> {
     cluster.machines.iter().filter_map(|machine| {
-        let problem = match (machine.was_rolled_back, was_quarantined(machine.dir())) {
+        let problem = match (
+            machine.was_rolled_back,
+            was_quarantined(&machine.store_dir()),
+        ) {
             (false, true) => "quarantined its data without a rollback",
             (true, false) if machine.role == MachineRole::Store => "did not detect its rollback",
             _ => return None,

@@ -45,6 +45,7 @@ pub(crate) fn run_seed(
     let scenario = Scenario::new(world.clone(), options);
     let placements = match options.rollback {
         Some(RollbackVictim::SolePlacementMember) => 1,
+        _ if options.servers => 0,
         _ => 3,
     };
     let clients = scenario.clients(seed, placements);
@@ -83,16 +84,13 @@ pub(crate) fn run_seed(
     report("serializability", serializability::violations(&results));
     report("coordination", results.coordination.violations());
     report("rollback", rollback::violations(&cluster).collect());
-    // A wiped store exits and stays down, so its ranges cannot regain all their replicas in time.
-    if !options.wipe_store {
-        report("recovery", liveness::violations(&results));
-        report("coverage", Vec::from_iter(tiling::violations(&results)));
-        report(
-            "replicas",
-            replica_consistency::violations(&mut cluster, &results)?,
-        );
-        report("exit", cluster.unexpected_exits.clone());
-    }
+    report("recovery", liveness::violations(&results));
+    report("coverage", Vec::from_iter(tiling::violations(&results)));
+    report(
+        "replicas",
+        replica_consistency::violations(&mut cluster, &results)?,
+    );
+    report("exit", cluster.unexpected_exits.clone());
     let mut link_delay = 0.0;
     match &results.link_fault {
         Some(Ok(delay)) => link_delay = delay.as_secs_f64(),

@@ -33,8 +33,7 @@ const BANK_CLIENTS: usize = 4;
 /// Interval and timeout of the lookups of the sequencer's leader.
 const SEQUENCER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time for which the clients continue after a store is wiped. That store stays down, so waiting
-/// for full replication would only run into the timeout.
+/// Time after which a wiped store can no longer pass for a healthy one.
 const LOAD_AFTER_WIPE: Duration = Duration::from_secs(10);
 
 /// The phase of a simulation run.
@@ -209,13 +208,10 @@ impl Scenario {
         {
             self.results.lock().errors.push(format!("{error:#}"));
         }
-        let replicated = tokio::select! {
-            biased;
-            replicated = liveness::wait_replicated(&admins[0]) => replicated,
-            () = tokio::time::sleep(LOAD_AFTER_WIPE), if self.options.wipe_store => {
-                Ok(Duration::ZERO)
-            }
-        };
+        if self.options.wipe_store {
+            tokio::time::sleep(LOAD_AFTER_WIPE).await;
+        }
+        let replicated = liveness::wait_replicated(&admins[0]).await;
         let saved = snapshots_task.await?;
         let bank = bank.close().await;
         let ingested = match writable.is_ok() {

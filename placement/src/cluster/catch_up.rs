@@ -47,3 +47,31 @@ fn waits_for(
     });
     !is_current || range.is_joint()
 }
+
+#[cfg(test)]
+mod tests {
+    use holdfast_common::types::ids::RangeId;
+
+    use super::*;
+    use crate::tests::mock_cluster::MockCluster;
+
+    fn range_waits(cluster: &MockCluster, store: u64, uptime: Millis) -> bool {
+        let (state, view) = (&cluster.state, cluster.view());
+        let range = state.map.get(RangeId(1)).unwrap();
+        waits_for(range, &state.stores[&StoreId(store)], uptime, &view)
+    }
+
+    #[test]
+    fn range_waits_for_a_missing_or_lagging_voter() {
+        let mut cluster = MockCluster::new(&["a", "b", "c", "d"]);
+        assert!(range_waits(&cluster, 2, 500));
+        cluster.replicate(&[2, 3]);
+        assert!((1..=4).all(|store| !range_waits(&cluster, store, 500)));
+
+        cluster.now += 600;
+        assert!(range_waits(&cluster, 2, 500), "the report is too old");
+        cluster.stores.range_mut(RangeId(1)).lag = MAX_LAG + 1;
+        cluster.heartbeats();
+        assert!(range_waits(&cluster, 2, 500));
+    }
+}

@@ -129,3 +129,26 @@ fn still_running(name: &str, address: &str) -> Error {
 fn not_down_yet(name: &str) -> Error {
     Error::Unavailable(format!("the previous {name} does not count as down yet"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::mock_cluster::MockCluster;
+
+    #[test]
+    fn store_at_another_address_waits_longer() {
+        let mut cluster = MockCluster::new(&["a"]);
+        let old = cluster.state.stores[&StoreId(1)].clone();
+        for (elapsed, expected) in [
+            (0, [false, false]),
+            (5_000, [true, false]),
+            (25_000, [true, true]),
+        ] {
+            cluster.now += elapsed;
+            let view = cluster.view();
+            let is_down = |is_same| check_is_down(&old, is_same, &[old.id], &view).is_ok();
+            assert_eq!([true, false].map(is_down), expected);
+            assert!(check_is_down(&old, true, &[], &view).is_err());
+        }
+    }
+}

@@ -47,7 +47,10 @@ fn compare(cluster: &SimCluster, results: &ClientResults, range: &Range) -> anyh
             .get(&store)
             .and_then(|name| cluster.find(name));
         let machine = &cluster.machines[machine.context("a voter is on an unknown store")?];
-        let volume = cluster.world.volumes().for_dir(&machine.dir().join("data"));
+        let volume = cluster
+            .world
+            .volumes()
+            .for_dir(&machine.store_dir().join("data"));
         let disk = volume.lock().rows("data");
         let stored = disk
             .get(keys::GC_REVISION)

@@ -48,6 +48,7 @@ mod readiness;
 mod restore;
 mod scheduling;
 mod sequencer;
+mod servers;
 mod startup_checks;
 mod status;
 mod unsafe_recovery;

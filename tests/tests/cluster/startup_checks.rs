@@ -51,20 +51,21 @@ fn store_command(cluster: &Cluster, name: &str, dir: &Path) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wiped_store_cannot_reuse_its_name() -> anyhow::Result<()> {
+async fn empty_store_takes_over_a_name_only_once_the_old_store_has_stopped() -> anyhow::Result<()> {
     let cluster = start_cluster(ClusterOptions::default()).await?;
+    let empty = tempfile::tempdir()?;
+    let stderr = run_expecting_failure(&mut store_command(&cluster, "store-3", empty.path()))?;
+    ensure!(stderr.contains("stop it"), "{stderr}");
+
     cluster.stop_member("store-3").await?;
-    let dir = cluster
-        .member("store-3")?
-        .data_dir
-        .context("store has no data directory")?;
-    std::fs::remove_dir_all(&dir)?;
-    let stderr = run_expecting_failure(&mut store_command(&cluster, "store-3", &dir))?;
-    ensure!(
-        stderr.contains("store-3") && stderr.contains("another name"),
-        "error does not say what to do: {stderr}"
-    );
-    Ok(())
+    let dir = cluster.member("store-3")?.data_dir;
+    std::fs::remove_dir_all(dir.context("store has no data directory")?)?;
+    cluster.start_member("store-3").await?;
+    let admin = cluster.admin();
+    let is_rebuilt = async || Ok(admin.range_of("k").await?.voters().contains(&4));
+    admin
+        .wait_until("the store is rebuilt", Duration::from_secs(60), is_rebuilt)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
