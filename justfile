@@ -164,8 +164,8 @@ sim *args:
 # Crash simulated processes at each crash point, and again during recovery
 sim-crash-points times="1": (sim "--crash-points" times "--seeds" "200")
 
-# Run the simulation's directed schedules
-sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3")
+# Run the simulation's directed schedules, and one seed on servers
+sim-directed: (sim "--directed" "--seeds" "3") (sim "--directed" "--leases" "--seeds" "3") (sim "--seed" "7")
 
 # Three bugs also run a fault test, which needs what `just faults` needs. `--sim-only` skips those.
 [doc("Check that the tests catch each bug in tests/mutants, or some: `just mutants locks-ignored`")]

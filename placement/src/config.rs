@@ -77,7 +77,7 @@ pub struct ServerMember {
 /// The condition under which a server without data founds a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Founding {
-    /// Unless an existing cluster treats its address as a member's.
+    /// Unless a cluster that has a server with its name and address invites it.
     Alone,
     /// If it is the first seed, and all others confirm that they have no cluster.
     IfFirst,

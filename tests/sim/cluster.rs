@@ -265,7 +265,7 @@ impl SimCluster {
                     ..holdfast_store::Config::default()
                 };
                 if machine.is_server {
-                    return server(machine, config);
+                    return server(machine, config, self.now > 0 && !machine.dir().exists());
                 }
                 process_future(holdfast_store::run(
                     config,
@@ -300,15 +300,20 @@ impl SimCluster {
 }
 
 /// Runs a store together with a server's placement member. The first three found the cluster.
-fn server(machine: &Machine, mut store: holdfast_store::Config) -> ProcessFuture {
+/// After a wipe, the first has no seeds and must rejoin by invitation.
+fn server(machine: &Machine, mut store: holdfast_store::Config, is_wiped: bool) -> ProcessFuture {
+    let (seeds, founding) = match is_wiped && machine.name == "s1" {
+        true => (Vec::new(), Founding::Alone),
+        false => (store.placement[..3].to_vec(), Founding::IfFirst),
+    };
     let member = holdfast_placement::Config {
         name: machine.name.clone(),
         data_dir: machine.dir().join("placement"),
         http: machine.address(PLACEMENT_HTTP),
         rpc: machine.address(PLACEMENT_RPC),
         server: Some(ServerMember {
-            seeds: store.placement[..3].to_vec(),
-            founding: Founding::IfFirst,
+            seeds,
+            founding,
             store_cluster: holdfast_store::cluster_of(&store.data_dir),
         }),
         ..holdfast_placement::Config::default()

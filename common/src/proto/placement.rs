@@ -173,8 +173,12 @@ pub struct JoinResponse {
 }
 
 /// Requests a placement member's identity. Every member responds, whatever its state.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProbeRequest {}
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeRequest {
+    /// The name of the server that the sender's cluster has at this address, and the sender's RPC
+    /// address. A server of that name without data joins the sender instead of founding a cluster.
+    pub invitation: Option<(String, String)>,
+}
 
 /// The response to a [`ProbeRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -56,8 +56,9 @@ const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time spent looking for the leader before logging a message and trying again.
 const JOIN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time within which the leader of an existing cluster normally reconnects to a member's address.
-const RECONNECT_TIME: Duration = Duration::from_millis(1_200);
+/// Time within which an existing cluster normally invites a server that has lost its data. It
+/// covers the longest reconnect backoff of the RPC client.
+const INVITATION_TIME: Duration = Duration::from_millis(1_200);
 
 /// Reason why a member cannot bootstrap or join a cluster.
 #[derive(Debug, thiserror::Error)]
@@ -137,9 +138,20 @@ pub enum Error {
 #[derive(Default)]
 pub struct SharedStatus {
     /// The response to probes.
-    pub published: RwLock<MemberStatus>,
-    /// Name of the first member that has sent a Raft message to this process.
-    pub raft_peer: OnceLock<String>,
+    published: RwLock<MemberStatus>,
+    /// RPC address of a member whose cluster has a server with this name and address.
+    invited_by: OnceLock<String>,
+}
+
+impl SharedStatus {
+    /// Records the probe's invitation, if any, and returns the response.
+    pub fn handle_probe(&self, probe: ProbeRequest) -> MemberStatus {
+        let status = self.published.read().clone();
+        if let Some((_, sender)) = probe.invitation.filter(|(name, _)| *name == status.name) {
+            self.invited_by.get_or_init(|| sender);
+        }
+        status
+    }
 }
 
 /// Drives a starting member through bootstrap or join.
@@ -273,27 +285,28 @@ impl Bootstrapper<'_> {
     }
 
     /// Returns true if a server without a member ID must found a cluster, and false if it must join.
-    async fn should_found(&self, server: &ServerMember, dir: &DataDir) -> Result<bool, Error> {
-        let refuse = |reason: String| Err(Error::NotFounding(reason));
-        match (server.founding, server.store_cluster) {
-            _ if !dir.peers().is_empty() => Ok(false),
-            (Founding::Never, _) | (Founding::IfFirst, Some(_)) => Ok(false),
-            (Founding::IfFirst, None) => self.is_initial_founder(server).await,
-            (Founding::Alone, Some(cluster)) => refuse(format!(
+    async fn should_found(&self, server: &ServerMember, dir: &mut DataDir) -> Result<bool, Error> {
+        match server.founding {
+            _ if !dir.peers().is_empty() => return Ok(false),
+            Founding::IfFirst if server.store_cluster.is_none() => {
+                return self.is_initial_founder(server).await;
+            }
+            Founding::IfFirst | Founding::Never => return Ok(false),
+            Founding::Alone => clock::sleep(INVITATION_TIME).await,
+        }
+
+        // If a cluster's first server founded another after the loss of its disk, its clients
+        // would find all keys missing.
+        match (self.status.invited_by.get(), server.store_cluster) {
+            (Some(peer), _) => {
+                dir.set_phase_and_peers(JoinPhase::New, [peer])?;
+                Ok(false)
+            }
+            (None, None) => Ok(true),
+            (None, Some(cluster)) => Err(Error::NotFounding(format!(
                 "the store belongs to cluster {cluster}, but the placement data is missing; start \
                  with --join, or see docs/operations/unsafe-recovery.md if no other server is left"
-            )),
-            (Founding::Alone, None) => {
-                // If the first server has lost its disk, its clients would see an empty cluster.
-                clock::sleep(RECONNECT_TIME).await;
-                match self.status.raft_peer.get() {
-                    None => Ok(true),
-                    Some(peer) => refuse(format!(
-                        "this address belongs to a server in the cluster of {peer}; start with \
-                         --join to replace that server"
-                    )),
-                }
-            }
+            ))),
         }
     }
 
@@ -457,11 +470,32 @@ impl Bootstrapper<'_> {
 
 /// Requests a member's status. Returns `None` if there is no valid response.
 pub(crate) async fn probe(client: &Client, address: &str) -> Option<MemberStatus> {
+    send_probe(client, address, ProbeRequest::default()).await
+}
+
+/// Invites the server `name` to join through `sender`, unless a connection shows that it has data.
+pub(crate) async fn invite(client: &Client, name: String, address: String, sender: String) {
+    let has_cluster = || {
+        let peer = client.peer(&address, Lane::Fast).info();
+        peer.is_some_and(|peer| peer.cluster_id.is_some())
+    };
+    let invitation = Some((name, sender));
+    if !has_cluster()
+        && let Some(status) = send_probe(client, &address, ProbeRequest { invitation }).await
+        && status.member.is_some()
+        && !has_cluster()
+    {
+        // It has joined since the handshake. The next one will show that.
+        client.disconnect(&address);
+    }
+}
+
+async fn send_probe(client: &Client, address: &str, probe: ProbeRequest) -> Option<MemberStatus> {
     let call = client.call(
         address,
         Lane::Fast,
         method::PLACEMENT_PROBE,
-        proto::encode(&ProbeRequest {}),
+        proto::encode(&probe),
         clock::now() + PROBE_TIMEOUT,
     );
     let error = match call.await.map(|body| proto::decode(&body)) {
@@ -525,5 +559,21 @@ async fn call_leader<T: DeserializeOwned>(
                 )
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_invitation_for_the_own_name_counts() {
+        let status = SharedStatus::default();
+        status.published.write().name = "a".into();
+        for (name, sender) in [("b", "x:1"), ("a", "y:1")] {
+            let invitation = Some((name.into(), sender.into()));
+            status.handle_probe(ProbeRequest { invitation });
+        }
+        assert_eq!(status.invited_by.get().unwrap(), "y:1");
     }
 }

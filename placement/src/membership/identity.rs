@@ -187,17 +187,17 @@ impl DataDir {
         &self.identity.fields.peers
     }
 
-    /// Durably records that the member must rejoin through `peers`.
+    /// Durably records the phase, and the `peers` through which to rejoin.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn require_rejoin(
+    pub fn set_phase_and_peers(
         &mut self,
-        (cluster, member): (ClusterId, MemberId),
+        phase: JoinPhase,
         peers: impl IntoIterator<Item = impl ToString>,
     ) -> Result<(), Error> {
         self.identity.fields.peers = peers.into_iter().map(|peer| peer.to_string()).collect();
-        self.set_phase(JoinPhase::RolledBack { cluster, member })
+        self.set_phase(phase)
     }
 
     /// Moves the log and the snapshot of the removed member `retired` into a subdirectory, and

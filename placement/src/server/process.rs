@@ -64,6 +64,9 @@ const BOOTSTRAP_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval at which a server checks whether it must announce itself again.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Interval between invitations to the first server while it is not connected.
+const INVITATION_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A fatal error of a placement member.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -300,10 +303,14 @@ impl MemberParts<'_> {
         let detector =
             RollbackDetector::open(log.clone(), self.client.clone(), detector_config).await;
         let detector = detector.map_err(group_error)?;
-        let (ids, peers) = ((cluster, member_id), || resolver.peers_of(member_id));
+        let peers = || resolver.peers_of(member_id);
+        let rejoin = JoinPhase::RolledBack {
+            cluster,
+            member: member_id,
+        };
         if let Err(rollback) = detector.check(peers()).await {
             log.close().await;
-            dir.require_rejoin(ids, detector.all_peers(peers()))?;
+            dir.set_phase_and_peers(rejoin, detector.all_peers(peers()))?;
             return Err(Error::RolledBack(rollback));
         }
 
@@ -363,6 +370,7 @@ impl MemberParts<'_> {
                 never = update_log_metrics(&log) => match never {},
                 never = links::report(&member, self.config.rpc_address()) => match never {},
                 never = resign_when_behind_relays(&member) => match never {},
+                never = invite_founder(&member, self.config.rpc_address()) => match never {},
                 never = probes => match never {},
                 () = shutdown.cancelled() => Ok(()),
             };
@@ -384,7 +392,7 @@ impl MemberParts<'_> {
         let _ = raft.shutdown().await;
         log.close().await;
         if result.as_ref().is_err_and(Error::can_rejoin) {
-            dir.require_rejoin(ids, detector.all_peers(peers()))?;
+            dir.set_phase_and_peers(rejoin, detector.all_peers(peers()))?;
         }
         result
     }
@@ -527,6 +535,21 @@ async fn open_log(dir: PathBuf) -> Result<LogEngine, Error> {
         LogEngine::open(&dir, options)
     });
     Ok(opened.await.map_err(group_error)??)
+}
+
+/// Keeps inviting the server in the first slot. It may have founded the cluster, and then has no
+/// other server in its configuration.
+async fn invite_founder(member: &Member, own_address: String) -> Infallible {
+    loop {
+        clock::sleep(INVITATION_INTERVAL).await;
+        let founder = member.state().members.iter().find_map(|(id, it)| {
+            let is_founder = it.is_server && MemberSlot::of(*id) == MemberSlot(1);
+            (is_founder && *id != member.id).then(|| (it.name.clone(), it.rpc_address.clone()))
+        });
+        if let Some((name, address)) = founder {
+            bootstrap::invite(&member.client, name, address, own_address.clone()).await;
+        }
+    }
 }
 
 /// Periodically updates the Raft log's metrics.

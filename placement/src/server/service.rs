@@ -271,16 +271,11 @@ impl PlacementService {
 impl Service for PlacementService {
     fn call(&self, request: Request, reply: Reply) {
         match (request.method, self.member.get()) {
-            (method, _) if is_raft(method) => {
-                if method != method::RAFT_WAL_POSITION {
-                    self.status
-                        .raft_peer
-                        .get_or_init(|| request.peer.name.clone());
-                }
-                self.inbound.handle(request, reply)
-            }
+            (method, _) if is_raft(method) => self.inbound.handle(request, reply),
             (method::PLACEMENT_PROBE, _) => {
-                reply.send(proto::encode(&*self.status.published.read()))
+                if let Some((probe, reply)) = decode_request(&request, reply) {
+                    reply.send(proto::encode(&self.status.handle_probe(probe)));
+                }
             }
             (_, Some(member)) => _ = self.dispatch(member.clone(), &request, reply),
             // An error has the same encoding for every response type.
