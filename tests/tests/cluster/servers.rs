@@ -6,6 +6,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use holdfast_tests::metrics::exposition::Exposition;
+use holdfast_tests::metrics::role_metrics;
 use holdfast_tests::{Admin, Client};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -121,6 +123,26 @@ async fn replaced_server_is_ready_only_once_another_may_fail() -> anyhow::Result
     hosts.expect_refusal(4, "a", &[], "empty")?;
     fs::remove_dir_all(hosts.dir(4))?;
     hosts.start(4, "d", &[1]).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
+    let hosts = Hosts::new()?;
+    let (_server, client) = (hosts.start(1, "a", &[]).await?, hosts.client(1));
+    let response = client.request(Method::GET, "/metrics").send().await?;
+    let text = response.text().await?;
+    let differences = Exposition::parse(&text).differences(&role_metrics("server"));
+    ensure!(differences.is_empty(), "{differences:#?}");
+
+    for series in [
+        r#"role="server",name="a"}"#,
+        r#"wal_fsync_seconds_count{role="placement"}"#,
+        r#"wal_fsync_seconds_count{role="store"}"#,
+    ] {
+        let is_recorded = |line: &str| line.contains(series) && !line.ends_with(" 0");
+        ensure!(text.lines().any(is_recorded), "{series}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
