@@ -27,12 +27,12 @@ OK, WARNING, CRITICAL, NEUTRAL, UNKNOWN = "green", "orange", "red", "blue", "gra
 
 # Series whose legend has a meaning get the same color in every chart.
 SERIES_COLORS = {
-    OK: "ok|up|done|won|agree|committed|200",
-    "blue": "write|over|draining|201",
-    "purple": "scan|decommissioning|cancelled",
-    "yellow": "under|suspect|redirected|restarted|4[0-9][0-9]",
-    WARNING: "down_replica|rejected|lost|504",
-    CRITICAL: "failed|down|no_leader|unknown|timed_out|differ|50[^4]",
+    OK: "ok|up|done|won|committed|200",
+    "blue": "write|over|draining|epoch_stale|201",
+    "purple": "scan|decommissioning|cancelled|not_ready|busy|204",
+    "yellow": "under|suspect|redirected|restarted|not_leader|timeout|quota|4[0-9][0-9]",
+    WARNING: "down_replica|rejected|lost|no_response|memory|504",
+    CRITICAL: "failed|down|no_leader|unknown|unreachable|timed_out|50[^4]",
 }
 
 
@@ -60,7 +60,7 @@ def panel(builder, title, description, unit, targets, thresholds=()):
 
 
 def chart(title, description, unit, queries, width=8, stack=False, thresholds=(), faults=False):
-    """With `faults`, every series is a problem and is drawn in a shade of red."""
+    """With `faults`, every series is a problem and is red, unless its name has a color."""
     targets = [query(*pair).range() for pair in queries]
     colors = dashboard.FieldColor().mode("palette-classic")
     lines = common.GraphThresholdsStyleConfig().mode("dashed" if thresholds else "off")
@@ -70,9 +70,11 @@ def chart(title, description, unit, queries, width=8, stack=False, thresholds=()
         .min(0)
         .no_value("None reported")
         .color_scheme(colors.mode("shades").fixed_color(CRITICAL) if faults else colors)
-        .fill_opacity(40 if stack else 0)
-        .line_width(2)
-        .point_size(3)
+        .fill_opacity(70 if stack else 0)
+        .line_width(0 if stack else 2)
+        .bar_width_factor(1)
+        .draw_style("bars" if stack else "line")
+        .show_points("never" if stack else "auto")
         .stacking(common.StackingConfig().mode("normal" if stack else "none"))
         .thresholds_style(lines)
         .legend(
@@ -82,7 +84,9 @@ def chart(title, description, unit, queries, width=8, stack=False, thresholds=()
     )
     if unit == "none":
         builder.decimals(0).axis_soft_max(4)
-    if {"{{result}}", "{{state}}", "{{health}}", "{{code}}", "failed"} & dict(queries).keys():
+    if {"{{result}}", "{{state}}", "{{health}}", "{{code}}", "{{reason}}", "failed"} & dict(
+        queries
+    ).keys():
         for color, pattern in SERIES_COLORS.items():
             fixed = DynamicConfigValue("color", {"mode": "fixed", "fixedColor": color})
             builder.override_by_regexp(f"/^({pattern})$/", [fixed])
@@ -105,6 +109,7 @@ def tiles(title, description, expression, thresholds=((None, NEUTRAL),), unit="n
         .graph_mode("none")
         .text_mode("value_and_name" if legend else "value")
         .justify_mode("center")
+        .wide_layout(False)
         .reduce_options(common.ReduceDataOptions().calcs(["lastNotNull"]))
     )
 

@@ -11,8 +11,6 @@ CLIENT_REQUESTS = ',op!="other"'
 # Selects the store's series among those that the roles of a server share.
 STORE_ROLE = ',role="store"'
 
-NONZERO = " > 0"
-
 
 def named(expression, by="name", aggregate="sum"):
     """Aggregates over the selected processes. `by` may include their `name`."""
@@ -44,4 +42,4 @@ def from_leader(metric, by="", where=""):
 
 def active(expression):
     """Drops zeros and NaN, so that idle series stay out of the legend."""
-    return expression + NONZERO
+    return f"{expression} > 0"

@@ -9,7 +9,7 @@ from .router import DURATION, REQUESTS, SUCCESSFUL
 
 REQUEST_RATE = rate(REQUESTS, where=CLIENT_REQUESTS)
 SERVER_ERRORS = rate(REQUESTS, where=CLIENT_REQUESTS + ',code=~"5.."')
-ERROR_RATIO = f"{SERVER_ERRORS} / clamp_min({REQUEST_RATE}, 1e-9)"
+ERROR_RATIO = f"{SERVER_ERRORS} / {REQUEST_RATE}"
 
 # These need no placement leader. `group` has the value 1.
 UNAVAILABLE = "group(up{#}) unless group(holdfast_router_ready{#} == 1)"
@@ -74,13 +74,14 @@ HEALTH = [
         legend="{{name}}",
     )
     .mappings(states(("Up", OK), ("Not ready", WARNING), ("Down", CRITICAL)))
-    .span(12),
+    .span(12)
+    .height(4),
     tiles(
         "Problems",
         "Failing health checks. `holdfast status` gives their reasons and remedies.",
         " or ".join(
             [
-                problem(f"2 * ({UNAVAILABLE})", "no_router"),
+                problem(f"2 * ({UNAVAILABLE})", "no_ready_router"),
                 problem(f"2 * ({NO_LEADER})", "no_placement_leader"),
                 active(from_leader("holdfast_placement_health_check_failing", "check")),
                 problem("max(holdfast_placement_health{#}) == 0", "None"),
@@ -90,7 +91,8 @@ HEALTH = [
         legend="{{check}}",
     )
     .text_mode("name")
-    .span(12),
+    .span(12)
+    .height(4),
     chart(
         "Operations",
         "Keys read, keys written and scans, including each key of a batch, transaction or range "
@@ -164,9 +166,19 @@ AVAILABILITY = [
     ),
     chart(
         "Ranges by health",
-        "Number of ranges in each state. Empty without a placement leader.",
+        "Number of ranges in each state. Without a placement leader, the ranges whose quorum no "
+        "router can reach.",
         "none",
-        [("{{health}}", active(from_leader("holdfast_placement_ranges", "health")))],
+        [
+            ("{{health}}", active(from_leader("holdfast_placement_ranges", "health"))),
+            (
+                "unreachable",
+                active(
+                    "min(holdfast_router_unreachable_ranges{#}) * "
+                    "(1 - max(holdfast_placement_leader{#}) or vector(1))"
+                ),
+            ),
+        ],
         stack=True,
     ),
     chart(

@@ -1,6 +1,6 @@
 """Placement dashboard: leaders, balance, hot ranges and operators."""
 
-from presets import CRITICAL, OK, WARNING, board, chart, states, tiles
+from presets import OK, WARNING, board, chart, states, tiles
 from promql import PROCESSES, active, from_leader, quantile, rate
 
 
@@ -50,11 +50,11 @@ STATE = [
         stack=True,
     ),
     chart(
-        "Store heartbeat age",
-        "Time since each store's last heartbeat. Stores send about one per second.",
+        "Overdue heartbeats",
+        "Time since a store's last heartbeat, once it exceeds five seconds.",
         "s",
-        [("{{store}}", from_leader("holdfast_placement_heartbeat_age_seconds", "store"))],
-        thresholds=((None, "transparent"), (15, CRITICAL)),
+        [("{{store}}", from_leader("holdfast_placement_heartbeat_age_seconds", "store") + " > 5")],
+        faults=True,
     ),
     chart(
         "Raft log append p99",
@@ -82,6 +82,7 @@ BALANCE = [
         "Number of range leaders on each store.",
         "none",
         [("{{store}}", from_leader("holdfast_placement_store_score", "store", ',kind="leaders"'))],
+        stack=True,
     ),
     chart(
         "Utilization",
@@ -92,24 +93,24 @@ BALANCE = [
     ).max(1),
     chart(
         "Hot ranges: reads",
-        "The five most read ranges and their leaders. `holdfast range show ID` prints the keys.",
+        "The five most read ranges. `holdfast range show ID` prints the keys and the leader.",
         "ops",
         [
             (
-                "range {{range}} on {{store}}",
-                from_leader(HOT_RANGES, "range, store", ',direction="read"'),
+                "range {{range}}",
+                from_leader(HOT_RANGES, "range", ',direction="read"'),
             )
         ],
         width=12,
     ),
     chart(
         "Hot ranges: writes",
-        "The five most written ranges and their leaders. `holdfast range show ID` prints the keys.",
+        "The five most written ranges. `holdfast range show ID` prints the keys and the leader.",
         "ops",
         [
             (
-                "range {{range}} on {{store}}",
-                from_leader(HOT_RANGES, "range, store", ',direction="write"'),
+                "range {{range}}",
+                from_leader(HOT_RANGES, "range", ',direction="write"'),
             )
         ],
         width=12,
@@ -123,6 +124,7 @@ OPERATORS = [
         "none",
         [("{{type}}", active(from_leader("holdfast_placement_operators_pending", "type")))],
         width=12,
+        stack=True,
     ),
     chart(
         "Finished operators",
@@ -130,6 +132,7 @@ OPERATORS = [
         "ops",
         [("{{state}}", active(rate("holdfast_placement_operators_total", "state")))],
         width=12,
+        stack=True,
     ),
 ]
 

@@ -12,6 +12,12 @@ STAGES = [
     ("apply", "holdfast_raft_apply_seconds"),
 ]
 
+# Colors follow the order of the series. Empty series keep each store's color as in other charts.
+OTHER_PEERS = (
+    " or NaN * group by (peer) "
+    '(label_replace(holdfast_placement_store_state{#}, "peer", "$1", "store", "(.*)"))'
+)
+
 FSYNC = chart(
     "WAL fsync p99 by store",
     "p99 duration of one fsync of the Raft log.",
@@ -66,19 +72,35 @@ GROUPS = [
         "Elections by result. They are expected when a store stops or a leader moves.",
         "ops",
         [("{{result}}", active(rate("holdfast_raft_elections_total", "result")))],
+        stack=True,
     ),
     chart(
-        "Leaderless replicas",
-        "Replicas with no known leader, by store.",
+        "Unavailable ranges",
+        "Ranges without a leader, or whose quorum no router can reach.",
         "none",
-        [("{{name}}", active(gauge("holdfast_raft_groups", where=',state="no_leader"')))],
+        [
+            (
+                "ranges",
+                active(
+                    'max(holdfast_placement_ranges{#,health="no_leader"} '
+                    "or min(holdfast_router_unreachable_ranges{#}))"
+                ),
+            )
+        ],
         faults=True,
+        stack=True,
     ),
     chart(
         "Follower lag by store",
         "Lag of the slowest follower on each store, in entries.",
         "none",
-        [("{{peer}}", gauge("holdfast_raft_replication_lag_max_entries", "peer", aggregate="max"))],
+        [
+            (
+                "{{peer}}",
+                gauge("holdfast_raft_replication_lag_max_entries", "peer", aggregate="max")
+                + OTHER_PEERS,
+            )
+        ],
     ),
 ]
 
@@ -87,7 +109,13 @@ NETWORK = [
         "Heartbeat RTT by store",
         "Longest round-trip time of the latest heartbeats to each store.",
         "s",
-        [("{{peer}}", gauge("holdfast_raft_peer_last_rtt_seconds", "peer", STORE_ROLE, "max"))],
+        [
+            (
+                "{{peer}}",
+                gauge("holdfast_raft_peer_last_rtt_seconds", "peer", STORE_ROLE, "max")
+                + OTHER_PEERS,
+            )
+        ],
     ),
     chart(
         "Messages dropped",
@@ -100,6 +128,7 @@ NETWORK = [
             )
         ],
         faults=True,
+        stack=True,
     ),
     chart(
         "Snapshot throughput",
@@ -117,6 +146,7 @@ NETWORK = [
                 ),
             )
         ],
+        stack=True,
     ),
 ]
 

@@ -81,6 +81,7 @@ LOAD = [
         "ops",
         [("{{reason}}", active(rate("holdfast_router_retries_total", "reason")))],
         faults=True,
+        stack=True,
     ),
     chart(
         "Rejected",
@@ -91,14 +92,16 @@ LOAD = [
             ("waited for memory", active(rate("holdfast_router_memory_waits_total"))),
         ],
         faults=True,
+        stack=True,
     ),
     chart(
         "Slow requests",
         "Requests that took longer than slow_request_ms. The console shows where they spent their"
         " time.",
         "reqps",
-        [("{{name}}", active(rate("holdfast_router_slow_requests_total", "name")))],
+        [("slow", active(rate("holdfast_router_slow_requests_total")))],
         faults=True,
+        stack=True,
     ),
 ]
 

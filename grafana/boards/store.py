@@ -16,6 +16,7 @@ OPERATIONS = [
         "Completed operations. A transaction is one operation.",
         "ops",
         [("{{result}}", active(rate("holdfast_store_ops_total", "result")))],
+        stack=True,
     ),
     chart(
         "Latency p99",

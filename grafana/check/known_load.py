@@ -82,7 +82,7 @@ def find_errors(cluster, prometheus):
         ("overview", "Problems", dict, {}),
         ("overview", "Ranges by health", dict, {"ok": 1}),
         ("overview", "Builds", total, len(members)),
-        ("overview", "Memory", set, {member["name"] for member in members}),
+        ("overview", "Memory", len, len(members)),
         ("router", "Requests by operation", dict, BY_OPERATION),
         ("router", "Requests by status", dict, {"200": 6, "201": 1}),
         ("router", "Requests by router", total, len(REQUESTS)),

@@ -157,7 +157,7 @@ def main():
         cluster.admin("backup", "create", backup, "--router", cluster.router)
         bench = [HOLDFAST, "bench"]
         common = ["--seconds", 150, "--router", cluster.router]
-        mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0]
+        mixed = ["--clients", 4, "--rate", 200, "--keys", 30000, "--warm-up", 0, "--no-load"]
         scans = ["--clients", 1, "--rate", 5, "--keys", 1000]
         sandbox.spawn("load", *bench, "mixed", *common, *mixed)
         sandbox.spawn("scans", *bench, "scan", *common, *scans)

@@ -105,7 +105,7 @@ def draw(prometheus, board, picture, start, end):
     page = OUTPUT / "page.html"
     page.write_text(
         '<!doctype html><meta charset="utf-8"><link rel="stylesheet" href="panels.css">'
-        f'<main></main><script>dashboard = {json.dumps(data)}</script>'
+        f"<main></main><script>dashboard = {json.dumps(data)}</script>"
         '<script src="panels.js"></script>'
     )
 

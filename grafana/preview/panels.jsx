@@ -14,7 +14,6 @@ const [COLUMN, ROW, GAP] = [window.innerWidth / 24, 38, 8];
 function toFrame({ defaults, overrides }, { name, times, values }, seriesIndex) {
   const config = { ...structuredClone(defaults), displayName: name };
   config.thresholds.steps[0].value = -Infinity;
-  config.custom = { drawStyle: 'line', showPoints: 'auto', ...config.custom };
   for (const { matcher, properties } of overrides) {
     if (data.stringToJsRegex(matcher.options).test(name)) {
       properties.forEach(({ id, value }) => (config[id] = value));
@@ -35,6 +34,7 @@ function Stat({ panel: { fieldConfig, options, series }, width, height }) {
     <BigValue
       {...options}
       key={tile.name}
+      disableWideLayout={!options.wideLayout}
       textMode={series.length ? options.textMode : 'value'}
       value={{ ...toFrame(fieldConfig, tile).fields[1].display(tile.values[0]), title: tile.name }}
       {...{ theme, height, width: width / tiles.length - 2 }}

@@ -25,7 +25,7 @@ groups:
           }) > 0
             unless on (job, check) (
               holdfast_placement_health_check_failing{
-                check=~"(server|store)_not_up|not_settled|sequencer_under_replicated|rule_violated"
+                check=~"(server|store)_not_up|rule_violated"
               } and on (job) holdfast_placement_store_state{state=~"down|lost"}
             )
             unless on (job) holdfast_placement_health >= 2
@@ -52,7 +52,7 @@ groups:
           max by (job) (holdfast_placement_health_check_failing{check="placement_member_not_up"})
             > 0
             unless on (job) (
-              instance:holdfast_process:info{role=~"server|placement"}
+              instance:holdfast_process:info{role="placement"}
                 and on (job, name) name:holdfast_process:down
             )
         for: 1m
@@ -72,7 +72,7 @@ groups:
           or on (job)
           max by (job) (holdfast_placement_health_check_failing{check="router_not_up"}) > 0
             unless on (job) (
-              instance:holdfast_process:info{role=~"server|router"}
+              instance:holdfast_process:info{role="router"}
                 and on (job, name) name:holdfast_process:down
             )
         for: 1m

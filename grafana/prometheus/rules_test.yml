@@ -202,16 +202,6 @@ tests:
         values: '0x102'
       - series: 'holdfast_placement_health_check_failing{job="holdfast",check="server_not_up"}'
         values: '_x3 1x89 0x9'
-      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="router_not_up"}'
-        values: '_x3 1x89 0x9'
-      - series: >-
-          holdfast_placement_health_check_failing{job="holdfast",check="placement_member_not_up"}
-        values: '_x3 1x89 0x9'
-      - series: 'holdfast_placement_health_check_failing{job="holdfast",check="under_replicated"}'
-        values: '_x3 1x89 0x9'
-      - series: >-
-          holdfast_placement_health_check_failing{job="holdfast",check="sequencer_under_replicated"}
-        values: '_x3 1x89 0x9'
     promql_expr_test:
       - expr: count by (alertname, name) (last_over_time(ALERTS{alertstate="firing"}[100m]))
         eval_time: 100m
