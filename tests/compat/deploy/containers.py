@@ -120,11 +120,15 @@ class Container:
         mounts = [*mounts, *((empty, target, True) for target in unmounted)]
         mounts.append((network.hosts, "/etc/hosts", True))
 
-        flags = ["--isolation=chroot", "--cap-drop=all", f"--hostname={name}"]
+        flags = ["--isolation=chroot", "--cap-drop=all", "--no-hosts", f"--hostname={name}"]
         flags += [f"--env={key}={value}" for key, value in environment.items()]
         for source, target, read_only in mounts:
             flags.append(f"--volume={source}:{target}:{'ro' if read_only else 'rw'}")
-        self.prefix = [*prefix, *buildah.argv, "run", *flags, buildah("from", "holdfast"), "--"]
+
+        # Buildah could prefer the image's anonymous volume to a mount at the same path.
+        container = buildah("from", "holdfast")
+        buildah("config", "--volume=-", container)
+        self.prefix = [*prefix, *buildah.argv, "run", *flags, container, "--"]
 
     def run(self, *argv):
         return command(*self.prefix, *argv)
