@@ -35,8 +35,8 @@ x-server: &server
     - --initial-cluster=server-1:7400,server-2:7400,server-3:7400
     - --tls-ca=/pki/nodes/ca.pem
     - --auth
-    # The default assumes that a server has the machine to itself.
-    - --memory-bytes=1GiB
+  # A server sets its memory budget to half of this.
+  mem_limit: 2g
   # A graceful shutdown takes at most 30 seconds.
   stop_grace_period: 40s
   healthcheck:

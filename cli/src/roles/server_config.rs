@@ -320,6 +320,11 @@ mod tests {
     }
 
     #[test]
+    fn systemd_example_is_valid() {
+        toml::from_str::<RoleConfigs>(include_str!("../../../deploy/systemd/server.toml")).unwrap();
+    }
+
+    #[test]
     fn invalid_settings_are_rejected() {
         for (settings, expected) in [
             ("nmae = 'a'", "no setting `nmae`"),
