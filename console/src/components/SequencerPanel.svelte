@@ -2,20 +2,29 @@
   import StatusBadge from './StatusBadge.svelte';
   import StoreName from './StoreName.svelte';
   import { plural } from '../lib/format';
+  import { liveVoters } from '../lib/health';
   import { live } from '../lib/live.svelte';
 
   const sequencer = $derived(live.cluster?.sequencer);
 </script>
 
 {#if sequencer}
+  {@const up = liveVoters(sequencer, live.stores)}
   <section
     class="panel mb-4 flex flex-wrap items-center gap-x-4 gap-y-1 px-4 py-3"
     aria-label="Sequencer"
   >
     <h2 title="The system range that allocates a revision for every write">Sequencer</h2>
-    <StatusBadge state={sequencer.state} />
+    <StatusBadge
+      state={sequencer.state === 'ok' && up < sequencer.target_voters
+        ? 'down_replica'
+        : sequencer.state}
+    />
     <span class="mr-auto text-sm text-fg-subtle">
-      range {sequencer.range_id}, {sequencer.voters} of {plural(sequencer.target_voters, 'voter')}
+      range {sequencer.range_id}, {up} of {plural(
+        Math.max(sequencer.voters, sequencer.target_voters),
+        'voter',
+      )} up
     </span>
     {#each sequencer.replicas as replica (replica.id)}
       {@const role = replica.store_id === sequencer.leader_store ? 'leader' : replica.role}

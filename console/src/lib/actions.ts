@@ -6,6 +6,7 @@ import { post, remove } from './api.ts';
 import { bytes, plural, humanize } from './format.ts';
 import { toJsonKey, parseKey, formatKey } from './keys.ts';
 import { launcher } from './launcher.svelte.ts';
+import { isServer } from './health';
 import { live, type DecodedRange } from './live.svelte.ts';
 import type { EvacuationPlan, Operator, Store } from './types.ts';
 
@@ -36,7 +37,9 @@ async function dryRun(
         severity: 'warn',
       });
     consequences.push({
-      text: 'The store is then removed permanently. You can cancel until then.',
+      text:
+        `The ${isServer(live.cluster, store.name) ? 'whole server' : 'store'} is then removed ` +
+        'permanently. You can cancel until then.',
     });
   } else {
     consequences.push({ text: 'Replicas stay on the store and keep voting. Use Resume to undo.' });

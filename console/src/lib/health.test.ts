@@ -1,6 +1,6 @@
 import { expect, test } from 'vitest';
 import type { Cluster, Range, Store } from './types.ts';
-import { assessHealth } from './health.ts';
+import { assessHealth, liveVoters } from './health.ts';
 
 const cluster = (overrides: Partial<Cluster> = {}): Cluster => ({
   id: '1',
@@ -93,7 +93,7 @@ test('a lost store is reported by name', () => {
 test('every problem that the placement driver reports is shown once', () => {
   const problems: Cluster['problems'] = [
     { check: 'no_router', severity: 'critical', reason: 'no router is serving requests' },
-    { check: 'store_not_up', severity: 'degraded', reason: 'store 1 (store-1) is down' },
+    { check: 'store_not_up', severity: 'degraded', reason: 'store store-1 is down' },
     { check: 'future_check', severity: 'degraded', reason: 'something else' },
   ];
   expect(
@@ -106,6 +106,34 @@ test('every problem that the placement driver reports is shown once', () => {
       { title: 'Future check' },
     ],
   });
+});
+
+test('a dead or replaced server is one finding', () => {
+  const degraded = cluster({
+    members: [
+      {
+        id: 1,
+        name: 'store-1',
+        role: 'follower',
+        reachable: false,
+        rpc: '',
+        http: '',
+        server: true,
+      },
+    ],
+    problems: [{ check: 'server_not_up', severity: 'degraded', reason: '' }],
+  });
+  const titles = (...stores: Store[]) =>
+    assessHealth(degraded, stores, [range('down_replica')], []).findings.map(({ title }) => title);
+  expect(titles(store(1, { state: 'down' }))).toEqual(['store-1 is down']);
+  expect(titles(store(1, { state: 'lost' }), store(4, { name: 'store-1' }))).toEqual([
+    'store-1 is being rebuilt',
+  ]);
+});
+
+test('a voter counts only while its store responds', () => {
+  const replicas = [1, 2, 3].map((id) => ({ id, store_id: id, role: 'voter' as const }));
+  expect(liveVoters({ replicas }, [store(1, { state: 'suspect' }), store(2), store(3)])).toBe(2);
 });
 
 test('decommissioning is reported with its progress', () => {
@@ -160,6 +188,6 @@ test('inconsistent replicas are reported with the minority stores', () => {
     severity: 'error',
     findings: [{ title: 'Range 7 has inconsistent replicas', href: '/ranges/7' }],
   });
-  expect(healthWith([3]).findings[0]?.detail).toContain('The data on store 3 differs');
+  expect(healthWith([3]).findings[0]?.detail).toContain('The data on store-3 differs');
   expect(healthWith([]).findings[0]?.detail).toContain('No majority');
 });

@@ -4,7 +4,7 @@
 // links, progress and early warnings.
 
 import { count, duration, humanize, plural } from './format.ts';
-import type { Cluster, StatsSample, Operator, Range, Store } from './types.ts';
+import type { Cluster, StatsSample, Operator, Range, Sequencer, Store } from './types.ts';
 
 export type Severity = 'ok' | 'warn' | 'error';
 
@@ -53,6 +53,9 @@ const CHECKS: Record<string, [string, string]> = {
   ranges_unavailable: ['Ranges are unavailable', '/stores'],
   puts_rejected: ['Puts are rejected', '/stores'],
   no_router: ['Clients cannot reach the cluster', '/settings'],
+  server_not_up: ['A server needs attention', '/stores'],
+  store_not_up: ['A store needs attention', '/stores'],
+  no_redundancy: ['Too few hosts', '/stores'],
   not_settled: ['Waiting for store heartbeats', '/stores'],
   replicas_lagging: ['Replicas are not keeping up', '/ranges'],
   disk_full: ['A disk is full', '/stores'],
@@ -76,14 +79,22 @@ export function assessHealth(
   // A longer silence means a missed heartbeat. With a higher threshold, a killed store would take
   // more than three seconds to be reported.
   const maxHeartbeatAgeMs = heartbeatMs * 2.2;
-  const awaitsReports = cluster.problems.some(({ check }) => check === 'not_settled');
+  const fails = (name: string) => cluster.problems.some(({ check }) => check === name);
+  // A new placement leader does not know the range leaders yet.
+  const awaitsReports =
+    fails('not_settled') ||
+    stores.some((store) => store.state === 'suspect' && store.last_heartbeat_age_ms === null);
+  const hosts = storeFindings(cluster, stores, maxHeartbeatAgeMs);
+  // Missing replicas follow from a missing host, unless the placement driver reports them too.
+  const isExplained = ({ check }: Finding) =>
+    check === 'under_replicated' && !fails(check) && (hosts.length > 0 || fails('no_redundancy'));
   const findings = [
-    ...divergenceFindings(cluster),
-    // A new placement leader does not know the range leaders yet.
+    ...divergenceFindings(cluster, stores),
+    ...hosts,
     ...(awaitsReports ? [] : rangeFindings(cluster, ranges, operators)),
-    ...storeFindings(stores, maxHeartbeatAgeMs),
+    ...diskFindings(stores),
     ...trafficFindings(sample),
-  ];
+  ].filter((finding) => !isExplained(finding));
   findings.push(...remainingProblems(cluster, findings));
   const order: Severity[] = ['error', 'warn', 'ok'];
   findings.sort((a, b) => order.indexOf(a.severity) - order.indexOf(b.severity));
@@ -94,28 +105,27 @@ export function assessHealth(
       ? 'its replicas'
       : plural(Math.min(cluster.replication_factor, up), 'replica');
     const detail =
-      `${plural(cluster.counts.ranges, 'range')} on ${plural(up, 'store')}, ` +
+      `${plural(cluster.counts.ranges, 'range')} on ${plural(up, hostNoun(cluster, stores))}, ` +
       `each with ${replicas} and a leader.`;
     return { severity: 'ok', title: 'Healthy', detail, findings };
   }
   const headlines = {
     error: ['Critical', 'The issues below need immediate attention.'],
-    warn: ['Degraded', 'Monitor the issues below; they may resolve automatically.'],
+    warn: ['Degraded', 'No data is known to be unavailable.'],
   } as const;
   const [title, detail] = headlines[worst];
   return { severity: worst, title, detail, findings };
 }
 
-function divergenceFindings(cluster: Cluster): Finding[] {
+function divergenceFindings(cluster: Cluster, stores: Store[]): Finding[] {
   return cluster.divergent_ranges.map((divergence) => {
     const suspects = divergence.replicas
       .filter((replica) => replica.suspect)
-      .map((replica) => replica.store_id);
+      .map(({ store_id }) => stores.find(({ id }) => id === store_id)?.name ?? store_id);
     const explanation =
       suspects.length === 0
         ? 'No majority of the replicas agrees.'
-        : `The data on ${suspects.length === 1 ? 'store' : 'stores'} ${suspects.join(', ')} ` +
-          `differs from the majority.`;
+        : `The data on ${suspects.join(', ')} differs from the majority.`;
     return {
       severity: 'error' as const,
       check: 'replicas_diverged',
@@ -171,55 +181,69 @@ function rangeFindings(cluster: Cluster, ranges: Range[], operators: Operator[])
   return findings;
 }
 
-function storeFindings(stores: Store[], maxHeartbeatAgeMs: number): Finding[] {
-  const findings: Finding[] = [];
-  for (const store of stores) {
-    const href = `/stores/${store.id}`;
-    const heartbeatAge = duration(store.last_heartbeat_age_ms ?? 0);
-    if (store.state === 'down') {
-      findings.push({
-        severity: 'warn',
-        title: `${store.name} is down`,
-        detail: `Last heartbeat ${heartbeatAge} ago.`,
-        href,
-      });
-    } else if (store.state === 'lost') {
-      findings.push({
-        severity: 'warn',
-        title: `${store.name} is lost`,
-        detail: 'Its data was abandoned. Its replicas are being rebuilt on other stores.',
-        href,
-      });
-    } else if (
-      store.state === 'suspect' ||
-      (store.state === 'up' && (store.last_heartbeat_age_ms ?? 0) >= maxHeartbeatAgeMs)
-    ) {
-      findings.push({
-        severity: 'warn',
-        title: `${store.name} is missing heartbeats`,
-        detail: `Last heartbeat ${heartbeatAge} ago.`,
-        href,
-      });
-    } else if (store.state === 'draining' || store.state === 'decommissioning') {
-      const progress = store.drain;
-      const explanation =
-        progress === null
-          ? ''
-          : store.state === 'draining'
-            ? `${plural(progress.leaders_left, 'leader')} remaining.`
-            : `${plural(progress.ranges_left, 'range')} remaining.`;
-      findings.push({
-        severity: 'warn',
-        title: `${store.name} is ${store.state}`,
-        detail: progress?.problems[0] ?? explanation,
-        href,
-      });
+/** Returns true if `name` is a server: one process with a placement member, store and router. */
+export function isServer(cluster: Cluster | null, name: string): boolean {
+  return cluster?.members.some((member) => member.server && member.name === name) ?? false;
+}
+
+/** Returns the word for the cluster's hosts. */
+export function hostNoun(cluster: Cluster | null, stores: Store[]): 'server' | 'store' {
+  return stores.length > 0 && stores.every(({ name }) => isServer(cluster, name))
+    ? 'server'
+    : 'store';
+}
+
+/** Returns one store for each host, by name. A replacement hides the lost store. */
+export function currentStores(stores: Store[]): Store[] {
+  return stores
+    .filter(({ id, name }) => !stores.some((it) => it.name === name && it.id > id))
+    .sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
+}
+
+/** Counts the sequencer's voters whose stores respond. */
+export function liveVoters({ replicas }: Pick<Sequencer, 'replicas'>, stores: Store[]): number {
+  const responding = stores.filter(({ state }) =>
+    ['up', 'draining', 'decommissioning'].includes(state),
+  );
+  return replicas.filter(
+    ({ role, store_id }) => role === 'voter' && responding.some(({ id }) => id === store_id),
+  ).length;
+}
+
+function storeFindings(cluster: Cluster, stores: Store[], maxHeartbeatAgeMs: number): Finding[] {
+  return currentStores(stores).flatMap((store): Finding[] => {
+    const { id, name, state, drain, last_heartbeat_age_ms: age } = store;
+    const check = isServer(cluster, name) ? 'server_not_up' : 'store_not_up';
+    const finding = (problem: string, detail: string): Finding[] => [
+      { severity: 'warn', check, title: `${name} is ${problem}`, detail, href: `/stores/${id}` },
+    ];
+    const lastSeen =
+      age == null
+        ? 'No heartbeat since the placement leader changed.'
+        : `Last heartbeat ${duration(age)} ago.`;
+
+    if (state === 'down') {
+      return finding(
+        'down',
+        `${lastSeen} It has ${plural(store.ranges, 'replica')}. Start it again.`,
+      );
     }
-  }
-  return [
-    ...findings.map((finding) => ({ ...finding, check: 'store_not_up' })),
-    ...diskFindings(stores),
-  ];
+    if (state === 'lost') return finding('lost', 'Its data was abandoned. Start it again.');
+    // A new placement leader has no heartbeats at first.
+    if (age == null && cluster.problems.some((it) => it.check === 'not_settled')) return [];
+    if (state === 'suspect' || (state === 'up' && (age ?? 0) >= maxHeartbeatAgeMs)) {
+      return finding('missing heartbeats', lastSeen);
+    }
+    if (drain) {
+      const left =
+        state === 'draining'
+          ? plural(drain.leaders_left, 'leader')
+          : plural(drain.ranges_left, 'range');
+      return finding(state, drain.problems[0] ?? `${left} remaining.`);
+    }
+    const lost = stores.find((it) => it.name === name && it.state === 'lost');
+    return lost ? finding('being rebuilt', `${plural(lost.ranges, 'range')} remaining.`) : [];
+  });
 }
 
 /** Returns at most one finding for all stores, since stores that share a disk fill it together. */

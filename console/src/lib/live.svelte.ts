@@ -117,7 +117,10 @@ class LiveState {
   }
 
   storeName(id: number | null | undefined): string {
-    return this.store(id)?.name ?? (id === null || id === undefined ? 'none' : `store ${id}`);
+    const store = this.store(id);
+    // Its replacement has the same name.
+    if (store?.state === 'lost') return `${store.name} (lost)`;
+    return store?.name ?? (id === null || id === undefined ? 'none' : `store ${id}`);
   }
 
   range(id: number): DecodedRange | undefined {

@@ -25,6 +25,7 @@ export interface components {
     };
     BackupConfig: {
       auth_required: boolean;
+      created_ms: number | null;
       roles: components['schemas']['Role'][];
       rules: components['schemas']['SavedRule'][];
       settings: components['schemas']['Settings'];
@@ -262,6 +263,7 @@ export interface components {
       reachable: boolean;
       role: components['schemas']['MemberRole'];
       rpc: string;
+      server: boolean;
     };
     MemberRemoved: {
       name: string;
@@ -399,6 +401,10 @@ export interface components {
       | {
           id: string;
           role: 'placement';
+        }
+      | {
+          id: string;
+          role: 'server';
         };
     ProcessReadiness: {
       name: string;
@@ -515,6 +521,7 @@ export interface components {
     };
     Router: {
       address: string;
+      name: string;
       state: components['schemas']['RouterState'];
     };
     RouterRemoved: {

@@ -2,6 +2,7 @@
   import ProgressBar from '../components/ProgressBar.svelte';
   import BackupPanel from '../components/BackupPanel.svelte';
   import Chart from '../components/Chart.svelte';
+  import InlineCodeText from '../components/InlineCodeText.svelte';
   import SequencerPanel from '../components/SequencerPanel.svelte';
   import StatusBadge from '../components/StatusBadge.svelte';
   import StoreName from '../components/StoreName.svelte';
@@ -13,9 +14,11 @@
   import { ChartData } from '../lib/timeline.svelte';
   import type { StatsSample } from '../lib/types';
   import { route } from '../lib/route.svelte';
-  import { assessHealth, DISCONNECTED } from '../lib/health';
+  import { assessHealth, currentStores, DISCONNECTED, hostNoun } from '../lib/health';
 
   const cluster = $derived(live.cluster!);
+  const hosts = $derived(currentStores(live.stores));
+  const noun = $derived(hostNoun(cluster, hosts) === 'server' ? 'Server' : 'Store');
   const isLost = $derived(live.connection === 'lost');
   const latest = $derived(isLost ? undefined : live.stats.at(-1));
   const health = $derived(
@@ -31,7 +34,7 @@
     charts.samples.map((sample) => (sample.routers > 0 ? select(sample.traffic) : null));
   const capacity = $derived.by(() => {
     let [total, available, used] = [0, 0, 0];
-    for (const { capacity } of live.stores) {
+    for (const { capacity } of hosts) {
       total += capacity?.total ?? 0;
       available += capacity?.available ?? 0;
       used += capacity?.used ?? 0;
@@ -83,7 +86,7 @@
               aria-hidden="true"
             ></span>
             <span class="font-semibold">{finding.title}</span>
-            <span class="text-fg-muted">{finding.detail}</span>
+            <span class="text-fg-muted"><InlineCodeText text={finding.detail} /></span>
           </a>
         </li>
       {/each}
@@ -96,9 +99,9 @@
     min-[1000px]:grid-cols-[2fr_2fr_3fr_2fr_2fr_2fr] [&>div]:bg-panel"
 >
   <div class="px-4 py-3">
-    <dt class="label">Stores up</dt>
+    <dt class="label">{noun}s up</dt>
     <dd class="text-xl font-semibold">
-      {up}<span class="ml-1.5 text-base font-normal text-fg-subtle">of {live.stores.length}</span>
+      {up}<span class="ml-1.5 text-base font-normal text-fg-subtle">of {hosts.length}</span>
     </dd>
   </div>
   <div class="px-4 py-3">
@@ -207,13 +210,13 @@
 <div class="grid gap-4 min-[1000px]:grid-cols-[minmax(0,3fr)_minmax(0,2fr)]">
   <section class="panel overflow-x-auto">
     <div class="flex items-baseline justify-between px-4 pt-3 pb-1">
-      <h2>Stores</h2>
-      <a class="link text-sm" href="/stores">All stores</a>
+      <h2>{noun}s</h2>
+      <a class="link text-sm" href="/stores">All {noun.toLowerCase()}s</a>
     </div>
     <table class="data-table">
       <thead>
         <tr>
-          <th>Store</th>
+          <th>{noun}</th>
           <th>State</th>
           <th class="num">Ranges</th>
           <th class="num">Leaders</th>
@@ -221,7 +224,7 @@
         </tr>
       </thead>
       <tbody>
-        {#each live.stores as store (store.id)}
+        {#each hosts as store (store.id)}
           {@const diskUsage =
             store.capacity && store.capacity.total > 0
               ? 1 - store.capacity.available / store.capacity.total

@@ -9,12 +9,18 @@
   import type { ProcessUsage } from '../lib/types';
 
   const ROLES = [
+    ['server', 'Server'],
     ['store', 'Store'],
     ['router', 'Router'],
     ['placement', 'Placement driver'],
   ] as const;
 
   const charts = new ChartData();
+  const roles = $derived(
+    ROLES.filter(([role]) =>
+      charts.samples.some(({ processes }) => processes.some((it) => it.role === role)),
+    ),
+  );
 
   /** Returns a series for each process in the time range, including those that have stopped. */
   function series(role: ProcessUsage['role'], field: 'cpu_cores' | 'memory_bytes'): Series[] {
@@ -26,11 +32,11 @@
         byId.set(process.id, values);
       }
     });
-    return [...byId].map(([id, values], i) =>
-      typeof id === 'number'
-        ? { name: live.storeName(id), color: storeColor(id), values }
-        : { name: id, color: seriesColor(i), values },
-    );
+    return [...byId].map(([id, values], i) => {
+      const name = typeof id === 'number' ? live.storeName(id) : id;
+      const store = live.stores.find((store) => store.name === name);
+      return { name, color: store ? storeColor(store.id) : seriesColor(i), values };
+    });
   }
 </script>
 
@@ -41,7 +47,7 @@
 >
   {#snippet actions()}<TimeRangePicker />{/snippet}
   <div class="grid gap-4 min-[1000px]:grid-cols-2">
-    {#each ROLES as [role, title] (role)}
+    {#each roles as [role, title] (role)}
       <div class="panel min-w-0">
         <Chart
           name="{title} CPU"
@@ -59,6 +65,8 @@
           lines={series(role, 'memory_bytes')}
         />
       </div>
+    {:else}
+      <p class="text-fg-subtle">No samples in this time range.</p>
     {/each}
   </div>
 </Page>

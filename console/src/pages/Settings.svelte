@@ -5,6 +5,7 @@
   import { patch } from '../lib/api';
   import { removeRouter, transferPlacementLeader } from '../lib/actions';
   import { bytes, duration, plural, humanize } from '../lib/format';
+  import { isServer } from '../lib/health';
   import { live } from '../lib/live.svelte';
   import { session } from '../lib/session.svelte';
   import { toMergePatch } from '../lib/settings';
@@ -274,10 +275,11 @@
           <tbody>
             {#each live.cluster?.routers ?? [] as router (router.address)}
               <tr>
-                <td class="mono">{router.address}</td>
+                <td class="font-medium">{router.name}</td>
                 <td><StatusBadge state={router.state} /></td>
+                <td class="mono text-fg-subtle">{router.address}</td>
                 <td class="text-right">
-                  {#if router.state === 'down'}
+                  {#if router.state === 'down' && !isServer(live.cluster, router.name)}
                     <button
                       class="button small"
                       {...session.adminAttrs}

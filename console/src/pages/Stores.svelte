@@ -8,6 +8,7 @@
   import { runAction } from '../lib/feedback.svelte';
   import { addStore, decommission, drain, resume, start, stop } from '../lib/actions';
   import { bytes, count, duration, percent, plural } from '../lib/format';
+  import { currentStores, hostNoun } from '../lib/health';
   import { launcher } from '../lib/launcher.svelte';
   import { live } from '../lib/live.svelte';
   import { route } from '../lib/route.svelte';
@@ -17,7 +18,10 @@
   const selected = $derived(live.store(Number(route.itemId)));
   const leaders = $derived(live.stores.reduce((sum, store) => sum + store.leaders, 0));
   const up = $derived(live.stores.filter((store) => store.state === 'up').length);
-  const description = $derived(`${up} of ${plural(live.stores.length, 'store')} up.`);
+  const hosts = $derived(currentStores(live.stores));
+  const description = $derived(
+    `${up} of ${plural(hosts.length, hostNoun(live.cluster, hosts))} up.`,
+  );
   /** Processes of other roles, and of stores that are unregistered or removed. */
   const processes = $derived(
     launcher.nodes.filter(
@@ -70,7 +74,7 @@
           </tr>
         </thead>
         <tbody>
-          {#each live.stores as store (store.id)}
+          {#each hosts as store (store.id)}
             {@const remaining = remainingWork(store)}
             {@const node = launcher.node(store.name)}
             {@const usage = diskUsage(store)}
@@ -120,7 +124,7 @@
                     label="Disk usage"
                   />
                   <span class="w-11 shrink-0 text-right text-sm text-fg-subtle">
-                    {percent(usage)}
+                    {store.capacity ? percent(usage) : '–'}
                   </span>
                 </div>
               </td>
@@ -129,7 +133,7 @@
                   {store.state === 'up' ? 'text-fg-subtle' : ''}"
               >
                 {store.last_heartbeat_age_ms === null
-                  ? 'never'
+                  ? 'unknown'
                   : store.last_heartbeat_age_ms < 2200
                     ? 'just now'
                     : `${duration(store.last_heartbeat_age_ms)} ago`}
