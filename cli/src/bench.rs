@@ -1,6 +1,8 @@
 //! `holdfast bench`: the load generator.
 
+use std::net::TcpStream;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use holdfast_bench::{
@@ -8,6 +10,7 @@ use holdfast_bench::{
     Workload, WorkloadKind,
 };
 use holdfast_client::{Client, ClientOptions};
+use reqwest::Url;
 
 use crate::auth::{AuthArgs, with_default_scheme};
 use crate::exit::{CliError, CliResult, ExitKind};
@@ -56,10 +59,13 @@ enum Transport {
 }
 
 /// Loads the key set, runs the workload and prints the report.
-pub(crate) fn run(args: BenchArgs) -> CliResult {
+pub(crate) fn run(mut args: BenchArgs) -> CliResult {
     let workload = args.load.workload().map_err(CliError::usage)?;
     if args.watch {
         return measure_watch(&args, &workload);
+    }
+    if args.router.len() > 1 && args.etcd.is_none() {
+        skip_unreachable(&mut args.router);
     }
     let target = args.target()?;
     if !args.load.no_load {
@@ -80,6 +86,24 @@ pub(crate) fn run(args: BenchArgs) -> CliResult {
         return Err(CliError::new(ExitKind::Other, message));
     }
     Ok(())
+}
+
+/// Drops the routers that accept no connection, unless that leaves none. Raw connections do not
+/// fail over.
+fn skip_unreachable(routers: &mut Vec<String>) {
+    let is_reachable = |router: &String| {
+        // The target reports an invalid URL.
+        let Ok(url) = Url::parse(&with_default_scheme(router)) else {
+            return true;
+        };
+        let mut addresses = url.socket_addrs(|| None).into_iter().flatten();
+        addresses.any(|it| TcpStream::connect_timeout(&it, Duration::from_secs(2)).is_ok())
+    };
+    let (up, down): (Vec<_>, Vec<_>) = routers.iter().cloned().partition(is_reachable);
+    if !up.is_empty() && !down.is_empty() {
+        output::note(format!("warning: skipping unreachable {}", down.join(", ")));
+        *routers = up;
+    }
 }
 
 fn measure_watch(args: &BenchArgs, workload: &Workload) -> CliResult {

@@ -165,6 +165,11 @@ impl Cluster {
         bail!("the cluster did not start:\n{}", self.log_errors())
     }
 
+    /// Turns TLS on for the next [`Cluster::up`].
+    pub fn enable_tls(&mut self) {
+        self.options.tls = true;
+    }
+
     /// Sets the number of placement members for the next [`Cluster::up`].
     pub fn set_placements(&mut self, placements: u16) {
         self.options.placements = placements;

@@ -39,8 +39,8 @@ pub(super) async fn run(args: &ChangeArgs, store: &str) -> CliResult {
         Failed => Err(CliError::new(
             ExitKind::Other,
             format!(
-                "store {name} has no space for a copy of its live data, or has a compaction backlog: \
-                 grow its disk, or retry under a lighter write load"
+                "store {name} has no space for a copy of its live data, or has a compaction \
+                 backlog: grow its disk, or retry under a lighter write load"
             ),
         )),
         Idle => Err(CliError::new(

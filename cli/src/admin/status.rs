@@ -17,10 +17,13 @@ use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
 /// Maximum number of rows in a table, so that the output fits on a screen.
-const MAX_ROWS: usize = 9;
+const MAX_ROWS: usize = 8;
 
 /// Timeout of each request. A member that has just started may wait 5 s for the stores.
 const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Time to wait for a placement leader before reporting without one.
+const ELECTION_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
 pub(crate) struct StatusArgs {
@@ -53,7 +56,7 @@ pub(crate) async fn run(
     }: StatusArgs,
 ) -> CliResult {
     let api = args.api()?.with_timeout(TIMEOUT);
-    let cluster = match api.cluster().await {
+    let cluster = match api.with_retries(ELECTION_WAIT).cluster().await {
         Err(error @ Error::Unavailable(_)) => {
             let processes = match api.readiness().await {
                 Ok(readiness) => readiness.processes,
@@ -173,6 +176,13 @@ fn print_rows(
 }
 
 fn print_details(args: &AdminArgs, cluster: &Cluster, stores: Vec<Store>) -> CliResult {
+    let sequencer = stores.iter().filter(|store| store.sequencer_replica);
+    let sequencer = Vec::from_iter(sequencer.map(|store| match store.state {
+        StoreState::Up if store.sequencer_leader => format!("{} (leader)", store.name),
+        StoreState::Up => store.name.clone(),
+        state => format!("{} ({state})", store.name),
+    }));
+
     let header = [
         "NAME",
         "STATE",
@@ -217,6 +227,7 @@ fn print_details(args: &AdminArgs, cluster: &Cluster, stores: Vec<Store>) -> Cli
             "ranges:     {}, of which {} under-replicated; {} operators running",
             counts.ranges, cluster.under_replicated_ranges, counts.operators
         ),
+        format!("sequencer:  {}", sequencer.join(", ")),
         format!("backup:     {backup}"),
     ];
     print::messages("", &lines)

@@ -57,8 +57,8 @@ pub(super) async fn run(dir: &Path, output: OutputFormat) -> CliResult {
     Err(CliError::new(
         ExitKind::Corrupt,
         format!(
-            "{} is corrupt: {}. Start the store with --rebuild-corrupt to set this data aside, \
-             rejoin as a new store and restore its replicas from the other stores",
+            "{} is corrupt: {}. Move the directory aside and start again with an empty one, which \
+             is rebuilt from the other stores",
             dir.display(),
             report.corruptions.join("; ")
         ),

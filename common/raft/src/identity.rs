@@ -64,8 +64,8 @@ pub enum Error {
     },
     /// The `IDENTITY` file is corrupt, for this reason.
     #[error(
-        "{0} is corrupt ({1}): restore the file, or decommission the store or remove the \
-         placement member, and start it with an empty directory"
+        "{0} is corrupt ({1}): restore the file, or move the directory aside and start with an \
+         empty one"
     )]
     Corrupt(PathBuf, String),
     /// The `IDENTITY` file is not for this role.

@@ -15,7 +15,7 @@ use holdfast_common::types::key::{Key, Span};
 use holdfast_common::types::range as descriptor;
 use holdfast_common::types::range::{Descriptor, Role};
 
-use crate::cluster::view::{ClusterView, store_state};
+use crate::cluster::view::{ClusterView, StoreHealth, store_state};
 use crate::fsm::state::{StoreIntent, StoreRecord};
 use crate::operator::{Operator, OperatorKind, OperatorStatus, OperatorStep};
 use crate::schedule::decision::{Decision, DecisionOutcome};
@@ -175,7 +175,11 @@ pub(super) fn store(
             disk_percent: report.utilization.disk_percent,
             pool_percent: report.utilization.pool_percent,
         }),
-        ranges: user_replicas.count(),
+        // The report of a store that is not up is outdated or missing.
+        ranges: match view.store_health(store.id) {
+            StoreHealth::Up => user_replicas.count(),
+            _ => view.replica_count(store.id),
+        },
         leaders,
         sequencer_replica: system.is_some_and(|range| range.replica_on(store.id).is_some()),
         sequencer_leader: system_leader.is_some_and(|leader| leader.store == store.id),

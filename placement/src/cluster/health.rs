@@ -349,7 +349,7 @@ fn hosts_not_up(servers: bool, view: &ClusterView<'_>) -> Option<String> {
 
     let remedy = match (needs_start, hosts.len()) {
         (false, _) => "",
-        (true, 1) => ": start it again, with an empty directory if its disk is lost",
+        (true, 1) => ": start it again, with an empty directory if its data is lost",
         (true, _) => ": start those that have stopped",
     };
     Some(join_truncated(hosts.into_values())? + remedy)

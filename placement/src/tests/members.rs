@@ -172,7 +172,7 @@ async fn wiped_member_rejoins_with_a_new_id_after_removal() {
         &PlacementError::MemberReplaced { name: "p2".into() }
     );
     assert!(
-        error.to_string().contains("/v1/placement/remove"),
+        error.to_string().contains("holdfast placement remove p2"),
         "{error}"
     );
     assert_eq!(

@@ -193,7 +193,7 @@ const UNSUPPORTED: &[(&str, &str, &str)] = &[
     (
         "Cluster/",
         "cluster/member/",
-        "start or stop routers, and manage stores with `holdfast store`",
+        "use `holdfast server --join` or `holdfast server remove`",
     ),
     (
         "Maintenance/Hash",

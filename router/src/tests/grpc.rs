@@ -185,7 +185,7 @@ async fn invalid_calls_get_a_status_and_change_nothing() {
             "etcdserverpb.Cluster/MemberAdd",
             frame(b""),
             Unimplemented,
-            "holdfast store",
+            "holdfast server",
         ),
         (
             "no.Such/Method",

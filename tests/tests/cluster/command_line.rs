@@ -35,7 +35,7 @@ fn command(cluster: &Cluster, line: &str) -> Result<Command> {
 }
 
 /// Runs a command, checks its exit code, and returns its stdout followed by its stderr.
-fn run(cluster: &Cluster, line: &str, code: i32) -> Result<String> {
+pub(crate) fn run(cluster: &Cluster, line: &str, code: i32) -> Result<String> {
     let output = command(cluster, line)?.output()?;
     ensure!(output.status.code() == Some(code), "{line:?}: {output:?}");
     Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
@@ -261,4 +261,96 @@ async fn store_starts_without_a_zone() -> Result<()> {
         "{stores}"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn suggested_remedies_work() -> Result<()> {
+    let mut cluster = one_store(&[]).await?;
+    for line in [
+        "kv put a 1",
+        "kv put a 2",
+        "kv put b 1",
+        "cert create-ca --out ca",
+    ] {
+        run(&cluster, line, 0)?;
+    }
+    for (line, code, hint, remedy) in [
+        ("kv scan --limit 1", 0, "raise --limit", "kv scan --limit 9"),
+        (
+            "kv history a --limit 1",
+            0,
+            "raise --limit",
+            "kv history a --limit 9",
+        ),
+        (
+            "kv export a.xml",
+            2,
+            "set --format",
+            "kv export a.xml --format tsv",
+        ),
+        ("kv delete --prefix=", 2, "use --all", "kv delete --all"),
+        (
+            "cert create-ca --out ca",
+            4,
+            "--force",
+            "cert create-ca --out ca --force",
+        ),
+        ("store show x", 3, "holdfast store ls", "store ls"),
+        ("router remove x", 3, "holdfast router ls", "router ls"),
+        (
+            "status",
+            0,
+            "lower replication_factor",
+            "config set replication_factor=1",
+        ),
+    ] {
+        let output = run(&cluster, line, code)?;
+        ensure!(output.contains(hint), "{line}: {output}");
+        ensure!(!run(&cluster, remedy, 0)?.contains(hint), "{remedy}");
+    }
+
+    cluster.add_store("new").await?;
+    let admin = cluster.admin();
+    let has_joined = async || Ok(admin.cluster().await?["stores"]["up"] == 2);
+    admin
+        .wait_until("the store has joined", Duration::from_secs(60), has_joined)
+        .await?;
+    ensure!(run(&cluster, "plan --fail store=new", 0)?.contains("store-1"));
+    ensure!(run(&cluster, "server remove new", 2)?.contains("store decommission new"));
+    run(&cluster, "store decommission new --dry-run", 0)?;
+
+    let id = admin.cluster().await?["id"].to_string().replace('"', "");
+    cluster.down()?;
+    ensure!(run(&cluster, "up --tls --data-dir . --base-port 0", 2)?.contains("--cluster-id"));
+    run(
+        &cluster,
+        &format!("cert create-ca --cluster-id {id} --out pki"),
+        0,
+    )?;
+    cluster.enable_tls();
+    cluster.up()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn heat_map_counts_an_import_before_a_split() -> Result<()> {
+    let cluster = one_store(&[]).await?;
+    let rows = String::from_iter((0..500).map(|n| format!("k{n}\tv\n")));
+    fs::write(cluster.dir().join("rows.tsv"), rows)?;
+    run(&cluster, "kv import rows.tsv", 0)?;
+    run(&cluster, "range split --at k2", 0)?;
+
+    // A cell is a mean rate over at most the cluster's lifetime.
+    let (admin, created) = (cluster.admin(), fs::metadata(cluster.dir())?.created()?);
+    let has_all_writes = async || {
+        let mut map = admin.get("/v1/heatmap?metric=writes").await?;
+        let cells: Vec<Vec<f64>> = serde_json::from_value(map["values"].take())?;
+        Ok(cells.concat().iter().sum::<f64>() * created.elapsed()?.as_secs_f64() >= 450.0)
+    };
+    admin
+        .wait_until(
+            "the import is counted",
+            Duration::from_secs(20),
+            has_all_writes,
+        )
+        .await
 }

@@ -119,10 +119,12 @@ async fn member_that_lost_its_directory_is_replaced() -> anyhow::Result<()> {
         .data_dir
         .context("member has no data directory")?;
     std::fs::remove_dir_all(&dir)?;
-    let (status, response) = admin
-        .post_json("/v1/placement/remove", &json!({"name": victim}))
-        .await?;
-    ensure!(status == 200, "{response}");
+    let url = cluster.member(&first)?.http;
+    crate::command_line::run(
+        &cluster,
+        &format!("placement remove {victim} --placement {url}"),
+        0,
+    )?;
     cluster.start_member(&victim).await?;
     wait_for_voters(&admin, 3).await?;
     ensure!(

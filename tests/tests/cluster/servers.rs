@@ -73,6 +73,24 @@ impl Hosts {
         Ok(())
     }
 
+    /// Runs a client command against these hosts, and checks its exit code and output.
+    fn cli(&self, hosts: &[u8], line: &str, code: i32, text: &str) -> anyhow::Result<()> {
+        let urls = |port| Vec::from_iter(hosts.iter().map(|it| format!("{}:{port}", self.ip(*it))));
+        let output = Command::new(PROGRAM)
+            .args(line.split(' '))
+            .current_dir(&self.root)
+            .env("HOLDFAST_ROUTER", urls(7300).join(","))
+            .env("HOLDFAST_PLACEMENT", urls(7310).join(","))
+            .output()?;
+        let printed = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(
+            output.status.code() == Some(code) && printed.contains(text),
+            "{line}: {}: {printed}",
+            output.status
+        );
+        Ok(())
+    }
+
     fn client(&self, host: u8) -> Client {
         Client::new(format!("http://{}:7300", self.ip(host)))
     }
@@ -143,6 +161,85 @@ async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
         ensure!(text.lines().any(is_recorded), "{series}");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_server_and_leader_are_removed_by_name() -> anyhow::Result<()> {
+    let (hosts, all) = (Hosts::new()?, &[3, 1, 2]);
+    let mut first = hosts.start(1, "a", &[]).await?;
+    hosts.cli(
+        all,
+        "status",
+        0,
+        "start 2 more with `holdfast server --join`",
+    )?;
+    let _second = hosts.start(2, "b", &[1]).await?;
+    let third = hosts.start(3, "c", &[1]).await?;
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    ensure!(hosts.admin(2).get("/v1/stores/c").await?["id"] == 3);
+
+    // A corrupt server is rebuilt.
+    drop(third);
+    fs::remove_file(hosts.dir(3).join("store/raft/version"))?;
+    hosts.cli(all, "store verify --data-dir 3", 7, "is corrupt")?;
+    hosts.expect_refusal(3, "c", &[], "--rebuild-corrupt")?;
+    let third = KillOnDrop(
+        hosts
+            .command(3, "c", &[])
+            .arg("--rebuild-corrupt")
+            .spawn()?,
+    );
+    hosts
+        .wait_for(1, |it| it["health"] == "ok" && it["stores"]["removed"] == 1)
+        .await?;
+
+    // So is one whose store directory was moved aside.
+    drop(third);
+    fs::rename(hosts.dir(3).join("store"), hosts.dir(8))?;
+    let third = hosts.start(3, "c", &[]).await?;
+
+    // A dead server is one problem, and commands use the other addresses.
+    drop(third);
+    hosts
+        .wait_for(1, |it| {
+            member(it, "c")["reachable"] == false
+                && it["problems"][0]["check"] == "server_not_up"
+                && it["problems"][1].is_null()
+        })
+        .await?;
+    hosts.cli(
+        all,
+        "bench put --no-load --clients 3 --warm-up 0 --seconds 1",
+        0,
+        "skipping",
+    )?;
+    hosts.cli(
+        all,
+        &format!("backup create file://{}", hosts.dir(9).display()),
+        0,
+        "",
+    )?;
+    hosts.cli(all, "server remove c", 4, "add a store first")?;
+    let _fourth = hosts.spawn(4, "d", &[1])?;
+    let _fifth = hosts.spawn(5, "e", &[1])?;
+    hosts.wait_for(1, |it| it["stores"]["up"] == 4).await?;
+    hosts.cli(all, "store decommission c --no-wait", 0, "store c")?;
+    hosts.cli(all, "server remove c", 0, "c: removed")?;
+
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    hosts.cli(all, "placement transfer-leader --to a", 0, "")?;
+    hosts.wait_for(1, |it| it["leader"] == "a").await?;
+    hosts.cli(&[1], "server remove a", 0, "a: removed")?;
+    let has_exited = async || Ok(first.0.try_wait()?.is_some_and(|it| it.success()));
+    hosts
+        .admin(2)
+        .wait_until("a has exited", MINUTE, has_exited)
+        .await?;
+    hosts.cli(all, "server remove a", 0, "a: removed")?;
+    hosts.cli(all, "server remove z", 3, "not found")?;
+    hosts
+        .wait_for(2, |it| it["health"] == "ok" && member(it, "a").is_null())
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

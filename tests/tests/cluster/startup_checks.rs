@@ -149,7 +149,14 @@ async fn store_of_another_cluster_is_rejected() -> anyhow::Result<()> {
         stderr.contains("belongs to cluster"),
         "error does not give the reason: {stderr}"
     );
-    Ok(())
+
+    let mut command = store_command(&cluster, "new", &foreign.path().join("empty"));
+    let _store = crate::plaintext::KillOnDrop(command.stderr(Stdio::null()).spawn()?);
+    let admin = cluster.admin();
+    let has_joined = async || Ok(admin.store_names().await?.len() == 2);
+    admin
+        .wait_until("an empty store joins", Duration::from_secs(60), has_joined)
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

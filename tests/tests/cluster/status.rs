@@ -148,5 +148,8 @@ async fn first_token_warns_that_authentication_is_now_required() -> anyhow::Resu
         second.status.success() && !text(&second.stderr).contains(hint),
         "{second:?}"
     );
+    ensure!(!run_admin(&cluster, &["status"], "")?.status.success());
+    run_admin(&cluster, &["token", "require", "off"], token.trim())?;
+    ensure!(run_admin(&cluster, &["status"], "")?.status.success());
     Ok(())
 }

@@ -131,6 +131,9 @@ async fn range_is_recovered_from_one_of_three_replicas() -> anyhow::Result<()> {
     };
     let affected = recovered_ranges(&plan);
     ensure!(affected.contains(&range), "{plan}");
+    let (one, other) = (cluster.store(lost[0])?.name, cluster.store(lost[1])?.name);
+    let line = format!("range recover --dry-run --lost-store {one} --lost-store {other}");
+    ensure!(crate::command_line::run(&cluster, &line, 0)?.contains(&cluster.store(survivor)?.name));
     let after = admin.get(&range_path).await?;
     ensure!(
         after["epoch"] == before["epoch"],
