@@ -43,8 +43,8 @@ ci: format spelling links workflows deploy-check dashboard-files console (test "
 rust-checks: lint docs
 
 [private]
-short-live-tests: browser-test (compat "tutorials" "differential" "users" "--short")
-    {{just_executable()}} optimized= faults --smoke --servers 4
+short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" "--short")
+    {{just_executable()}} optimized= faults --smoke --servers 3
 
 [private]
 short-simulations:

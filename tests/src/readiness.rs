@@ -14,6 +14,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::workload::{KEY_PREFIXES, probe_key};
 use crate::{Admin, Client};
 
+/// A server that is still catching up is not ready, although its router serves requests.
+const READINESS_PATH: &str = "/readyz?exclude=non_learner";
+
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Timeout of a client's request.
@@ -98,7 +101,12 @@ async fn sample(client: Client, admin: Admin, at: Duration) -> Sample {
     let writes =
         KEY_PREFIXES.map(|prefix| request(Method::PUT, &format!("/v1/kv/{}", probe_key(prefix))));
     let (is_ready, cluster, revision, writes) = tokio::join!(
-        succeeds(&client, Method::GET, "/readyz".to_owned(), REPORT_TIMEOUT),
+        succeeds(
+            &client,
+            Method::GET,
+            READINESS_PATH.to_owned(),
+            REPORT_TIMEOUT
+        ),
         clock::timeout(REPORT_TIMEOUT, admin.cluster()),
         request(Method::GET, "/v1/revision"),
         join_all(writes),

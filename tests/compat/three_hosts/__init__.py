@@ -157,7 +157,8 @@ def run(sandbox, _options):
 
     written = {f"{key}\t{value}" for it in clients for key, value in it.acknowledged.items()}
     for name in operator.servers:
-        rows = operator.shell(f"holdfast kv scan --prefix=app/load/ --router=https://{name}:7400")
+        scan = f"holdfast kv scan --prefix=app/load/ --limit={len(written) + 1}"
+        rows = operator.shell(f"{scan} --router=https://{name}:7400")
         assert_equal(set(rows.splitlines()) ^ written, set())
     log(
         f"{len(written)} writes, {sum(it.retries for it in clients)} retries on another address;"

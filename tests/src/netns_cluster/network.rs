@@ -153,6 +153,8 @@ impl BridgeNetwork {
             rules.push_str(
                 "table ip faults { chain arriving { type filter hook input priority 0;\n",
             );
+            // Traffic between the roles of one server does not cross the network.
+            rules.push_str("iif lo accept\n");
             for (from, _) in self.partitions.keys().filter(|(_, to)| *to == member) {
                 writeln!(rules, "ip saddr {} drop", address(*from))?;
             }

@@ -21,6 +21,10 @@ use holdfast_tests::{liveness, replica_check};
 /// Number of clients.
 const CLIENTS: usize = 16;
 
+/// Maximum number of routers whose readiness is observed. The observer does not wait for responses,
+/// so more would overload a debug build on a small machine.
+const OBSERVED_ROUTERS: usize = 3;
+
 /// The configuration of a round.
 pub(crate) struct Round<'a> {
     pub(crate) number: u64,
@@ -101,7 +105,8 @@ impl Round<'_> {
         workload
             .wait_for_progress(100, Duration::from_secs(30))
             .await?;
-        let readiness = ReadinessObserver::start(cluster.router_urls(), &cluster.admins());
+        let observed = cluster.router_urls().into_iter().take(OBSERVED_ROUTERS);
+        let readiness = ReadinessObserver::start(observed.collect(), &cluster.admins());
         let stop = Arc::new(AtomicBool::new(!self.admin_ops));
         let admin_ops_task =
             tokio::spawn(admin_ops::run(cluster.admins(), self.seed, stop.clone()));
