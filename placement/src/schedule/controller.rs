@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use holdfast_common::types::ids::{RangeId, StoreId};
 
-use super::{EvacuateStores, Proposal, Scheduler, all_schedulers};
+use super::{EvacuateStores, Proposal, RepairReplicas, Scheduler, all_schedulers};
 use crate::cluster::view::{ClusterView, Millis, StoreHealth};
 use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, OperatorStep};
 
@@ -13,8 +13,9 @@ use crate::operator::{Operator, OperatorIntent, OperatorKind, OperatorStatus, Op
 /// timed out.
 const BACKOFF_MS: Millis = 60_000;
 
-/// The same for a leader transfer of `evacuate`. It is cheap, and a drain or a fault waits for it.
-const EVACUATION_BACKOFF_MS: Millis = 10_000;
+/// The same for a failed repair, which leaves a range with too few replicas, and for a leader
+/// transfer of `evacuate`, for which a drain or a fault waits.
+const URGENT_BACKOFF_MS: Millis = 10_000;
 
 /// Time for which a store is penalized after a new replica on it timed out. A penalized store
 /// receives a missing replica only if no other store can.
@@ -123,11 +124,14 @@ impl OperatorController {
     ) {
         if let OperatorStatus::Failed(_) | OperatorStatus::TimedOut(_) = status {
             let OperatorIntent { kind, source, .. } = &operator.intent;
-            let backoff = match kind {
-                OperatorKind::TransferLeader { .. } if source == EvacuateStores.name() => {
-                    EVACUATION_BACKOFF_MS
-                }
-                _ => BACKOFF_MS,
+            let is_urgent = match kind {
+                OperatorKind::TransferLeader { .. } => source == EvacuateStores.name(),
+                _ => source == RepairReplicas.name() && matches!(status, OperatorStatus::Failed(_)),
+            };
+            let backoff = if is_urgent {
+                URGENT_BACKOFF_MS
+            } else {
+                BACKOFF_MS
             };
             self.backoff_until
                 .insert((source.clone(), operator.range()), now + backoff);
@@ -584,16 +588,28 @@ mod tests {
         cluster.state.stores.get_mut(&StoreId(1)).unwrap().intent = StoreIntent::Draining;
 
         let transfer = [OperatorKind::TransferLeader { to: StoreId(2) }];
-        assert_eq!(start_admitted(&mut controller, &mut cluster), transfer);
+        assert_brief_backoff(&mut cluster, &transfer);
+    }
+
+    #[test]
+    fn failed_repair_is_retried_soon() {
+        let mut cluster = MockCluster::new(&["a"; 2]);
+        repair_only(&mut cluster);
+        assert_brief_backoff(&mut cluster, &[OperatorKind::AddReplica { to: StoreId(2) }]);
+    }
+
+    fn assert_brief_backoff(cluster: &mut MockCluster, expected: &[OperatorKind]) {
+        let mut controller = OperatorController::default();
+        assert_eq!(start_admitted(&mut controller, cluster), expected);
         let operator = cluster.state.operators.running().next().unwrap().clone();
         let (id, now_ms) = (operator.id, cluster.now);
         let status = OperatorStatus::Failed("injected failure".into());
         controller.on_operator_finished(&operator, &status, now_ms);
         cluster.apply(Command::EndOperator { id, status, now_ms });
 
-        assert_eq!(start_admitted(&mut controller, &mut cluster), []);
+        assert_eq!(start_admitted(&mut controller, cluster), []);
         (0..11).for_each(|_| cluster.heartbeats());
-        assert_eq!(start_admitted(&mut controller, &mut cluster), transfer);
+        assert_eq!(start_admitted(&mut controller, cluster), expected);
     }
 
     #[test]
