@@ -44,7 +44,7 @@ rust-checks: lint docs
 
 [private]
 short-live-tests: browser-test (compat "tutorials" "three_hosts" "differential" "users" "--short")
-    {{just_executable()}} optimized= faults --smoke --servers 3
+    {{just_executable()}} optimized= faults --smoke
 
 [private]
 short-simulations:

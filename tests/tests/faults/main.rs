@@ -157,7 +157,8 @@ fn after_disk_loss(mut faults: Vec<ScheduledFault>, turn: u64, args: &Args) -> V
 /// Runs one round with a fixed sequence of faults.
 async fn run_smoke_test(args: &Args, seed: u64) -> anyhow::Result<bool> {
     let mut kinds = vec![
-        (Fault::DiskRollback(Victim::Leader(1)), 2_000),
+        // The wipe at the end must hit the same disk, which may not have been rebuilt by then.
+        (Fault::DiskRollback(Victim::Store(0)), 2_000),
         (Fault::Partition(Partition::IsolateLeader(0)), 4_000),
         (Fault::Partition(Partition::DropFromLeader(1)), 4_000),
         (Fault::Partition(Partition::DropToLeader(2)), 4_000),
