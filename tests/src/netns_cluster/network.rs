@@ -154,7 +154,7 @@ impl BridgeNetwork {
                 "table ip faults { chain arriving { type filter hook input priority 0;\n",
             );
             // Traffic between the roles of one server does not cross the network.
-            rules.push_str("iif lo accept\n");
+            rules.push_str("iifname lo accept\n");
             for (from, _) in self.partitions.keys().filter(|(_, to)| *to == member) {
                 writeln!(rules, "ip saddr {} drop", address(*from))?;
             }
