@@ -1,5 +1,5 @@
 //! Router selection and failover. The client stays with one router while it works, so that
-//! connections are reused. The admin client selects a placement member in the same way.
+//! connections are reused.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -38,18 +38,6 @@ impl RouterSet {
     pub(crate) fn current(&self) -> (usize, &str) {
         let index = self.0.current.load(Ordering::Relaxed);
         (index, &self.0.addresses[index])
-    }
-
-    /// Returns all indexes and addresses, starting with the current one.
-    pub(crate) fn in_order(&self) -> Vec<(usize, &str)> {
-        let mut all = Vec::from_iter(self.0.addresses.iter().map(String::as_str).enumerate());
-        all.rotate_left(self.current().0);
-        all
-    }
-
-    /// Makes the address at `index` the current one.
-    pub(crate) fn select(&self, index: usize) {
-        self.0.current.store(index, Ordering::Relaxed);
     }
 
     /// Switches from the router at `index` to the next one. If several requests fail on the same

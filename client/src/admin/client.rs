@@ -1,5 +1,7 @@
 //! The [`AdminClient`] type: connections, retries, paging and error handling.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{ClientOptions, build_http_client, validate_address};
 use crate::error::{Error, Problem};
-use crate::routers::RouterSet;
 use crate::security::{HTTP1, HTTP2, NODE, Token};
 use crate::transport::encoding::{self, append_query, url_encode};
 use crate::transport::send::describe_error;
@@ -26,13 +27,18 @@ const NO_CODE: &str = "unknown";
 
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// Time to wait for any of several members to respond before the first request.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to wait for any of several members to respond to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const NO_MEMBER: usize = usize::MAX;
 
 /// A client for the placement members, which forward requests to the leader. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
-    members: RouterSet,
+    /// Never empty.
+    members: Arc<[String]>,
+    /// The index of the member that served the last request, or [`NO_MEMBER`].
+    current: Arc<AtomicUsize>,
     /// Asks for the node certificate, which matches the cluster's CA and addresses.
     http: reqwest::Client,
     /// With TLS, connects like an application. A router can have another certificate for those.
@@ -73,7 +79,8 @@ impl AdminClient {
         let build = |protocols| build_http_client(reqwest::Client::builder(), protocols, options);
         let fallback = options.tls.as_ref().map(|_| build(&[HTTP2, HTTP1]));
         Ok(Self {
-            members: RouterSet::new(addresses),
+            members: addresses.into(),
+            current: Arc::new(AtomicUsize::new(NO_MEMBER)),
             http: build(&[HTTP2, HTTP1, NODE])?,
             fallback: fallback.transpose()?,
             token: None,
@@ -174,7 +181,6 @@ impl AdminClient {
         path: &str,
         add_body: impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Bytes, Error> {
-        self.select_first_member().await;
         let (started, mut unknown) = (Instant::now(), None);
         loop {
             let error = match self.send_to_any(&method, path, &add_body).await {
@@ -203,21 +209,28 @@ impl AdminClient {
         }
     }
 
-    /// Starts with the member that responds first. A change that is sent to a stalled member would
-    /// have an unknown outcome.
-    async fn select_first_member(&self) {
-        if self.members.count() == 1 || self.members.ever_reached() {
-            return;
+    /// Returns the current member if it is one of `candidates`, or else the first that responds. A
+    /// stalled member would hold a request until its timeout, and leave its outcome unknown.
+    async fn select_member(&self, candidates: &[usize]) -> Result<usize, Error> {
+        let current = match self.members.len() {
+            1 => 0,
+            _ => self.current.load(Ordering::Relaxed),
+        };
+        if candidates.contains(&current) {
+            return Ok(current);
         }
+
         let mut probes = Vec::new();
-        for (index, base) in self.members.in_order() {
+        for &index in candidates {
+            let base = &self.members[index];
             let probe = self.send_once(base, self.http.get(format!("{base}/livez")), true);
             probes.push(Box::pin(async move { probe.await.map(|_| index) }));
         }
-        if let Ok(Ok((index, _))) = timeout(PROBE_TIMEOUT, select_ok(probes)).await {
-            self.members.select(index);
-            self.members.mark_reached();
-        }
+        let Ok(first) = timeout(PROBE_TIMEOUT, select_ok(probes)).await else {
+            let reason = "no placement member responded in time";
+            return Err(Error::Unavailable(reason.to_owned()));
+        };
+        Ok(first?.0)
     }
 
     /// Tries each member once, until one may have processed the request.
@@ -227,13 +240,20 @@ impl AdminClient {
         path: &str,
         add_body: &impl Fn(RequestBuilder) -> RequestBuilder,
     ) -> Result<Bytes, Error> {
-        let mut first_reason = None;
-        for (index, base) in self.members.in_order() {
+        let (mut untried, mut first_reason) = (Vec::from_iter(0..self.members.len()), None);
+        while !untried.is_empty() {
+            let index = match self.select_member(&untried).await {
+                Ok(index) => index,
+                Err(error) => return Err(first_reason.map_or(error, Error::Unavailable)),
+            };
+            untried.retain(|other| *other != index);
+
+            let base = &self.members[index];
             let request = add_body(self.http.request(method.clone(), format!("{base}{path}")));
             let result = self.send_once(base, request, method.is_safe()).await;
-            if result.as_ref().is_err_and(Error::is_transient) {
-                self.members.fail_over(index);
-            }
+            let has_failed = result.as_ref().is_err_and(Error::is_transient);
+            let next = if has_failed { NO_MEMBER } else { index };
+            self.current.store(next, Ordering::Relaxed);
             match result {
                 Err(Error::Unavailable(reason)) => first_reason.get_or_insert(reason),
                 result => return result,
@@ -338,13 +358,16 @@ mod tests {
         let no_leader = r#"{"status":503,"code":"unavailable","detail":"","request_id":""}"#;
         for (response, fails_over) in [(reply(503, "", no_leader), true), (String::new(), false)] {
             let first = MockRouter::start(vec![response]).await;
-            let second = MockRouter::start(vec![reply(204, "", "")]).await;
-            let members = ["http://127.0.0.1:1", &first.address, &second.address];
+            let second = MockRouter::start(vec![reply(204, "", ""); 2]).await;
+            let members = [
+                first.address.as_str(),
+                "http://127.0.0.1:1",
+                &second.address,
+            ];
             let admin = AdminClient::with_members(members, &ClientOptions::default())?;
-            admin.members.select(0);
-            admin.members.mark_reached();
+            admin.current.store(0, Ordering::Relaxed);
             assert_eq!(admin.revoke_token(1).await.is_ok(), fails_over);
-            assert_eq!(second.requests().len(), usize::from(fails_over));
+            assert_eq!(second.requests().is_empty(), !fails_over);
         }
         Ok(())
     }
@@ -353,10 +376,15 @@ mod tests {
     async fn stalled_member_gets_no_change() -> Result<(), Error> {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind a port");
         let stalled = format!("http://{}", listener.local_addr().expect("has an address"));
-        let live = MockRouter::start(vec![reply(204, "", ""); 2]).await;
-        let admin = AdminClient::with_members([&stalled, &live.address], &Default::default())?;
-        admin.members.select(0);
-        admin.revoke_token(1).await.map(drop)
+        // Neither as the first choice, nor after the current member has failed.
+        for current in [NO_MEMBER, 0] {
+            let live = MockRouter::start(vec![reply(204, "", ""); 2]).await;
+            let members = ["http://127.0.0.1:1", &stalled, &live.address];
+            let admin = AdminClient::with_members(members, &ClientOptions::default())?;
+            admin.current.store(current, Ordering::Relaxed);
+            admin.revoke_token(1).await?;
+        }
+        Ok(())
     }
 
     #[tokio::test]
