@@ -70,7 +70,7 @@ impl ConnectionArgs {
     /// Builds a client for the router.
     pub(crate) fn client(&self) -> CliResult<Client> {
         Ok(Client::with_routers(
-            self.url.split(',').map(with_default_scheme),
+            with_default_scheme(self.url.split(',')),
             self.options()?,
         )?)
     }

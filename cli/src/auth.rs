@@ -142,7 +142,7 @@ impl AuthArgs {
             connect_timeout: Duration::from_secs(5),
             ..self.client_options()?
         };
-        let urls = urls.split(',').map(with_default_scheme);
+        let urls = with_default_scheme(urls.split(','));
         Ok(AdminClient::with_members(urls, &options)?)
     }
 
@@ -195,14 +195,15 @@ impl AuthArgs {
     }
 }
 
-/// Prepends `http://` to an address that has no scheme.
-pub(crate) fn with_default_scheme(url: &str) -> String {
-    let url = url.trim();
-    if url.contains("://") {
-        url.to_owned()
-    } else {
-        format!("http://{url}")
+/// Prepends a scheme to the addresses that have none. It is `https` if any address has that, so
+/// that `https://a,b` does not send the token to `b` in plaintext.
+pub(crate) fn with_default_scheme<A: AsRef<str>>(urls: impl IntoIterator<Item = A>) -> Vec<String> {
+    let mut urls = Vec::from_iter(urls.into_iter().map(|url| url.as_ref().trim().to_owned()));
+    let has_tls = urls.iter().any(|url| url.starts_with("https://"));
+    for url in urls.iter_mut().filter(|url| !url.contains("://")) {
+        url.insert_str(0, if has_tls { "https://" } else { "http://" });
     }
+    urls
 }
 
 fn read_bytes(file: &Path) -> CliResult<Vec<u8>> {
@@ -217,6 +218,15 @@ fn read_text(file: &Path) -> CliResult<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn address_without_a_scheme_uses_tls_if_another_does() {
+        assert_eq!(with_default_scheme(["a", " b"]), ["http://a", "http://b"]);
+        assert_eq!(
+            with_default_scheme(["a", "https://b"]),
+            ["https://a", "https://b"]
+        );
+    }
 
     #[test]
     fn token_file_is_trimmed() {

@@ -93,7 +93,7 @@ pub(crate) fn run(mut args: BenchArgs) -> CliResult {
 fn skip_unreachable(routers: &mut Vec<String>) {
     let is_reachable = |router: &String| {
         // The target reports an invalid URL.
-        let Ok(url) = Url::parse(&with_default_scheme(router)) else {
+        let Ok(url) = Url::parse(router) else {
             return true;
         };
         let mut addresses = url.socket_addrs(|| None).into_iter().flatten();
@@ -122,11 +122,7 @@ fn measure_watch(args: &BenchArgs, workload: &Workload) -> CliResult {
 impl BenchArgs {
     fn library_target(&self) -> CliResult<LibraryTarget> {
         Ok(LibraryTarget {
-            addresses: self
-                .router
-                .iter()
-                .map(|router| with_default_scheme(router))
-                .collect(),
+            addresses: with_default_scheme(&self.router),
             options: ClientOptions {
                 http2: self.load.clients_per_connection > 1,
                 ..self.auth.client_options()?
@@ -146,7 +142,8 @@ impl BenchArgs {
                     tls: self.auth.tls_config()?.map(Arc::new),
                     token: self.auth.token()?,
                 };
-                Target::holdfast_with_access(&self.router, &credentials).map(|target| {
+                let routers = with_default_scheme(&self.router);
+                Target::holdfast_with_access(routers, &credentials).map(|target| {
                     target.with_clients_per_connection(self.load.clients_per_connection)
                 })
             }

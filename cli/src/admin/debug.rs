@@ -91,8 +91,8 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
 
     // The bundle quotes errors, which must not contain a password from a URL.
     let (mut bases, mut members, mut scheme) = (Vec::new(), BTreeMap::new(), String::new());
-    for url in args.admin.url.split(',') {
-        let url = Url::parse(&with_default_scheme(url))
+    for url in with_default_scheme(args.admin.url.split(',')) {
+        let url = Url::parse(&url)
             .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
         let address = url.authority().rsplit('@').next().unwrap_or_default();
         scheme = url.scheme().to_owned();

@@ -39,14 +39,9 @@ pub(crate) async fn run(ServerCommand::Remove { name, admin }: ServerCommand) ->
     let api = api.with_retries(STEP_TIMEOUT);
 
     // `--placement` may name only the server that is about to exit, so poll the others too.
-    let scheme = if admin.url.contains("https://") {
-        "https"
-    } else {
-        "http"
-    };
     let mut urls = admin.url.clone();
     for member in cluster.members.iter().filter(|it| !it.http.is_empty()) {
-        urls += &format!(",{scheme}://{}", member.http);
+        urls += &format!(",{}", member.http);
     }
     let any_member = admin.auth.admin_client(&urls)?;
 

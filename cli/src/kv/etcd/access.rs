@@ -45,7 +45,7 @@ impl<'a> Access<'a> {
         args: &EtcdArgs,
         conn: &ConnectionArgs,
     ) -> CliResult<Self> {
-        let urls = Vec::from_iter(conn.url.split(',').map(with_default_scheme));
+        let urls = with_default_scheme(conn.url.split(','));
         let (tls, token) = (conn.auth.tls_files(), conn.auth.token()?);
         let login = token.map_or(Login::None, Login::Token);
         let target = Connection::new(&urls, tls, login, conn.timeout)?;
