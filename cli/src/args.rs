@@ -8,7 +8,7 @@ use holdfast_client::admin::AdminClient;
 use holdfast_client::{Client, ClientOptions};
 use holdfast_common::text::units;
 
-use crate::auth::{AuthArgs, with_default_scheme};
+use crate::auth::AuthArgs;
 use crate::exit::{CliError, CliResult};
 use crate::output::OutputFormat;
 
@@ -70,7 +70,7 @@ impl ConnectionArgs {
     /// Builds a client for the router.
     pub(crate) fn client(&self) -> CliResult<Client> {
         Ok(Client::with_routers(
-            with_default_scheme(self.url.split(',')),
+            self.auth.urls(self.url.split(',')),
             self.options()?,
         )?)
     }

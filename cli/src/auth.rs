@@ -142,7 +142,7 @@ impl AuthArgs {
             connect_timeout: Duration::from_secs(5),
             ..self.client_options()?
         };
-        let urls = with_default_scheme(urls.split(','));
+        let urls = self.urls(urls.split(','));
         Ok(AdminClient::with_members(urls, &options)?)
     }
 
@@ -193,17 +193,17 @@ impl AuthArgs {
         };
         Ok(Some(config))
     }
-}
 
-/// Prepends a scheme to the addresses that have none. It is `https` if any address has that, so
-/// that `https://a,b` does not send the token to `b` in plaintext.
-pub(crate) fn with_default_scheme<A: AsRef<str>>(urls: impl IntoIterator<Item = A>) -> Vec<String> {
-    let mut urls = Vec::from_iter(urls.into_iter().map(|url| url.as_ref().trim().to_owned()));
-    let has_tls = urls.iter().any(|url| url.starts_with("https://"));
-    for url in urls.iter_mut().filter(|url| !url.contains("://")) {
-        url.insert_str(0, if has_tls { "https://" } else { "http://" });
+    /// Prepends a scheme to the addresses that have none. It is `https` if there is a CA or any
+    /// address has that scheme, so that the token is not sent in plaintext by accident.
+    pub(crate) fn urls<A: AsRef<str>>(&self, urls: impl IntoIterator<Item = A>) -> Vec<String> {
+        let mut urls = Vec::from_iter(urls.into_iter().map(|url| url.as_ref().trim().to_owned()));
+        let has_tls = self.ca.is_some() || urls.iter().any(|url| url.starts_with("https://"));
+        for url in urls.iter_mut().filter(|url| !url.contains("://")) {
+            url.insert_str(0, if has_tls { "https://" } else { "http://" });
+        }
+        urls
     }
-    urls
 }
 
 fn read_bytes(file: &Path) -> CliResult<Vec<u8>> {
@@ -220,12 +220,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn address_without_a_scheme_uses_tls_if_another_does() {
-        assert_eq!(with_default_scheme(["a", " b"]), ["http://a", "http://b"]);
-        assert_eq!(
-            with_default_scheme(["a", "https://b"]),
-            ["https://a", "https://b"]
-        );
+    fn address_without_a_scheme_uses_tls_if_anything_asks_for_it() {
+        let mut auth = AuthArgs::default();
+        assert_eq!(auth.urls(["a", " b"]), ["http://a", "http://b"]);
+        assert_eq!(auth.urls(["a", "https://b"]), ["https://a", "https://b"]);
+        auth.ca = Some("ca.pem".into());
+        assert_eq!(auth.urls(["a", "http://b"]), ["https://a", "http://b"]);
     }
 
     #[test]

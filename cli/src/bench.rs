@@ -12,7 +12,7 @@ use holdfast_bench::{
 use holdfast_client::{Client, ClientOptions};
 use reqwest::Url;
 
-use crate::auth::{AuthArgs, with_default_scheme};
+use crate::auth::AuthArgs;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
@@ -65,6 +65,7 @@ pub(crate) fn run(mut args: BenchArgs) -> CliResult {
         return measure_watch(&args, &workload);
     }
     if args.router.len() > 1 && args.etcd.is_none() {
+        args.router = args.auth.urls(&args.router);
         skip_unreachable(&mut args.router);
     }
     let target = args.target()?;
@@ -122,7 +123,7 @@ fn measure_watch(args: &BenchArgs, workload: &Workload) -> CliResult {
 impl BenchArgs {
     fn library_target(&self) -> CliResult<LibraryTarget> {
         Ok(LibraryTarget {
-            addresses: with_default_scheme(&self.router),
+            addresses: self.auth.urls(&self.router),
             options: ClientOptions {
                 http2: self.load.clients_per_connection > 1,
                 ..self.auth.client_options()?
@@ -142,7 +143,7 @@ impl BenchArgs {
                     tls: self.auth.tls_config()?.map(Arc::new),
                     token: self.auth.token()?,
                 };
-                let routers = with_default_scheme(&self.router);
+                let routers = self.auth.urls(&self.router);
                 Target::holdfast_with_access(routers, &credentials).map(|target| {
                     target.with_clients_per_connection(self.load.clients_per_connection)
                 })

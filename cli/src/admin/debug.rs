@@ -26,7 +26,6 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use crate::args::AdminArgs;
-use crate::auth::with_default_scheme;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
@@ -91,7 +90,7 @@ pub(crate) async fn run(DebugCommand::Bundle(args): DebugCommand) -> CliResult {
 
     // The bundle quotes errors, which must not contain a password from a URL.
     let (mut bases, mut members, mut scheme) = (Vec::new(), BTreeMap::new(), String::new());
-    for url in with_default_scheme(args.admin.url.split(',')) {
+    for url in args.admin.auth.urls(args.admin.url.split(',')) {
         let url = Url::parse(&url)
             .map_err(|error| CliError::usage(format!("invalid --placement: {error}")))?;
         let address = url.authority().rsplit('@').next().unwrap_or_default();

@@ -13,7 +13,6 @@ use serde::Serialize;
 use super::names::is_live;
 use super::print::{self, cells};
 use crate::args::AdminArgs;
-use crate::auth::with_default_scheme;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output::{self, OutputFormat};
 
@@ -56,7 +55,7 @@ pub(crate) async fn run(
         admin: args,
     }: StatusArgs,
 ) -> CliResult {
-    let routers = with_default_scheme(routers);
+    let routers = args.auth.urls(routers);
     let api = args.api()?.with_timeout(TIMEOUT);
     let cluster = match api.with_retries(ELECTION_WAIT).cluster().await {
         Err(error @ Error::Unavailable(_)) => {

@@ -12,7 +12,6 @@ use super::accounts::{self, Accounts, Change};
 use super::connection::{Connection, Login, failure};
 use super::source::Source;
 use crate::args::ConnectionArgs;
-use crate::auth::with_default_scheme;
 use crate::exit::{CliError, CliResult, ExitKind};
 use crate::output;
 
@@ -45,7 +44,7 @@ impl<'a> Access<'a> {
         args: &EtcdArgs,
         conn: &ConnectionArgs,
     ) -> CliResult<Self> {
-        let urls = with_default_scheme(conn.url.split(','));
+        let urls = conn.auth.urls(conn.url.split(','));
         let (tls, token) = (conn.auth.tls_files(), conn.auth.token()?);
         let login = token.map_or(Login::None, Login::Token);
         let target = Connection::new(&urls, tls, login, conn.timeout)?;
