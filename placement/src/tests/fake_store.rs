@@ -58,7 +58,7 @@ impl FakeStore {
         number: u64,
     ) -> Self {
         let cluster = ClusterIdCell::default();
-        let identity = PeerInfo::new(Role::Store, 0, format!("store-{number}"));
+        let identity = PeerInfo::new(Role::Store, number, format!("store-{number}"));
         let id = Arc::new(Mutex::new(StoreId::NONE));
         let service = Arc::new(StepService {
             mock_stores: mock_stores.clone(),
