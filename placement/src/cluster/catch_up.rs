@@ -3,7 +3,7 @@
 use holdfast_common::types::ids::StoreId;
 use holdfast_common::types::range::Descriptor;
 
-use super::view::{ClusterView, Millis};
+use super::view::{ClusterView, Millis, StoreHealth};
 use crate::fsm::state::StoreRecord;
 
 /// Number of log entries by which a follower of a busy range may trail its leader.
@@ -14,10 +14,7 @@ pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>)
     let Some(store) = view.state.stores.get(&id) else {
         return true;
     };
-    // A range that lacks a quorum even with this store must not keep it out of service.
-    let ranges = view.state.map.iter_with_system();
-    let mut ranges =
-        ranges.filter(|range| !view.lacks_quorum(range.id, |it| view.is_unresponsive(it.store)));
+    let mut ranges = view.state.map.iter_with_system();
     view.heartbeat_age(id) < uptime
         && !view.awaits_report(id)
         && !view.is_unresponsive(id)
@@ -25,6 +22,7 @@ pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>)
 }
 
 /// Returns true if the store's voter is behind, or if the range lacks a voter that it can provide.
+/// A range that lacks a quorum even with this store must not keep it out of service.
 fn waits_for(
     range: &Descriptor,
     store: &StoreRecord,
@@ -34,7 +32,11 @@ fn waits_for(
     let Some(voter) = range.voters().find(|voter| voter.store == store.id) else {
         let voters = range.staying_voters();
         let intact = voters.filter(|voter| !view.is_replica_lost(range.id, voter));
+        // Readiness is final, so a short outage of another store must not end the wait.
         return intact.count() < view.target_voters(range)
+            && !view.lacks_quorum(range.id, |it| {
+                view.store_health(it.store) == StoreHealth::Down
+            })
             && view.state.settings.schedulers.repair
             && (range.replica_on(store.id).is_some() || view.is_valid_target(store, range));
     };
@@ -45,7 +47,8 @@ fn waits_for(
     let is_current = leader.is_some_and(|leader| {
         leader.replica == voter.id || view.is_caught_up(range.id, voter.id, MAX_LAG)
     });
-    !is_current || range.is_joint()
+    (!is_current || range.is_joint())
+        && !view.lacks_quorum(range.id, |it| view.is_unresponsive(it.store))
 }
 
 #[cfg(test)]
@@ -73,5 +76,16 @@ mod tests {
         cluster.stores.range_mut(RangeId(1)).lag = MAX_LAG + 1;
         cluster.heartbeats();
         assert!(range_waits(&cluster, 2, 500));
+    }
+
+    #[test]
+    fn empty_store_keeps_waiting_while_another_restarts() {
+        let mut cluster = MockCluster::new(&["a", "b", "c"]);
+        cluster.stores.running.remove(&StoreId(1));
+        for (elapsed, expected) in [(5_000, false), (30_000, true)] {
+            cluster.now += elapsed;
+            cluster.heartbeats();
+            assert_eq!(has_caught_up(StoreId(3), 500, &cluster.view()), expected);
+        }
     }
 }

@@ -100,8 +100,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Tells `process` when the replicas can vote and have caught up. The store serves without the
-/// placement driver, so it also counts as caught up while there is none to ask.
+/// Tells `process` when the replicas can vote and have caught up.
 pub(crate) async fn track_catch_up(
     host: &Host,
     placement: &PlacementClient,
@@ -112,12 +111,20 @@ pub(crate) async fn track_catch_up(
         clock::sleep(host.ctx.vote_embargo).await;
     }
     let request = || CatchUpRequest::Store(host.ctx.store, started.elapsed().as_millis() as u64);
-    let set_catching_up = |is_behind| process.set_catching_up(Role::Store, is_behind);
     placement
-        .wait_until_caught_up(request, set_catching_up)
+        .wait_until_caught_up(request, |has_leader| record_wait(process, has_leader))
         .await;
-    set_catching_up(false);
+    process.set_catching_up(Role::Store, false);
     std::future::pending().await
+}
+
+/// Records that the leader has not confirmed the store yet.
+///
+/// A separate store serves without the placement driver, so it is ready while there is none to ask.
+/// A server is not: an election would let a rolling restart go on before it has its replicas.
+fn record_wait(process: &Process, has_leader: bool) {
+    let is_server = process.joined.is_cancelled();
+    process.set_catching_up(Role::Store, has_leader || is_server);
 }
 
 /// Reports the shutdown before the store transfers its leaders away. Otherwise the schedulers would
@@ -141,5 +148,20 @@ async fn watch_store_addresses(host: &Host, placement: &PlacementClient) {
         if let Err(error) = host.ctx.addresses.update(&host.db.log, event.stores).await {
             host.ctx.fatal.raise(format!("Raft log engine: {error}"));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_separate_store_is_ready_without_a_placement_leader() {
+        let process = Process::default();
+        record_wait(&process, false);
+        assert!(!process.is_catching_up());
+        process.joined.cancel();
+        record_wait(&process, false);
+        assert!(process.is_catching_up());
     }
 }
