@@ -161,7 +161,8 @@ impl Member {
         let state = self.state();
         let is_voter = |id| configs.iter().all(|voters| voters.contains(&id));
         let voters = state.members.keys().filter(|id| is_voter(replica_id(id)));
-        let lacks_voters = voters.count() < 3 && state.members.len() >= 3;
+        let voters = voters.count();
+        let lacks_voters = voters < 3 && state.members.len() >= 3;
         let admitted = state.members.iter().filter_map(|(id, member)| {
             let problem = match replica_id(id) {
                 id if !responsive.contains(&id) => "is unreachable",
@@ -175,7 +176,7 @@ impl Member {
         let count = state.members.len();
         let is_incomplete = count.is_multiple_of(2)
             && !state.removed_members.is_empty()
-            && !state.members.values().any(|member| member.is_server);
+            && ((count, voters) == (2, 2) || !state.members.values().any(|it| it.is_server));
         let vacancy = is_incomplete.then(|| {
             format!("the placement driver has only {count} members: replace the removed one")
         });

@@ -286,3 +286,18 @@ async fn server_without_placement_data_adopts_its_store() -> anyhow::Result<()> 
     ensure!(hosts.client(1).get("k").await?.body == b"v");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_placement_voters_are_reported() -> anyhow::Result<()> {
+    let hosts = Hosts::new()?;
+    let _first = hosts.start(1, "a", &[]).await?;
+    let _second = hosts.start(2, "b", &[1]).await?;
+    drop(hosts.start(3, "c", &[1]).await?);
+    let admin = hosts.admin(1);
+    admin
+        .post_json("/v1/placement/remove", &json!({"name": "c"}))
+        .await?;
+    hosts
+        .wait_for(1, |cluster| cluster.to_string().contains("only 2 members"))
+        .await
+}
