@@ -252,6 +252,8 @@ impl Bootstrapper<'_> {
                 _ => self.join(dir).await?,
             },
             JoinPhase::RolledBack { member, .. } => {
+                // The leader does not retire a member that still responds to its probe.
+                self.status.published.write().member = None;
                 self.retire(member, dir).await?;
                 dir.reset(member)?;
                 self.join(dir).await?
@@ -338,20 +340,18 @@ impl Bootstrapper<'_> {
         }
     }
 
-    /// Checks that a server has a store of `cluster`, and that no seed still runs a member of it.
+    /// Checks that a server has a store of `cluster`, and that no seed has or starts a member.
     async fn check_adoption(&self, server: &ServerMember, cluster: ClusterId) -> Result<(), Error> {
-        let mut responses = self.probe_seeds(server).await.into_iter().flatten();
-        let reason = if server.store_cluster != Some(cluster) {
-            format!("--adopt needs a server whose store has data of cluster {cluster}")
-        } else if let Some(peer) = responses.find(|status| status.member.is_some()) {
-            format!(
-                "{} still has placement data; start without --adopt",
-                peer.name
-            )
-        } else {
-            return Ok(());
-        };
-        Err(Error::NotFounding(reason))
+        if server.store_cluster != Some(cluster) {
+            return Err(Error::NotFounding(format!(
+                "--adopt needs a server whose store has data of cluster {cluster}"
+            )));
+        }
+
+        // Announce before probing, so that of two adopting servers, at least one sees the other.
+        self.status.published.write().bootstrapping = true;
+        let listed = self.probe_seeds(server).await;
+        founding::check_adoption(&self.status.published.read(), &listed).map_err(Error::NotFounding)
     }
 
     /// Verifies that no member belongs to a cluster, then generates a cluster ID or uses `adopted`.
@@ -554,8 +554,8 @@ async fn call_leader<T: DeserializeOwned>(
             Err(placement_client::Error::DeadlineExceeded { last_error: last }) => {
                 tracing::warn!(
                     last,
-                    "cannot join yet: this needs a quorum of the placement members; if that is \
-                     permanently lost, see docs/operations/unsafe-recovery.md"
+                    "waiting for the placement leader to accept this member; if a majority of the \
+                     members is permanently lost, see docs/operations/unsafe-recovery.md"
                 )
             }
         }

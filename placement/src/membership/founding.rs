@@ -34,6 +34,27 @@ pub(super) fn decide(own: &MemberStatus, listed: &[Option<MemberStatus>]) -> Dec
     }
 }
 
+/// Returns the reason why an adoption would give the cluster a second placement driver, if any.
+pub(super) fn check_adoption(
+    own: &MemberStatus,
+    listed: &[Option<MemberStatus>],
+) -> Result<(), String> {
+    for other in listed.iter().flatten() {
+        let name = &other.name;
+        if other.member.is_some() {
+            return Err(format!(
+                "{name} still has placement data; start without --adopt"
+            ));
+        }
+        if other.bootstrapping && other.directory_id != own.directory_id {
+            return Err(format!(
+                "{name} is also adopting; pass --adopt to only one server"
+            ));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use holdfast_common::types::ids::ClusterId;
@@ -70,6 +91,17 @@ mod tests {
         ] {
             let listed = [Some(empty(1, true)), Some(empty(2, false)), third];
             assert_eq!(decide(&own, &listed), expected, "{own:?} {listed:?}");
+        }
+    }
+
+    #[test]
+    fn only_one_server_adopts() {
+        for is_adopting in [false, true] {
+            let listed = [Some(empty(1, true)), Some(empty(2, is_adopting)), None];
+            assert_eq!(
+                check_adoption(&empty(1, true), &listed).is_err(),
+                is_adopting
+            );
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use holdfast_common::proto::placement::{Error, JoinRequest, MemberKind, RegisterRequest};
 use holdfast_common::proto::recovery::CorruptionReport;
-use holdfast_common::types::ids::StoreId;
+use holdfast_common::types::ids::{MemberId, StoreId};
 
 use super::store_failure::{check_can_lose, handle_store_lost, unresponsive_stores};
 use crate::cluster::view::{ClusterView, StoreHealth};
@@ -66,6 +66,20 @@ pub(crate) async fn replace_server(member: &Member, new: &JoinRequest) -> Result
         Some((id, _)) => member.remove_member(id).await,
         None => Ok(()),
     }
+}
+
+/// Removes the member `id` at the request of a process that has an old state of its disk.
+///
+/// # Errors
+/// Fails without a change while that member runs, because the sender is then a clone of it.
+pub(crate) async fn retire_member(member: &Member, id: MemberId) -> Result<(), Error> {
+    member.leader_state()?;
+    if member.is_reachable(id).await {
+        return Err(Error::Unavailable(format!(
+            "member {id} is still running: is this data directory a copy?"
+        )));
+    }
+    member.remove_member(id).await
 }
 
 /// Checks that the cluster can give up `old`, and returns the request to do so.

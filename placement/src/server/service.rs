@@ -212,7 +212,9 @@ impl PlacementService {
             }
             method::PLACEMENT_RETIRE_MEMBER => {
                 let (id, reply) = decode_request(request, reply)?;
-                tasks.spawn(reply, async move { member.remove_member(id).await });
+                tasks.spawn(reply, async move {
+                    replacement::retire_member(&member, id).await
+                });
             }
             method::PLACEMENT_IS_MEMBER => {
                 let (id, reply) = decode_request::<MemberId>(request, reply)?;

@@ -1,7 +1,11 @@
-//! Tests of a sole member whose disk may have been rolled back.
+//! Tests of a member whose disk may have been rolled back.
 
 use std::fs;
 use std::process::Command;
+
+use holdfast_common::proto::{self, method};
+use holdfast_common::rpc::Lane;
+use holdfast_common::types::ids::MemberId;
 
 use super::*;
 
@@ -55,4 +59,26 @@ async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
     placement.start(0);
     let result = placement.wait_for_exit(0).await;
     assert!(matches!(result, Err(Error::RolledBack(_))), "{result:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clone_cannot_retire_a_running_member() {
+    let placement = TestPlacement::started(3).await;
+    let identity = PeerInfo::new(Role::Placement, 0, "p3");
+    let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
+    wait_until("the leader to reject the clone", async || {
+        let leader = &placement.configs[placement.leader().await].rpc;
+        let (body, deadline) = (proto::encode(&MemberId(3)), clock::now() + TIMEOUT);
+        let call = client.call(
+            leader,
+            Lane::Fast,
+            method::PLACEMENT_RETIRE_MEMBER,
+            body,
+            deadline,
+        );
+        let result: Result<(), proto::placement::Error> =
+            proto::decode(&call.await.unwrap()).unwrap();
+        result.unwrap_err().to_string().contains("a copy")
+    })
+    .await;
 }
