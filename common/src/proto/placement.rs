@@ -113,7 +113,8 @@ pub enum Error {
     /// The server with this name and data directory is no longer in the cluster.
     #[error(
         "server {0} was removed from the cluster or replaced: to join as a new server, empty its \
-         data directory and start it with --join"
+         data directory and start it with --join; if its replacement was abandoned, the store may \
+         still be needed, so move aside only the subdirectory `placement`"
     )]
     ServerRemoved(String),
     /// A server's member was removed, but its store was not. The member must join under a new ID.
