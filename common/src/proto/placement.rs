@@ -194,6 +194,8 @@ pub struct MemberStatus {
     pub member: Option<MemberId>,
     /// Random ID of its data directory.
     pub directory_id: u64,
+    /// Its advertised RPC address.
+    pub rpc_address: String,
 }
 
 /// Sent by a store at every start.

@@ -318,8 +318,7 @@ fn placement_messages() -> Vec<Seed> {
         name: "p1".to_owned(),
         cluster: Some(ClusterId(8)),
         bootstrapping: false,
-        member: Default::default(),
-        directory_id: Default::default(),
+        ..Default::default()
     };
     vec![
         message("register", "", &register()),

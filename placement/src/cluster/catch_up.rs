@@ -5,6 +5,7 @@ use holdfast_common::types::range::Descriptor;
 
 use super::view::{ClusterView, Millis, StoreHealth};
 use crate::fsm::state::StoreRecord;
+use crate::operator::OperatorKind;
 
 /// Number of log entries by which a follower of a busy range may trail its leader.
 const MAX_LAG: u64 = 128;
@@ -15,7 +16,9 @@ pub(crate) fn has_caught_up(id: StoreId, uptime: Millis, view: &ClusterView<'_>)
         return true;
     };
     let mut ranges = view.state.map.iter_with_system();
+    let mut operators = view.state.operators.running();
     view.heartbeat_age(id) < uptime
+        && !operators.any(|it| matches!(it.intent.kind, OperatorKind::CreateFirst { .. }))
         && !view.awaits_report(id)
         && !view.is_unresponsive(id)
         && !ranges.any(|range| waits_for(range, store, uptime, view))
@@ -76,6 +79,12 @@ mod tests {
         cluster.stores.range_mut(RangeId(1)).lag = MAX_LAG + 1;
         cluster.heartbeats();
         assert!(range_waits(&cluster, 2, 500));
+    }
+
+    #[test]
+    fn store_waits_for_the_first_ranges() {
+        let cluster = MockCluster::registered(&["a"]);
+        assert!(!has_caught_up(StoreId(1), 500, &cluster.view()));
     }
 
     #[test]

@@ -279,6 +279,7 @@ impl Bootstrapper<'_> {
             bootstrapping: matches!(phase, JoinPhase::Bootstrapping | JoinPhase::Adopting { .. }),
             member,
             directory_id: dir.nonce(),
+            rpc_address: self.config.rpc_address(),
         };
     }
 

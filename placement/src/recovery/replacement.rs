@@ -11,6 +11,7 @@ use super::store_failure::{check_can_lose, handle_store_lost, unresponsive_store
 use crate::cluster::view::{ClusterView, StoreHealth};
 use crate::coordinator::member::Member;
 use crate::fsm::state::StoreRecord;
+use crate::membership::bootstrap::probe;
 use crate::membership::raft_group::replica_id;
 
 /// If a new store has the name of an existing one, marks the existing one as lost.
@@ -75,11 +76,31 @@ pub(crate) async fn replace_server(member: &Member, new: &JoinRequest) -> Result
 pub(crate) async fn retire_member(member: &Member, id: MemberId) -> Result<(), Error> {
     member.leader_state()?;
     if member.is_reachable(id).await {
-        return Err(Error::Unavailable(format!(
-            "member {id} is still running: is this data directory a copy?"
-        )));
+        return Err(clone_error(id));
     }
     member.remove_member(id).await
+}
+
+/// Rejects a member's new address while another process with its ID runs at the old one.
+pub(crate) async fn check_not_a_clone(member: &Member, join: &JoinRequest) -> Result<(), Error> {
+    if let Some((_, id)) = join.identity
+        && let Some(old) = member
+            .group
+            .address(id)
+            .filter(|old| **old != join.rpc_address)
+        && let Some(status) = probe(&member.client, &old).await
+        && status.member == Some(id)
+        && status.rpc_address != join.rpc_address
+    {
+        return Err(clone_error(id));
+    }
+    Ok(())
+}
+
+fn clone_error(id: MemberId) -> Error {
+    Error::Unavailable(format!(
+        "member {id} is still running: is this data directory a copy?"
+    ))
 }
 
 /// Checks that the cluster can give up `old`, and returns the request to do so.

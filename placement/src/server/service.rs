@@ -592,6 +592,7 @@ async fn join_member(
     check_text("rpc_address", &join.rpc_address)?;
     check_text("http_address", &join.http_address)?;
     member.group.member_list().check_join(&join)?;
+    replacement::check_not_a_clone(member, &join).await?;
 
     if join.kind != MemberKind::Separate {
         if sender.name != join.name {

@@ -3,9 +3,10 @@
 use std::fs;
 use std::process::Command;
 
+use holdfast_common::proto::placement::JoinRequest;
 use holdfast_common::proto::{self, method};
 use holdfast_common::rpc::Lane;
-use holdfast_common::types::ids::MemberId;
+use holdfast_common::types::ids::{ClusterId, MemberId};
 
 use super::*;
 
@@ -62,23 +63,31 @@ async fn snapshot_from_before_the_group_grew_does_not_lead_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clone_cannot_retire_a_running_member() {
+async fn clone_cannot_retire_or_move_a_running_member() {
     let placement = TestPlacement::started(3).await;
     let identity = PeerInfo::new(Role::Placement, 0, "p3");
     let client = Client::new(ClientConfig::default(), ClusterIdCell::default(), identity);
-    wait_until("the leader to reject the clone", async || {
-        let leader = &placement.configs[placement.leader().await].rpc;
-        let (body, deadline) = (proto::encode(&MemberId(3)), clock::now() + TIMEOUT);
-        let call = client.call(
-            leader,
-            Lane::Fast,
-            method::PLACEMENT_RETIRE_MEMBER,
-            body,
-            deadline,
-        );
-        let result: Result<(), proto::placement::Error> =
-            proto::decode(&call.await.unwrap()).unwrap();
-        result.unwrap_err().to_string().contains("a copy")
-    })
-    .await;
+    let join = JoinRequest {
+        name: "p3".into(),
+        members: Vec::new(),
+        identity: Some((ClusterId(1), MemberId(3))),
+        directory_id: 1,
+        rpc_address: "clone:1".into(),
+        http_address: "clone:2".into(),
+        kind: Default::default(),
+    };
+    for (method, body) in [
+        (method::PLACEMENT_RETIRE_MEMBER, proto::encode(&MemberId(3))),
+        (method::PLACEMENT_JOIN, proto::encode(&join)),
+    ] {
+        wait_until("the leader to reject the clone", async || {
+            let leader = &placement.configs[placement.leader().await].rpc;
+            let deadline = clock::now() + TIMEOUT;
+            let call = client.call(leader, Lane::Fast, method, body.clone(), deadline);
+            let result: Result<(), proto::placement::Error> =
+                proto::decode(&call.await.unwrap()).unwrap();
+            result.unwrap_err().to_string().contains("a copy")
+        })
+        .await;
+    }
 }
