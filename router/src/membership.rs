@@ -172,8 +172,8 @@ impl Membership {
         if let Err(error) = call.await
             && is_registered
         {
-            tracing::warn!(%error, "failed to deregister: start this router again, or run \
-                `holdfast router remove`");
+            tracing::warn!(%error, "failed to deregister: the cluster will report this router as \
+                down until it starts again");
         }
     }
 

@@ -157,7 +157,7 @@ async fn coordinate(member: &Arc<Member>) {
     tracing::info!(member = %member.name, "became placement leader");
 
     let conf_change = ConfChangeInFlight::default();
-    let mut gauges = Vec::new();
+    let (mut gauges, mut logged) = (Vec::new(), String::new());
     let (mut ticks, mut last_scheduled, mut last_stats_update) =
         (clock::every(TICK_INTERVAL), None, None);
     let mut schedule_interval = interval::MIN_INTERVAL;
@@ -193,7 +193,7 @@ async fn coordinate(member: &Arc<Member>) {
         let previous = last_stats_update;
         if is_due(&mut last_stats_update, stats_interval) {
             let elapsed = previous.map_or(STATS_INTERVAL, |previous| previous.elapsed());
-            let busy = update_stats(member, &leader, elapsed, &mut gauges).await;
+            let busy = update_stats(member, &leader, elapsed, &mut gauges, &mut logged).await;
             METRICS.work_duration[WorkKind::Stats].record(busy);
             stats_interval = interval::next_interval(busy, false).max(STATS_INTERVAL);
         }
@@ -208,6 +208,7 @@ async fn update_stats(
     leader: &LeaderState,
     elapsed: Duration,
     gauges: &mut Vec<GaugeGuard>,
+    logged: &mut String,
 ) -> Duration {
     let mut scans = ScanPacer::default();
     let lag = scans
@@ -218,7 +219,9 @@ async fn update_stats(
     let history = scans.run(|| member.with_view(leader, observe_load)).await;
     leader.reports().history = history;
 
-    scans.run(|| observe::health(&member.health(leader))).await;
+    let health = scans.run(|| member.health(leader)).await;
+    observe::health(&health);
+    observe::log_host_problems(&health, logged);
     *gauges = scans
         .run(|| member.with_view(leader, observe::cluster))
         .await;

@@ -63,6 +63,23 @@ pub(super) fn health(health: &ClusterHealth) {
     }
 }
 
+/// Logs the servers and stores that are not up, unless `logged` already has the same message.
+pub(super) fn log_host_problems(health: &ClusterHealth, logged: &mut String) {
+    let problems = health.problems.iter();
+    let hosts = problems.filter(|it| matches!(&*it.check, "server_not_up" | "store_not_up"));
+    let message = Vec::from_iter(hosts.map(|it| it.reason.as_str())).join("; ");
+    if message == *logged {
+        return;
+    }
+
+    if message.is_empty() {
+        tracing::info!("all stores are up");
+    } else {
+        tracing::warn!("{message}");
+    }
+    *logged = message;
+}
+
 /// Updates the gauges from the leader's view of the cluster, and returns those that name a store or
 /// a range.
 pub(super) fn cluster(view: &ClusterView<'_>) -> Vec<GaugeGuard> {

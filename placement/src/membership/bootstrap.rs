@@ -555,8 +555,9 @@ async fn call_leader<T: DeserializeOwned>(
             Err(placement_client::Error::DeadlineExceeded { last_error: last }) => {
                 tracing::warn!(
                     last,
-                    "waiting for the placement leader to accept this member; if a majority of the \
-                     members is permanently lost, see docs/operations/unsafe-recovery.md"
+                    "waiting for the placement leader: if a majority of the servers or members is \
+                     down, start them; if their disks are lost, see \
+                     docs/operations/unsafe-recovery.md"
                 )
             }
         }

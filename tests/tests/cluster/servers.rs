@@ -144,6 +144,20 @@ async fn replaced_server_is_ready_only_once_another_may_fail() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_logs_the_name_of_a_dead_server() -> anyhow::Result<()> {
+    let hosts = Hosts::new()?;
+    let log = hosts.root.path().join("a.log");
+    let mut command = hosts.command(1, "a", &[]);
+    let _first = KillOnDrop(command.stderr(fs::File::create(&log)?).spawn()?);
+    drop(hosts.start(2, "b", &[1]).await?);
+
+    let is_logged = async || Ok(fs::read_to_string(&log)?.contains("server b is "));
+    let admin = hosts.admin(1);
+    admin.wait_until("b is logged", MINUTE, is_logged).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metrics_of_a_server_keep_its_roles_apart() -> anyhow::Result<()> {
     let hosts = Hosts::new()?;
     let (_server, client) = (hosts.start(1, "a", &[]).await?, hosts.client(1));
