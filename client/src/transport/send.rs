@@ -326,10 +326,14 @@ impl<'a> RequestRetries<'a> {
             AttemptError::Rejected(problem, _) => {
                 self.last_rejection.insert(problem.detail).clone()
             }
-            // An earlier rejection is more informative than a timeout.
-            AttemptError::Transport(error) if error.is_timeout() => {
-                let timeout_reason = || describe_error(router.1, &error);
-                self.last_rejection.clone().unwrap_or_else(timeout_reason)
+            // An earlier rejection is more informative than a timeout, or than one dead router
+            // among several.
+            AttemptError::Transport(error)
+                if error.is_timeout()
+                    || (error.is_connect() && self.client.routers.count() > 1) =>
+            {
+                let own_reason = || describe_error(router.1, &error);
+                self.last_rejection.clone().unwrap_or_else(own_reason)
             }
             AttemptError::Transport(error) => describe_error(router.1, &error),
             AttemptError::Timeout => {
@@ -681,6 +685,24 @@ mod tests {
             .when("k", Condition::Exists)
             .then(Operation::delete("k"));
         assert!(client.txn(&txn).await.expect("request succeeds").succeeded);
+    }
+
+    #[tokio::test]
+    async fn dead_router_does_not_hide_the_rejection_of_another() {
+        let options = ClientOptions {
+            unreachable_timeout: Duration::ZERO,
+            ..ClientOptions::default()
+        };
+        let client = Client::with_routers([CLOSED_PORT, "http://127.0.0.1:2"], options)
+            .expect("create the client");
+        let mut retries = RequestRetries::new(&client, true);
+        retries.attempts = 1;
+        retries.last_rejection = Some("no quorum".to_owned());
+
+        let refused = send_once(client.http.get(CLOSED_PORT)).await;
+        let refused = refused.expect_err("the port is closed");
+        let result = retries.backoff_or_fail(refused, (0, CLOSED_PORT)).await;
+        assert!(matches!(result, Err(Error::Unavailable(reason)) if reason == "no quorum"));
     }
 
     #[tokio::test]
