@@ -401,6 +401,15 @@ groups:
           summary: "The TLS certificate of {{ $labels.name }} expires within 14 days"
           description: "Other processes will reject the certificate once it expires."
           runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
+      # The age is 0 before the first backup. The window keeps an election from restarting the wait.
+      - alert: HoldfastNoBackup
+        expr: max by (job) (max_over_time(holdfast_placement_backup_age_seconds[1h])) == 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has never been backed up"
+          description: "No backup has succeeded in 26 hours. Check the backup job."
+          runbook_url: docs/operations/runbook.md#holdfastnobackup
       - alert: HoldfastBackupOld
         expr: max by (job) (holdfast_placement_backup_age_seconds) > 26 * 3600
         for: 5m

@@ -684,6 +684,25 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
       - {alertname: HoldfastCertificateExpiring, eval_time: 4m}
 
+  - name: a missing first backup is reported across a leader change
+    interval: 5m
+    input_series:
+      - series: 'holdfast_placement_backup_age_seconds{job="new",instance="a"}'
+        values: '0x100 NaN NaN NaN'
+      - series: 'holdfast_placement_backup_age_seconds{job="new",instance="b"}'
+        values: '_x102 NaN 0x210 60'
+    alert_rule_test:
+      - {alertname: HoldfastNoBackup, eval_time: 25h}
+      - alertname: HoldfastNoBackup
+        eval_time: 26h1m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: new}
+            exp_annotations:
+              summary: "new has never been backed up"
+              description: "No backup has succeeded in 26 hours. Check the backup job."
+              runbook_url: docs/operations/runbook.md#holdfastnobackup
+      - {alertname: HoldfastNoBackup, eval_time: 26h11m}
+
   - name: backup alerts depend on the kind of backup, and clear
     interval: 1m
     input_series:
