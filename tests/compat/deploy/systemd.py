@@ -92,6 +92,8 @@ def run(sandbox, options):
     log("backing up")
     with fails_with("cannot write to /var"):
         first.run("systemd/install", "backup", "/var", servers)
+    with fails_with("name a permanent directory"):
+        first.run("systemd/install", "backup", "/var/tmp/backups", servers)
     first.run("systemd/install", "backup", "/srv/backups/holdfast", servers)
     first.run("systemctl", "is-active", "holdfast-backup.timer")
     first.run("systemctl", "start", "holdfast-backup")
