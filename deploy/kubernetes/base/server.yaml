@@ -51,7 +51,9 @@ spec:
   replicas: 3
   # A server cannot become ready without a quorum, so the pods must start together.
   podManagementPolicy: Parallel
-  # A server is ready once its replicas have caught up, so the next one can then stop.
+  # A server is ready once its replicas have caught up, so the next one can then stop. Only with
+  # the feature gate MaxUnavailableStatefulSet does an update also wait for pods that it has not
+  # replaced yet. Setting maxUnavailable does not change that. See docs/operations/upgrade.md.
   updateStrategy:
     type: RollingUpdate
   persistentVolumeClaimRetentionPolicy:
