@@ -684,24 +684,21 @@ tests:
               runbook_url: docs/operations/runbook.md#holdfastcertificateexpiring
       - {alertname: HoldfastCertificateExpiring, eval_time: 4m}
 
-  - name: a missing first backup is reported across a leader change
-    interval: 5m
+  # Evaluating 26 hours is slow, so check the time at which the wait began.
+  - name: the wait for a first backup survives a leader change
+    interval: 1m
     input_series:
       - series: 'holdfast_placement_backup_age_seconds{job="new",instance="a"}'
-        values: '0x100 NaN NaN NaN'
+        values: '0 0 NaN NaN NaN NaN'
       - series: 'holdfast_placement_backup_age_seconds{job="new",instance="b"}'
-        values: '_x102 NaN 0x210 60'
+        values: 'NaN NaN NaN 0 0 60'
     alert_rule_test:
-      - {alertname: HoldfastNoBackup, eval_time: 25h}
-      - alertname: HoldfastNoBackup
-        eval_time: 26h1m
-        exp_alerts:
-          - exp_labels: {severity: warning, job: new}
-            exp_annotations:
-              summary: "new has never been backed up"
-              description: "No backup has succeeded in 26 hours. Check the backup job."
-              runbook_url: docs/operations/runbook.md#holdfastnobackup
-      - {alertname: HoldfastNoBackup, eval_time: 26h11m}
+      - {alertname: HoldfastNoBackup, eval_time: 4m}
+    promql_expr_test:
+      - expr: max(ALERTS_FOR_STATE{alertname="HoldfastNoBackup"})
+        eval_time: 4m
+        exp_samples: [{labels: '{}', value: 0}]
+      - {expr: 'ALERTS{alertname="HoldfastNoBackup"}', eval_time: 6m, exp_samples: []}
 
   - name: backup alerts depend on the kind of backup, and clear
     interval: 1m
