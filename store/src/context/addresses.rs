@@ -60,10 +60,11 @@ impl StoreAddresses {
         self.name(store).unwrap_or_else(|| store.to_string())
     }
 
-    /// Returns the addresses of all stores but `local`.
+    /// Returns the addresses of all stores but `local` and those that are known to have left.
     pub(crate) fn peers_of(&self, local: StoreId) -> Vec<Arc<str>> {
-        let addresses = self.addresses.read();
-        let peers = addresses.iter().filter(|(store, _)| **store != local);
+        let (addresses, names) = (self.addresses.read(), self.names.read());
+        let is_peer = |store: &StoreId| *store != local && names.get(store) != Some(&None);
+        let peers = addresses.iter().filter(|(store, _)| is_peer(store));
         peers.map(|(_, address)| address.clone()).collect()
     }
 
@@ -114,7 +115,7 @@ mod tests {
     fn route(id: u64, address: &str) -> StoreRoute {
         StoreRoute {
             id: StoreId(id),
-            name: None,
+            name: (id != 2).then(|| id.to_string()),
             rpc_address: address.to_owned(),
         }
     }
@@ -129,6 +130,7 @@ mod tests {
             .await
             .unwrap();
         addresses.update(&log, vec![route(2, "b:2")]).await.unwrap();
+        assert_eq!(addresses.peers_of(StoreId(3)), ["a:1".into()]);
         log.close().await;
 
         let log = LogEngine::open(dir.path(), LogOptions::default()).unwrap();

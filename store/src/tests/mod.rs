@@ -588,7 +588,7 @@ fn deadline() -> Instant {
 fn route(id: StoreId, address: &str) -> StoreRoute {
     StoreRoute {
         id,
-        name: None,
+        name: Some(String::new()),
         rpc_address: address.to_owned(),
     }
 }

@@ -140,7 +140,7 @@ impl Service for MockPlacement {
                     removed_ranges: Vec::new(),
                     stores: vec![StoreRoute {
                         id: StoreId(1),
-                        name: None,
+                        name: Some(String::new()),
                         rpc_address: "127.0.0.1:1".to_owned(),
                     }],
                 };
