@@ -295,19 +295,20 @@ impl Client {
     /// Returns an [`Error`] if the batch as a whole fails. Each operation has its own
     /// [`OperationResult`].
     pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<OperationResult>, Error> {
-        self.batch_with_key(operations, &IdempotencyMode::Generated)
-            .await
+        let batch = self.batch_with_key(operations, &IdempotencyMode::Generated);
+        Ok(batch.await?.0)
     }
 
     /// Like [`Client::batch`], but ranges do not record the outcomes, which speeds up bulk loads.
-    /// If a response is lost, the retry may apply a write a second time.
+    /// If a response is lost, the retry may apply a write a second time, and the first attempt may
+    /// take effect late. The result includes `true` in that case.
     ///
     /// # Errors
     /// See [`Client::batch`].
     pub async fn batch_without_idempotency_key(
         &self,
         operations: &[Operation],
-    ) -> Result<Vec<OperationResult>, Error> {
+    ) -> Result<(Vec<OperationResult>, bool), Error> {
         self.batch_with_key(operations, &IdempotencyMode::Disabled)
             .await
     }
@@ -316,11 +317,12 @@ impl Client {
         &self,
         operations: &[Operation],
         idempotency: &IdempotencyMode,
-    ) -> Result<Vec<OperationResult>, Error> {
+    ) -> Result<(Vec<OperationResult>, bool), Error> {
         let ops: Value = operations.iter().map(Operation::to_json).collect();
         let body = Value::from_iter([("ops", ops)]);
         let (response, maybe_applied) = self.post("/v1/batch", &body, idempotency).await?;
-        parse_results(operations, &response, maybe_applied).map_err(Error::for_write)
+        let results = parse_results(operations, &response, maybe_applied);
+        Ok((results.map_err(Error::for_write)?, maybe_applied))
     }
 
     /// Executes a transaction.

@@ -122,6 +122,13 @@ pub(crate) async fn run(args: ImportArgs) -> CliResult {
     }
 
     let repeated = rows - keys;
+    if repeated > 0 && counts.may_be_reordered && !is_file && !args.if_absent {
+        return Err(CliError::new(
+            ExitKind::OutcomeUnknown,
+            "the input repeats keys and a write was retried, so a key may have the value of an \
+             earlier row: import it again from a file",
+        ));
+    }
     if repeated > 0 {
         let winner = if args.if_absent { "first" } else { "last" };
         output::note(format!(

@@ -212,6 +212,12 @@ impl MockRouter {
 
 /// Imports a file. Returns the result and the last put of each key.
 async fn import(flags: &str, text: &str) -> (CliResult, HashMap<String, Value>) {
+    let mut file = tempfile::NamedTempFile::new().unwrap();
+    file.write_all(text.as_bytes()).unwrap();
+    import_path(flags, file.path().to_owned()).await
+}
+
+async fn import_path(flags: &str, path: std::path::PathBuf) -> (CliResult, HashMap<String, Value>) {
     let router = Arc::new(Mutex::new(MockRouter::default()));
     let served = router.clone();
     let batch = move |body: String| async move { served.lock().unwrap().batch(&body) };
@@ -219,10 +225,8 @@ async fn import(flags: &str, text: &str) -> (CliResult, HashMap<String, Value>) 
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move { axum::serve(listener, routes).await });
-    let mut file = tempfile::NamedTempFile::new().unwrap();
-    file.write_all(text.as_bytes()).unwrap();
     let mut args = args(&format!("- --router {address} {flags}"));
-    args.file = Some(file.path().to_owned());
+    args.file = Some(path);
     let result = run(args).await;
     (result, router.lock().unwrap().puts.clone())
 }
@@ -237,6 +241,18 @@ async fn last_row_wins_for_duplicate_keys_despite_retries() {
     for (key, value) in [("p/0", "2998"), ("p/1", "2999"), ("p/b", "once 503")] {
         assert_eq!(puts[key]["value"], value);
     }
+}
+
+#[tokio::test]
+async fn pipe_with_repeated_keys_reports_a_write_that_may_be_late() {
+    let text = "a\tonce 504\na\t2\n";
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(text.as_bytes()).unwrap();
+    drop(writer);
+    let path = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
+    let (result, _) = import_path("", path.into()).await;
+    assert_eq!(result.unwrap_err().kind(), ExitKind::OutcomeUnknown);
+    import("", text).await.0.unwrap();
 }
 
 #[tokio::test]

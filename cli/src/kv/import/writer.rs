@@ -48,6 +48,8 @@ pub(super) struct Counts {
     pub(super) existing: u64,
     pub(super) expired: u64,
     pub(super) without_lease: u64,
+    /// True if any attempt had an unknown outcome, and so may take effect after later writes.
+    pub(super) may_be_reordered: bool,
 }
 
 /// A row that is queued or in flight.
@@ -88,6 +90,7 @@ impl Outcomes {
         self.counts.unknown -= u64::from(row.is_unknown);
         self.counts.unknown += u64::from(is_unknown);
         row.is_unknown = is_unknown;
+        self.counts.may_be_reordered |= is_unknown;
     }
 
     /// Removes the rows that have expired or that do not precede the failure.
@@ -244,7 +247,10 @@ impl Writer {
                 .map(|row| self.put(row, now_ms))
                 .collect();
             let results = match self.client.batch_without_idempotency_key(&puts).await {
-                Ok(results) => results,
+                Ok((results, was_repeated)) => {
+                    self.outcomes.borrow_mut().counts.may_be_reordered |= was_repeated;
+                    results
+                }
                 // One invalid row fails the whole batch. Smaller batches isolate it.
                 Err(Error::Rejected(problem))
                     if length > 1 && matches!(problem.status, 400 | 413) =>
