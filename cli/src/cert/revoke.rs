@@ -124,5 +124,32 @@ mod tests {
         })
         .unwrap();
         assert_eq!(listed, ["7", "ff01"]);
+
+        // Another CA's certificate needs that CA's directory, without this CA's list.
+        let other = dir.path().join("other");
+        let pair = CertAuthority::create(ClusterId(8), 1).unwrap();
+        files::write(&other, "ca", &pair, false).unwrap();
+        let identity = "holdfast://8/store/s".parse().unwrap();
+        let request = authority::CertRequest {
+            identity: &identity,
+            hosts: Vec::new(),
+            days: 1,
+        };
+        let pair = CertAuthority::read(&other).unwrap().sign(&request).unwrap();
+        files::write(&other, "s", &pair, false).unwrap();
+        let revoke_with = |ca: &Path| {
+            run(RevokeArgs {
+                files: vec![other.join("s.pem")],
+                serials: Vec::new(),
+                ca: ca.to_owned(),
+            })
+        };
+        assert!(format!("{:?}", revoke_with(dir.path())).contains("to --ca"));
+
+        let list = other.join(tls::CRL_FILE);
+        std::fs::copy(dir.path().join(tls::CRL_FILE), &list).unwrap();
+        assert!(format!("{:?}", revoke_with(&other)).contains("move that list"));
+        std::fs::rename(list, other.join("old.pem")).unwrap();
+        revoke_with(&other).unwrap();
     }
 }

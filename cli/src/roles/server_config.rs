@@ -326,19 +326,34 @@ mod tests {
 
     #[test]
     fn invalid_settings_are_rejected() {
-        for (settings, expected) in [
-            ("nmae = 'a'", "no setting `nmae`"),
-            ("bootstrap = true", "no setting `bootstrap`"),
-            ("base_port = 65500", "from 1 to 65484"),
-            ("listen = '127.0.0.1:1'", "--base-port"),
-            ("listen = '10.0.0.1'", "--insecure"),
-            ("join = ['10.0.0.2:7400']", "set --listen"),
-            ("join = ['http://b:7400']", "expected a host"),
-            ("join = ['b']\ninitial_cluster = ['b']", "not both"),
-            ("memory_bytes = 1000", "raise memory_bytes"),
+        let exposed = "listen = '10.0.0.1'\ninsecure = true\njoin = ['10.0.0.2:7400']";
+        for (settings, expected, corrected) in [
+            ("nmae = 'a'", "no setting `nmae`", ""),
+            ("bootstrap = true", "no setting `bootstrap`", ""),
+            ("base_port = 65500", "from 1 to 65484", "base_port = 65484"),
+            ("listen = '127.0.0.1:1'", "--base-port", "base_port = 1"),
+            ("advertise = '::'", "not a wildcard", "advertise = '::1'"),
+            ("listen = '10.0.0.1'", "--insecure", exposed),
+            ("join = ['10.0.0.2:7400']", "set --listen", exposed),
+            (
+                "join = ['http://b:7400']",
+                "expected a host",
+                "join = ['[::1]:7400']",
+            ),
+            (
+                "join = ['b']\ninitial_cluster = ['b']",
+                "not both",
+                "join = ['::1']",
+            ),
+            (
+                "memory_bytes = 1000",
+                "raise memory_bytes",
+                "memory_bytes = 268435456",
+            ),
         ] {
             let error = parse(settings).unwrap_err().to_string();
             assert!(error.contains(expected), "{settings}: {error}");
+            parse(corrected).unwrap();
         }
     }
 

@@ -817,6 +817,20 @@ mod tests {
     }
 
     #[test]
+    fn removing_a_router_makes_room_for_another() {
+        let mut cluster = MockCluster::new(&[]);
+        let router = |incarnation| RouterRecord {
+            name: "r".into(),
+            incarnation,
+        };
+        let routers = (1..=MAX_ROUTERS as u64).map(|id| (format!("r:{id}"), router(id)));
+        cluster.state.routers = routers.collect();
+        assert!(!cluster.state.register_router("new:1", &router(0)));
+        cluster.apply(Command::RemoveRouter { incarnation: 1 });
+        assert!(cluster.state.register_router("new:1", &router(0)));
+    }
+
+    #[test]
     fn second_bootstrap_is_ignored() {
         let mut cluster = MockCluster::new(&[]);
         let bootstrap_member = cluster.state.members[&MemberId(1)].clone();
@@ -909,6 +923,10 @@ mod tests {
     #[test]
     fn member_is_identified_by_its_data_directory() {
         let mut cluster = MockCluster::new(&[]);
+        let mut misplaced = join_request("q", 2, None);
+        misplaced.members.swap(0, 1);
+        let error = try_join(&mut cluster, misplaced).unwrap_err();
+        assert!(error.to_string().contains("position in --members"));
         assert_eq!(try_join(&mut cluster, join_request("q", 2, None)), Ok(2));
         assert_eq!(
             try_join(&mut cluster, join_request("q", 2, None)),

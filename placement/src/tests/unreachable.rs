@@ -105,4 +105,14 @@ async fn unreachable_leader_address_is_diagnosed() {
         is_reported
     })
     .await;
+
+    for i in 0..3 {
+        placement.stop(i).await;
+        placement.configs[i].advertise_http = None;
+        placement.start(i);
+    }
+    for i in 0..3 {
+        let is_served = async || placement.get(i, "/v1/cluster").await["leader"].is_string();
+        wait_until("a response from the leader", is_served).await;
+    }
 }

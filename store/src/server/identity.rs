@@ -310,6 +310,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let nonce = DataDir::acquire(dir.path(), "store-1").unwrap().nonce();
         let written = fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap();
+        fs::write(dir.path().join(IDENTITY_FILE), "{").unwrap();
+        let error = DataDir::acquire(dir.path(), "store-1").unwrap_err();
+        assert!(error.to_string().contains("restore the file"), "{error}");
+        fs::write(dir.path().join(IDENTITY_FILE), &written).unwrap();
+        DataDir::acquire(dir.path(), "store-1").unwrap();
+
         for (offset, byte) in written.bytes().enumerate() {
             let mut flipped = written.clone().into_bytes();
             flipped[offset] = byte ^ 1 << (offset % 7);

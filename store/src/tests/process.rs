@@ -388,10 +388,15 @@ async fn store_registers_and_survives_placement_outage() {
 
     let address = placement_server.address.clone();
     placement_server.stop().await;
-    let store = RunningStore::start(dir.path(), &address);
+    let store = RunningStore::start_with(Config {
+        advertise_http: Some("example.com:1".into()),
+        ..config(dir.path(), &address)
+    });
     store.await_ready().await;
     store.await_leader().await;
     store.put(2, "b", "2").await;
+    let response = store.get_with_host("example.com", "/debug/ranges").await;
+    assert_eq!(response.unwrap().0, 200);
     store.stop().await;
 }
 
