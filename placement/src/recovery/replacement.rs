@@ -27,6 +27,7 @@ pub(crate) async fn replace_store(member: &Member, new: &RegisterRequest) -> Res
     match handle_store_lost(member, &report).await {
         // An earlier attempt of this request has succeeded.
         Err(Error::UnknownStore(_)) => Ok(()),
+        Err(Error::WouldLoseQuorum { .. }) => Err(probe_failed()),
         result => result,
     }
 }
@@ -118,7 +119,8 @@ async fn check_store(
     let unresponsive = unresponsive_stores(member).await;
     let checked = member.with_view(&*member.leader_state()?, |view| {
         check_is_down(old, has_same_address, &unresponsive, view)?;
-        check_can_lose(&report, &unresponsive, view)
+        check_can_lose(&report, &[], view)?;
+        check_can_lose(&report, &unresponsive, view).map_err(|_| probe_failed())
     });
     match checked {
         Ok(()) | Err(Error::UnknownStore(_)) => Ok(report),
@@ -159,6 +161,11 @@ fn still_running(name: &str, address: &str) -> Error {
         name: name.to_owned(),
         reason: format!("it is running at {address}: stop it, or use another name"),
     }
+}
+
+/// A failed probe only delays a replacement. Heartbeats soon show whether the store is down.
+fn probe_failed() -> Error {
+    Error::Unavailable("a store that is needed for a quorum does not respond".to_owned())
 }
 
 fn not_down_yet(name: &str) -> Error {
