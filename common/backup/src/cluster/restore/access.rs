@@ -254,13 +254,13 @@ mod tests {
             ),
         };
         for (name, existing, is_granted, is_renamed) in [
-            ("app", "ba", true, false),
+            ("app", "ca", true, false),
             ("app", "a", false, false),
             ("app", "a", true, true),
             ("app", "abc", false, true),
             (ROOT, "c", true, false),
         ] {
-            let restored = restored_name(&role(name, "ab"), &[role(name, existing)], is_granted);
+            let restored = restored_name(&role(name, "ac"), &[role(name, existing)], is_granted);
             assert_eq!(restored != name, is_renamed, "{existing} {is_granted}");
         }
 
