@@ -35,7 +35,7 @@ pub(super) enum ThreadModel {
 
 impl ThreadModel {
     /// Returns the configured or the default thread count. With few CPUs, cross-thread wakeups in a
-    /// shared runtime cost more than the parallelism gains, whereas independent threads cost little.
+    /// shared runtime cost more than the parallelism gains, whereas independent threads do not.
     pub(super) fn count(self, configured: Option<usize>) -> usize {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         configured.unwrap_or(match (self, cpus) {

@@ -239,6 +239,14 @@ impl PlacementClient {
         }
     }
 
+    /// Asks a sole configured member for the others. They are the only relays of a process that
+    /// has not reached the leader yet, and a server configures only its own.
+    pub async fn discover_members(&self) {
+        if let [seed] = &self.0.seeds[..] {
+            self.refresh_members(seed).await;
+        }
+    }
+
     /// Refreshes the member list from `member`. Leaves the list unchanged on failure.
     async fn refresh_members(&self, member: &str) {
         let (request, deadline) = (proto::encode(&()), clock::now() + ATTEMPT_TIMEOUT);

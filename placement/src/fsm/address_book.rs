@@ -61,6 +61,11 @@ impl AddressBook {
         Some(address.clone())
     }
 
+    /// Returns the latest member in a slot.
+    pub fn occupant(&self, slot: MemberSlot) -> Option<MemberId> {
+        Some(self.0.read().get(&slot)?.0)
+    }
+
     /// Returns the addresses in the slots after the first `slot_count`.
     pub fn addresses_after(&self, slot_count: usize) -> Vec<Arc<str>> {
         let addresses = self.0.read();

@@ -287,7 +287,7 @@ impl Bootstrapper<'_> {
         join_all(server.seeds.iter().map(|seed| probe(self.client, seed))).await
     }
 
-    /// Returns true if a server without a member ID must found a cluster, and false if it must join.
+    /// Returns true if a server without a member ID must found a cluster instead of joining one.
     async fn should_found(&self, server: &ServerMember, dir: &mut DataDir) -> Result<bool, Error> {
         match server.founding {
             _ if !dir.peers().is_empty() => return Ok(false),

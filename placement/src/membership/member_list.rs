@@ -47,12 +47,6 @@ impl MemberList {
             .collect()
     }
 
-    /// Returns the RPC address of each member.
-    pub fn addresses(&self) -> Vec<String> {
-        let occupied = self.0.iter().flatten();
-        occupied.map(|(_, address)| address.clone()).collect()
-    }
-
     /// Returns the names in `--members` whose slots no member has ever taken.
     pub fn never_joined(&self, state: &ClusterState) -> impl Iterator<Item = &str> {
         let slots = (1..).map(MemberSlot).zip(&self.0);
@@ -302,8 +296,8 @@ mod tests {
             add_members(&mut state, &peers(&["a=a:1"]), &["b=b:1", "c=c:1"]);
             apply(&mut state, &Command::RemoveMember { name: "b".into() });
             add_members(&mut state, &configured, &["b=new:1"]);
-            let addresses = MemberList::new(&configured, &state).addresses();
-            assert_eq!(addresses, ["a:1", "new:1", "c:1"]);
+            let addresses = MemberList::new(&configured, &state).to_member_args();
+            assert_eq!(addresses, ["a=a:1", "b=new:1", "c=c:1"]);
             assert_eq!(state.members[&MemberId(102)].name, "b");
         }
     }

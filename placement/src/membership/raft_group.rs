@@ -210,6 +210,12 @@ impl PlacementGroup {
         }
     }
 
+    /// Returns the RPC addresses of all members.
+    pub fn addresses(&self) -> Vec<String> {
+        let addresses = self.resolver.peers_of(MemberId::NONE);
+        addresses.iter().map(ToString::to_string).collect()
+    }
+
     /// Returns the names in this member's `--members`.
     pub fn configured_names(&self) -> Vec<String> {
         self.resolver.configured.names()
@@ -257,18 +263,16 @@ impl MemberResolver {
         }
     }
 
-    /// Returns the RPC addresses of the members in all slots but that of `local`.
+    /// Returns the RPC addresses of the members in all slots but that of `local`. Unlike the
+    /// applied state, they are complete after a restart even before a leader is reachable.
     pub fn peers_of(&self, local: MemberId) -> Vec<Arc<str>> {
-        let moved = self.moved.read().clone().into_iter();
+        let state = self.shared.state();
         let others = MemberSlot::all().filter(|slot| *slot != MemberSlot::of(local));
-        others
-            .filter_map(|slot| self.lookup(slot.member_id(0)))
-            .chain(
-                moved
-                    .filter(|(id, _)| *id != local)
-                    .map(|(_, address)| address),
-            )
-            .collect()
+        let address = |slot| match self.shared.addresses().occupant(slot) {
+            Some(id) if !state.removed_members.contains(&id) => self.lookup(id),
+            _ => self.configured.address(slot.member_id(0)).map(Arc::from),
+        };
+        others.filter_map(address).collect()
     }
 
     fn lookup(&self, member: MemberId) -> Option<Arc<str>> {

@@ -48,7 +48,7 @@ pub(super) fn record(member: &Member, report: &LinkReport, sender: &PeerInfo) ->
 pub(super) async fn report(member: &Member, address: String) -> Infallible {
     let (client, group) = (&member.client, &member.group);
     loop {
-        client.set_placement_members(&group.member_list().addresses());
+        client.set_placement_members(&group.addresses());
         {
             let state = member.state();
             let stores = state.live_stores();

@@ -200,9 +200,7 @@ impl PlacementService {
         let (tasks, require_auth, sender) = (&self.tasks, self.require_auth, request.peer.clone());
         match request.method {
             // Placement members.
-            method::PLACEMENT_MEMBERS => {
-                respond(reply, &Ok(member.group.member_list().addresses()))
-            }
+            method::PLACEMENT_MEMBERS => respond(reply, &Ok(member.group.addresses())),
             method::PLACEMENT_JOIN => {
                 let (join, reply) = decode_request(request, reply)?;
                 tasks.spawn(

@@ -45,7 +45,7 @@ pub(crate) fn subscribe(
     BoxStream<'static, AccessUpdate>,
 ) {
     let discovery = async move {
-        let id = discover_cluster_id(&client, &members).await;
+        let id = discover_cluster_id(&placement, &client, &members).await;
         match cluster.set(id) {
             Ok(()) => tracing::info!(cluster = %id, "discovered cluster ID"),
             Err(cluster_id) => {
@@ -79,7 +79,11 @@ pub(crate) async fn apply_events(
 }
 
 /// Queries the members one at a time until the leader returns its cluster ID.
-async fn discover_cluster_id(client: &Client, members: &[String]) -> ClusterId {
+async fn discover_cluster_id(
+    placement: &PlacementClient,
+    client: &Client,
+    members: &[String],
+) -> ClusterId {
     let (mut backoff, mut next_warning) = (MIN_BACKOFF, clock::now() + FIRST_WARNING_DELAY);
     loop {
         let mut last_error = String::new();
@@ -89,6 +93,7 @@ async fn discover_cluster_id(client: &Client, members: &[String]) -> ClusterId {
                 leader: Some(leader),
             }) = result
             {
+                placement.discover_members().await;
                 result = fetch_cluster_id(client, &leader).await;
             }
             match result {

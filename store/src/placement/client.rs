@@ -45,7 +45,8 @@ pub(crate) async fn register(
         {
             Ok(RegisterResponse { cluster, store }) => return Ok((cluster, store)),
             Err(Error::DeadlineExceeded { last_error: last }) => {
-                tracing::warn!(last, "waiting for the placement driver")
+                tracing::warn!(last, "waiting for the placement driver");
+                placement.discover_members().await;
             }
             // The placement driver's state may yet be restored. Keep serving in the meantime.
             Err(error) if error.is_state_lost() => {

@@ -10,7 +10,7 @@ import tools
 from harness import HOLDFAST, Loops, assert_equal, log, wait_for
 
 from .client import Client
-from .hosts import Hosts
+from .hosts import ADDRESSES, Hosts
 
 GUIDE = tools.REPOSITORY / "docs/operations/three-hosts.md"
 MAX_COMMANDS = 20
@@ -104,6 +104,15 @@ class Operator:
     def restart(self):
         self.follow("Restart the hosts", "kv1 kv2 kv3", " ".join(self.servers))
 
+    def restart_with_broken_link(self):
+        """Restarts a server that can reach the placement leader only through the third."""
+        by_role = {role: name for name, role in self.wait_until_healthy().items()}
+        name, leader = by_role["follower"], ADDRESSES[by_role["leader"]]
+        route = f"ssh root@{name} ip route %s blackhole {leader}"
+        self.shell(route % "add")
+        self.follow("Restart the hosts", "kv1 kv2 kv3", name)
+        self.shell(route % "delete")
+
     def grow(self):
         for name in ("kv4", "kv5"):
             self.hosts.boot(name)
@@ -146,7 +155,7 @@ def run(sandbox, _options):
 
         # The last restart shows that servers do not depend on the removed hosts in their lists.
         wait_for_writes()
-        for step in ("replace", "restart", "grow", "shrink", "restart"):
+        for step in ("replace", "restart", "restart_with_broken_link", "grow", "shrink", "restart"):
             getattr(operator, step)()
             wait_for_writes()
 

@@ -145,7 +145,7 @@ pub(crate) async fn transfer_leader(
         let is_voter = raft.voter_ids().any(|voter| voter == replica_id(&target));
         if !is_voter {
             return Err(Problem::conflict(format!(
-                "{to} is not a voter in the placement group: `holdfast placement ls` lists the followers"
+                "{to} is not a voter: `holdfast placement ls` lists the followers"
             )));
         }
 
