@@ -109,6 +109,7 @@ async fn unreachable_leader_address_is_diagnosed() {
     for i in 0..3 {
         placement.stop(i).await;
         placement.configs[i].advertise_http = None;
+        placement.configs[i].bootstrap = false;
         placement.start(i);
     }
     for i in 0..3 {
