@@ -18,6 +18,9 @@ use crate::memory::SMALL_BYTES;
 /// The first bytes of a gzip stream.
 const MAGIC: &[u8] = b"\x1f\x8b";
 
+/// The highest compression ratio that DEFLATE can reach.
+const MAX_RATIO: usize = 1_032;
+
 /// Returns the decompressed size in bytes that `message` declares, if it is at most `limit`.
 pub(super) fn declared_len(message: &[u8], limit: usize) -> Result<usize, Status> {
     let Some(len) = message.strip_prefix(MAGIC).and_then(<[u8]>::last_chunk) else {
@@ -30,6 +33,7 @@ pub(super) fn declared_len(message: &[u8], limit: usize) -> Result<usize, Status
     };
     match u32::from_le_bytes(*len) as usize {
         len if len > limit => Err(status::request_too_large()),
+        len if len / MAX_RATIO > message.len() => Err(wire::malformed("impossible gzip size")),
         len => Ok(len),
     }
 }
