@@ -195,7 +195,9 @@ async fn restore_keeps_metadata_leases_and_access() -> Result<()> {
     );
     let mut config = operator.get("/v1/backup/config").await?;
     config["users"].as_array_mut().context("no users")?.pop();
-    ensure!(config == admin.get("/v1/backup/config").await?, "{config}");
+    let mut original = admin.get("/v1/backup/config").await?;
+    ensure!(config["created_ms"].take() != original["created_ms"].take());
+    ensure!(config == original, "{config}");
     for (password, is_valid) in [("old", false), ("new", true)] {
         let response = anonymous
             .admin(Method::POST, "/v1/login", login(password))
