@@ -29,8 +29,8 @@ pub(crate) struct ProcessArgs {
     /// Log format: text or json [default: text]
     #[arg(long, value_name = "FORMAT", value_parser = parse_log_format)]
     pub(crate) log_format: Option<LogFormat>,
-    /// Number of worker threads [default: one per CPU for a router; for other roles, 1 with up to 4
-    /// CPUs, otherwise half the CPUs]
+    /// Number of worker threads per role [default: one per CPU for a router, or half that in a
+    /// server; for other roles, 1 with up to 4 CPUs, otherwise half the CPUs]
     #[arg(long, value_name = "N")]
     pub(crate) threads: Option<usize>,
     /// Allow listening on non-loopback addresses without encryption or authentication

@@ -114,7 +114,8 @@ async fn serve(mut configs: RoleConfigs, context: ProcessContext) -> RoleResult 
     roles.start(Role::Store, threads, async move |process, stop| {
         Ok(holdfast_store::run(store.clone(), process, stop).await?)
     })?;
-    let workers = ThreadModel::ThreadPerCore.count(threads);
+    // The store needs half of the CPUs. More router threads would only send it smaller batches.
+    let workers = threads.unwrap_or(ThreadModel::ThreadPerCore.count(None).div_ceil(2));
     roles.start(Role::Router, Some(1), async move |process, stop| {
         Ok(holdfast_router::run(router.clone(), workers, process, stop).await?)
     })?;
