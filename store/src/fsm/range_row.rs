@@ -4,7 +4,7 @@
 //! It is written in the same batch as the rows that it describes, so after any crash the applied
 //! index matches the data.
 //!
-//! Layout (little-endian integers, see `docs/internals/disk-format.md`):
+//! Layout (little-endian integers):
 //!
 //! ```text
 //! version u8 = 4 | replica u64 | applied: log id | last revision u64 | size u64 | keys u64

@@ -16,7 +16,7 @@
 //! - After a failed write, fsync or read, every call fails and [`LogEngine::failure`] reports the
 //!   error. The process must exit.
 //!
-//! The on-disk layout is defined in `keys` and `records`, and described in
+//! The on-disk layout is defined in `keys` and `records`. The design is described in
 //! `docs/internals/raft-log.md`.
 
 mod cache;

@@ -1,8 +1,7 @@
 //! Raft commands: the payloads of a range's log entries, and their encoding.
 //!
 //! The proposing leader encodes a command once, and the bytes are copied unchanged into every log.
-//! Decoding is zero-copy: keys and values are slices of the entry. Layout (little-endian integers,
-//! `docs/internals/disk-format.md`):
+//! Decoding is zero-copy: keys and values are slices of the entry. Layout (little-endian integers):
 //!
 //! ```text
 //! version u8 = 1 | kind u8 | body
@@ -278,7 +277,7 @@ impl Write {
 
     /// Returns a hash of the request, for detecting reuse of an idempotency key. A retry has the
     /// same fingerprint regardless of its sender and of how many ranges a transaction spans by
-    /// then. Part of the on-disk format (`docs/internals/disk-format.md`).
+    /// then. Part of the on-disk format.
     pub fn fingerprint(&self) -> u128 {
         let mut buffer = BytesMut::with_capacity(self.encoded_len());
         let condition = match &self.condition {

@@ -1,4 +1,4 @@
-//! On-disk format of outcome rows and session metadata (`docs/internals/disk-format.md`).
+//! On-disk format of outcome rows and session metadata.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use holdfast_common::proto::kv::{CommittedTxn, WriteOutcome};

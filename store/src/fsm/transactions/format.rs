@@ -1,4 +1,4 @@
-//! On-disk format of locks and commit decisions (`docs/internals/disk-format.md`).
+//! On-disk format of locks and commit decisions.
 //!
 //! ```text
 //! lock:     version u8 = 1 | start timestamp u64 | router u64 | revision u64 | blocks reads u8
