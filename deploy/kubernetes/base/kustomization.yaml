@@ -10,9 +10,10 @@ labels:
 resources:
   - namespace.yaml
   - server.yaml
+  - update-policy.yaml
   - backup.yaml
   - network-policy.yaml
 images:
   - name: holdfast
     newName: registry.example.com/holdfast
-    newTag: "0.1.0"
+    newTag: "0.2.0"

@@ -51,11 +51,14 @@ spec:
   replicas: 3
   # A server cannot become ready without a quorum, so the pods must start together.
   podManagementPolicy: Parallel
-  # A server is ready once its replicas have caught up, so the next one can then stop. Only with
-  # the feature gate MaxUnavailableStatefulSet does an update also wait for pods that it has not
-  # replaced yet. Setting maxUnavailable does not change that. See docs/operations/upgrade.md.
+  # A server is ready once its replicas have caught up, so the next one can then stop.
+  # update-policy.yaml also makes an update wait for the pods that it has not replaced yet.
   updateStrategy:
     type: RollingUpdate
+    # With an explicit partition, any pod that you delete returns with the new template.
+    rollingUpdate: { partition: 0 }
+  # Makes the controller retry an update after the disruption budget has counted a ready pod.
+  minReadySeconds: 5
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
     whenScaled: Retain

@@ -5,6 +5,7 @@ import os
 import random
 import re
 import ssl
+import time
 
 import tools
 from apiserver import ApiServer, name_of
@@ -27,6 +28,8 @@ class Node:
         self.containers = {}
         # The addresses of the ready pods that the Service selects.
         self.endpoints = set()
+        # The names of the pods that are reported as not ready, whatever their probes return.
+        self.unready = set()
 
     def sync(self):
         for pod in self.api.get(f"{CORE}/pods")["items"]:
@@ -114,6 +117,7 @@ class Node:
         code = container.process.child.poll()
         assert not code, f"{container.name} failed:\n{container.process.output()[-2000:]}"
         ready = "readinessProbe" not in spec or self._probe(spec, container, "readinessProbe")
+        ready = ready and name_of(pod) not in self.unready
 
         if ready and self._selects("holdfast", pod):
             self.endpoints.add(container.address)
@@ -122,7 +126,10 @@ class Node:
             self.endpoints.discard(container.address)
 
         pod["status"]["phase"] = "Running" if code is None else "Succeeded"
-        pod["status"]["conditions"] = [{"type": "Ready", "status": str(ready and code is None)}]
+        condition = {"type": "Ready", "status": str(ready and code is None)}
+        if not any(condition.items() <= it.items() for it in pod["status"].get("conditions", [])):
+            condition["lastTransitionTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+            pod["status"]["conditions"] = [condition]
         del pod["metadata"]["resourceVersion"]
         self.api.request("PUT", f"{CORE}/pods/{name_of(pod)}/status", pod)
 
@@ -153,7 +160,8 @@ def run(sandbox, options):
     network = Network(sandbox)
     api = ApiServer(sandbox, Holdfast(sandbox, routers=1, tls=True))
     flags = [f"--kubeconfig={api.kubeconfig}", "--secure-port=0", "--leader-elect=false"]
-    flags.append("--controllers=statefulset,job,serviceaccount")
+    flags.append("--controllers=statefulset,disruption,job,serviceaccount")
+    flags.append("--use-service-account-credentials")
     sandbox.spawn("controllers", api.programs / "kube-controller-manager", *flags)
 
     pki = sandbox.directory / "deployed-pki"
@@ -197,11 +205,22 @@ def run(sandbox, options):
     check_restore(cli, "/backups/holdfast")
     wait_until_healthy(cli)
 
-    log("replacing the pods, while a client writes without retries")
+    def is_budget_used():
+        node.sync()
+        return kubectl("get", "pdb/holdfast", "-o=jsonpath={.status.currentHealthy}") == "2"
+
+    log("starting an update while a pod is not ready")
     old, written = set(node.endpoints), []
+    node.unready.add("holdfast-0")
+    wait_for("the disruption budget", is_budget_used)
+    kubectl("rollout", "restart", "statefulset/holdfast")
+    wait_for("a rejected delete", lambda: "another server is down" in kubectl("get", "events"))
+    assert "Terminating" not in kubectl("get", "pods")
+
+    log("replacing the pods, while a client writes without retries")
     with Loops() as loops:
         loops.repeat(lambda: written.append(put(f"load-{len(written)}", "value")), 0.05)
-        kubectl("rollout", "restart", "statefulset/holdfast")
+        node.unready.clear()
         wait_for("the rolling update", is_rolled_out)
     assert old.isdisjoint(node.endpoints)
     assert_equal(int(cli("kv", "count", "--prefix=load-")), len(written))
