@@ -7,15 +7,24 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_tests::{Client, Cluster, ClusterOptions};
+use holdfast_tests::Client;
 use reqwest::Method;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::PROGRAM;
+use crate::plaintext::KillOnDrop;
+use crate::servers::Hosts;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures");
+const SERVERS: &[u8] = &[1, 2, 3];
+
+/// The export in the documentation of 0.1.0. The archives have none.
+const EXPORT: &str = r#"{"holdfast_export":"begin","revision":"41237"}
+{"key":"greeting","value":"hello"}
+{"holdfast_export":"end","rows":1,"crc32":"04fbb459"}
+"#;
 
 #[tokio::test]
 async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
@@ -24,6 +33,7 @@ async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
     let members = "--members placement-1=127.0.0.1:1 --advertise 127.0.0.1:1";
     for args in [
         "up --base-port 0 --data-dir .".to_owned(),
+        "server --name a --base-port 7300 --data-dir store-3".to_owned(),
         "store verify --data-dir store-1".to_owned(),
         format!("store --name store-2 --data-dir store-2 --placement 127.0.0.1:1 {listen}"),
         format!("placement --name placement-1 --data-dir placement-1 {members} {listen}"),
@@ -34,7 +44,7 @@ async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
             .current_dir(&dir)
             .kill_on_drop(true);
         let output = tokio::time::timeout(Duration::from_secs(60), command.output()).await??;
-        let names_restore = String::from_utf8_lossy(&output.stderr).contains("backup restore");
+        let names_restore = String::from_utf8_lossy(&output.stderr).contains("restore");
         ensure!(
             !output.status.success() && names_restore,
             "{args}: {output:?}"
@@ -51,21 +61,60 @@ async fn data_of_0_1_0_is_refused_and_left_unchanged() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn backup_of_0_1_0_is_restored() -> Result<()> {
-    let dir = unpack("0.1.0").await?;
-    let expected = std::fs::read(dir.path().join("expected.json"))?;
-    let expected: Value = serde_json::from_slice(&expected)?;
+async fn each_release_is_upgraded_through_its_backup() -> Result<()> {
+    for entry in std::fs::read_dir(FIXTURES)? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let version = name.strip_suffix(".tar.gz").context("not an archive")?;
+        upgrade(version).await.context(format!("from {version}"))?;
+    }
+    Ok(())
+}
 
-    let target = Cluster::start(PROGRAM, ClusterOptions::default())?;
-    let output = Command::new(PROGRAM)
-        .args(["backup", "restore"])
-        .arg(format!("file://{}/backup", dir.path().display()))
-        .env("HOLDFAST_ROUTER", target.client().url())
-        .env("HOLDFAST_PLACEMENT", target.member("placement-1")?.http)
-        .output()
-        .await?;
-    ensure!(output.status.success(), "{output:?}");
-    check_responses(&target, &expected["backed_up"]).await
+/// Follows "From 0.1 to 0.2" in docs/operations/upgrade.md. The archive has the result of step 1.
+async fn upgrade(version: &str) -> Result<()> {
+    let (old, hosts) = (unpack(version).await?, Hosts::new()?);
+    let expected = std::fs::read(old.path().join("expected.json"))?;
+    let expected: Value = serde_json::from_slice(&expected)?;
+    let old_url = format!("file://{}/backup", old.path().display());
+    let new_url = format!("file://{}", hosts.dir(9).display());
+    let run = |line: &str, text: &str| hosts.cli(SERVERS, line, 0, text);
+
+    // Step 2: verify the backup while no cluster runs.
+    run(&format!("backup verify {old_url}"), "intact")?;
+
+    // Step 3: start three servers with empty directories.
+    let addresses = Vec::from_iter(SERVERS.iter().map(|it| format!("{}:7300", hosts.ip(*it))));
+    let mut servers = Vec::new();
+    for &host in SERVERS {
+        let mut command = hosts.command(host, &format!("kv{host}"), &[]);
+        command.arg("--initial-cluster").arg(addresses.join(","));
+        servers.push(KillOnDrop(command.spawn()?));
+    }
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+
+    // Step 4: restore the backup.
+    run(&format!("backup restore {old_url}"), "restored")?;
+    hosts.wait_for(1, |it| it["health"] == "ok").await?;
+    for &host in SERVERS {
+        check_responses(&hosts.ip(host), &expected["backed_up"]).await?;
+    }
+
+    // Step 5: back up to a new location.
+    hosts.cli(SERVERS, &format!("backup create {old_url}"), 4, "belongs")?;
+    run(&format!("backup create {new_url}"), "full backup")?;
+
+    // Step 6: clients can write, and their old revisions are compacted.
+    let client = hosts.client(2);
+    ensure!(client.put("overwritten", "new").await?.status == 204);
+    let read = client.request(Method::GET, "/v1/kv?revision=100");
+    ensure!(client.send(read).await?.status == 410);
+
+    // Old exports remain readable too.
+    let export = old.path().join("export.ndjson");
+    std::fs::write(&export, EXPORT)?;
+    run(&format!("kv import {}", export.display()), "imported")?;
+    ensure!(client.get("greeting").await?.body == b"hello");
+    Ok(())
 }
 
 async fn unpack(version: &str) -> Result<TempDir> {
@@ -82,9 +131,9 @@ async fn unpack(version: &str) -> Result<TempDir> {
 }
 
 /// Repeats the GET requests in `responses`, which maps a role and a path to a response.
-async fn check_responses(cluster: &Cluster, responses: &Value) -> Result<()> {
-    for role in ["router", "placement"] {
-        let client = Client::new(cluster.member(&format!("{role}-1"))?.http);
+async fn check_responses(ip: &str, responses: &Value) -> Result<()> {
+    for (role, port) in [("router", 7300), ("placement", 7310)] {
+        let client = Client::new(format!("http://{ip}:{port}"));
         for (path, expected) in responses[role].as_object().context("no responses")? {
             let response = client.send(client.request(Method::GET, path)).await?;
             ensure!(response.status == 200, "{path}: {:?}", response.code());

@@ -20,26 +20,26 @@ use crate::startup_checks::run_expecting_failure;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Numbered hosts, each with its own loopback address and data directory.
-struct Hosts {
+pub(crate) struct Hosts {
     root: TempDir,
     subnet: [u8; 2],
 }
 
 impl Hosts {
-    fn new() -> anyhow::Result<Self> {
+    pub(crate) fn new() -> anyhow::Result<Self> {
         let (root, subnet) = (tempfile::tempdir()?, rand::random());
         Ok(Self { root, subnet })
     }
 
-    fn ip(&self, host: u8) -> String {
+    pub(crate) fn ip(&self, host: u8) -> String {
         format!("127.{}.{}.{host}", self.subnet[0], self.subnet[1])
     }
 
-    fn dir(&self, host: u8) -> PathBuf {
+    pub(crate) fn dir(&self, host: u8) -> PathBuf {
         self.root.path().join(host.to_string())
     }
 
-    fn command(&self, host: u8, name: &str, join: &[u8]) -> Command {
+    pub(crate) fn command(&self, host: u8, name: &str, join: &[u8]) -> Command {
         let mut command = Command::new(PROGRAM);
         command.args(["server", "--name", name, "--base-port", "7300"]);
         command.args(["--listen", &self.ip(host), "--data-dir"]);
@@ -74,7 +74,13 @@ impl Hosts {
     }
 
     /// Runs a client command against these hosts, and checks its exit code and output.
-    fn cli(&self, hosts: &[u8], line: &str, code: i32, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn cli(
+        &self,
+        hosts: &[u8],
+        line: &str,
+        code: i32,
+        text: &str,
+    ) -> anyhow::Result<()> {
         let urls = |port| Vec::from_iter(hosts.iter().map(|it| format!("{}:{port}", self.ip(*it))));
         let output = Command::new(PROGRAM)
             .args(line.split(' '))
@@ -91,7 +97,7 @@ impl Hosts {
         Ok(())
     }
 
-    fn client(&self, host: u8) -> Client {
+    pub(crate) fn client(&self, host: u8) -> Client {
         Client::new(format!("http://{}:7300", self.ip(host)))
     }
 
@@ -100,7 +106,11 @@ impl Hosts {
     }
 
     /// Waits until `/v1/cluster` satisfies `check`.
-    async fn wait_for(&self, host: u8, check: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
+    pub(crate) async fn wait_for(
+        &self,
+        host: u8,
+        check: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<()> {
         let admin = self.admin(host);
         let holds = async || Ok(admin.cluster().await.is_ok_and(|cluster| check(&cluster)));
         let result = admin
