@@ -51,7 +51,7 @@ short-simulations:
     {{just_executable()}} optimized= sim-directed
 
 # Run the long checks, which take hours and need root and an idle machine
-nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz")
+nightly: (keep-going "nightly-release" "nightly-faults" "mutants" "endurance" "fuzz" "msrv")
 
 # Run the nightly checks of the release binary
 nightly-release: (keep-going "smoke" "bench-smoke" "dashboards" "schemathesis" "compat" \
@@ -237,6 +237,22 @@ browser-test: build-holdfast
 deny:
     cargo deny --version >/dev/null 2>&1 || cargo install --locked cargo-deny
     cargo deny --locked check
+
+# Regenerate the third-party notices; installs cargo-about, needs Node, and takes a few minutes
+notices:
+    cargo install --quiet --debug --locked --root target/ci-tools --features cli cargo-about@0.9.3
+    cd console && npm install --no-save --no-audit --no-fund
+    PATH="$PWD/target/ci-tools/bin:$PATH" python3 -B deploy/notices/generate.py
+
+# Check the code and the tests with the oldest supported Rust version; needs `micromamba`
+msrv:
+    #!/usr/bin/env bash
+    set -euo pipefail
+    version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+    rust="{{target_dir}}/rust-$version"
+    [ -x "$rust/bin/cargo" ] \
+        || micromamba create --yes --quiet --channel conda-forge --prefix "$rust" "rust=$version"
+    PATH="$rust/bin:$PATH" cargo check --locked --workspace --tests --target-dir "$rust/target"
 
 # Write a CycloneDX software bill of materials to target/sbom; installs cargo-cyclonedx
 sbom:

@@ -42,6 +42,7 @@ RUN groupadd --gid 10001 holdfast \
         /pki/authority /pki/operators \
     && install -d -o 10001 -g 10001 -m 0755 /pki/nodes
 COPY --chmod=0755 deploy/image/make-certificates /usr/local/bin/
+COPY LICENSE deploy/notices/THIRD-PARTY-NOTICES.txt /usr/share/doc/holdfast/
 COPY --from=binary /holdfast /usr/local/bin/holdfast
 USER 10001:10001
 WORKDIR /var/lib/holdfast

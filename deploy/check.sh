@@ -37,7 +37,10 @@ export PATH=$tools/bin:$PATH
 
 step "scripts"
 shellcheck bench/*.sh deploy/*.sh fuzz/*.sh deploy/image/* deploy/kubernetes/make-secrets \
-    deploy/systemd/install .ci/run
+    deploy/notices/*.sh deploy/systemd/install .ci/run
+
+step "third-party notices"
+bash deploy/notices/check.sh
 
 step "Dockerfile"
 hadolint --failure-threshold style deploy/Dockerfile

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packages a binary that runs on this machine as DIRECTORY/holdfast-VERSION-linux-ARCH.tar.gz, with
-# a .sha256 file next to it. Then unpacks the archive and verifies it. Needs a Git checkout.
+# a .sha256 file next to it. Then unpacks the archive and verifies it. Needs Git and Cargo.
 set -euo pipefail
 usage='usage: package.sh PATH-TO-HOLDFAST DIRECTORY'
 holdfast=$(realpath "${1:?$usage}")
@@ -9,6 +9,8 @@ repository=$(realpath "$(dirname "$0")/..")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 umask 022
+
+bash "$repository/deploy/notices/check.sh"
 
 version=$("$holdfast" --version)
 name=holdfast-${version#* }-linux-$(uname -m)
@@ -19,6 +21,7 @@ install -m 0755 "$holdfast" holdfast
 # Only tracked files are packaged, because these directories may also hold certificates or data.
 git -C "$repository" ls-files -z --error-unmatch ':(glob)*.md' LICENSE data deploy docs grafana \
     | tar --create --directory="$repository" --null --files-from=- | tar --extract --no-same-owner
+cp deploy/notices/THIRD-PARTY-NOTICES.txt .
 ./holdfast completions bash >completions/holdfast.bash
 ./holdfast completions fish >completions/holdfast.fish
 ./holdfast completions zsh >completions/_holdfast

@@ -14,8 +14,9 @@ jobs:
       fail-fast: false
       matrix:
         # The parts of `just nightly`, each on its own machine, and the advisory check.
-        recipe: [nightly-release, nightly-faults, mutants, endurance, fuzz, deny]
+        recipe: [nightly-release, nightly-faults, mutants, endurance, fuzz, msrv, deny]
     uses: ./.github/workflows/checks.yml
     with:
       recipe: ${{ matrix.recipe }}
-      timeout-minutes: 240
+      # A hosted runner ends a job after 360 minutes.
+      timeout-minutes: 350

@@ -46,6 +46,7 @@ class Buildah:
         context = self.sandbox.directory / "context"
         shutil.copytree(DEPLOY, context / "deploy")
         shutil.copy(tools.REPOSITORY / ".dockerignore", context)
+        shutil.copy(tools.REPOSITORY / "LICENSE", context)
         shutil.copy(HOLDFAST, context / "holdfast")
         flags = ["--build-arg=BINARY=prebuilt", f"--build-arg=BASE={BASE}", "--pull=never"]
         flags += ["--isolation=chroot", "--tag=holdfast", f"--file={context}/deploy/Dockerfile"]
