@@ -34,7 +34,10 @@ pub(super) async fn write(
 /// Reads the preamble and returns its ticket. Consumes nothing if the connection has no preamble.
 pub(super) async fn read(socket: &mut TcpStream) -> io::Result<Option<Ticket>> {
     let mut first = [0];
-    socket.peek(&mut first).await?;
+    if socket.peek(&mut first).await? == 0 {
+        // An unused tunnel ends like this, and must not be logged as a failed TLS handshake.
+        return Err(io::ErrorKind::UnexpectedEof.into());
+    }
     if first != [MAGIC] {
         return Ok(None);
     }
