@@ -4,7 +4,6 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use axum::Router;
 use axum::extract::connect_info::Connected;
@@ -13,10 +12,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::conn_limiter::{HttpConnLimiter, LimitedSocket};
+use super::conn_limiter::LimitedSocket;
 use super::listener::{AcceptedConn, Listener};
-use crate::env::clock;
-use crate::rpc::conn_limiter::ConnSlot;
+use crate::rpc::conn_limiter::{ConnLimiter, ConnSlot};
+use crate::rpc::server::back_off_after;
 use crate::security::tls::CertIdentity;
 use crate::security::tls::socket::Socket;
 use crate::types::principal::PrincipalId;
@@ -66,7 +65,7 @@ pub fn serve(listener: Listener, routes: Router, shutdown: CancellationToken) ->
 /// An axum listener that yields established connections. Each handshake runs on its own task.
 struct HttpAcceptor {
     listener: Listener,
-    limiter: HttpConnLimiter,
+    limiter: ConnLimiter,
     ready: mpsc::Receiver<AcceptedConn>,
     sender: mpsc::Sender<AcceptedConn>,
 }
@@ -76,7 +75,7 @@ impl HttpAcceptor {
         let (sender, ready) = mpsc::channel(MAX_READY_CONNS);
         Self {
             listener,
-            limiter: HttpConnLimiter::new(MAX_CONNECTIONS),
+            limiter: ConnLimiter::new(MAX_CONNECTIONS),
             ready,
             sender,
         }
@@ -92,7 +91,7 @@ impl axum::serve::Listener for HttpAcceptor {
             let incoming = tokio::select! {
                 biased;
                 Some(AcceptedConn { socket, addr, identity }) = self.ready.recv() => {
-                    let socket = self.limiter.admit(socket);
+                    let socket = LimitedSocket::new(socket, self.limiter.acquire());
                     let (addr, slot) = (Some(addr), Arc::downgrade(&socket.slot));
                     return (socket, RemotePeer { addr, identity, slot });
                 }
@@ -108,11 +107,7 @@ impl axum::serve::Listener for HttpAcceptor {
                         }
                     });
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "failed to accept a connection");
-                    // File descriptor exhaustion persists, and retrying immediately would spin.
-                    clock::sleep(Duration::from_millis(50)).await;
-                }
+                Err(error) => back_off_after(&error).await,
             }
         }
     }

@@ -14,10 +14,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 
-use crate::rpc::conn_limiter::{ConnLimiter, ConnSlot};
-
-/// The connection limiter of one HTTP server.
-pub(super) struct HttpConnLimiter(ConnLimiter);
+use crate::rpc::conn_limiter::ConnSlot;
 
 /// A client's connection. Reads and writes fail once it has been evicted.
 pub(super) struct LimitedSocket<S> {
@@ -26,29 +23,19 @@ pub(super) struct LimitedSocket<S> {
     pub(super) slot: Arc<ConnSlot>,
 }
 
-impl HttpConnLimiter {
-    /// Creates a limiter for `limit` connections. `limit` must not be zero.
-    pub(super) fn new(limit: usize) -> Self {
-        Self(ConnLimiter::new(limit))
-    }
-
-    /// Admits a connection, evicting another one if the limit is reached.
-    pub(super) fn admit<S>(&self, socket: S) -> LimitedSocket<S> {
-        let slot = self.0.acquire();
-        LimitedSocket {
+impl<S: Unpin> LimitedSocket<S> {
+    pub(super) fn new(socket: S, slot: ConnSlot) -> Self {
+        Self {
             socket,
             evicted: Box::pin(slot.evicted().clone().cancelled_owned()),
             slot: Arc::new(slot),
         }
     }
-}
 
-impl<S> LimitedSocket<S> {
-    /// Fails if the connection has been evicted. Otherwise registers the task to be woken on
-    /// eviction.
-    fn check_evicted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    /// Returns the socket unless it has been evicted, and wakes the task when that changes.
+    fn admitted(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut S>> {
         match self.evicted.as_mut().poll(context) {
-            Poll::Pending => Ok(()),
+            Poll::Pending => Ok(Pin::new(&mut self.socket)),
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),
         }
     }
@@ -60,9 +47,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LimitedSocket<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        this.check_evicted(context)?;
-        Pin::new(&mut this.socket).poll_read(context, buffer)
+        self.get_mut().admitted(context)?.poll_read(context, buffer)
     }
 }
 
@@ -72,9 +57,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedSocket<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        this.check_evicted(context)?;
-        Pin::new(&mut this.socket).poll_write(context, bytes)
+        self.get_mut().admitted(context)?.poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -82,9 +65,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedSocket<S> {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        this.check_evicted(context)?;
-        Pin::new(&mut this.socket).poll_write_vectored(context, slices)
+        self.get_mut()
+            .admitted(context)?
+            .poll_write_vectored(context, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -92,9 +75,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedSocket<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        this.check_evicted(context)?;
-        Pin::new(&mut this.socket).poll_flush(context)
+        self.get_mut().admitted(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -107,13 +88,17 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
+    use crate::rpc::conn_limiter::ConnLimiter;
 
     #[tokio::test]
     async fn new_connection_evicts_the_oldest() {
-        let limiter = HttpConnLimiter::new(2);
+        let limiter = ConnLimiter::new(2);
         let connect = || {
             let (server_end, client_end) = duplex(16);
-            (limiter.admit(server_end), client_end)
+            (
+                LimitedSocket::new(server_end, limiter.acquire()),
+                client_end,
+            )
         };
         let (mut first, _silent) = connect();
         let (second, _silent_too) = connect();

@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::env::clock;
 use crate::env::tcp;
 use crate::env::tcp::{TcpListener, TcpStream};
-use crate::security::tls::socket::{Error, ListenerKind, Socket};
+use crate::security::tls::socket::{self, Error, ListenerKind, Socket};
 use crate::security::tls::{CertIdentity, Tls};
 use crate::telemetry::LogLimit;
 
@@ -56,26 +56,20 @@ pub struct IncomingConn {
 #[derive(Debug)]
 pub struct Listener {
     tcp: TcpListener,
-    tls: Option<ListenerTls>,
-    kind: ListenerKind,
-}
-
-/// The additional state of a TLS listener.
-#[derive(Debug)]
-struct ListenerTls {
-    tls: Tls,
+    tls: Option<Tls>,
     handshake_slots: Arc<Semaphore>,
+    kind: ListenerKind,
 }
 
 impl Listener {
     /// Creates a listener that accepts clients from `tcp`.
     pub fn new(tcp: TcpListener, tls: Option<Tls>) -> Self {
-        let tls = tls.map(|tls| ListenerTls {
+        Self {
+            tcp,
             tls,
             handshake_slots: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
-        });
-        let kind = ListenerKind::Http;
-        Self { tcp, tls, kind }
+            kind: ListenerKind::Http,
+        }
     }
 
     /// Creates a listener of the kind [`ListenerKind::Public`].
@@ -100,9 +94,9 @@ impl Listener {
     /// Fails if the operating system's `accept` fails.
     pub async fn accept(&self) -> io::Result<IncomingConn> {
         let tls = match &self.tls {
-            Some(listener_tls) => {
-                let permit = listener_tls.handshake_slots.clone().acquire_owned().await;
-                Some((listener_tls.tls.clone(), permit.map_err(io::Error::other)?))
+            Some(tls) => {
+                let permit = self.handshake_slots.clone().acquire_owned().await;
+                Some((tls.clone(), permit.map_err(io::Error::other)?))
             }
             None => None,
         };
@@ -120,28 +114,17 @@ impl IncomingConn {
     /// Performs the TLS handshake, if TLS is enabled. Logs and returns `None` if the client is
     /// rejected or times out.
     pub async fn handshake(self) -> Option<AcceptedConn> {
-        let Self {
-            socket,
-            addr,
-            tls,
-            kind,
-        } = self;
-        let Some((tls, permit)) = tls else {
-            let socket = Socket::Plain(socket);
-            return Some(AcceptedConn {
-                socket,
-                addr,
-                identity: None,
-            });
-        };
-
-        let result = tokio::select! {
-            biased;
-            result = Socket::accept(socket, Some(&tls), kind) => result,
-            () = handshake_timeout(permit.semaphore()) => {
-                tracing::debug!(%addr, "TLS handshake with an HTTP client timed out");
-                return None;
-            }
+        let addr = self.addr;
+        let result = match &self.tls {
+            None => socket::accept(self.socket, None, self.kind).await,
+            Some((tls, permit)) => tokio::select! {
+                biased;
+                result = socket::accept(self.socket, Some(tls), self.kind) => result,
+                () = handshake_timeout(permit.semaphore()) => {
+                    tracing::debug!(%addr, "TLS handshake with an HTTP client timed out");
+                    return None;
+                }
+            },
         };
 
         match result {

@@ -15,7 +15,7 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use tokio::io::AsyncRead;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::io::poll_read_buf;
 
 use super::error::CloseReason;
@@ -239,6 +239,17 @@ impl KeepAliveState {
         }
         (self.reads, self.writes) = (reads, writes);
     }
+}
+
+/// Writes one frame to a connection that has no writer task yet.
+pub(super) async fn write_frame(
+    socket: &mut (impl AsyncWrite + Unpin),
+    frame: Frame,
+) -> Result<(), CloseReason> {
+    let mut bytes = BytesMut::new();
+    frame.encode_into(&mut bytes);
+    socket.write_all(&bytes).await?;
+    Ok(socket.flush().await?)
 }
 
 /// Reads frames from a socket.

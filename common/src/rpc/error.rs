@@ -115,7 +115,7 @@ impl Error {
 /// An error code returned by a peer. The set is closed and the numbers are part of the wire format.
 /// An unknown number decodes as [`ErrorCode::Internal`], which guarantees nothing about the
 /// outcome.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::FromRepr)]
 #[repr(u16)]
 pub enum ErrorCode {
     /// The service failed, or dropped the request after possibly starting it.
@@ -152,23 +152,6 @@ impl ErrorCode {
         !matches!(self, Self::Internal | Self::Abandoned)
     }
 
-    fn from_wire(number: u16) -> Self {
-        match number {
-            2 => Self::Abandoned,
-            3 => Self::UnknownMethod,
-            4 => Self::BadRequest,
-            5 => Self::Overloaded,
-            6 => Self::ShuttingDown,
-            7 => Self::Unavailable,
-            8 => Self::WrongCluster,
-            9 => Self::UnknownCluster,
-            10 => Self::BadHello,
-            11 => Self::Expired,
-            12 => Self::Forbidden,
-            _ => Self::Internal,
-        }
-    }
-
     /// Encodes the body of an `Error` frame, truncating a long message.
     pub fn encode(self, message: &str) -> Bytes {
         let message = &message.as_bytes()[..message.len().min(MAX_MESSAGE_BYTES)];
@@ -180,7 +163,8 @@ impl ErrorCode {
 
     /// Decodes the body of an `Error` frame. A malformed body decodes as [`ErrorCode::Internal`].
     pub fn decode(mut body: &[u8]) -> (Self, Arc<str>) {
-        let code = body.try_get_u16().map_or(Self::Internal, Self::from_wire);
+        let code = body.try_get_u16().ok().and_then(Self::from_repr);
+        let code = code.unwrap_or(Self::Internal);
         let message = &body[..body.len().min(MAX_MESSAGE_BYTES)];
         (code, String::from_utf8_lossy(message).into())
     }
@@ -242,7 +226,7 @@ mod tests {
     #[test]
     fn error_bodies_round_trip() {
         for number in 1..=12 {
-            let code = ErrorCode::from_wire(number);
+            let code = ErrorCode::decode(&u16::to_be_bytes(number)).0;
             assert_eq!(code as u16, number);
             assert_eq!(ErrorCode::decode(&code.encode("why")), (code, "why".into()));
         }

@@ -35,7 +35,7 @@ pub const STREAM_WINDOW: usize = 1024 * 1024;
 const INITIAL_BODY_CAPACITY: usize = 64 * 1024;
 
 /// The type of a frame. The numbers are part of the wire format and are never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::FromRepr)]
 #[repr(u8)]
 pub enum FrameKind {
     /// The client's first frame: its identity and supported protocol versions.
@@ -66,28 +66,6 @@ pub enum FrameKind {
     /// The server is shutting down. It finishes in-flight requests but accepts no new ones on this
     /// connection (like HTTP/2 `GOAWAY`).
     Goodbye = 13,
-}
-
-impl FrameKind {
-    /// Returns the kind with this wire number, if any.
-    pub fn from_wire(number: u8) -> Option<Self> {
-        Some(match number {
-            1 => Self::Hello,
-            2 => Self::Welcome,
-            3 => Self::Request,
-            4 => Self::Response,
-            5 => Self::StreamStart,
-            6 => Self::StreamItem,
-            7 => Self::StreamEnd,
-            8 => Self::Error,
-            9 => Self::Cancel,
-            10 => Self::Credit,
-            11 => Self::Ping,
-            12 => Self::Pong,
-            13 => Self::Goodbye,
-            _ => return None,
-        })
-    }
 }
 
 /// A frame header, without the version and body length, which the codec handles.
@@ -237,7 +215,7 @@ impl Decoder {
     fn decode_header(&self, mut bytes: &[u8]) -> Result<(FrameHeader, usize), FrameError> {
         let _version = bytes.get_u8();
         let number = bytes.get_u8();
-        let kind = FrameKind::from_wire(number).ok_or(FrameError::Kind { found: number })?;
+        let kind = FrameKind::from_repr(number).ok_or(FrameError::Kind { found: number })?;
         let method = bytes.get_u16();
         let len = bytes.get_u32() as usize;
         if len > self.max_body {
@@ -246,19 +224,14 @@ impl Decoder {
                 limit: self.max_body,
             });
         }
-        let request_id = bytes.get_u64();
-        let cluster_id = ClusterId(bytes.get_u64());
-        let deadline_ms = bytes.get_u32();
-        Ok((
-            FrameHeader {
-                kind,
-                method,
-                request_id,
-                cluster_id,
-                deadline_ms,
-            },
-            len,
-        ))
+        let header = FrameHeader {
+            kind,
+            method,
+            request_id: bytes.get_u64(),
+            cluster_id: ClusterId(bytes.get_u64()),
+            deadline_ms: bytes.get_u32(),
+        };
+        Ok((header, len))
     }
 }
 
@@ -280,7 +253,7 @@ mod tests {
         )
             .prop_map(
                 |(kind, method, request_id, cluster_id, deadline_ms)| FrameHeader {
-                    kind: FrameKind::from_wire(kind).expect("valid frame kind"),
+                    kind: FrameKind::from_repr(kind).expect("valid frame kind"),
                     method,
                     request_id,
                     cluster_id: ClusterId(cluster_id),

@@ -23,8 +23,8 @@ pub const PROTOCOL_MIN: u16 = 6;
 /// Newest protocol version that this build supports. Releases that allow a rolling upgrade share at
 /// least one version.
 ///
-/// Raise it for a change that peers must know about, and enable that change only where
-/// [`PeerLeases::all_support`](super::PeerLeases::all_support) allows it.
+/// Raise it for a change that peers must know about, and enable that change only for peers whose
+/// [`PeerInfo::protocol`] allows it.
 pub const PROTOCOL_MAX: u16 = 6;
 
 /// Maximum size of a `Hello` or `Welcome` body, in bytes. This limits what a peer can make this
@@ -215,17 +215,11 @@ pub(super) fn check_cluster_id(
     theirs: ClusterId,
     accept_unknown: bool,
 ) -> Result<(), ErrorCode> {
-    if !theirs.is_some() {
-        return if accept_unknown {
-            Ok(())
-        } else {
-            Err(ErrorCode::UnknownCluster)
-        };
-    }
-    if ours.is_some() && ours != theirs {
-        Err(ErrorCode::WrongCluster)
-    } else {
-        Ok(())
+    match theirs {
+        ClusterId::NONE if accept_unknown => Ok(()),
+        ClusterId::NONE => Err(ErrorCode::UnknownCluster),
+        _ if ours.is_some() && ours != theirs => Err(ErrorCode::WrongCluster),
+        _ => Ok(()),
     }
 }
 

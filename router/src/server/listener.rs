@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use holdfast_common::env::clock;
 use holdfast_common::http::listener::{AcceptedConn, IncomingConn, Listener};
-use holdfast_common::security::tls::socket::Socket;
+use holdfast_common::security::tls::socket::{Socket, set_tcp_options};
 use http::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -174,7 +174,7 @@ async fn serve_connection(
     owner: ConnOwner,
     shared: &ListenerShared,
 ) {
-    if let Err(error) = socket.set_nodelay().and_then(|()| socket.set_keepalive()) {
+    if let Err(error) = set_tcp_options(&socket) {
         return tracing::debug!(%error, "client disconnected before it was served");
     }
 

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::dial::DialedConn;
-use super::link::{ClosedConnInfo, PeerLink};
+use super::dial::{DialedConn, unreachable};
+use super::link::PeerLink;
 use super::pending::{CallWaiter, NewCall, PendingCall, PendingCalls};
 use super::{ClientShared, Lane};
 use crate::env::clock;
@@ -118,31 +118,20 @@ impl ClientConn {
                 return Err(SubmitError::Closed(call));
             }
 
-            let NewCall {
-                method,
-                body,
-                deadline,
-                waiter,
-            } = call;
             if state.pending.len() >= self.shared.config.max_calls {
-                return Err(SubmitError::Failed(waiter, self.queue_full()));
+                return Err(SubmitError::Failed(call.waiter, self.queue_full()));
             }
 
             // A call that cannot be queued was never sent. If the connection has closed, the call
             // is returned whole, so that the link can submit it to a new one.
-            let (id, timer_changed) = state.pending.insert(waiter, deadline);
-            let header = self.request_header(id, method, deadline, now);
-            if let Err(error) = self.enqueue(&mut state, &header, &body)
+            let (id, timer_changed) = state.pending.insert(call.waiter, call.deadline);
+            let header = self.request_header(id, call.method, call.deadline, now);
+            if let Err(error) = self.enqueue(&mut state, &header, &call.body)
                 && let Some(PendingCall { waiter, .. }) = state.pending.remove(id)
             {
                 return Err(match error {
                     PushError::Full => SubmitError::Failed(waiter, self.queue_full()),
-                    PushError::Closed => SubmitError::Closed(NewCall {
-                        method,
-                        body,
-                        deadline,
-                        waiter,
-                    }),
+                    PushError::Closed => SubmitError::Closed(NewCall { waiter, ..call }),
                 });
             }
 
@@ -170,9 +159,8 @@ impl ClientConn {
 
     /// Grants `bytes` of flow-control credit to a stream.
     pub(super) fn grant(&self, id: u64, bytes: u32) {
-        let mut body = BytesMut::with_capacity(4);
-        body.put_u32(bytes);
-        self.wire.push(FrameKind::Credit, id, body.freeze());
+        let body = Bytes::copy_from_slice(&bytes.to_be_bytes());
+        self.wire.push(FrameKind::Credit, id, body);
     }
 
     /// Closes the connection.
@@ -264,12 +252,7 @@ impl ClientConn {
         self: &Arc<Self>,
         dialed: Result<DialedConn, Error>,
     ) -> Option<FrameReader<SocketReader>> {
-        let DialedConn {
-            reader,
-            writer,
-            peer,
-            path,
-        } = match dialed {
+        let dialed = match dialed {
             Ok(dialed) => dialed,
             Err(error) => {
                 tracing::debug!(addr = %self.addr, lane = ?self.lane, %error, "failed to connect");
@@ -283,16 +266,16 @@ impl ClientConn {
         tracing::debug!(
             addr = %self.addr,
             lane = ?self.lane,
-            role = ?peer.role,
-            name = peer.name,
-            relay = path.relay.as_deref(),
+            role = ?dialed.peer.role,
+            name = dialed.peer.name,
+            relay = dialed.path.relay.as_deref(),
             "connected"
         );
 
-        self.open(peer);
+        self.open(dialed.peer);
         let conn = self.clone();
-        tokio::spawn(async move { conn.wire.outbound.write_to(writer).await });
-        Some(reader)
+        tokio::spawn(async move { conn.wire.outbound.write_to(dialed.writer).await });
+        Some(dialed.reader)
     }
 
     /// Marks the connection open and sends the calls queued while dialing.
@@ -307,14 +290,10 @@ impl ClientConn {
         state.unsent_bytes = 0;
         for UnsentCall { id, method, body } in std::mem::take(&mut state.unsent) {
             // Calls whose deadline passed, and cancelled streams, are no longer pending.
-            let Some(PendingCall {
-                deadline: Some(deadline),
-                ..
-            }) = state.pending.get_mut(id)
-            else {
+            let Some(deadline) = state.pending.get_mut(id).and_then(|call| call.deadline) else {
                 continue;
             };
-            let header = self.request_header(id, method, *deadline, now);
+            let header = self.request_header(id, method, deadline, now);
             // The limit was checked on submission. If the connection is already closed, teardown
             // follows and fails the call.
             let _ = self.wire.outbound.push(&header, &body, usize::MAX);
@@ -465,9 +444,7 @@ impl ClientConn {
             // The stream was cancelled, and the peer has not seen the cancel yet.
             None => return Ok(()),
         };
-        inbox
-            .push_item(body)
-            .map_err(|_| CloseReason::Unexpected("stream exceeded its flow-control window"))
+        inbox.push_item(body)
     }
 
     fn remote_error(&self, header: &FrameHeader, body: &[u8]) -> Error {
@@ -549,27 +526,18 @@ impl Drop for CloseGuard {
 
         // The error tells callers whether a retry is safe. Nothing was sent on a connection that
         // never opened, but on any other a pending call may have been executed.
-        let not_connected = || self.link.unreachable(&reason.to_string());
+        let not_connected = || unreachable(&conn.addr, &reason);
         let (opened_at, pending_error, later_error) = match phase {
             ConnPhase::Connecting { failed } => {
                 let error = failed.unwrap_or_else(not_connected);
                 (None, error.clone(), error)
             }
             ConnPhase::Open { since, .. } | ConnPhase::Draining { since } => {
+                let (addr, lane) = (&conn.addr, conn.lane);
                 if reason.is_violation() {
-                    tracing::warn!(
-                        addr = %conn.addr,
-                        lane = ?conn.lane,
-                        %reason,
-                        "connection closed"
-                    );
+                    tracing::warn!(%addr, ?lane, %reason, "connection closed");
                 } else {
-                    tracing::debug!(
-                        addr = %conn.addr,
-                        lane = ?conn.lane,
-                        %reason,
-                        "connection closed"
-                    );
+                    tracing::debug!(%addr, ?lane, %reason, "connection closed");
                 }
                 let lost = Error::ConnectionLost {
                     addr: conn.addr.clone(),
@@ -582,13 +550,7 @@ impl Drop for CloseGuard {
 
         // Update the link first, so that a waiter that retries immediately is subject to the
         // backoff.
-        self.link.on_closed(
-            conn,
-            ClosedConnInfo {
-                opened_at,
-                error: later_error,
-            },
-        );
+        self.link.on_closed(conn, opened_at, later_error);
         for entry in entries {
             entry.waiter.finish(Err(pending_error.clone()));
         }

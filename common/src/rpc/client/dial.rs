@@ -4,20 +4,18 @@
 use std::fmt::Display;
 use std::sync::Arc;
 
-use bytes::BytesMut;
 use futures::future::BoxFuture;
-use tokio::io::AsyncWriteExt;
 
 use super::ClientShared;
 use super::path::Path;
 use super::resolver::Resolver;
 use crate::env::clock;
 use crate::env::tcp::TcpStream;
-use crate::rpc::conn::FrameReader;
+use crate::rpc::conn::{FrameReader, write_frame};
 use crate::rpc::error::{Error, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{PeerInfo, check_cluster_id};
-use crate::security::tls::socket::{Socket, SocketReader, SocketWriter};
+use crate::security::tls::socket::{self, SocketReader, SocketWriter};
 use crate::types::role::Role;
 
 /// Size of the ping that tests a path, in bytes. It exceeds a jumbo Ethernet frame.
@@ -41,12 +39,11 @@ impl DialedConn {
         shared: &ClientShared,
     ) -> Result<Self, Error> {
         let header = FrameHeader::new(FrameKind::Ping, 0, shared.cluster.get());
-        let (body, mut ping) = (vec![0; LARGE_PING_BYTES].into(), BytesMut::new());
-        Frame { header, body }.encode_into(&mut ping);
+        let body = vec![0; LARGE_PING_BYTES].into();
+        let ping = Frame { header, body };
 
         let exchange = async {
-            self.writer.write_all(&ping).await.ok()?;
-            self.writer.flush().await.ok()?;
+            write_frame(&mut self.writer, ping).await.ok()?;
             while self.reader.next().await.ok()?.body.len() < LARGE_PING_BYTES {}
             Some(())
         };
@@ -67,8 +64,13 @@ pub(super) fn dial<'a>(
     shared: &'a ClientShared,
 ) -> BoxFuture<'a, Result<DialedConn, Error>> {
     Box::pin(async move {
+        let connect = async {
+            let socket = lookup.connect(addr).await;
+            let socket = socket.map_err(|error| unreachable(addr, error))?;
+            handshake(addr, socket, shared).await
+        };
         let timeout = shared.config.connect_timeout;
-        match clock::timeout(timeout, connect(addr, lookup, shared)).await {
+        match clock::timeout(timeout, connect).await {
             Ok(dialed) => dialed,
             Err(_) => Err(unreachable(
                 addr,
@@ -76,18 +78,6 @@ pub(super) fn dial<'a>(
             )),
         }
     })
-}
-
-async fn connect(
-    addr: &Arc<str>,
-    lookup: &Resolver,
-    shared: &ClientShared,
-) -> Result<DialedConn, Error> {
-    let socket = lookup
-        .connect(addr)
-        .await
-        .map_err(|error| unreachable(addr, error))?;
-    handshake(addr, socket, shared).await
 }
 
 /// Performs the TLS and RPC handshakes with the server at `addr`, to which `socket` leads.
@@ -100,22 +90,16 @@ pub(super) async fn handshake(
     socket
         .set_nodelay(true)
         .map_err(|error| unreachable(addr, error))?;
-    let (socket, peer_identity) = Socket::connect(socket, shared.config.tls.as_ref())
+    let (socket, peer_identity) = socket::connect(socket, shared.config.tls.as_ref())
         .await
         .map_err(|error| unreachable(addr, warn_untrusted(addr, error)))?;
-    let (reader, mut writer) = socket.split();
+    let (reader, mut writer) = socket::split(socket);
     let mut reader = FrameReader::new(reader);
     let started = clock::now();
 
     let header = FrameHeader::new(FrameKind::Hello, 0, shared.cluster.get());
-    let mut hello = BytesMut::new();
-    Frame {
-        header,
-        body: shared.identity.encode(),
-    }
-    .encode_into(&mut hello);
-    writer
-        .write_all(&hello)
+    let body = shared.identity.encode();
+    write_frame(&mut writer, Frame { header, body })
         .await
         .map_err(|error| unreachable(addr, error))?;
 
@@ -179,7 +163,7 @@ fn warn_untrusted<E: Display>(addr: &Arc<str>, error: E) -> E {
     error
 }
 
-fn unreachable(addr: &Arc<str>, reason: impl Display) -> Error {
+pub(super) fn unreachable(addr: &Arc<str>, reason: impl Display) -> Error {
     Error::Unreachable {
         addr: addr.clone(),
         reason: reason.to_string().into(),

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 
 use super::backoff::ReconnectBackoff;
 use super::conn::{ClientConn, SubmitError};
-use super::dial::{DialedConn, dial};
+use super::dial::{DialedConn, dial, unreachable};
 use super::path::{ReturnBackoff, SEARCH_INTERVAL};
 use super::pending::NewCall;
 use super::resolver::Resolver;
@@ -26,10 +26,11 @@ const RELAY_DELAY: Duration = Duration::from_millis(250);
 /// calls and never in advance.
 #[derive(Debug)]
 pub(super) struct PeerLink {
-    addr: Arc<str>,
+    pub(super) addr: Arc<str>,
     lane: Lane,
     shared: Arc<ClientShared>,
-    resolver: Resolver,
+    /// Outlives individual connection attempts.
+    pub(super) resolver: Resolver,
     state: Mutex<PeerLinkState>,
     /// Notified when a standby connection is set.
     standby_set: Notify,
@@ -48,13 +49,11 @@ struct PeerLinkState {
     is_searching: bool,
 }
 
-/// Details of a closed connection, used to decide on the backoff.
-#[derive(Debug)]
-pub(super) struct ClosedConnInfo {
-    /// The time the handshake completed, if it did.
-    pub(super) opened_at: Option<Instant>,
-    /// The error to return during the following backoff.
-    pub(super) error: Error,
+impl PeerLinkState {
+    /// Stops using `conn` for new calls. Returns false if it was not the current connection.
+    fn detach(&mut self, conn: &Arc<ClientConn>) -> bool {
+        self.current.take_if(|it| Arc::ptr_eq(it, conn)).is_some()
+    }
 }
 
 impl PeerLink {
@@ -68,15 +67,6 @@ impl PeerLink {
             standby_set: Notify::new(),
             return_backoff: Mutex::default(),
         }
-    }
-
-    pub(super) fn addr(&self) -> &Arc<str> {
-        &self.addr
-    }
-
-    /// Returns the DNS resolver, which outlives individual connection attempts.
-    pub(super) fn resolver(&self) -> &Resolver {
-        &self.resolver
     }
 
     pub(super) fn peer_info(&self) -> Option<Arc<PeerInfo>> {
@@ -95,15 +85,10 @@ impl PeerLink {
         now: Instant,
         mut call: NewCall,
     ) -> Option<(Arc<ClientConn>, u64)> {
-        if let Err(error) = validate_call(&call, now) {
-            call.waiter.finish(Err(error));
-            return None;
-        }
-
         // The current connection may be closing, and is then replaced. Its replacement can be
         // closed too only if it failed immediately.
         for _ in 0..2 {
-            let conn = match self.connection() {
+            let conn = match validate_call(&call, now).and_then(|()| self.connection()) {
                 Ok(conn) => conn,
                 Err(error) => {
                     call.waiter.finish(Err(error));
@@ -117,14 +102,14 @@ impl PeerLink {
                     return None;
                 }
                 Err(SubmitError::Closed(unsent)) => {
-                    self.detach(&conn);
+                    self.state.lock().detach(&conn);
                     call = unsent;
                 }
             }
         }
 
         call.waiter
-            .finish(Err(self.unreachable("the connection is closing")));
+            .finish(Err(unreachable(&self.addr, "the connection is closing")));
         None
     }
 
@@ -196,24 +181,22 @@ impl PeerLink {
         }
     }
 
-    /// Records that `conn` has closed and updates the backoff.
-    pub(super) fn on_closed(&self, conn: &Arc<ClientConn>, info: ClosedConnInfo) {
+    /// Records that `conn` has closed and updates the backoff, during which calls get `error`.
+    /// `opened_at` is the time at which its handshake completed, if it did.
+    pub(super) fn on_closed(
+        &self,
+        conn: &Arc<ClientConn>,
+        opened_at: Option<Instant>,
+        error: Error,
+    ) {
         let config = &self.shared.config;
         let mut state = self.state.lock();
-        if !state
-            .current
-            .as_ref()
-            .is_some_and(|current| Arc::ptr_eq(current, conn))
-        {
+        if !state.detach(conn) {
             return;
         }
-        state.current = None;
         let now = clock::now();
         // A connection that stayed up for a while can be redialed immediately.
-        if info
-            .opened_at
-            .is_some_and(|opened_at| now - opened_at >= config.backoff_max)
-        {
+        if opened_at.is_some_and(|opened_at| now - opened_at >= config.backoff_max) {
             state.backoff.reset();
             return;
         }
@@ -221,14 +204,7 @@ impl PeerLink {
             .backoff
             .next_delay(config.backoff_min, config.backoff_max);
         state.backoff.record_failure(now + clock::jittered(delay));
-        state.last_error = Some(info.error);
-    }
-
-    pub(super) fn unreachable(&self, reason: &str) -> Error {
-        Error::Unreachable {
-            addr: self.addr.clone(),
-            reason: reason.into(),
-        }
+        state.last_error = Some(error);
     }
 
     /// Returns the current connection, which may still be dialing, or opens a new one. Fails during
@@ -243,7 +219,7 @@ impl PeerLink {
         }
         if state.standby.is_none() && !state.backoff.has_elapsed(clock::now()) {
             let last = state.last_error.clone();
-            return Err(last.unwrap_or_else(|| self.unreachable("waiting to reconnect")));
+            return Err(last.unwrap_or_else(|| unreachable(&self.addr, "waiting to reconnect")));
         }
         let conn = Arc::new(ClientConn::new(
             self.addr.clone(),
@@ -253,17 +229,6 @@ impl PeerLink {
         self.shared.runtime.spawn(conn.clone().run(self.clone()));
         state.current = Some(conn.clone());
         Ok(conn)
-    }
-
-    fn detach(&self, conn: &Arc<ClientConn>) {
-        let mut state = self.state.lock();
-        if state
-            .current
-            .as_ref()
-            .is_some_and(|current| Arc::ptr_eq(current, conn))
-        {
-            state.current = None;
-        }
     }
 }
 

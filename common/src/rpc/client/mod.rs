@@ -143,8 +143,7 @@ impl Client {
         self.pool.shared.identity.role
     }
 
-    /// Returns the lease durations and protocol versions that peer stores reported in their
-    /// handshakes.
+    /// Returns the lease durations that peer stores reported in their handshakes.
     pub fn leases(&self) -> PeerLeases {
         self.pool.shared.leases.clone()
     }
@@ -210,7 +209,7 @@ impl Client {
         body: Bytes,
         deadline: Instant,
     ) -> Call {
-        call_on(&self.link(addr, lane), clock::now(), method, body, deadline)
+        self.peer(addr, lane).call(method, body, deadline)
     }
 
     /// Opens a stream. See [`Peer::stream`].
@@ -274,7 +273,7 @@ pub struct Peer {
 impl Peer {
     /// Returns the peer's address.
     pub fn addr(&self) -> &str {
-        self.link.addr()
+        &self.link.addr
     }
 
     /// Returns the identity from the peer's handshake, or `None` if there is no open connection.
@@ -292,7 +291,16 @@ impl Peer {
     /// Like [`call`](Self::call), for callers that have just read the clock. The timeout sent to
     /// the peer is the time from `now` to `deadline`.
     pub fn call_at(&self, now: Instant, method: u16, body: Bytes, deadline: Instant) -> Call {
-        call_on(&self.link, now, method, body, deadline)
+        let (sender, response) = oneshot::channel();
+        let call = NewCall {
+            method,
+            body,
+            deadline,
+            waiter: CallWaiter::Call(sender),
+        };
+        self.link.submit_at(now, call);
+        let addr = self.link.addr.clone();
+        Call { response, addr }
     }
 
     /// Like [`call`](Self::call), but passes the result to `callback`, which avoids waking a task.
@@ -315,27 +323,6 @@ impl Peer {
     /// the peer.
     pub fn stream(&self, method: u16, body: Bytes, open_deadline: Instant) -> OpenStream {
         stream::open(&self.link, method, body, open_deadline)
-    }
-}
-
-fn call_on(
-    link: &Arc<PeerLink>,
-    now: Instant,
-    method: u16,
-    body: Bytes,
-    deadline: Instant,
-) -> Call {
-    let (sender, response) = oneshot::channel();
-    let call = NewCall {
-        method,
-        body,
-        deadline,
-        waiter: CallWaiter::Call(sender),
-    };
-    link.submit_at(now, call);
-    Call {
-        response,
-        addr: link.addr().clone(),
     }
 }
 

@@ -88,7 +88,7 @@ impl Path {
             let seen = conn.progress();
             let _ = clock::timeout(IDLE_CHECK_INTERVAL, conn.wait_for_call()).await;
             clock::sleep(CHECK_INTERVAL).await;
-            if conn.progress() != seen || !conn.shared.topology.has_relay_for(link.addr()) {
+            if conn.progress() != seen || !conn.shared.topology.has_relay_for(&link.addr) {
                 continue;
             }
 
@@ -98,7 +98,7 @@ impl Path {
 
             let is_stalled = || conn.progress() == seen;
             while is_stalled() {
-                if let Some(dialed) = relay::dial(link.addr(), &conn.shared, &is_stalled).await {
+                if let Some(dialed) = relay::dial(&link.addr, &conn.shared, &is_stalled).await {
                     return dialed;
                 }
                 clock::sleep(SEARCH_INTERVAL).await;
@@ -107,10 +107,10 @@ impl Path {
     }
 
     async fn direct_when_repaired(&self, conn: &ClientConn, link: &PeerLink) -> DialedConn {
-        let (addr, mut successes) = (link.addr(), 0);
+        let (addr, mut successes) = (&link.addr, 0);
         let required = link.return_backoff.lock().required_probes(clock::now());
         loop {
-            let probe = dial(addr, link.resolver(), &conn.shared)
+            let probe = dial(addr, &link.resolver, &conn.shared)
                 .and_then(|dialed| dialed.check_large_packets(addr, &conn.shared));
             let error = match probe.await {
                 Ok(dialed) if successes + 1 == required => {

@@ -168,17 +168,13 @@ impl PendingCalls {
         let mut due = Vec::new();
         let mut earliest: Option<Instant> = None;
         for (index, slot) in self.slots.iter().enumerate() {
-            let Some(PendingCall {
-                deadline: Some(deadline),
-                ..
-            }) = &slot.entry
-            else {
+            let Some(deadline) = slot.entry.as_ref().and_then(|call| call.deadline) else {
                 continue;
             };
-            if *deadline <= now {
+            if deadline <= now {
                 due.push(u64::from(slot.generation) << 32 | index as u64);
-            } else if earliest.is_none_or(|earliest| *deadline < earliest) {
-                earliest = Some(*deadline);
+            } else if earliest.is_none_or(|earliest| deadline < earliest) {
+                earliest = Some(deadline);
             }
         }
         self.next_wakeup = earliest.map(|deadline| deadline.max(now + TIMER_GRANULARITY));

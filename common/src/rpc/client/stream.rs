@@ -5,19 +5,21 @@
 //! granted as items are consumed.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use futures::Stream;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::conn::ClientConn;
 use super::link::PeerLink;
 use super::pending::{CallWaiter, NewCall, RpcResult};
 use crate::env::clock::Instant;
-use crate::rpc::error::Error;
+use crate::rpc::error::{CloseReason, Error};
 use crate::rpc::frame::{HEADER_LEN, STREAM_WINDOW};
 
 /// Credit is returned to the peer once this many bytes have been consumed.
@@ -28,17 +30,17 @@ const GRANT_THRESHOLD_BYTES: usize = STREAM_WINDOW / 2;
 const COPY_THRESHOLD_BYTES: usize = 16 * 1024;
 
 /// The receive buffer of one stream, filled by the connection's reader task.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StreamInbox(Mutex<StreamInboxState>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct StreamInboxState {
     started: bool,
     items: VecDeque<Bytes>,
     /// The stream's final status, once it has ended. Reported after the buffered items.
     end: Option<Result<(), Error>>,
-    /// Bytes that the peer may still send. The last item may make this negative.
-    credit: i64,
+    /// Bytes received but not yet returned as credit. The last item may exceed the window.
+    received: usize,
     /// Bytes consumed but not yet returned as credit.
     consumed: usize,
     waker: Option<Waker>,
@@ -47,34 +49,21 @@ struct StreamInboxState {
 /// The next item, and the credit in bytes to grant to the peer, if any.
 type ItemAndCredit = (Result<Bytes, Error>, Option<u32>);
 
-/// The peer exceeded the stream's flow-control window.
-#[derive(Debug)]
-pub(super) struct WindowExceeded;
-
 impl StreamInbox {
-    fn new() -> Self {
-        Self(Mutex::new(StreamInboxState {
-            started: false,
-            items: VecDeque::new(),
-            end: None,
-            credit: STREAM_WINDOW as i64,
-            consumed: 0,
-            waker: None,
-        }))
-    }
-
     /// Marks the stream as started by the peer.
     pub(super) fn start(&self) {
         self.update(|state| state.started = true);
     }
 
     /// Buffers an item. Fails if the peer has no credit left.
-    pub(super) fn push_item(&self, body: Bytes) -> Result<(), WindowExceeded> {
+    pub(super) fn push_item(&self, body: Bytes) -> Result<(), CloseReason> {
         self.update(|state| {
-            if state.credit <= 0 {
-                return Err(WindowExceeded);
+            if state.received >= STREAM_WINDOW {
+                return Err(CloseReason::Unexpected(
+                    "stream exceeded its flow-control window",
+                ));
             }
-            state.credit -= window_cost(&body) as i64;
+            state.received += window_cost(&body);
             state.items.push_back(if body.len() < COPY_THRESHOLD_BYTES {
                 Bytes::copy_from_slice(&body)
             } else {
@@ -130,7 +119,7 @@ impl StreamInbox {
             let grant =
                 (state.consumed >= GRANT_THRESHOLD_BYTES && state.end.is_none()).then(|| {
                     let bytes = std::mem::take(&mut state.consumed);
-                    state.credit += bytes as i64;
+                    state.received -= bytes;
                     bytes as u32
                 });
             return Poll::Ready(Some((Ok(body), grant)));
@@ -168,36 +157,22 @@ pub(super) fn open(
     body: Bytes,
     deadline: Instant,
 ) -> OpenStream {
-    let inbox = Arc::new(StreamInbox::new());
+    let inbox = Arc::new(StreamInbox::default());
     let request = link.submit(NewCall {
         method,
         body,
         deadline,
         waiter: CallWaiter::Stream(inbox.clone()),
     });
-    OpenStream(Some(ResponseStream { inbox, request }))
+    let stream = ResponseStream { inbox, request };
+    Box::pin(async move {
+        poll_fn(|context| stream.inbox.poll_started(context)).await?;
+        Ok(stream)
+    })
 }
 
 /// A future that resolves when the peer starts the stream or opening it fails.
-#[must_use = "dropping it cancels the stream"]
-#[derive(Debug)]
-pub struct OpenStream(Option<ResponseStream>);
-
-impl Future for OpenStream {
-    type Output = Result<ResponseStream, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(stream) = self.0.as_ref() else {
-            return Poll::Pending;
-        };
-        let started = std::task::ready!(stream.inbox.poll_started(context));
-        match (started, self.0.take()) {
-            (Ok(()), Some(stream)) => Poll::Ready(Ok(stream)),
-            (Err(error), _) => Poll::Ready(Err(error)),
-            (Ok(()), None) => Poll::Pending,
-        }
-    }
-}
+pub type OpenStream = BoxFuture<'static, Result<ResponseStream, Error>>;
 
 /// The items of a streaming response, in order. The stream ends after the last item or with an
 /// error; an end without an error means that no item is missing. Dropping it cancels the stream on
@@ -244,7 +219,7 @@ mod tests {
 
     #[test]
     fn exceeding_the_window_is_detected() {
-        let inbox = StreamInbox::new();
+        let inbox = StreamInbox::default();
         let item = Bytes::from(vec![0; STREAM_WINDOW]);
         assert!(inbox.push_item(item.clone()).is_ok());
         assert!(inbox.push_item(item).is_err());
@@ -252,7 +227,7 @@ mod tests {
 
     #[test]
     fn small_item_does_not_pin_the_read_buffer() {
-        let (inbox, buffer) = (StreamInbox::new(), Bytes::from(vec![0; 64 * 1024]));
+        let (inbox, buffer) = (StreamInbox::default(), Bytes::from(vec![0; 64 * 1024]));
         inbox
             .push_item(buffer.slice(..100))
             .expect("within the window");
@@ -261,7 +236,7 @@ mod tests {
 
     #[test]
     fn credit_is_granted_in_batches() {
-        let inbox = StreamInbox::new();
+        let inbox = StreamInbox::default();
         let third = Bytes::from(vec![0; STREAM_WINDOW / 3]);
         for _ in 0..3 {
             inbox.push_item(third.clone()).expect("within the window");
@@ -286,7 +261,7 @@ mod tests {
 
     #[test]
     fn error_is_reported_once_after_the_items() {
-        let inbox = StreamInbox::new();
+        let inbox = StreamInbox::default();
         inbox.start();
         inbox
             .push_item(Bytes::from_static(b"item"))

@@ -7,33 +7,36 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::io::AsyncRead;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 use super::reply::{Reply, StreamCredit};
-use super::{ConnId, PendingConn, Request, ServerContext};
+use super::{ConnId, Request, ServerContext};
 use crate::env::clock;
 use crate::env::clock::Instant;
 use crate::env::tcp::TcpStream;
 use crate::proto::method;
-use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire};
+use crate::rpc::conn::{CloseSignals, FrameHandler, FrameReader, Wire, write_frame};
+use crate::rpc::conn_limiter::ConnSlot;
 use crate::rpc::error::{CloseReason, ErrorCode};
 use crate::rpc::frame::{Frame, FrameHeader, FrameKind};
 use crate::rpc::handshake::{PeerInfo, check_cluster_id};
 use crate::rpc::preamble;
-use crate::security::tls::identity::Error as IdentityError;
-use crate::security::tls::socket::{ListenerKind, Socket, SocketReader, SocketWriter};
+use crate::security::tls::socket::{ListenerKind, SocketReader, SocketWriter};
 use crate::security::tls::{CertIdentity, socket};
 
-/// Serves one accepted socket until either side closes it.
+/// Serves one accepted socket until either side closes it. `slot` counts it among the pending
+/// handshakes.
 pub(super) async fn run(
     context: Arc<ServerContext>,
     id: ConnId,
-    PendingConn { socket, addr, slot }: PendingConn,
+    socket: TcpStream,
+    addr: SocketAddr,
+    slot: ConnSlot,
     stopping: CancellationToken,
 ) {
     let handshake_result = tokio::select! {
@@ -51,13 +54,7 @@ pub(super) async fn run(
 
     // The handshake has succeeded or failed, so release its slot.
     drop(slot);
-    let EstablishedConn {
-        reader,
-        writer,
-        peer,
-        authenticated,
-        permit: _permit,
-    } = match handshake_result {
+    let established = match handshake_result {
         Ok(Ok(Some(established))) => established,
         Ok(Ok(None)) => return,
         Ok(Err(HandshakeError::Closed(CloseReason::ClosedByPeer | CloseReason::Io(_)))) => {
@@ -68,8 +65,9 @@ pub(super) async fn run(
         Err(_) => return tracing::debug!(%addr, "connection closed: handshake timed out"),
     };
 
-    let session = ServerSession::start(ServerConn::new(context, id, peer, authenticated), writer);
-    session.serve(reader, stopping).await;
+    let conn = ServerConn::new(context, id, established.peer, established.authenticated);
+    let session = ServerSession::start(conn, established.writer);
+    session.serve(established.reader, stopping).await;
 }
 
 /// A connection that has completed the handshake.
@@ -80,7 +78,7 @@ struct EstablishedConn {
     /// True if a certificate authenticated the peer's role.
     authenticated: bool,
     /// The connection slot, held until the connection closes.
-    permit: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Performs the TLS and RPC handshakes, or returns `None` if the socket is for the relay. Boxed and
@@ -101,17 +99,33 @@ fn establish(
         }
 
         let (socket, identity) =
-            Socket::accept(socket, context.config.tls.as_ref(), ListenerKind::Rpc).await?;
-        let (reader, mut writer) = socket.split();
+            socket::accept(socket, context.config.tls.as_ref(), ListenerKind::Rpc).await?;
+        let (reader, mut writer) = socket::split(socket);
         let mut reader = FrameReader::new(reader);
-        let (peer, permit) =
-            exchange_hellos(context, &mut reader, &mut writer, (addr, identity.as_ref())).await?;
+
+        let hello = reader.next().await?;
+        if hello.header.kind != FrameKind::Hello {
+            return Err(CloseReason::Unexpected("expected a Hello as the first frame").into());
+        }
+
+        // Respond with a `Welcome`, or with the reason for rejecting the peer.
+        let admitted = admit_peer(context, &hello, addr, identity.as_ref());
+        let (kind, body) = match &admitted {
+            Ok(_) => (FrameKind::Welcome, context.config.identity.encode()),
+            Err((code, message)) => (FrameKind::Error, code.encode(message)),
+        };
+        let header = FrameHeader::new(kind, 0, context.config.cluster.get());
+        write_frame(&mut writer, Frame { header, body }).await?;
+
+        let (peer, _permit) =
+            admitted.map_err(|(code, message)| HandshakeError::Rejected { code, message })?;
+        reader.allow_large_bodies();
         Ok(Some(EstablishedConn {
             reader,
             writer,
             peer: Arc::new(peer),
             authenticated: identity.is_some(),
-            permit,
+            _permit,
         }))
     })
 }
@@ -127,93 +141,37 @@ enum HandshakeError {
     Rejected { code: ErrorCode, message: String },
 }
 
-/// Reads the `Hello` and responds with a `Welcome` or with the reason for rejecting it.
-async fn exchange_hellos<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
-    context: &ServerContext,
-    reader: &mut FrameReader<R>,
-    writer: &mut W,
-    (addr, identity): (SocketAddr, Option<&CertIdentity>),
-) -> Result<(PeerInfo, OwnedSemaphorePermit), HandshakeError> {
-    let hello = reader.next().await?;
-    let result = validate_hello(context, &hello, addr, identity)
-        .and_then(|peer| verify_certificate(peer, identity))
-        .and_then(|peer| acquire_conn_slot(context, peer));
-    let (kind, body) = match &result {
-        Ok(_) => (FrameKind::Welcome, context.config.identity.encode()),
-        Err(HandshakeError::Rejected { code, message }) => (FrameKind::Error, code.encode(message)),
-        Err(HandshakeError::Closed(_) | HandshakeError::Tls(_)) => return result,
-    };
-    let header = FrameHeader::new(kind, 0, context.config.cluster.get());
-    let mut response = BytesMut::new();
-    Frame { header, body }.encode_into(&mut response);
-    writer
-        .write_all(&response)
-        .await
-        .map_err(CloseReason::from)?;
-    reader.allow_large_bodies();
-    result
-}
-
-fn validate_hello(
+/// Checks a peer's `Hello` against this cluster and the peer's certificate, if it presented one.
+/// Then acquires a connection slot for the peer's class.
+fn admit_peer(
     context: &ServerContext,
     hello: &Frame,
     addr: SocketAddr,
     identity: Option<&CertIdentity>,
-) -> Result<PeerInfo, HandshakeError> {
-    if hello.header.kind != FrameKind::Hello {
-        return Err(CloseReason::Unexpected("expected a Hello as the first frame").into());
-    }
+) -> Result<(PeerInfo, OwnedSemaphorePermit), (ErrorCode, String)> {
     let (ours, theirs) = (context.config.cluster.get(), hello.header.cluster_id);
-    let peer = PeerInfo::decode(&hello.body, theirs, Some(addr)).map_err(|error| {
-        HandshakeError::Rejected {
-            code: ErrorCode::BadHello,
-            message: error.to_string(),
-        }
-    })?;
-    check_cluster_id(ours, theirs, context.config.accept_unknown_cluster).map_err(|code| {
-        if ours.shares_trust_domain(theirs) && verify_certificate(peer.clone(), identity).is_ok() {
+    let peer = PeerInfo::decode(&hello.body, theirs, Some(addr))
+        .map_err(|error| (ErrorCode::BadHello, error.to_string()))?;
+    let PeerInfo { role, name, .. } = &peer;
+    let claim = identity.map_or(Ok(()), |it| it.check_claim(*role, name, theirs));
+
+    if let Err(code) = check_cluster_id(ours, theirs, context.config.accept_unknown_cluster) {
+        if ours.shares_trust_domain(theirs) && claim.is_ok() {
             context.service.rejected_incarnation(&peer);
         }
-        HandshakeError::Rejected {
-            code,
-            message: format!(
-                "{:?} {:?} belongs to cluster {theirs}, but this process belongs to cluster {ours}",
-                peer.role, peer.name
-            ),
-        }
-    })?;
-    Ok(peer)
-}
+        let message = format!(
+            "{role:?} {name:?} belongs to cluster {theirs}, but this process belongs to cluster \
+             {ours}"
+        );
+        return Err((code, message));
+    }
+    claim.map_err(|error| (ErrorCode::Forbidden, error.to_string()))?;
 
-/// Checks the peer's claimed identity against its certificate, if it presented one.
-fn verify_certificate(
-    peer: PeerInfo,
-    identity: Option<&CertIdentity>,
-) -> Result<PeerInfo, HandshakeError> {
-    let forbidden = |error: IdentityError| HandshakeError::Rejected {
-        code: ErrorCode::Forbidden,
-        message: error.to_string(),
+    let Ok(permit) = context.slots(*role).try_acquire_owned() else {
+        let message = format!("connection limit reached for role {role:?}");
+        return Err((ErrorCode::Overloaded, message));
     };
-    if let Some(identity) = identity {
-        identity
-            .check_claim(peer.role, &peer.name, peer.cluster_id)
-            .map_err(forbidden)?;
-    }
-    Ok(peer)
-}
-
-/// Acquires a connection slot for the peer's class.
-fn acquire_conn_slot(
-    context: &ServerContext,
-    peer: PeerInfo,
-) -> Result<(PeerInfo, OwnedSemaphorePermit), HandshakeError> {
-    match context.slots(peer.role).try_acquire_owned() {
-        Ok(permit) => Ok((peer, permit)),
-        Err(_) => Err(HandshakeError::Rejected {
-            code: ErrorCode::Overloaded,
-            message: format!("connection limit reached for role {:?}", peer.role),
-        }),
-    }
+    Ok((peer, permit))
 }
 
 /// The server side of one connection.
@@ -295,18 +253,13 @@ impl ServerConn {
         body_len: usize,
     ) -> Result<(), (ErrorCode, String)> {
         let config = &self.context.config;
-        let ours = config.cluster.get();
-        check_cluster_id(ours, header.cluster_id, config.accept_unknown_cluster).map_err(
-            |code| {
-                (
-                    code,
-                    format!(
-                        "request is from cluster {}, but this process belongs to cluster {ours}",
-                        header.cluster_id
-                    ),
-                )
-            },
-        )?;
+        let (ours, theirs) = (config.cluster.get(), header.cluster_id);
+        if let Err(code) = check_cluster_id(ours, theirs, config.accept_unknown_cluster) {
+            let message = format!(
+                "request is from cluster {theirs}, but this process belongs to cluster {ours}"
+            );
+            return Err((code, message));
+        }
 
         if self.draining.load(Ordering::Acquire) {
             return Err((
@@ -448,25 +401,12 @@ impl ServerSession {
             .read_until_closed(&mut reader, self, self.close_signals(stopping))
             .await;
 
-        let peer = &conn.peer;
+        let (role, name, addr) = (conn.peer.role, &conn.peer.name, conn.peer.addr);
         if reason.is_violation() {
-            tracing::warn!(
-                role = ?peer.role,
-                name = peer.name,
-                addr = ?peer.addr,
-                %reason,
-                "connection closed"
-            );
+            tracing::warn!(?role, name, ?addr, %reason, "connection closed");
         } else {
-            tracing::debug!(
-                role = ?peer.role,
-                name = peer.name,
-                addr = ?peer.addr,
-                %reason,
-                "connection closed"
-            );
+            tracing::debug!(?role, name, ?addr, %reason, "connection closed");
         }
-
         conn.wire.outbound.close(reason);
     }
 }

@@ -19,11 +19,11 @@ use self::relay::Relay;
 pub use self::reply::{Closed, Reply, StreamReply, TrySendError};
 use super::client::Client;
 use super::conn::KeepAlive;
-use super::conn_limiter::{ConnLimiter, ConnSlot};
+use super::conn_limiter::ConnLimiter;
 use super::handshake::{ClusterIdCell, PeerInfo};
 use crate::env::clock;
 use crate::env::clock::Instant;
-use crate::env::tcp::{TcpListener, TcpStream};
+use crate::env::tcp::TcpListener;
 use crate::security::tls::Tls;
 use crate::telemetry::LogLimit;
 use crate::types::role::Role;
@@ -61,20 +61,14 @@ pub trait Service: Send + Sync + 'static {
 
     /// Called after all requests from one socket read have been passed to [`call`](Self::call). Use
     /// it to process those requests as a batch.
-    fn flush(&self, conn: ConnId) {
-        let _ = conn;
-    }
+    fn flush(&self, _conn: ConnId) {}
 
     /// Called when the handshake rejects a peer from another incarnation of the cluster.
-    fn rejected_incarnation(&self, peer: &PeerInfo) {
-        let _ = peer;
-    }
+    fn rejected_incarnation(&self, _peer: &PeerInfo) {}
 
     /// Called once when the connection closes. No more requests arrive on it, and responses to it
     /// are discarded.
-    fn closed(&self, conn: ConnId) {
-        let _ = conn;
-    }
+    fn closed(&self, _conn: ConnId) {}
 }
 
 /// Timeouts and limits of an RPC server. [`ServerConfig::new`] sets the defaults.
@@ -179,14 +173,6 @@ impl ServerContext {
     }
 }
 
-/// An accepted connection that has not completed the handshake.
-struct PendingConn {
-    socket: TcpStream,
-    addr: SocketAddr,
-    /// Its slot among the pending handshakes.
-    slot: ConnSlot,
-}
-
 impl Server {
     /// Binds the port. Peers can connect from now on, but are served only once
     /// [`serve`](Self::serve) runs.
@@ -251,14 +237,10 @@ impl Server {
             match accepted {
                 Ok((socket, addr)) => {
                     next_id += 1;
-                    let pending = PendingConn {
-                        socket,
-                        addr,
-                        slot: handshakes.acquire(),
-                    };
+                    let (id, slot) = (ConnId(next_id), handshakes.acquire());
                     let context = self.context.clone();
                     let stopping = stopping.clone();
-                    connections.spawn(conn::run(context, ConnId(next_id), pending, stopping));
+                    connections.spawn(conn::run(context, id, socket, addr, slot, stopping));
                 }
                 Err(error) => back_off_after(&error).await,
             }
@@ -273,7 +255,7 @@ impl Server {
 
 /// Logs an `accept` error and backs off if necessary. Most errors affect only the failed
 /// connection, but file descriptor exhaustion persists, and retrying immediately would spin.
-async fn back_off_after(error: &io::Error) {
+pub(crate) async fn back_off_after(error: &io::Error) {
     tracing::warn!(%error, "failed to accept a connection");
     if !matches!(
         error.kind(),

@@ -78,9 +78,8 @@ impl Reply {
     pub async fn wait_for_capacity(&self) {
         let outbound = &self.conn.wire.outbound;
         loop {
-            let mut capacity = std::pin::pin!(outbound.capacity_available().notified());
-            // Register before checking, to avoid a lost wakeup.
-            capacity.as_mut().enable();
+            // Subscribe before checking, to avoid a lost wakeup.
+            let capacity = outbound.capacity_available().notified();
             if outbound.has_capacity() || outbound.closed().is_cancelled() {
                 return;
             }
@@ -179,12 +178,9 @@ impl StreamReply {
     /// Fails if the stream is closed.
     pub async fn ready(&self) -> Result<(), Closed> {
         loop {
-            let mut credit = std::pin::pin!(self.flow.changed.notified());
-            let mut capacity =
-                std::pin::pin!(self.conn.wire.outbound.capacity_available().notified());
-            // Register both before checking, to avoid a lost wakeup.
-            credit.as_mut().enable();
-            capacity.as_mut().enable();
+            // Subscribe before checking, to avoid a lost wakeup.
+            let credit = self.flow.changed.notified();
+            let capacity = self.conn.wire.outbound.capacity_available().notified();
             if self.is_closed() {
                 return Err(Closed);
             }
@@ -245,8 +241,7 @@ impl StreamReply {
     /// Waits until the stream is closed.
     pub async fn closed(&self) {
         loop {
-            let mut changed = std::pin::pin!(self.flow.changed.notified());
-            changed.as_mut().enable();
+            let changed = self.flow.changed.notified();
             if self.is_closed() {
                 return;
             }
@@ -273,29 +268,19 @@ impl Drop for StreamReply {
 }
 
 /// Flow-control state of one stream.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StreamCredit {
-    /// Bytes that may still be sent. The last item may make this negative.
-    credit: AtomicI64,
+    /// Bytes sent and not yet returned as credit. The last item may exceed the window.
+    unread: AtomicI64,
     closed: AtomicBool,
-    /// Wakes all waiters when `credit` increases or `closed` is set.
+    /// Wakes all waiters when `unread` decreases or `closed` is set.
     changed: Notify,
-}
-
-impl Default for StreamCredit {
-    fn default() -> Self {
-        Self {
-            credit: AtomicI64::new(STREAM_WINDOW as i64),
-            closed: AtomicBool::new(false),
-            changed: Notify::new(),
-        }
-    }
 }
 
 impl StreamCredit {
     /// Adds `bytes` of credit granted by the reader.
     pub(super) fn grant(&self, bytes: u32) {
-        self.credit.fetch_add(i64::from(bytes), Ordering::AcqRel);
+        self.unread.fetch_sub(i64::from(bytes), Ordering::AcqRel);
         self.changed.notify_waiters();
     }
 
@@ -307,10 +292,10 @@ impl StreamCredit {
     }
 
     fn has_credit(&self) -> bool {
-        self.credit.load(Ordering::Acquire) > 0
+        self.unread.load(Ordering::Acquire) < STREAM_WINDOW as i64
     }
 
     fn spend(&self, bytes: usize) {
-        self.credit.fetch_sub(bytes as i64, Ordering::AcqRel);
+        self.unread.fetch_add(bytes as i64, Ordering::AcqRel);
     }
 }

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 use crate::env::tcp;
 use crate::proto::is_permitted;
-use crate::security::tls::socket::{ListenerKind, Socket};
+use crate::security::tls::socket::{self, ListenerKind, Socket};
 use crate::security::tls::{ClientTlsFiles, Tls, TlsFiles};
 
 /// A certificate authority that signs any request.
@@ -474,12 +474,12 @@ async fn connect_pair(
     let (accepted, _) = listener.accept().await.unwrap();
     let (local, peer) = match listener_kind {
         Some(kind) => tokio::join!(
-            Socket::accept(accepted, Some(local), kind),
-            Socket::connect(dialed, Some(peer))
+            socket::accept(accepted, Some(local), kind),
+            socket::connect(dialed, Some(peer))
         ),
         None => tokio::join!(
-            Socket::connect(dialed, Some(local)),
-            Socket::accept(accepted, Some(peer), ListenerKind::Rpc)
+            socket::connect(dialed, Some(local)),
+            socket::accept(accepted, Some(peer), ListenerKind::Rpc)
         ),
     };
     Some((local.ok()?.0, peer.ok()?.0))
@@ -519,7 +519,7 @@ async fn check_trust_loss(loss: TrustLoss, kind: Option<ListenerKind>) {
         }
     };
     // The peer neither writes nor reads, so both tasks block.
-    let (mut reader, mut writer) = socket.split();
+    let (mut reader, mut writer) = socket::split(socket);
     let reading = tokio::spawn(async move { reader.read_u8().await.unwrap_err() });
     let writing = tokio::spawn(async move { while writer.write_all(&[0; 4_096]).await.is_ok() {} });
     match loss {

@@ -9,7 +9,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, Version, h
 use axum::response::{IntoResponse, Response};
 use holdfast_common::env::clock;
 use holdfast_common::env::tcp::TcpStream;
-use holdfast_common::security::tls::socket::Socket;
+use holdfast_common::security::tls::socket;
 use holdfast_common::security::tls::{IdentityKind, Tls};
 use holdfast_common::types::role::Role;
 use hyper::client::conn::http1;
@@ -80,7 +80,7 @@ impl ProxyConnection {
             .map_err(|error| unreachable(&error))?
             .map_err(|error| unreachable(&error))?;
 
-        let handshake = Socket::connect(stream, tls_role.map(|(tls, _)| tls));
+        let handshake = socket::connect(stream, tls_role.map(|(tls, _)| tls));
         let (stream, peer) = clock::timeout(CONNECT_TIMEOUT, handshake)
             .await
             .map_err(|error| unreachable(&error))?
